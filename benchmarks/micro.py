@@ -33,9 +33,9 @@ from crdtpubsub import Client, Node, Subscription
 from crdtpubsub.coordination import owner
 from crdtpubsub.crdt.delta import PATTERN, Delta
 from crdtpubsub.crdt.memberset import MemberSet
+from crdtpubsub.delivery.buffers.batch import entries_of
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.messaging.queue_groups import Grade, RoundRobin
-from crdtpubsub.links.batch import entries_of
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire.decode import Decoder
 from crdtpubsub.wire.encode import Encoder, frame

@@ -11,16 +11,18 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
 
 from crdtpubsub import Client, DrainError, Exit, Node, Scope
-from crdtpubsub.api.joining import begin_join, join_and_wait
-from crdtpubsub.api.starting import check_node, is_discovering
-from crdtpubsub.api.undelivered import (
+from crdtpubsub.internal import (
     Reach,
+    begin_join,
     causes_of_isolation,
+    check_node,
+    child_log,
     gap_warning,
+    is_discovering,
     is_open_on_a_peer,
+    join_and_wait,
 )
 from crdtpubsub.names import quote
-from crdtpubsub.runtime.reports.logs import child_log
 from crdtpubsub.support.private_parts import warn_of_missing
 
 try:

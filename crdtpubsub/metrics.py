@@ -18,15 +18,10 @@ from collections.abc import Callable, Iterator
 from operator import attrgetter
 from typing import Final
 
-from crdtpubsub.api.node import Node
-from crdtpubsub.api.survey import survey_nodes
-from crdtpubsub.api.sync import SyncNode
-from crdtpubsub.api.types import Stats
-from crdtpubsub.api.validation import check_flag
+from crdtpubsub import Node, Stats, SyncNode
 from crdtpubsub.concurrency.threads import run
 from crdtpubsub.errors import ClosedError, ForkedError
-from crdtpubsub.runtime.operations.surveys import NodeReport
-from crdtpubsub.wire.messages import StatsReply
+from crdtpubsub.internal import NodeReport, StatsReply, asyncio_version, check_flag, survey_nodes
 
 try:
     from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -193,7 +188,7 @@ class NodeCollector(Collector):
         return [*_families((), {(): self._node.stats()})]
 
     def _of_host(self) -> list[Metric]:
-        node = self._node._node if isinstance(self._node, SyncNode) else self._node  # noqa: SLF001
+        node = asyncio_version(self._node)
         reports = run(survey_nodes(node, ANSWER_S, same_host=True, census=True))
         zeros = dict.fromkeys(node.stats().counters, 0)
         stats = {_labels(x): _stats(x.reply, zeros) for x in reports if x.reply is not None}

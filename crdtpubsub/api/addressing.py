@@ -7,9 +7,9 @@ from math import ceil
 
 from crdtpubsub.api.client import Client
 from crdtpubsub.api.types import Address, Member, check_recipient
-from crdtpubsub.api.validation import check_seconds
+from crdtpubsub.arguments.validation import check_seconds
+from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.errors import ConfigError, short_repr
-from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire.limits import U32_MAX
 

@@ -7,14 +7,14 @@ from sys import maxsize
 
 from crdtpubsub.api.grace import GraceReader
 from crdtpubsub.api.types import Member, Peer, peers_of
-from crdtpubsub.api.validation import (
+from crdtpubsub.api.watch import Watch, WatchReader
+from crdtpubsub.arguments.validation import (
     check_interval,
     check_prefix,
     check_timeout,
     check_token,
 )
-from crdtpubsub.api.waits import run_steps
-from crdtpubsub.api.watch import Watch, WatchReader
+from crdtpubsub.calls.waits import run_steps
 from crdtpubsub.concurrency.waits import wait_until
 from crdtpubsub.crdt.token import Token
 from crdtpubsub.errors import ConfigError, QueueFullError, short_repr

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from crdtpubsub.api.scope_base import ScopeBase
 from crdtpubsub.api.types import Member
-from crdtpubsub.api.waits import wait_until_unneeded
+from crdtpubsub.calls.waits import wait_until_unneeded
 from crdtpubsub.concurrency.waits import yield_gil
 from crdtpubsub.runtime.operations.views import Views
 

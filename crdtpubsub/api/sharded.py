@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, Literal
 from crdtpubsub.api.client import Client
 from crdtpubsub.api.scope import Scope
 from crdtpubsub.api.types import Address, Member
-from crdtpubsub.api.validation import check_flag, check_timeout
-from crdtpubsub.api.waits import seconds_left, wait_for_nodes
 from crdtpubsub.api.watch import Change, Snapshot, Watch
+from crdtpubsub.arguments.validation import check_flag, check_timeout
+from crdtpubsub.calls.waits import seconds_left, wait_for_nodes
 from crdtpubsub.errors import ConfigError
 from crdtpubsub.names import NodeId, check_channel
 from crdtpubsub.runtime.operations.views import Views

@@ -11,7 +11,7 @@ from math import inf
 from typing import Final, Self
 
 from crdtpubsub.api.types import Member, member_maker
-from crdtpubsub.api.waits import wait_for_feed
+from crdtpubsub.calls.waits import wait_for_feed
 from crdtpubsub.concurrency.native import RLock
 from crdtpubsub.concurrency.waits import pause
 from crdtpubsub.crdt.delta import UNLISTED, MemberRow

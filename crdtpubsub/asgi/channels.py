@@ -10,9 +10,6 @@ from typing import Any, Final, TypeVar
 from urllib.parse import parse_qsl
 
 from crdtpubsub import Address, ConfigError, Member, Node, NoMembersError, Scope, names
-from crdtpubsub.api.joining import remove_within
-from crdtpubsub.api.starting import check_node
-from crdtpubsub.api.validation import check_interval
 from crdtpubsub.asgi import frames, removals
 from crdtpubsub.asgi.connection import Connection, Receive
 from crdtpubsub.asgi.lifespan import Application, serve_lifespan
@@ -25,7 +22,7 @@ from crdtpubsub.asgi.service import MET_S, Service
 from crdtpubsub.asgi.tasks import log
 from crdtpubsub.asgi.types import Authorize, Handler, OnLeave, Push
 from crdtpubsub.errors import short_repr
-from crdtpubsub.runtime.reports.throttle import Throttle
+from crdtpubsub.internal import Throttle, check_interval, check_node, remove_within
 from crdtpubsub.system import monotonic
 
 H = TypeVar("H", bound=Handler)

@@ -7,13 +7,12 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 from crdtpubsub import ClosedError, DrainError, Node
-from crdtpubsub.api.node import shared_nodes
 from crdtpubsub.asgi import shutdown
 from crdtpubsub.asgi.connection import Receive
 from crdtpubsub.asgi.outbox import Send
 from crdtpubsub.asgi.service import Service
 from crdtpubsub.asgi.tasks import log
-from crdtpubsub.runtime.lifecycle import install_uvicorn_hook
+from crdtpubsub.internal import install_uvicorn_hook, shared_nodes
 
 Application = Callable[[Any, Any, Any], Awaitable[None]]
 """An ASGI 3 application."""

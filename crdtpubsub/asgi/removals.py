@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from crdtpubsub import Member, Message, Node, NoMembersError, PayloadError, Scope, UnreachableError
-from crdtpubsub.api.joining import is_out_of_reach, warn_of_unknown_members
 from crdtpubsub.asgi.tasks import log
+from crdtpubsub.internal import is_out_of_reach, warn_of_unknown_members
 from crdtpubsub.system import monotonic
 
 REMOVALS: Final = "crdtpubsub.asgi.removals"

@@ -9,15 +9,13 @@ from contextlib import contextmanager, suppress
 from typing import Final, Protocol
 
 from crdtpubsub import Change, ClosedError, CrdtPubSubError, Exit, Message, Node, Scope, Snapshot
-from crdtpubsub.api.grace import identify_by
-from crdtpubsub.api.joining import join_and_wait
 from crdtpubsub.asgi import frames, removals
 from crdtpubsub.asgi.outbox import SEND_BYTES, Outbox
 from crdtpubsub.asgi.people import MemberId, People, identity_of
 from crdtpubsub.asgi.removals import REMOVALS, Attempt, Rejoins
 from crdtpubsub.asgi.tasks import Tasks, log
 from crdtpubsub.asgi.types import Presence
-from crdtpubsub.runtime.reports.throttle import Throttle
+from crdtpubsub.internal import Throttle, identify_by, join_and_wait
 
 MERGE_S: Final = 0.05
 """The window for merging presence changes: when a worker dies, all its users return at once."""

@@ -20,7 +20,7 @@ from typing import Any, Final, Protocol
 
 from crdtpubsub.asgi.service import Service
 from crdtpubsub.asgi.tasks import log
-from crdtpubsub.runtime.reports.throttle import Throttle
+from crdtpubsub.internal import Throttle
 from crdtpubsub.support.private_parts import private_attribute
 
 LEAVE_S: Final = 5.0

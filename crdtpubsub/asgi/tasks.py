@@ -7,7 +7,7 @@ from collections.abc import Coroutine
 from contextvars import Context
 from typing import Any, Final
 
-from crdtpubsub.runtime.reports.logs import child_log
+from crdtpubsub.internal import child_log
 
 log: Final = child_log("asgi")
 

@@ -21,7 +21,7 @@ from crdtpubsub import (
     Unanswered,
     system,
 )
-from crdtpubsub.api.validation import read_seeds
+from crdtpubsub.arguments.validation import read_seeds
 from crdtpubsub.cli.container import is_of_service
 from crdtpubsub.cli.options import Subparsers
 from crdtpubsub.cli.output import print_json, print_line

@@ -6,13 +6,13 @@ import argparse
 from typing import Final
 
 from crdtpubsub import ConfigError, Node, PayloadError, PayloadTooLargeError, Receipt, system
-from crdtpubsub.api.starting import confirmed, is_discovering, knows_groups
 from crdtpubsub.cli import stdin
 from crdtpubsub.cli.options import Subparsers
 from crdtpubsub.cli.output import notify, print_json, print_line
 from crdtpubsub.cli.payload import add_data, payload, read_message
 from crdtpubsub.cli.progress import Bar
 from crdtpubsub.cli.session import add_verb, joined, patience_s, poll, wait_for_link, warn_of_silent
+from crdtpubsub.internal.starting import confirmed, is_discovering, knows_groups
 from crdtpubsub.names import DEFAULT_SCOPE, check_channel
 from crdtpubsub.support.text import trim
 from crdtpubsub.system import monotonic

@@ -20,9 +20,9 @@ from crdtpubsub import (
     Node,
     system,
 )
-from crdtpubsub.api.environment import make_from_environment, read_environment
-from crdtpubsub.api.secret_reader import Secrets, read_secret_file
-from crdtpubsub.api.validation import read_bind, read_seeds
+from crdtpubsub.arguments.environment import make_from_environment, read_environment
+from crdtpubsub.arguments.secret_reader import Secrets, read_secret_file
+from crdtpubsub.arguments.validation import read_bind, read_seeds
 from crdtpubsub.cli.container import own_endpoints, service_endpoint
 from crdtpubsub.cli.options import EXITS, Subparsers, number, verb_parser, wrap_help
 from crdtpubsub.cli.output import notify

@@ -8,7 +8,7 @@ import warnings
 from typing import Final
 
 from crdtpubsub import Client, Exit, Message, Node, PayloadError, QueueFullError, Subscription
-from crdtpubsub.api.patterns import literal_wildcards
+from crdtpubsub.arguments.patterns import literal_wildcards
 from crdtpubsub.cli.options import Subparsers, valid_name, whole
 from crdtpubsub.cli.output import notify, print_json, printable
 from crdtpubsub.cli.session import TIMEOUT_S, add_verb, joined, patience_s, warn_if_alone

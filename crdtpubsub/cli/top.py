@@ -10,13 +10,13 @@ from collections import Counter
 from typing import Any, Final
 
 from crdtpubsub import Node
-from crdtpubsub.api.starting import catch_up
-from crdtpubsub.api.survey import survey_nodes
 from crdtpubsub.api.types import process_fields
 from crdtpubsub.cli.options import Subparsers, number, whole
 from crdtpubsub.cli.output import print_json
 from crdtpubsub.cli.session import add_verb, expects_peers, joined, wait_for_peers
 from crdtpubsub.cli.top_screen import Sample, screen
+from crdtpubsub.internal.starting import catch_up
+from crdtpubsub.internal.survey import survey_nodes
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.runtime.operations.surveys import NodeReport
 from crdtpubsub.system import monotonic

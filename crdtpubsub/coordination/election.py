@@ -19,14 +19,20 @@ from crdtpubsub import (
     SyncNode,
     SyncScope,
 )
-from crdtpubsub.api.sync import copy_docstrings_from
-from crdtpubsub.api.validation import check_handler, check_interval, check_timeout, is_whole
 from crdtpubsub.concurrency.threads import run
 from crdtpubsub.concurrency.waits import loop_here, wait_until
 from crdtpubsub.coordination.election_job import GuardedJob
 from crdtpubsub.coordination.election_rules import Lease
 from crdtpubsub.coordination.election_thread import ElectionThread, log
 from crdtpubsub.errors import short_repr
+from crdtpubsub.internal import (
+    asyncio_version,
+    check_handler,
+    check_interval,
+    check_timeout,
+    copy_docstrings_from,
+    is_whole,
+)
 from crdtpubsub.names import check_channel, check_label
 
 _PREFIX: Final = "election:"
@@ -293,7 +299,7 @@ class SyncElection:
                 f"node must be a SyncNode or a SyncScope, got {short_repr(node)}; asyncio code "
                 "uses Election"
             )
-        twin: Any = node._base  # noqa: SLF001  (the asyncio twin of the node)
+        twin: Any = asyncio_version(node)
         self._election = Election(twin, name, quorum=quorum, grace_s=grace_s)
 
     def __repr__(self) -> str:

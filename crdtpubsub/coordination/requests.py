@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Coroutine, Generator, Mapping
 from typing import Any, overload
 
 from crdtpubsub import Client, Member, Message, Node, Scope, SyncClient, SyncNode, SyncScope
-from crdtpubsub.api.scatter import Scatter
+from crdtpubsub.internal import Scatter
 
 
 @overload

@@ -15,16 +15,13 @@ from channels.exceptions import ChannelFull, InvalidChannelLayerError, MessageTo
 from channels.layers import BaseChannelLayer
 
 from crdtpubsub import ClosedError, ConfigError, ForkedError, Node, PayloadTooLargeError, Scope
-from crdtpubsub.api.sharded import ShardedScope
-from crdtpubsub.api.starting import check_node
 from crdtpubsub.concurrency.threads import run
 from crdtpubsub.django.addressing import SUFFIX_DIGITS, scope_name
 from crdtpubsub.django.inbox import Inbox
 from crdtpubsub.django.local import LocalLayer, close_dropped, drop
 from crdtpubsub.django.ports import shared_node
+from crdtpubsub.internal import PAYLOAD_BYTES_MAX, ShardedScope, check_node, pack, unpack
 from crdtpubsub.support.requirements import require_version
-from crdtpubsub.wire.limits import PAYLOAD_BYTES_MAX
-from crdtpubsub.wire.payload import pack, unpack
 
 require_version("crdtpubsub.django.ChannelLayer", "channels", "4.0")
 

@@ -6,12 +6,11 @@ from collections.abc import Callable
 from functools import partial
 
 from crdtpubsub import Outcome, Scope
-from crdtpubsub.api.starting import wait_until_known
 from crdtpubsub.django.addressing import READERS
 from crdtpubsub.django.isolation import Isolation, log
 from crdtpubsub.django.kept import Kept, KeptMessages
 from crdtpubsub.django.peers import Peers
-from crdtpubsub.runtime.reports.throttle import Throttle
+from crdtpubsub.internal import Throttle, wait_until_known
 from crdtpubsub.system import monotonic
 
 

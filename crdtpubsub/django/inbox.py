@@ -10,8 +10,8 @@ from typing import Any, Final, Literal
 from weakref import ref
 
 from crdtpubsub import Client, Exit, Message
-from crdtpubsub.api.undelivered import losses_of
 from crdtpubsub.django.addressing import GROUP_OF_DIRECT
+from crdtpubsub.internal import losses_of
 from crdtpubsub.support.private_parts import warn_of_missing
 from crdtpubsub.system import monotonic
 

@@ -8,14 +8,13 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from crdtpubsub import Client, ClosedError, Message, Scope
-from crdtpubsub.api.undelivered import gap_warning
 from crdtpubsub.concurrency.native import RLock
 from crdtpubsub.concurrency.threads import run
 from crdtpubsub.django.addressing import GROUP, GROUP_OF_LAPSED, SERVERS, lapsed_id
 from crdtpubsub.django.inbox import Inbox
 from crdtpubsub.django.isolation import log
 from crdtpubsub.django.kept import Kept
-from crdtpubsub.runtime.reports.throttle import Throttle
+from crdtpubsub.internal import Throttle, gap_warning
 from crdtpubsub.system import monotonic
 
 LAPSED_MAX: Final = 10_000

@@ -5,16 +5,16 @@ from __future__ import annotations
 from typing import Final
 
 from crdtpubsub import Peer, Scope
-from crdtpubsub.api.starting import has_receivers
-from crdtpubsub.api.undelivered import (
+from crdtpubsub.django.addressing import GROUP, SERVERS, prefix_of
+from crdtpubsub.internal import (
     Reach,
+    Throttle,
     causes_of_isolation,
+    child_log,
+    has_receivers,
     is_open_on_a_peer,
     scopes_of_peers,
 )
-from crdtpubsub.django.addressing import GROUP, SERVERS, prefix_of
-from crdtpubsub.runtime.reports.logs import child_log
-from crdtpubsub.runtime.reports.throttle import Throttle
 
 log: Final = child_log("django")
 

@@ -15,13 +15,13 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from crdtpubsub import Client, ClosedError, ConfigError, NotSeenError, Scope
-from crdtpubsub.api.joining import hung_peers
 from crdtpubsub.concurrency.native import RLock
 from crdtpubsub.concurrency.threads import run
 from crdtpubsub.django.addressing import GROUP_OF_DIRECT, GROUP_OF_NORMAL, READERS
 from crdtpubsub.django.inbox import Inbox
 from crdtpubsub.django.inboxes import Inboxes
 from crdtpubsub.django.recipients import may_lack_members
+from crdtpubsub.internal import hung_peers
 from crdtpubsub.system import monotonic
 
 RETIRE_S: Final = 0.5

@@ -7,9 +7,15 @@ from math import inf
 from typing import Final
 
 from crdtpubsub import Address, NodeId, Outcome, QueueFullError, Receipt, Scope
-from crdtpubsub.api.joining import ask_hung_peers, hung_peers, skip_peers
-from crdtpubsub.api.starting import confirm_or_hold, confirmed_or_silent, wait_for_links
 from crdtpubsub.django.isolation import log
+from crdtpubsub.internal import (
+    ask_hung_peers,
+    confirm_or_hold,
+    confirmed_or_silent,
+    hung_peers,
+    skip_peers,
+    wait_for_links,
+)
 from crdtpubsub.system import monotonic
 
 START_S: Final = 0.6

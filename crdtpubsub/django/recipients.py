@@ -10,9 +10,9 @@ from collections import Counter
 from typing import NamedTuple
 
 from crdtpubsub import Address, Scope
-from crdtpubsub.api.starting import is_discovering, is_loading_members
 from crdtpubsub.django.addressing import GROUP_OF_DIRECT, GROUP_OF_NORMAL, READERS
 from crdtpubsub.django.kept import KeptMessages
+from crdtpubsub.internal import is_discovering, is_loading_members
 
 
 class Recipients(NamedTuple):

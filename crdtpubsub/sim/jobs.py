@@ -14,15 +14,15 @@ from random import Random
 from typing import Final
 
 from crdtpubsub.crdt.delta import PATTERN
+from crdtpubsub.delivery.buffers.admission import Waits
+from crdtpubsub.delivery.buffers.queues import Turn
+from crdtpubsub.delivery.outgoing import Outgoing
+from crdtpubsub.delivery.receipt import Receipt
+from crdtpubsub.delivery.responses.requests import PendingRequest
+from crdtpubsub.delivery.responses.ticket import Ticket
 from crdtpubsub.engine.membership.peers import PeerState
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.errors import NoMembersError, QueueFullError, UnreachableError
-from crdtpubsub.links.admission import Waits
-from crdtpubsub.links.outgoing import Outgoing
-from crdtpubsub.links.queues import Turn
-from crdtpubsub.links.receipt import Receipt
-from crdtpubsub.links.requests import PendingRequest
-from crdtpubsub.links.ticket import Ticket
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim.process import Process
 from crdtpubsub.sim.world import World

@@ -8,8 +8,8 @@ from random import Random
 from typing import Final
 
 from crdtpubsub.crdt.intervals import contains
+from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.errors import QueueFullError
-from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim.process import Process
 from crdtpubsub.sim.world import World

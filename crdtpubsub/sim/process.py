@@ -11,6 +11,18 @@ from random import Random
 from typing import Any, Final, NoReturn, Protocol
 
 from crdtpubsub.config import Config
+from crdtpubsub.delivery.buffers.admission import Waits
+from crdtpubsub.delivery.buffers.batch import discard
+from crdtpubsub.delivery.buffers.sender import Sender
+from crdtpubsub.delivery.buffers.streams import SendCounters
+from crdtpubsub.delivery.dispatcher import Dispatcher
+from crdtpubsub.delivery.driver import Waiter
+from crdtpubsub.delivery.outgoing import Outgoing
+from crdtpubsub.delivery.performer import Performer
+from crdtpubsub.delivery.receipt import Receipt
+from crdtpubsub.delivery.responses.requests import PendingRequest
+from crdtpubsub.delivery.responses.ticket import Ticket
+from crdtpubsub.delivery.slicing import slices
 from crdtpubsub.engine.effects import (
     Changed,
     Connect,
@@ -35,18 +47,6 @@ from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.engine.messaging.queue_groups import GroupMember
 from crdtpubsub.engine.replication.replication import Replication
 from crdtpubsub.errors import CrdtPubSubError, WireError
-from crdtpubsub.links.admission import Waits
-from crdtpubsub.links.batch import discard
-from crdtpubsub.links.dispatcher import Dispatcher
-from crdtpubsub.links.driver import Waiter
-from crdtpubsub.links.outgoing import Outgoing
-from crdtpubsub.links.performer import Performer
-from crdtpubsub.links.receipt import Receipt
-from crdtpubsub.links.requests import PendingRequest
-from crdtpubsub.links.sender import Sender
-from crdtpubsub.links.slicing import slices
-from crdtpubsub.links.streams import SendCounters
-from crdtpubsub.links.ticket import Ticket
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim.cpu import Cpu, cost_s
 from crdtpubsub.support.version import VERSION

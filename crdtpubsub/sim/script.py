@@ -9,7 +9,7 @@ from typing import Final
 
 from crdtpubsub.config import Config
 from crdtpubsub.crdt.delta import HIDDEN, PATTERN
-from crdtpubsub.links.outgoing import Outgoing
+from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.sim.checks import Violation
 from crdtpubsub.sim.fault_injector import SIDE, FaultInjector

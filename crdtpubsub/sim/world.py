@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Final, TypeVar
 
 from crdtpubsub.config import Config
 from crdtpubsub.crdt.intervals import EMPTY, Ranges, union
-from crdtpubsub.links.outgoing import Outgoing
+from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.names import DECLARATION, DEFAULT_SCOPE, NodeId
 from crdtpubsub.sim.checks import Checks
 from crdtpubsub.sim.faults import CALM, Weather

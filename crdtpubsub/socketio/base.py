@@ -27,15 +27,25 @@ from crdtpubsub import (
     SyncScope,
     WouldBlockError,
 )
-from crdtpubsub.api.joining import join_and_wait
-from crdtpubsub.api.node import LOOPBACK
-from crdtpubsub.api.starting import catch_up, check_node, has_receivers, publish_and_flush
-from crdtpubsub.api.undelivered import Reach, causes_of_isolation, gap_warning
 from crdtpubsub.concurrency.native import refuse_eventlet
 from crdtpubsub.errors import short_repr
+from crdtpubsub.internal import (
+    LOOPBACK,
+    Reach,
+    Throttle,
+    asyncio_version,
+    blocking_version,
+    catch_up,
+    causes_of_isolation,
+    check_node,
+    child_log,
+    gap_warning,
+    has_receivers,
+    job_flusher_of,
+    join_and_wait,
+    publish_and_flush,
+)
 from crdtpubsub.names import quote
-from crdtpubsub.runtime.reports.logs import child_log
-from crdtpubsub.runtime.reports.throttle import Throttle
 from crdtpubsub.socketio.sessions import Sessions, find_sessions, node_lock
 from crdtpubsub.support.text import escape
 
@@ -117,7 +127,7 @@ class Base(BaseManager):
         Node(**checked)
         super().__init__(channel=channel, write_only=write_only, logger=logger)
         self.json = json or getattr(self, "json", default_json)  # python-socketio 5.16.0 has none
-        self._given: Any = node._base if isinstance(node, SyncNode | SyncScope) else node  # noqa: SLF001
+        self._given: Any = None if node is None else asyncio_version(node)
         self._options = options
         self._listens = False
         self._state: NodeState | None = None
@@ -208,7 +218,7 @@ class Base(BaseManager):
         Raises:
             DrainError: a server has not acknowledged the event yet.
         """
-        if scope.node._job_flusher is None:  # noqa: SLF001
+        if job_flusher_of(scope.node) is None:
             receipt = await publish_and_flush(scope, EMITS, text, _FLUSH_S)
         else:
             receipt = await scope.publish(EMITS, text)  # in an RQ job, this waits as `close` does
@@ -224,7 +234,7 @@ class Base(BaseManager):
     def _open_sessions(self, state: NodeState) -> SyncScope:
         """Open the lists of sessions, on the node of this manager."""
         # python-socketio changes rooms in methods that cannot await.
-        node = SyncNode.__new__(SyncNode)._twin_of(state.node)  # noqa: SLF001
+        node = blocking_version(state.node)
         if isinstance(self._given, Scope):
             scope = node.scope(quote(f"{self._given.name}.socketio-sessions"))
         else:

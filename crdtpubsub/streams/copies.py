@@ -13,8 +13,7 @@ from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
 from crdtpubsub import Address, ClosedError, QueueFullError, RemoteError, UnreachableError
-from crdtpubsub.runtime.reports.logs import child_log
-from crdtpubsub.runtime.reports.throttle import Throttle
+from crdtpubsub.internal import Throttle, child_log
 from crdtpubsub.streams.directory import KEEPERS, newest
 from crdtpubsub.streams.placement import Keepers
 from crdtpubsub.streams.store import SHARE, Block, Log, Store, size_of

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from crdtpubsub.concurrency.waits import next_signal
-from crdtpubsub.runtime.reports.throttle import Throttle
+from crdtpubsub.internal import Throttle
 from crdtpubsub.streams.copies import logger
 from crdtpubsub.streams.store import Block, Log, Store
 from crdtpubsub.system import monotonic

@@ -27,6 +27,7 @@ from crdtpubsub import (
 from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.concurrency.native import thread
 from crdtpubsub.concurrency.waits import next_signal, wait_until
+from crdtpubsub.internal import open_client, runtime_of
 from crdtpubsub.names import STREAMS_SCOPE
 from crdtpubsub.streams import directory
 from crdtpubsub.streams.copies import Copies, logger
@@ -55,10 +56,10 @@ class Service:
     def __init__(self, node: Node) -> None:
         self.scope = node.scope(STREAMS_SCOPE)
         # A drain ends its membership among the keepers, and requests still reach its address.
-        self._client = self.scope._open_client(outlives_drain=node.draining)  # noqa: SLF001
+        self._client = open_client(self.scope, outlives_drain=node.draining)
         self.store = Store(self.scope, self._client.address)
         self.handover = Handover(self.store)
-        self.runtime = node._runtime  # noqa: SLF001  (the API has no hooks, and no dead peers)
+        self.runtime = runtime_of(node)
         self._pid = os.getpid()
         self._changed: dict[Log, None] = {}
         self._closed_blocks = deque[Block]()
@@ -69,7 +70,7 @@ class Service:
     @classmethod
     async def of(cls, node: Node) -> Service:
         """Return the service of a node; start it if there is none."""
-        runtime = node._runtime  # noqa: SLF001
+        runtime = runtime_of(node)
         runtime.status.check()
         service: Service | None = runtime.singletons.get(cls)
         if service is None:

@@ -15,6 +15,7 @@ from typing import Final
 from crdtpubsub import Address, Client, ClosedError, QueueFullError, Scope
 from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.concurrency.native import RLock
+from crdtpubsub.internal import open_client
 from crdtpubsub.streams.directory import listing_id
 
 ENTRY_BYTES: Final = 64
@@ -224,9 +225,8 @@ class Store:
                 self._remove(old)
             self.logs[log.channel] = log
             log.charge()
-        log.listing = self.scope._open_client(  # noqa: SLF001  (`client` lacks this option)
-            listing_id(log.epoch, self.address, log.origin), max_pending=0, outlives_drain=True
-        )
+        id = listing_id(log.epoch, self.address, log.origin)
+        log.listing = open_client(self.scope, id, max_pending=0, outlives_drain=True)
         with suppress(ClosedError):  # another thread has dropped `log`
             await log.listing.join(log.channel)
         for each in (old, log):  # another thread may have dropped `log` before it had a listing

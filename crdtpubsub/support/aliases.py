@@ -14,12 +14,13 @@ MOVED: Final = {
     "api.sync_overlay": "api.sync",
     "client": "api.client",
     "engine.outcome": "engine.messaging.outcome",
+    "links.receipt": "delivery.receipt",
     "node": "api.node",
     "reading": "api.sync",
     "runtime.limits": "runtime.reports.notices",
     "runtime.message": "runtime.clients.message",
     "runtime.notices": "runtime.reports.notices",
-    "runtime.receipts": "links.receipt",
+    "runtime.receipts": "delivery.receipt",
     "runtime.requests": "runtime.operations.requests",
     "scope": "api.scope",
     "sync": "api.sync",
@@ -31,6 +32,8 @@ MOVED: Final = {
 """Old name -> new name, within this package."""
 
 _PREFIX: Final = "crdtpubsub."
+_EMPTIED: Final = "crdtpubsub.links"
+"""This package now has only its names in `MOVED`."""
 
 
 class _OldNames:
@@ -40,6 +43,8 @@ class _OldNames:
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         del path, target
+        if fullname == _EMPTIED:
+            return ModuleSpec(fullname, None, is_package=True)
         moved = fullname.startswith(_PREFIX) and fullname.removeprefix(_PREFIX) in MOVED
         return ModuleSpec(fullname, self) if moved else None  # type: ignore[arg-type]
 

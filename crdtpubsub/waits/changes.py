@@ -9,11 +9,11 @@ from math import inf
 from typing import Final
 
 from crdtpubsub.crdt.token import Token
+from crdtpubsub.delivery.dispatcher import Dispatcher
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.membership.peers import Peer
 from crdtpubsub.engine.replication.queries import Query
 from crdtpubsub.errors import NotSeenError
-from crdtpubsub.links.dispatcher import Dispatcher
 from crdtpubsub.waits.members import NODES, MemberWait
 from crdtpubsub.waits.steps import Steps, deadline, wait_until
 

@@ -12,8 +12,8 @@ from math import inf
 from typing import Final
 
 from crdtpubsub.crdt.token import Token
+from crdtpubsub.delivery.dispatcher import Dispatcher
 from crdtpubsub.errors import ClosedError
-from crdtpubsub.links.dispatcher import Dispatcher
 from crdtpubsub.names import NodeId
 from crdtpubsub.waits.changes import seen_by_linked
 from crdtpubsub.waits.steps import Steps, deadline

@@ -11,9 +11,9 @@ from collections.abc import Callable, Container
 from math import inf
 from typing import Final, NamedTuple
 
+from crdtpubsub.delivery.dispatcher import Dispatcher
 from crdtpubsub.engine.messaging.queue_groups import NO_GROUP, GroupMember
 from crdtpubsub.engine.replication.unknown import Need, Unknown
-from crdtpubsub.links.dispatcher import Dispatcher
 from crdtpubsub.names import NodeId
 from crdtpubsub.waits.steps import Steps, deadline
 

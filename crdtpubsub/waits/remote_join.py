@@ -6,11 +6,11 @@ from math import inf
 from typing import Final
 
 from crdtpubsub.crdt.delta import UNLISTED
+from crdtpubsub.delivery.dispatcher import Dispatcher
+from crdtpubsub.delivery.outgoing import Outgoing
+from crdtpubsub.delivery.responses.requests import PendingRequest
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.engine.replication.join_acks import HUNG_S
-from crdtpubsub.links.dispatcher import Dispatcher
-from crdtpubsub.links.outgoing import Outgoing
-from crdtpubsub.links.requests import PendingRequest
 from crdtpubsub.waits.digests import CatchUp
 from crdtpubsub.waits.members import CLIENT, MemberWait
 from crdtpubsub.waits.steps import Steps

@@ -1,7 +1,7 @@
 """One call of `leave`, `leave_many` or `del_channel`. It has three phases for each owner:
 
     learn    wait until the owner's members are known; no owner delays another
-    send     queue the removal behind the earlier messages: see `links/removals.py`
+    send     queue the removal behind the earlier messages: see `delivery/ordering/removals.py`
     confirm  wait until the owner has applied it, so that a later join there is a new membership
 
 If the call is cancelled, what it has sent still takes effect.
@@ -14,10 +14,10 @@ from collections.abc import Collection, Iterator, Sequence
 from crdtpubsub.crdt.delta import PATTERN
 from crdtpubsub.crdt.intervals import EMPTY, Ranges, from_seqs
 from crdtpubsub.crdt.token import Token, Writes
+from crdtpubsub.delivery.dispatcher import Dispatcher
+from crdtpubsub.delivery.ordering.removals import WAIT_MAX_S, PendingRemoval
 from crdtpubsub.engine.replication.queries import Query
 from crdtpubsub.engine.replication.unknown import Need
-from crdtpubsub.links.dispatcher import Dispatcher
-from crdtpubsub.links.removals import WAIT_MAX_S, PendingRemoval
 from crdtpubsub.names import DECLARATION, NodeId
 from crdtpubsub.waits.steps import CONTINUE, Steps, wait_until
 from crdtpubsub.wire.messages import KNOWS_REMOVAL

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from crdtpubsub import DrainError, Exit, Node, Outcome
-from crdtpubsub.api import draining
+from crdtpubsub.calls import draining
 from crdtpubsub.coordination import request_all
 from crdtpubsub.engine.membership import brokered as brokered_module
 from crdtpubsub.engine.membership import discovery

@@ -20,7 +20,7 @@ import ctypes, os, signal, sys, threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from crdtpubsub import ForkedError, SyncNode
-from crdtpubsub.runtime.uwsgi import pause_io_thread
+from crdtpubsub.hosts.uwsgi import pause_io_thread
 
 def open_files():
     return {os.readlink(path) for path in Path("/proc/self/fd").iterdir() if path.exists()}

@@ -17,6 +17,7 @@ from crdtpubsub.crdt.intervals import Ranges
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.crdt.seq_index import SeqIndex
 from crdtpubsub.crdt.token import Writes
+from crdtpubsub.delivery.slicing import slices
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
@@ -25,7 +26,6 @@ from crdtpubsub.engine.membership.handshake import MINE_MAX
 from crdtpubsub.engine.membership.peers import WELCOMES_PER_S, is_local
 from crdtpubsub.engine.messaging.accounting import OVERRULED_S
 from crdtpubsub.engine.replication.antientropy import SEGMENT_SEQS, SEGMENTS_MAX, segment_count
-from crdtpubsub.links.slicing import slices
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.messages import ANYBODY, RESENT, RESUMES, Frame, Header, NodeInfo

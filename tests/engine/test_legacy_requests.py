@@ -6,11 +6,11 @@ from unittest.mock import Mock
 
 import pytest
 
+from crdtpubsub.delivery.receiver import Receiver
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine, NoClients
 from crdtpubsub.engine.messaging.invitations import INVITE_COST
-from crdtpubsub.links.receiver import Receiver
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.messages import REFUSALS, Frame, Header

@@ -6,10 +6,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from crdtpubsub.delivery.receiver import Receiver
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine.engine import NoClients
 from crdtpubsub.engine.messaging.invitations import INVITE_COST
-from crdtpubsub.links.receiver import Receiver
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.envelope import REPLY_ENVELOPE, envelope_of

@@ -19,6 +19,9 @@ from typing import Any, Final
 from crdtpubsub.config import Config
 from crdtpubsub.crdt.admission import JUMP_MAX, RANGES_MAX
 from crdtpubsub.crdt.intervals import Ranges
+from crdtpubsub.delivery.buffers.outbox import URGENT, Outbox
+from crdtpubsub.delivery.receiver import Receiver
+from crdtpubsub.delivery.slicing import slices
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
@@ -27,9 +30,6 @@ from crdtpubsub.engine.membership.handshake import MINE_MAX
 from crdtpubsub.engine.membership.holds import SKIPPED_MAX
 from crdtpubsub.engine.membership.relays import RELAYING_MAX
 from crdtpubsub.engine.messaging.accounting import STRANGERS_MAX
-from crdtpubsub.links.outbox import URGENT, Outbox
-from crdtpubsub.links.receiver import Receiver
-from crdtpubsub.links.slicing import slices
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.assembly import Assemblies
@@ -39,8 +39,8 @@ from crdtpubsub.wire.envelope import envelope_of
 from crdtpubsub.wire.errors import FrameError
 from crdtpubsub.wire.header import SEQ_MASK
 from crdtpubsub.wire.messages import ANYBODY, Frame, Header, Message, NodeInfo
+from tests.delivery.helpers import gossip, send_counters, unbound_outbox
 from tests.fuzz.corpus import CLUSTER, EXAMPLES, encode, messages, spoil
-from tests.links.helpers import gossip, send_counters, unbound_outbox
 from tests.support.frames import header_bytes
 from tests.support.internals import cluster_of, liveness_of, replication_of
 

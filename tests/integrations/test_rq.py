@@ -11,9 +11,9 @@ from typing import Final
 import pytest
 
 from crdtpubsub import Exit, SyncNode
-from crdtpubsub.api import rq as job_flushing
 from crdtpubsub.api.node import other_shared_nodes, shared_nodes
-from crdtpubsub.runtime import lifecycle
+from crdtpubsub.hosts import lifecycle
+from crdtpubsub.hosts import rq as job_flushing
 from tests.integrations.receivers import RECEIVERS, SENDERS
 from tests.support.brokers import Broker
 from tests.support.forking import python

@@ -14,7 +14,17 @@ import crdtpubsub
 from crdtpubsub.runtime.reports import counters
 
 PACKAGE: Final = Path(crdtpubsub.__file__).parent
-LAYERS: Final = ("api", "engine", "links", "runtime", "waits", "wire")
+LAYERS: Final = (
+    "api",
+    "calls",
+    "delivery",
+    "engine",
+    "hosts",
+    "internal",
+    "runtime",
+    "waits",
+    "wire",
+)
 
 COMPUTED: Final = {
     # Parameters of the functions whose calls `_sites` reads.

@@ -14,7 +14,8 @@ PACKAGE = Path(__file__).resolve().parents[2] / "crdtpubsub"
 def test_api_uses_neither_the_lock_nor_the_engine() -> None:
     uses = [
         f"{path.name}:{node.lineno}: .{node.attr}"
-        for path in PACKAGE.glob("api/*.py")
+        for package in ("api", "arguments", "calls", "hosts", "internal")
+        for path in PACKAGE.glob(f"{package}/*.py")
         for node in ast.walk(ast.parse(path.read_text("utf-8")))
         if isinstance(node, ast.Attribute) and node.attr.strip("_") in ("core", "engine", "lock")
     ]

@@ -17,7 +17,7 @@ import pytest
 
 from crdtpubsub import Message, Node, Receipt, SyncClient, SyncNode
 from crdtpubsub.concurrency.threads import run
-from crdtpubsub.links.driver import Waiter
+from crdtpubsub.delivery.driver import Waiter
 from crdtpubsub.runtime.core import Core
 from crdtpubsub.transport.zmq import ZmqTransport
 from tests.robustness.test_interrupts import PLACES_MIN, SPARED, check

@@ -10,8 +10,8 @@ from itertools import count
 import pytest
 
 from crdtpubsub import LIMITS, Node
+from crdtpubsub.delivery.buffers.outbox import URGENT_MAX
 from crdtpubsub.engine.membership.peers import PeerState
-from crdtpubsub.links.outbox import URGENT_MAX
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.runtime.clients.mailbox import Mailbox
 from crdtpubsub.wire.envelope import envelope_of

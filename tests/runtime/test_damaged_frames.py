@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from crdtpubsub.links import sender
+from crdtpubsub.delivery.buffers import sender
 from crdtpubsub.wire.encode import Encoder
 from crdtpubsub.wire.header import pack_ends
 from crdtpubsub.wire.messages import GAP_STEP, RESENT, RETAINED, Message, Terms

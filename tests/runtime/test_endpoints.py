@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from crdtpubsub import ConfigError, Node
-from crdtpubsub.api.validation import read_seeds, split_seeds
+from crdtpubsub.arguments.validation import read_seeds, split_seeds
 from crdtpubsub.transport.endpoints import (
     PortError,
     each_port,

@@ -12,7 +12,7 @@ from typing import Any, Final
 import pytest
 
 from crdtpubsub import ConfigError
-from crdtpubsub.api.environment import make_from_environment, read_environment
+from crdtpubsub.arguments.environment import make_from_environment, read_environment
 from crdtpubsub.runtime.io.addresses import cover_first_port
 from crdtpubsub.transport.zmq import ZmqTransport
 from tests.api.test_from_env import SECRET

@@ -10,12 +10,12 @@ import pytest
 
 from crdtpubsub import Config, NodeId
 from crdtpubsub.crdt.memberset import MemberSet
+from crdtpubsub.delivery.outgoing import Outgoing
+from crdtpubsub.delivery.responses.requests import PendingRequest
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.membership.cluster import FORMING_PEERS
 from crdtpubsub.engine.membership.peers import PeerState
 from crdtpubsub.engine.messaging.accounting import numbered
-from crdtpubsub.links.outgoing import Outgoing
-from crdtpubsub.links.requests import PendingRequest
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.runtime.clients.mailbox import Mailbox
 from crdtpubsub.runtime.io import thread as loop

@@ -8,7 +8,6 @@ import threading
 
 import pytest
 
-import crdtpubsub.runtime.runtime as runtime_module
 from crdtpubsub import (
     ClosedError,
     Lost,
@@ -42,7 +41,7 @@ def test_close_just_before_the_thread_runs_returns(
         closer.start()
         wait_until(lambda: runtime.status.closing and runtime.end_bell)
 
-    monkeypatch.setattr(runtime_module, "register_started", close_meanwhile)
+    monkeypatch.setattr("crdtpubsub.api.node.register_started", close_meanwhile)
     with pytest.raises(ClosedError):
         node.start()
     closer.join(WAIT_S)

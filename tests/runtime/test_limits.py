@@ -12,10 +12,10 @@ import pytest
 import zmq
 
 from crdtpubsub import LIMITS, Config, LimitReached, Node, NodeId, QueueFullError
+from crdtpubsub.delivery.buffers.outbox import URGENT_MAX
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.membership.allowance import BURST
 from crdtpubsub.engine.replication import scopes
-from crdtpubsub.links.outbox import URGENT_MAX
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.transport import accept
 from crdtpubsub.transport.zmq import ZmqTransport

@@ -25,9 +25,9 @@ from crdtpubsub import (
     Refused,
     SlowConsumer,
 )
+from crdtpubsub.delivery.buffers.entry import stand_in
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
-from crdtpubsub.links.entry import stand_in
 from crdtpubsub.runtime.reports.notices import FEED_MAX, NoticeBoard, Tallies
 from crdtpubsub.system import monotonic
 from tests.api.test_events import next_notice

@@ -15,8 +15,8 @@ import pytest
 
 from crdtpubsub import ConfigError, Message, Outcome, UnreachableError
 from crdtpubsub.api import requests
-from crdtpubsub.links.requests import PendingRequest
-from crdtpubsub.links.requests import Requests as LinkRequests
+from crdtpubsub.delivery.responses.requests import PendingRequest
+from crdtpubsub.delivery.responses.requests import Requests as LinkRequests
 from crdtpubsub.names import NodeId
 from crdtpubsub.runtime.clients.request import OpenRequest, RequestMessage
 from crdtpubsub.runtime.core import Core

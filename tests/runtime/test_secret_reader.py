@@ -11,8 +11,8 @@ from typing import Any, Final
 import pytest
 
 from crdtpubsub import ConfigError, Node
-from crdtpubsub.api.environment import read_environment
-from crdtpubsub.api.secret_reader import read_secret_file, read_secret_variable
+from crdtpubsub.arguments.environment import read_environment
+from crdtpubsub.arguments.secret_reader import read_secret_file, read_secret_variable
 from crdtpubsub.transport.security import CurveSecurity, SecretReadings
 from tests.support.coroutines import async_test
 from tests.support.nodes import until

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from crdtpubsub import ClosedError, Node
-from crdtpubsub.api.survey import survey_nodes
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.membership.allowance import BURST, STATS_COST, Allowance
 from crdtpubsub.engine.membership.clock import PULSE_S
+from crdtpubsub.internal.survey import survey_nodes
 from crdtpubsub.runtime.operations import surveys
 from crdtpubsub.runtime.operations.surveys import NodeReport
 from crdtpubsub.runtime.reports.traffic import CHANNELS_MAX, TrafficMeter

@@ -6,17 +6,17 @@ from random import Random
 import pytest
 
 from crdtpubsub import Config
+from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.engine.membership.brokered import Brokered
 from crdtpubsub.engine.membership.holds import Holds
 from crdtpubsub.engine.replication import replication
-from crdtpubsub.links.outgoing import Outgoing
-from crdtpubsub.sim.broker import BrokerWorld
 from crdtpubsub.sim.faults import Weather
 from crdtpubsub.sim.jobs import Work
 from crdtpubsub.sim.listeners import Listeners
 from tests.conftest import NIGHTLY, scaled
 from tests.sim.helpers import first_seeds, slow
 from tests.sim.pinned import VIOLATION
+from tests.sim.worlds.broker import BrokerWorld
 
 THRIFTY = Config(probe_interval_s=5.0, gossip_interval_s=10.0)
 

@@ -13,12 +13,11 @@ from random import Random
 import pytest
 
 from crdtpubsub.crdt.token import numbers
+from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.engine.replication.join_acks import JoinAcks
 from crdtpubsub.engine.replication.ledger import Ledger
 from crdtpubsub.engine.replication.scopes import ScopeState
-from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.sim import World
-from crdtpubsub.sim.broker import BrokerWorld
 from crdtpubsub.sim.faults import CutMode, Weather
 from crdtpubsub.sim.process import GUEST
 from crdtpubsub.sim.world import with_release
@@ -30,6 +29,7 @@ from crdtpubsub.waits.removal import Removal
 from tests.conftest import NIGHTLY, scaled
 from tests.sim.helpers import first_seeds
 from tests.sim.pinned import cases
+from tests.sim.worlds.broker import BrokerWorld
 
 SCOPE, USERS = "site", "users"
 CHANGES_PER_S = 40

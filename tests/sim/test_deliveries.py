@@ -7,14 +7,14 @@ from random import Random
 import pytest
 
 from crdtpubsub.config import Config
+from crdtpubsub.delivery.buffers.held import Held
+from crdtpubsub.delivery.buffers.streams import SendCounters, Stream
+from crdtpubsub.delivery.outgoing import Outgoing
+from crdtpubsub.delivery.responses.confirmations import Confirmations
 from crdtpubsub.engine.legacy.confirmed_sender import ConfirmedSender
 from crdtpubsub.engine.membership.discovery import Discovery
 from crdtpubsub.engine.messaging import accounting
 from crdtpubsub.engine.replication.unsynced import Unsynced
-from crdtpubsub.links.confirmations import Confirmations
-from crdtpubsub.links.held import Held
-from crdtpubsub.links.outgoing import Outgoing
-from crdtpubsub.links.streams import SendCounters, Stream
 from crdtpubsub.sim import CutMode, World
 from crdtpubsub.sim.listeners import Listeners
 from crdtpubsub.sim.process import Process

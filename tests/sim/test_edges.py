@@ -8,6 +8,13 @@ import pytest
 
 from crdtpubsub import Config
 from crdtpubsub.broker.roster import SETTLE_S, Roster
+from crdtpubsub.delivery.buffers.entry import Unrouted
+from crdtpubsub.delivery.buffers.queues import Queues
+from crdtpubsub.delivery.buffers.streams import Stream
+from crdtpubsub.delivery.responses.backlog import Backlog
+from crdtpubsub.delivery.routing import late_routing
+from crdtpubsub.delivery.routing.jobs import Jobs
+from crdtpubsub.delivery.routing.late_routing import LateRouting
 from crdtpubsub.engine.membership.discovery import Discovery
 from crdtpubsub.engine.membership.holds import Holds
 from crdtpubsub.engine.membership.peers import PeerState
@@ -15,17 +22,10 @@ from crdtpubsub.engine.replication import ledger
 from crdtpubsub.engine.replication.join_acks import JoinAcks
 from crdtpubsub.engine.sharding.follows import Follows
 from crdtpubsub.engine.sharding.state import ShardedState
-from crdtpubsub.links import late_routing
-from crdtpubsub.links.backlog import Backlog
-from crdtpubsub.links.entry import Unrouted
-from crdtpubsub.links.jobs import Jobs
-from crdtpubsub.links.late_routing import LateRouting
-from crdtpubsub.links.queues import Queues
-from crdtpubsub.links.streams import Stream
-from crdtpubsub.sim.edges import _PREVIOUS_IN, run_edges
 from tests.conftest import NIGHTLY, scaled
 from tests.sim.helpers import first_seeds
 from tests.sim.pinned import cases
+from tests.sim.worlds.edges import _PREVIOUS_IN, run_edges
 
 WITHOUT_0_3 = [seed for seed in range(300) if seed % _PREVIOUS_IN != 2]
 MISSED = "is lost|has not reached"

@@ -3,12 +3,12 @@
 import pytest
 
 from crdtpubsub.config import Config
+from crdtpubsub.delivery.buffers.outbox import Outbox
+from crdtpubsub.delivery.outgoing import Outgoing
+from crdtpubsub.delivery.receipt import Receipt
 from crdtpubsub.engine.legacy.confirmed_sender import ConfirmedSender
 from crdtpubsub.engine.replication.scopes import ScopeState
 from crdtpubsub.errors import NoMembersError, UnreachableError
-from crdtpubsub.links.outbox import Outbox
-from crdtpubsub.links.outgoing import Outgoing
-from crdtpubsub.links.receipt import Receipt
 from tests.sim.confirmed import RELEASES, ReleaseWorld
 from tests.sim.test_deliveries import numbers, roomy
 

@@ -9,20 +9,21 @@ from typing import Final
 
 import pytest
 
+from crdtpubsub.delivery import receiver
+from crdtpubsub.delivery.buffers import held
+from crdtpubsub.delivery.buffers.admission import Admission
+from crdtpubsub.delivery.buffers.batch import OpenBatch
+from crdtpubsub.delivery.buffers.sender import Sender
+from crdtpubsub.delivery.receipt import Receipt
+from crdtpubsub.delivery.responses.confirmations import Confirmations
+from crdtpubsub.delivery.responses.questions import Questions
+from crdtpubsub.delivery.responses.ticket import Ticket
+from crdtpubsub.delivery.routing.jobs import Jobs
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.engine.messaging.queue_groups import Grade, GroupMember, RoundRobin, rotated
 from crdtpubsub.engine.messaging.routes import Router
 from crdtpubsub.engine.replication import scopes
-from crdtpubsub.links import held, receiver
-from crdtpubsub.links.admission import Admission
-from crdtpubsub.links.batch import OpenBatch
-from crdtpubsub.links.confirmations import Confirmations
-from crdtpubsub.links.jobs import Jobs
-from crdtpubsub.links.questions import Questions
-from crdtpubsub.links.receipt import Receipt
-from crdtpubsub.links.sender import Sender
-from crdtpubsub.links.ticket import Ticket
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.envelope import envelope_of
 from crdtpubsub.wire.messages import MESSAGE, REPLY

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from crdtpubsub.links.receiver import Receiver
-from crdtpubsub.sim.edges import run_edges
-from crdtpubsub.sim.moderation import Moderation
+from crdtpubsub.delivery.receiver import Receiver
 from crdtpubsub.sim.process import Process
 from crdtpubsub.sim.world import RELEASES
 from crdtpubsub.wire import messages as msg
+from tests.sim.worlds.edges import run_edges
+from tests.sim.worlds.moderation import Moderation
 
 NEWER_RECORDS = {"View", "Removal", "Welcome.groups", "view flags", "Summary.ahead"}
 

@@ -8,21 +8,21 @@ from operator import methodcaller
 import pytest
 
 from crdtpubsub.config import Config
+from crdtpubsub.delivery.ordering import removals, token_barriers
+from crdtpubsub.delivery.ordering.removals import Removals
+from crdtpubsub.delivery.ordering.token_barriers import TokenBarriers
+from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.engine.replication.tokens import SeenTokens
 from crdtpubsub.engine.sharding.state import ShardedState
-from crdtpubsub.links import removals, token_barriers
-from crdtpubsub.links.outgoing import Outgoing
-from crdtpubsub.links.removals import Removals
-from crdtpubsub.links.token_barriers import TokenBarriers
 from crdtpubsub.sim import CutMode, World
-from crdtpubsub.sim.edges import run_edges
-from crdtpubsub.sim.moderation import Moderation
 from crdtpubsub.waits import removal
 from crdtpubsub.waits.removal import Removal
 from tests.conftest import NIGHTLY, scaled
 from tests.sim.helpers import first_seeds
 from tests.sim.pinned import cases
 from tests.sim.test_edges import WITHOUT_0_3
+from tests.sim.worlds.edges import run_edges
+from tests.sim.worlds.moderation import Moderation
 
 REMOVER, OWNER, THIRD = range(3)
 LONG = bytes(20_000)

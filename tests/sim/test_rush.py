@@ -8,16 +8,16 @@ from random import Random
 import pytest
 
 from crdtpubsub.config import Config
+from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.engine.replication import ledger
 from crdtpubsub.engine.replication.join_acks import HUNG_S
 from crdtpubsub.engine.replication.pace import INTERVAL_MAX_S, ROUNDS_PER_S
-from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.sim import Weather, World
-from crdtpubsub.sim.broker import BrokerWorld
 from crdtpubsub.waits.digests import Convergence
 from crdtpubsub.wire.messages import Deltas, Digest
 from tests.sim.helpers import sent_messages
 from tests.sim.test_subscribing import begin, received, subscribe
+from tests.sim.worlds.broker import BrokerWorld
 
 SCOPE = "site"
 

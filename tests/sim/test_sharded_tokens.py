@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from crdtpubsub.crdt.token import Token
-from crdtpubsub.links.outgoing import Outgoing
-from crdtpubsub.links.requests import PendingRequest
+from crdtpubsub.delivery.outgoing import Outgoing
+from crdtpubsub.delivery.responses.requests import PendingRequest
 from crdtpubsub.sim import World
 from crdtpubsub.waits.changes import seen_by_all
 from crdtpubsub.waits.digests import Convergence

@@ -5,15 +5,15 @@ from operator import methodcaller
 import pytest
 
 from crdtpubsub.config import Config
+from crdtpubsub.delivery.buffers.queues import Queues
+from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.engine.membership import discovery
 from crdtpubsub.engine.membership.cluster import Cluster
-from crdtpubsub.links.outgoing import Outgoing
-from crdtpubsub.links.queues import Queues
 from crdtpubsub.sim import Weather, World
-from crdtpubsub.sim.broker import BrokerWorld
 from crdtpubsub.wire.limits import WELCOME_MARKS_MAX
 from crdtpubsub.wire.messages import Deltas, Digest, Kind, Summary, View
 from tests.sim.test_subscribing import begin, received, subscribe
+from tests.sim.worlds.broker import BrokerWorld
 
 
 class OneSeed(World):

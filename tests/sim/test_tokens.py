@@ -17,11 +17,11 @@ from crdtpubsub.config import Config
 from crdtpubsub.crdt import token as tokens
 from crdtpubsub.crdt.intervals import from_seqs
 from crdtpubsub.crdt.token import Token, Writes
+from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.engine.replication import ledger
 from crdtpubsub.engine.replication.ledger import Ledger
 from crdtpubsub.engine.replication.queries import Query
 from crdtpubsub.engine.replication.tokens import SeenTokens
-from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.sim import CutMode, World
 from crdtpubsub.sim.process import Process

@@ -13,10 +13,10 @@ WITHOUT_IO: Final = (
     "tests/chaos/test_worlds.py",
     "tests/coordination/test_election_rules.py",
     "tests/crdt/",
+    "tests/delivery/",
     "tests/engine/",
     "tests/fuzz/",
     "tests/histories/",
-    "tests/links/",
     "tests/sim/",
     "tests/wire/",
 )

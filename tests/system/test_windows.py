@@ -17,7 +17,7 @@ if sys.platform != "win32":
 import msvcrt
 
 from crdtpubsub import ConfigError, Node, SyncNode, system
-from crdtpubsub.api.secret_reader import FILE_BYTES_MAX
+from crdtpubsub.arguments.secret_reader import FILE_BYTES_MAX
 from crdtpubsub.discovery import RUNTIME_DIR, rendezvous
 from crdtpubsub.system import win32
 from tests.cli.helpers import run

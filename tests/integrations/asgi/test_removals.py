@@ -8,8 +8,8 @@ from contextlib import suppress
 import pytest
 
 from crdtpubsub import ClosedError, Node
-from crdtpubsub.api.joining import hung_peers
 from crdtpubsub.asgi import Channels, Join, Presence, PushError, TestClient, channels, removals
+from crdtpubsub.internal.joining import hung_peers
 from tests.integrations.asgi.client import browser
 from tests.integrations.asgi.direct import Raw, await_in_thread, by_token, site
 from tests.integrations.asgi.workers import workers

@@ -9,9 +9,9 @@ from math import inf
 import pytest
 
 from crdtpubsub import Config
-from crdtpubsub.api.joining import hung_peers, wait_for_changes
 from crdtpubsub.engine.replication.join_acks import HUNG_S, JoinAcks
 from crdtpubsub.engine.replication.pace import Pace
+from crdtpubsub.internal.joining import hung_peers, wait_for_changes
 from crdtpubsub.runtime.io.thread import IOThread
 from tests.integrations.django.helpers import HELLO, got, joined, server
 from tests.support.coroutines import async_test

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from crdtpubsub.api.joining import hung_peers, skip_peers
 from crdtpubsub.django.peers import Peers
+from crdtpubsub.internal.joining import hung_peers, skip_peers
 from tests.robustness.test_full_buffer import staged
 from tests.runtime.test_gaps import GAP
 from tests.runtime.test_resume import pair_of

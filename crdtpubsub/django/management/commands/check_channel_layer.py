@@ -9,9 +9,9 @@ from channels.layers import get_channel_layer
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from crdtpubsub import Scope
-from crdtpubsub.api.starting import wait_until_known
 from crdtpubsub.django.channel_layer import ChannelLayer
 from crdtpubsub.django.isolation import causes, describe_peers
+from crdtpubsub.internal import wait_until_known
 from crdtpubsub.support.text import escape
 
 WAIT_S: Final = 10.0

@@ -1,0 +1,224 @@
+"""Read a node's arguments from `CRDTPUBSUB_*`, as shells, `.env` files and manifests write them."""
+
+from __future__ import annotations
+
+import os
+import re
+import warnings
+from collections.abc import Callable, Mapping
+from contextvars import ContextVar
+from difflib import get_close_matches
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+from crdtpubsub.arguments.secret_reader import (
+    Secrets,
+    is_file,
+    read_secret_file,
+    read_secret_variable,
+)
+from crdtpubsub.arguments.validation import read_advertise, read_bind, read_seeds, split_seeds
+from crdtpubsub.errors import ConfigError, short_repr
+from crdtpubsub.names import check_label, is_name
+from crdtpubsub.runtime.reports.logs import log
+from crdtpubsub.support.spelling import spelling
+from crdtpubsub.support.text import trim, unquote
+from crdtpubsub.transport.endpoints import is_everywhere
+
+T = TypeVar("T")
+Warn = Callable[[str], object]
+
+PREFIX: Final = "CRDTPUBSUB_"
+SECRET: Final = f"{PREFIX}SECRET"
+SECRET_FILE: Final = f"{PREFIX}SECRET_FILE"
+
+_KNOWN: Final = ("BIND", "SEEDS", "ADVERTISE", "NAME", "CLUSTER", "SECRET", "SECRET_FILE", "BROKER")
+
+_OTHER_NAMES: Final = {
+    "ADDRESS": "ADVERTISE", "HOST": "BIND", "KEY": "SECRET", "LISTEN": "BIND", "NODES": "SEEDS",
+    "PASSWORD": "SECRET", "PEERS": "SEEDS", "PORT": "BIND", "TOKEN": "SECRET", "URL": "BROKER",
+    "REDIS": "BROKER", "REDIS_URL": "BROKER", "NATS": "BROKER", "NATS_URL": "BROKER",
+}  # fmt: skip
+"""Common wrong names that fuzzy matching cannot map to the right setting."""
+
+_NOT_SETTINGS: Final = re.compile(r"DEMO_.*|TEST_.*|CHROMIUM|PICTURES|RUNTIME_DIR|WORLDS")
+"""Variables that local discovery, the demo and this project's tests read."""
+
+_SERVICE_LINK: Final = re.compile(
+    r"(.+_)?(SERVICE_(HOST|PORT(_.+)?)=.*|PORT_[0-9]+_(TCP|UDP|SCTP)(_.+)?=.*|PORT=[a-z]+://.*)"
+)
+"""Variables that Kubernetes injects for a service whose name begins with `crdtpubsub`."""
+
+
+_was_read: Final = ContextVar("was_read", default=False)
+"""Whether the node that is being created has its arguments from `make_from_environment`."""
+
+
+def warn_of_ignored(*, name: str | None, cluster: str, has_secret: bool) -> None:
+    """Log the variables that a node without an address ignores, though it was given no value."""
+    if _was_read.get():
+        return
+    unset = ["BIND", "SEEDS", "ADVERTISE", "BROKER"]
+    if name is None:
+        unset.append("NAME")
+    if cluster == "default" != os.environ.get(f"{PREFIX}CLUSTER"):
+        unset.append("CLUSTER")
+    if not has_secret:
+        unset += ["SECRET", "SECRET_FILE"]
+    if ignored := [PREFIX + each for each in unset if os.environ.get(PREFIX + each)]:
+        log.warning(
+            "Node() and SyncNode() do not read environment variables: this node ignores %s, and "
+            "discovers only nodes on this host that were also started without an address; create "
+            "it with Node.from_env() or SyncNode.from_env()",
+            ", ".join(ignored),
+        )
+
+
+def read_environment(environ: Mapping[str, str], warn: Warn) -> dict[str, Any]:
+    """Return the arguments of a node that `CRDTPUBSUB_*` give; an empty variable gives none.
+
+    Args:
+        environ: the variables.
+        warn: receives each warning.
+
+    Raises:
+        ConfigError: a value cannot be used; the message names its variable, and shows no secret.
+    """
+    given: dict[str, Any] = {}
+    for name, read in _READERS.items():
+        variable = f"{PREFIX}{name.upper()}"
+        if not (text := environ.get(variable, "")):
+            continue
+        try:
+            with spelling({name: name}):  # the variable comes first
+                value = read(text)
+        except ValueError as error:
+            raise ConfigError(f"{variable}: {error}") from None
+        if value:
+            given[name] = value
+        elif name == "seeds":
+            warn(f"{variable} contains no endpoint")
+    if f"{PREFIX}BROKER" in environ and given.keys().isdisjoint(("broker", "bind", "seeds")):
+        warn(f"{PREFIX}BROKER is empty: this node discovers only the nodes on its own host")
+    if (cluster := given.get("cluster", "")) != (meant := unquote(cluster.partition(" # ")[0])):
+        warn(
+            f"{PREFIX}CLUSTER: quotes, spaces or a comment are part of the name "
+            f"{short_repr(cluster)}, so this node does not join cluster {short_repr(meant)}. "
+            "Remove them for all nodes at the same time"
+        )
+    if secret := _secret(environ, warn):
+        given["secret"] = secret
+    return given
+
+
+def _bind(text: str) -> str:
+    return read_bind(bare) if (bare := unquote(text)) else ""
+
+
+def _advertise(text: str) -> str:
+    return read_advertise(bare) if (bare := unquote(text)) else ""
+
+
+def _name(text: str) -> str:
+    return check_label(bare) if (bare := unquote(text)) else ""
+
+
+def _cluster(text: str) -> str:
+    """Keep a valid name verbatim, quotes included: a running cluster may depend on them."""
+    return text if is_name(text) else _name(text)
+
+
+_READERS: Final[Mapping[str, Callable[[str], object]]] = {
+    "bind": _bind,
+    "seeds": lambda text: read_seeds(split_seeds(text)),
+    "advertise": _advertise,
+    "broker": unquote,
+    "name": _name,
+    "cluster": _cluster,
+}
+
+
+def _secret(environ: Mapping[str, str], warn: Warn) -> Secrets | None:
+    text, path = environ.get(SECRET, ""), unquote(environ.get(SECRET_FILE, ""))
+    if not text:
+        if path:
+            return read_secret_file(path, SECRET_FILE, warn, strict=True)
+        if SECRET in environ:
+            warn(f"{SECRET} is empty: this node uses no secret")
+        return None
+    if path:
+        warn(f"{SECRET_FILE} is ignored, since {SECRET} is set")
+    if Path(text).is_absolute() and is_file(trim(text)):
+        warn(
+            f"{SECRET} is the path of a file, and the path itself is used as the secret; to read "
+            f"the file, set {SECRET_FILE}"
+        )
+    return read_secret_variable(text, SECRET, warn)
+
+
+def make_from_environment(
+    make: Callable[..., T], overrides: Mapping[str, Any], warn: Warn | None = None
+) -> T:
+    """Call `make` with what the environment of this process gives, and `overrides`, which win.
+
+    Args:
+        make: `Node`, for instance.
+        overrides: its arguments; the variables for them are not read.
+        warn: receives each warning. None: issue a `UserWarning` at the caller's call site.
+
+    Raises:
+        ConfigError: a value cannot be used; the message names the variable, or the argument.
+    """
+    overridden = {f"{PREFIX}{name.upper()}" for name in overrides}
+    if SECRET in overridden:
+        overridden.add(SECRET_FILE)
+    variables = {name: text for name, text in os.environ.items() if name not in overridden}
+    problems: list[str] = []
+    try:
+        _warn_about_unknown(os.environ, problems.append)
+        given = read_environment(variables, problems.append)
+    finally:
+        for problem in problems:
+            if warn is None:
+                warnings.warn(problem, stacklevel=3)
+            else:
+                warn(problem)
+    _share_ports(given)
+    arguments = [name for name in (*_READERS, "secret") if name not in overrides]
+    reading = _was_read.set(True)
+    try:
+        with spelling({name: f"{PREFIX}{name.upper()}" for name in arguments}):
+            return make(**{**given, **overrides})
+    finally:
+        _was_read.reset(reading)
+
+
+def _share_ports(given: dict[str, Any]) -> None:
+    """Let workers with the same variables listen where the `dns://` seeds of others lead.
+
+    With `*` as port of BIND and ADVERTISE the first takes the port of the seed, and each of the
+    others the next one that is free. A wildcard BIND needs no ADVERTISE for that.
+    """
+    bind = given.get("bind", "")
+    advertise = given.get("advertise", bind if is_everywhere(bind) else "")
+    seeds = [seed for seed in given.get("seeds", ()) if seed.startswith("dns://")]
+    if seeds and bind.endswith(":*") and advertise.endswith(":*"):
+        given["bind"] = f"{bind[:-1]}{seeds[0].rpartition(':')[2]}-65535"
+
+
+def _warn_about_unknown(environ: Mapping[str, str], warn: Warn) -> None:
+    for variable, value in sorted(environ.items()):
+        name = variable.upper().removeprefix(PREFIX)
+        if not variable.upper().startswith(PREFIX) or variable.removeprefix(PREFIX) in _KNOWN:
+            continue
+        if not _NOT_SETTINGS.fullmatch(name) and not _SERVICE_LINK.fullmatch(f"{name}={value}"):
+            warn(f"{variable} is not a setting, and is ignored: {_advice(name)}")
+
+
+def _advice(name: str) -> str:
+    if name == "INSECURE":
+        return "pass insecure=True, or --insecure"
+    near = [_OTHER_NAMES[name]] if name in _OTHER_NAMES else get_close_matches(name, _KNOWN, 1)
+    if near:
+        return f"use {PREFIX}{near[0]}"
+    return f"the settings are {', '.join(PREFIX + each for each in _KNOWN)}"

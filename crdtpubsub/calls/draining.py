@@ -1,0 +1,109 @@
+"""Runs the steps of `drain` within its timeout, in the caller or in a thread of its own."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from crdtpubsub.calls.waits import run_steps
+from crdtpubsub.concurrency.native import thread
+from crdtpubsub.concurrency.threads import run
+from crdtpubsub.concurrency.waits import pause, wait_until, yield_gil
+from crdtpubsub.errors import ClosedError, DrainError, NotSeenError
+from crdtpubsub.runtime.reports.logs import log
+from crdtpubsub.runtime.runtime import Runtime
+from crdtpubsub.system import monotonic
+from crdtpubsub.waits.changes import seen_by_linked
+
+POLL_S: Final = 0.02
+"""The interval at which `drain` checks the application's loops. Waking it would slow each item."""
+
+LEAVE_CONFIRM_S: Final = 1.0
+"""The wait for peers to confirm that this node's clients have left. A broker outage extends it."""
+
+FLUSH_SHARE: Final = 0.25
+FLUSH_MAX_S: Final = 2.0
+"""Accepted work cannot use this share of the timeout, up to so many seconds."""
+
+
+async def wait_until_drained(runtime: Runtime, timeout_s: float) -> None:
+    """Drain the node, which the caller then closes.
+
+    Raises:
+        DrainError: acknowledgements are missing.
+        ClosedError: the node was closed meanwhile, and not by another drain.
+    """
+    began_at, drain = monotonic(), runtime.drain
+    flush_at = began_at + timeout_s - min(FLUSH_SHARE * timeout_s, FLUSH_MAX_S)
+    try:
+        await _leave_channels(runtime, flush_at)
+        try:
+            left_s = flush_at - monotonic()
+            await wait_until(runtime.bell, drain.seal_if_idle, timeout_s=left_s, again_s=POLL_S)
+        except TimeoutError:
+            drain.warn_of_busy_loops()
+            with suppress(TimeoutError):
+                left_s = (began_at + timeout_s - monotonic()) / 2
+                await wait_until(
+                    runtime.bell, drain.stop_services, timeout_s=left_s, again_s=POLL_S
+                )
+            drain.seal()
+        runtime.request_acks()
+        with suppress(TimeoutError):
+            left_s = began_at + timeout_s - monotonic()
+            await wait_until(runtime.bell, drain.is_flushed, timeout_s=left_s, again_s=POLL_S)
+        drain.end(began_at + timeout_s)
+    except ClosedError:
+        if drain.missing is None:
+            raise
+    if drain.missing:
+        raise DrainError(publications=drain.missing, waited_s=monotonic() - began_at)
+
+
+async def _leave_channels(runtime: Runtime, until: float) -> None:
+    for _ in runtime.drain.leave_channels():
+        await yield_gil()
+    await pause()  # a task that was just created enters its loop
+    runtime.request_acks()
+    for scope in runtime.consistency.scopes():
+        # A peer's answer arrives after all messages that the peer sent to these clients.
+        while not await _is_confirmed(runtime, scope, min(LEAVE_CONFIRM_S, until - monotonic())):
+            if monotonic() >= until or not runtime.drain.expects_queued_jobs():
+                break
+
+
+async def _is_confirmed(runtime: Runtime, scope: str, timeout_s: float) -> bool:
+    try:
+        with suppress(ClosedError):
+            token = runtime.consistency.all_changes(scope)
+            await run_steps(runtime, seen_by_linked(runtime.dispatcher, token, max(timeout_s, 0.0)))
+    except NotSeenError:
+        return False
+    return True
+
+
+def drain_in_background(runtime: Runtime, timeout_s: float) -> None:
+    """Start to drain and close the node. Idempotent, and safe in a signal handler: no locks."""
+    status = runtime.status
+    if status.closing or runtime.drain.in_background:
+        return
+
+    def drain_and_stop() -> None:
+        try:
+            run(wait_until_drained(runtime, timeout_s))
+        except DrainError as error:
+            log.warning("%s: %s", status.name, error)
+        except ClosedError:
+            pass
+        finally:
+            runtime.stop()
+
+    def start_thread() -> None:
+        try:
+            thread(drain_and_stop, f"crdtpubsub-{status.name}-drain").start()
+        except RuntimeError:  # out of threads
+            runtime.stop()
+            raise
+
+    runtime.call_soon("drain", start_thread)
+    status.draining = runtime.drain.in_background = True

@@ -1,0 +1,163 @@
+"""Keeps the order of the calls that wait for members. `waits/members.py` has their rules."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Container, Hashable
+from contextlib import suppress
+from typing import Final
+
+from crdtpubsub.calls.waits import seconds_left, wait_for_nodes
+from crdtpubsub.concurrency.bell import Bell
+from crdtpubsub.concurrency.waits import loop_here, wait_until
+from crdtpubsub.delivery.outgoing import Outgoing
+from crdtpubsub.errors import QueueFullError, WouldBlockError
+from crdtpubsub.names import NodeId
+from crdtpubsub.runtime.operations.sharding import Shard
+from crdtpubsub.runtime.runtime import Runtime
+from crdtpubsub.system import monotonic
+from crdtpubsub.waits.members import CLIENT, GROUPS, KEY, RECEIPT, REQUEST, MemberWait, Rule
+
+KEY_WAIT_MAX_S: Final = 10.0
+"""The limit for a call with a key that has no timeout of its own."""
+
+
+class WaitingCalls:
+    """The waiting calls of one scope. Those of one event loop and destination keep their order."""
+
+    def __init__(self, runtime: Runtime, scope: str) -> None:
+        self.shard: Shard | None = None
+        self.waiting: dict[tuple[object, Hashable], deque[Bell]] = {}
+        """The waiting calls, by event loop and destination. Only that loop changes its entry."""
+        self._runtime = runtime
+        self._scope = scope
+
+    @property
+    def can_append_with_key(self) -> bool:
+        """Whether the scope is not sharded and no call waits. Only the node's start delays then."""
+        return self.shard is None and not self.waiting
+
+    def _wait(
+        self,
+        rule: Rule,
+        channel: str,
+        owner: NodeId | None = None,
+        excluded: Container[tuple[str, NodeId]] = (),
+    ) -> MemberWait:
+        dispatcher = self._runtime.dispatcher
+        return MemberWait(dispatcher, rule, self._scope, channel, owner=owner, excluded=excluded)
+
+    async def _in_turn(
+        self, destination: Hashable, wait: MemberWait, turn_s: float, timeout_s: float
+    ) -> list[str]:
+        """Wait for the earlier calls, and then as `wait_for_nodes`.
+
+        The caller must send before it suspends. With a timer for each, calls would resume in any
+        order. One whose turn has not come after `turn_s` goes ahead, so that its own timeout holds.
+        """
+        if not (self.waiting or self._runtime.check_once(wait)):
+            return []
+        turn, runtime, until = Bell(), self._runtime, monotonic() + timeout_s
+        place = loop_here() or turn, destination  # the calls of threads have no order
+        calls = self.waiting.setdefault(place, deque())
+        try:
+            calls.append(turn)
+            if calls[0] is not turn:
+                runtime.status.check_can_wait()
+                with suppress(TimeoutError):
+                    await wait_until(turn, lambda: calls[0] is turn, timeout_s=turn_s)
+            return await wait_for_nodes(runtime, wait, max(until - monotonic(), 0.0))
+        finally:
+            with suppress(ValueError):  # interrupted before `append`
+                calls.remove(turn)
+            if calls:
+                calls[0].ring()
+            else:
+                del self.waiting[place]
+
+    def may_await_members(self, message: Outgoing) -> bool:
+        """Return False, without the lock, if a request or a call with a key need not wait."""
+        needs_list = self.shard is not None and message.owner is None
+        return self.may_await_receivers(message) or needs_list
+
+    def may_await_receivers(self, message: Outgoing) -> bool:
+        """Return False, without the lock, if a confirmed message need not wait: nearly always."""
+        if self.waiting or self._runtime.is_learning(self._scope):
+            return True
+        if self.shard is None or message.owner is not None:
+            return False
+        return self.shard.has_unknown_groups(message.channel)
+
+    def missing(self) -> list[str]:
+        """Return the names of the nodes whose members a receipt would leave out."""
+        if not self._runtime.is_learning(self._scope):
+            return []
+        queries = self._runtime.queries
+        return queries.names_of(queries.unknown(self._scope).missing)
+
+    def check_key(self, message: Outgoing) -> None:
+        """Raise `QueueFullError` if a call with this key would have to wait."""
+        channel = message.channel
+        if not self.may_await_members(message):
+            return
+        if blocking := self._runtime.check_once(self._wait(KEY, channel)):
+            names = self._runtime.queries.names_of(blocking)
+            raise QueueFullError(f"{_describe(channel, names)}: try again, or use publish()")
+        with suppress(WouldBlockError):  # a thread without an event loop
+            if self.waiting and (loop_here(), (channel, message.key)) in self.waiting:
+                raise QueueFullError(
+                    f"an earlier call with this key waits for the members of {channel!r}; nothing "
+                    "was sent: try again, or use publish()"
+                )
+
+    async def for_key(self, message: Outgoing, timeout_s: float) -> float:
+        """Wait for the members, and for earlier calls with this key; return the seconds left.
+
+        Raises:
+            TimeoutError: a node that may have members has not answered.
+        """
+        if not self.may_await_members(message):
+            return timeout_s
+        channel, until = message.channel, monotonic() + timeout_s
+        wait = self._wait(KEY, channel)
+        if names := await self._in_turn((channel, message.key), wait, timeout_s, timeout_s):
+            self._runtime.status.check_can_wait()
+            raise TimeoutError(f"after {timeout_s:g} s, {_describe(channel, names)}")
+        return seconds_left(until)
+
+    async def for_groups(self, channel: str) -> None:
+        """Wait a moment for the queue groups, so that the receipt has them. Others get it later."""
+        limit_s = self._runtime.config.publish_wait_max_s
+        await wait_for_nodes(self._runtime, self._wait(GROUPS, channel), limit_s)
+
+    async def for_receivers(self, message: Outgoing, timeout_s: float) -> list[str]:
+        """Wait for the receivers of a confirmed message; return the nodes that stay unknown."""
+        channel, owner = message.channel, message.owner
+        wait = self._wait(CLIENT if owner else RECEIPT, channel, owner)
+        await self._in_turn((channel, owner), wait, timeout_s, timeout_s)
+        return self._runtime.queries.names_of(wait.unknown.missing)
+
+    async def for_recipient(
+        self, message: Outgoing, skip: set[tuple[str, NodeId]], timeout_s: float
+    ) -> None:
+        """Wait until the recipient of a request is known, or none can be.
+
+        Raises:
+            TimeoutError: a node that may have the recipient has not answered.
+        """
+        channel, owner = message.channel, message.owner
+        wait = self._wait(CLIENT if owner else REQUEST, channel, owner, skip)
+        wait.spreads_until = monotonic() + timeout_s / 4
+        names = await self._in_turn((channel, owner), wait, timeout_s / 2, timeout_s)
+        if names and not self._runtime.status.cannot_wait():
+            raise TimeoutError(
+                f"no answer within {timeout_s:g} s from {', '.join(names[:8])}, whose members "
+                "are not known yet; nothing was sent"
+            )
+
+
+def _describe(channel: str, names: list[str]) -> str:
+    return (
+        f"the members of {channel!r} are not known yet (no answer from {', '.join(names[:8])}); "
+        "nothing was sent"
+    )

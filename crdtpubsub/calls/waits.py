@@ -1,0 +1,196 @@
+"""Runs the operations of `waits/` for a caller, and waits for this node's own work."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Sequence
+from functools import partial
+from math import inf
+from typing import Any
+
+from crdtpubsub.concurrency import threads as blocking
+from crdtpubsub.concurrency.feed import Feed
+from crdtpubsub.concurrency.signals import wait_for_ring
+from crdtpubsub.concurrency.waits import next_signal, wait_until, yield_gil
+from crdtpubsub.errors import ClosedError, DrainError, UnreachableError, WouldBlockError
+from crdtpubsub.runtime.operations.memberships import Round
+from crdtpubsub.runtime.runtime import CLOSE_WAIT_MAX_S, Runtime
+from crdtpubsub.system import monotonic
+from crdtpubsub.waits.changes import seen_unless_hung
+from crdtpubsub.waits.members import MEMBERS, MemberWait
+from crdtpubsub.waits.removal import MemberName, Removal
+from crdtpubsub.waits.steps import CONTINUE, Steps
+
+
+def seconds_left(until: float) -> float:
+    """Return the timeout for the next part of a call: positive, and rounded for error messages."""
+    return max(round(until - monotonic(), 3), 0.001)
+
+
+async def run_steps(
+    runtime: Runtime, steps: Steps, is_enough: Callable[[], object] | None = None
+) -> None:
+    """Run an operation to its end, or until `is_enough`, which is called without the lock."""
+    runtime.status.check_can_wait()
+    bell = runtime.bell
+    try:
+        while True:  # no condition: CPython 3.13 can skip `finally` there (cpython#130279)
+            has_rung = partial(bell.has_rung_since, bell.rings)
+            if (resume_at := runtime.resume(steps)) is None or (is_enough and is_enough()):
+                break
+            if resume_at == CONTINUE:
+                await yield_gil()
+            else:
+                pause_s = None if resume_at == inf else max(resume_at - monotonic(), 0.0)
+                await next_signal(bell, has_rung, pause_s)
+    finally:
+        steps.close()
+
+
+async def wait_for_nodes(
+    runtime: Runtime,
+    wait: MemberWait,
+    timeout_s: float | None,
+    is_enough: Callable[[], object] | None = None,
+) -> list[str]:
+    """Wait if the caller can; return the names of the nodes that still block it."""
+    if runtime.status.cannot_wait():
+        runtime.check_once(wait)
+    else:
+        await run_steps(runtime, wait.steps(timeout_s), is_enough)
+    return runtime.queries.names_of(wait.blocking)
+
+
+async def wait_for_members(
+    runtime: Runtime,
+    scope: str,
+    timeout_s: float | None,
+    is_enough: Callable[[], object] | None = None,
+) -> list[str]:
+    """Wait for the members that are older than this node or `scope`; see `wait_for_nodes`."""
+    if not runtime.is_learning(scope):
+        return []
+    wait = MemberWait(runtime.dispatcher, MEMBERS, scope)
+    return await wait_for_nodes(runtime, wait, timeout_s, is_enough)
+
+
+async def remove(
+    runtime: Runtime, scope: str, what: str | Sequence[MemberName], **options: Any
+) -> int:
+    """Run a `Removal` with these options, and return the number of memberships that it ended.
+
+    Raises:
+        UnreachableError: in a sharded scope, an owner did not answer.
+    """
+    runtime.status.check()
+    if not what:
+        return 0
+    removal = Removal(runtime.dispatcher, scope, what, **options)
+    try:
+        await run_steps(runtime, removal.steps())
+    except WouldBlockError:  # a signal handler or a finalizer, or no asyncio loop runs
+        if removal.is_sharded:  # only the owners can say who the members are
+            raise
+        return runtime.memberships.remove_at_once(removal)
+    except ClosedError:
+        if removal.is_sharded or not removal.is_sent:
+            raise
+    if removal.unanswered:
+        names = ", ".join(sorted(runtime.queries.names_of(removal.unanswered)))
+        raise UnreachableError(
+            f"members of {removal.channel!r} may not have been removed: no answer from {names}"
+        )
+    return removal.count
+
+
+async def wait_for_feed(
+    runtime: Runtime,
+    feed: Feed[Any],
+    ready: Callable[[], bool],
+    pause_s: float | None = None,
+) -> None:
+    """Wait for the next signal of `feed`, unless `ready()` is already true.
+
+    With `pause_s`, wait that long regardless of signals, or until `ready()`.
+
+    The runtime references the feed during the wait. An event loop holds its tasks weakly, so an
+    otherwise unreferenced task would be garbage-collected together with its feed.
+    """
+    reference = feed, object()  # unique, since a feed may have several waiters
+    release = partial(runtime.waited_for.discard, reference)
+    runtime.status.check_can_wait()
+    try:
+        runtime.waited_for.add(reference)
+        feed.bell.subscribe(release)  # if the loop closes, the next signal releases the feed
+        await next_signal(feed.bell, ready, pause_s, check_in_loop=pause_s is not None)
+    finally:
+        feed.bell.unsubscribe(release)
+        release()
+
+
+async def wait_until_unneeded(runtime: Runtime, scope: str) -> None:
+    """Wait, as long as `close` would, for a scope's unrouted messages and pending removals."""
+    is_needed = partial(runtime.scopes.is_needed, scope)
+    if not runtime.status.cannot_wait() and is_needed():
+        limit_s = runtime.scopes.close_wait_s
+        with contextlib.suppress(TimeoutError, ClosedError, WouldBlockError):
+            await wait_until(runtime.bell, lambda: not is_needed(), timeout_s=limit_s)
+
+
+async def wait_for_round(runtime: Runtime, awaited: Round | None) -> None:
+    """Wait until the peers have acknowledged a subscriber's joins, if the caller can wait."""
+    status = runtime.status
+    if awaited is None or status.cannot_wait():
+        return
+
+    def is_over() -> bool:
+        return awaited.done or status.closing or status.forked
+
+    if blocking.in_blocking_call():
+        # A finalizer in the I/O thread may need a lock of the code that a signal has interrupted.
+        with contextlib.suppress(TimeoutError):
+            await wait_until(runtime.bell, is_over, timeout_s=CLOSE_WAIT_MAX_S)
+        return
+    try:
+        while not is_over():
+            await wait_for_ring(runtime.bell, is_over, check_in_loop=True)
+    except WouldBlockError:
+        return  # no asyncio loop runs
+
+
+async def wait_until_replicated(runtime: Runtime, scope: str) -> None:
+    """Wait until the peers that do not hang know all changes of this node."""
+    token = runtime.consistency.all_changes(scope)
+    await run_steps(runtime, seen_unless_hung(runtime.dispatcher, token))
+
+
+async def wait_until_closed(runtime: Runtime) -> None:
+    """Wait for a stopped node to end, unless the caller stands in the way of its I/O thread."""
+    if runtime.status.cannot_wait() or runtime.log_thread.is_current():
+        return
+    # A finalizer in the I/O thread may need a lock of the code that a signal has interrupted.
+    limit_s = CLOSE_WAIT_MAX_S if blocking.in_blocking_call() else None
+    try:
+        await wait_until(runtime.end_bell, runtime.ended, timeout_s=limit_s)
+    except TimeoutError:
+        return  # the node ends once the caller has moved on
+    runtime.close()
+
+
+async def wait_until_flushed(runtime: Runtime, timeout_s: float) -> None:
+    """Wait until the peers have acknowledged what was published before.
+
+    Raises:
+        DrainError: acknowledgements are missing, or a publication was lost.
+    """
+    began_at = monotonic()
+    flush = runtime.begin_flush()
+    try:
+        runtime.request_acks()
+        with contextlib.suppress(TimeoutError):
+            await wait_until(runtime.bell, flush.is_settled, timeout_s=timeout_s)
+    finally:
+        missing = flush.end()
+    if missing:
+        waited_s = monotonic() - began_at
+        raise DrainError(publications=missing, waited_s=waited_s, closed=False)

@@ -1,0 +1,12 @@
+"""Routes, queues and confirms the messages of a node. It has no I/O: both drivers run it.
+
+    performer    applies the engine's effects
+    receiver     the way in: frames, and their messages to clients and callers
+    dispatcher   the way out: every message of a local caller starts here
+    routing/     who gets a message
+    ordering/    what must not overtake: removals, and messages with a token
+    responses/   what awaits an answer: confirmations, requests and flushes
+    buffers/     where a message waits until its peer has acknowledged it
+
+Each line uses only those below it.
+"""

@@ -1,0 +1,162 @@
+"""Admits messages to the send buffers. At a full buffer they wait in line, or are refused.
+
+A line holds only what its callers would otherwise hold themselves, and so is outside the budget.
+It lasts while the peer makes progress. Later messages for that peer queue behind it.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from typing import Final
+
+from crdtpubsub.delivery.buffers.entry import Entry
+from crdtpubsub.delivery.buffers.outbox import GAP_ENTRY
+from crdtpubsub.delivery.buffers.queues import Queues, Turn
+from crdtpubsub.delivery.driver import Driver
+from crdtpubsub.engine.effects import Report
+from crdtpubsub.engine.engine import Engine
+from crdtpubsub.engine.messaging.outcome import Outcome
+from crdtpubsub.names import NodeId
+
+CHECK_INTERVAL_S: Final = 0.05
+
+Waits = list[str | Turn]
+"""What a caller should wait for: queues above their high-water mark, and its turns."""
+
+_REPORTS: Final = {
+    Outcome.REFUSED_NO_LINK: "refused_no_link",
+    Outcome.REFUSED_LAGGING: "refused_lagging",
+}
+
+
+class Admission:
+    def __init__(self, engine: Engine, queues: Queues, driver: Driver) -> None:
+        self.on_held: Callable[[NodeId, Entry], object] = lambda _node_id, _entry: None
+        """Called when an entry moves from a line to the held messages of its node."""
+        self._engine = engine
+        self._queues = queues
+        self._lines = queues.lines
+        self._driver = driver
+
+    def put(
+        self,
+        node_id: NodeId,
+        entry: Entry,
+        waits: Waits | None,
+        *,
+        members: int = 1,
+        group: str = "",
+        deadline: float = inf,
+        on_refused: Callable[[], object] | None = None,
+    ) -> bool:
+        """Queue an entry, or let it wait its turn unless `waits` is None; False if refused.
+
+        The other arguments are those of `Turn`.
+        """
+        queues = self._queues
+        if waits is None or queues.has_room(node_id, entry) or queues.is_stalled(node_id):
+            return queues.publish(node_id, entry, [] if waits is None else waits)
+        now = queues.clock()
+        deadline = min(deadline, now + queues.config.resume_s)
+        turn = Turn(node_id, entry, now, deadline, members, group, on_refused)
+        self._engine.set_alarm(now + CHECK_INTERVAL_S)
+        waits.append(turn)
+        self._lines.setdefault(node_id, deque()).append(turn)
+        self._engine.counters["waited_in_line"] += 1
+        return True
+
+    def put_unlimited(self, node_id: NodeId, entry: Entry) -> None:
+        """Queue an entry behind all earlier ones. It is never refused."""
+        queues = self._queues
+        queues.seal()
+        add = partial(queues.add_unlimited, node_id, entry)
+        if (line := self._lines.get(node_id)) is None:
+            add()
+        else:  # such a turn is refused only after those before it
+            line.append(Turn(node_id, entry, queues.clock(), inf, 0, "", add))
+
+    def advance(self) -> None:
+        """Queue the messages whose turn has come."""
+        queues = self._queues
+        for node_id, line in [*self._lines.items()]:
+            while line and queues.has_room(node_id, line[0].entry, first=True):
+                queues.enqueue(node_id, line[0].entry, [])
+                if node_id in queues.held:
+                    self.on_held(node_id, line[0].entry)
+                if line[0].gap_follows:
+                    queues.queue_gap(node_id)
+                self._driver.wake(line[0])
+                del line[0]
+            if not line:
+                del self._lines[node_id]
+
+    def tick(self, now: float) -> None:
+        """Refuse the messages for stalled peers, and those that have waited too long."""
+        self.advance()
+        queues = self._queues
+        for node_id, line in [*self._lines.items()]:
+            if not line:  # the stall of another peer has made room
+                continue
+            silent_s = now - max(line[0].since, queues.progress_at(node_id))
+            if stalled := silent_s >= queues.config.publish_stall_s:
+                queues.stall(node_id)
+                self.advance()  # a stalled peer has another share of the budget
+            for turn in [turn for turn in line if stalled or turn.deadline <= now]:
+                self.refuse(turn)
+        if self._lines:
+            self._engine.set_alarm(now + CHECK_INTERVAL_S)
+
+    def refuse(self, turn: Turn) -> None:
+        """Give up a message, unless it has left its line already."""
+        turn.gap_follows |= bool(turn.entry.publications)
+        if not self._leave(turn):
+            return
+        turn.refused = True
+        self._driver.wake(turn)
+        if turn.entry.publications:
+            self._queues.sent.refuse(turn.node_id, turn.entry)
+            self._count_refusal(turn.node_id, Outcome.REFUSED_LAGGING)
+        if turn.on_refused is not None:
+            turn.on_refused()
+
+    def refuse_all(self, node_id: NodeId) -> None:
+        for turn in [*self._lines.get(node_id, ())]:
+            self.refuse(turn)
+
+    def withdraw(self, node_id: NodeId, entry: Entry, *, gap: bool = False) -> bool:
+        """Take back a message that waits in line or is held; False if it may have been sent.
+
+        With `gap`, the node learns of the loss before its next message.
+        """
+        for turn in self._lines.get(node_id, ()):
+            if turn.entry is entry:
+                turn.gap_follows |= gap
+                return self._leave(turn)
+        held = self._queues.held.get(node_id)
+        return held is not None and held.withdraw(entry, GAP_ENTRY if gap else None)
+
+    def _leave(self, turn: Turn) -> bool:
+        line = self._lines.get(turn.node_id)
+        if line is None or turn not in line:
+            return False
+        if at := line.index(turn):
+            line[at - 1].gap_follows |= turn.gap_follows
+        elif turn.gap_follows and turn.node_id in self._engine.cluster.peers:
+            self._queues.queue_gap(turn.node_id)
+        del line[at]
+        if not line:
+            del self._lines[turn.node_id]
+        return True
+
+    def report_refusal(self, node_id: NodeId, outcome: Outcome) -> None:
+        """Report a refused publication to the operator here, and to the subscribers there."""
+        self._count_refusal(node_id, outcome)
+        if node_id in self._engine.cluster.peers:
+            self._queues.flag_gap(node_id)
+
+    def _count_refusal(self, node_id: NodeId, outcome: Outcome) -> None:
+        self._engine.counters["publications_refused"] += 1
+        self._driver.report(Report(_REPORTS[outcome], node_id))

@@ -1,0 +1,150 @@
+"""Messages that wait to be encoded together: one record for each link, whatever their kind."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from crdtpubsub.crdt.delta import Delta
+from crdtpubsub.delivery.buffers.entry import MESSAGES, Audience, Entry
+from crdtpubsub.names import NodeId
+from crdtpubsub.wire.batch import BATCH_PREFIX
+from crdtpubsub.wire.decode import ONE_RECORD, Decoder
+from crdtpubsub.wire.encode import Encoder
+from crdtpubsub.wire.envelope import DISCARD_ENVELOPE, NO_HEADERS
+from crdtpubsub.wire.limits import CHUNK
+from crdtpubsub.wire.messages import CONFIRMED, MESSAGE, REPLY, Batch, Row
+
+BATCH_BYTES_MAX: Final = 512 * 1024
+"""A batch fills a frame of up to this size, and up to a quarter of the send window. Much of
+the cost of a long message is that of its frame and of the acknowledgement."""
+ROW_BYTES: Final = 24
+"""The most that a message needs on the wire besides its envelope, payload and headers."""
+RECORD_BYTES: Final = 32
+
+PUBLISHED: Final = (MESSAGE, REPLY)
+"""The kinds that count as publications. No caller awaits their outcome, so a loss is reported."""
+
+Receivers = frozenset[NodeId]
+
+
+class OpenBatch:
+    """The messages since the last `Queues.seal`, for all nodes, in call order.
+
+    Publishers append without the lock if their receivers are `admitted`. `seal` sets `closed` and
+    then takes the items, so a publisher that sees `closed` after its append checks under the lock
+    whether its item was taken.
+    """
+
+    __slots__ = (
+        "admitted",
+        "closed",
+        "counted",
+        "entries",
+        "healthy",
+        "items",
+        "logged",
+        "nodes",
+        "room_bytes",
+        "since",
+        "spare_bytes",
+    )
+
+    def __init__(self, bytes_max: float) -> None:
+        self.items: list[tuple[Receivers, Row]] = []
+        self.logged: list[tuple[Audience, Row]] = []  # for the replay log
+        self.admitted: dict[Receivers, None] = {}
+        self.nodes: set[NodeId] = set()  # of all admitted receivers; each has `room_bytes`
+        self.healthy: set[NodeId] = set()  # those that got a job, and were neither slow nor suspect
+        self.room_bytes = 0.0  # about one frame for each group of receivers
+        self.spare_bytes = bytes_max  # what all their buffers take beyond that
+        self.counted = 0  # items that were added under the lock, and counted by their callers
+        self.since = 0.0  # when the first message with an age limit was added
+        self.closed = False
+        self.entries: list[tuple[NodeId | None, Entry]] | None = None
+        """What is left to queue, last first, with its node; None for the replay log."""
+
+    def by_link(self, count: int) -> Iterator[tuple[list[NodeId], list[Row]]]:
+        """Split the first `count` items. Nodes that get the same messages share one record."""
+        if len(self.admitted) == 1:
+            yield sorted(*self.admitted), [row for _, row in self.items[:count]]
+            return
+        admitted: dict[NodeId, list[Receivers]] = {}
+        for receivers in self.admitted:
+            for node_id in receivers:
+                admitted.setdefault(node_id, []).append(receivers)
+        shares: dict[tuple[Receivers, ...], tuple[list[NodeId], list[Row]]] = {}
+        for node_id in sorted(admitted):
+            shares.setdefault(tuple(admitted[node_id]), ([], []))[0].append(node_id)
+        lists: dict[Receivers, list[list[Row]]] = {receivers: [] for receivers in self.admitted}
+        for shared, (_, rows) in shares.items():
+            for receivers in shared:
+                lists[receivers].append(rows)
+        for receivers, row in self.items[:count]:
+            for rows in lists[receivers]:
+                rows.append(row)
+        yield from shares.values()
+
+
+def headers_bytes(headers: dict[str, str]) -> int:
+    size_bytes = 0
+    for name, value in headers.items():
+        size_bytes += len(name) + len(value) + 6
+    return size_bytes
+
+
+def entry_of(encoder: Encoder, row: Row, since: float, after: tuple[Delta, ...] = ()) -> Entry:
+    """Encode one message. A request expires only at its receiver, which notifies the caller."""
+    envelope, payload, headers, number, _ = row
+    if after:
+        record = encoder.message(Batch((envelope,), (payload,), (headers,), after=after))
+    else:
+        record = encoder.row(row)
+    if (kind := envelope.kind) == MESSAGE:
+        return Entry(record, MESSAGES, since, envelope.max_age_ms, 1, 1)
+    if kind == CONFIRMED:
+        return Entry(record, MESSAGES, since, envelope.max_age_ms, 1, 0, (number,))
+    return Entry(record, MESSAGES, since, 0, 1, int(kind == REPLY), (), kind >= REPLY)
+
+
+def entries_of(encoder: Encoder, rows: Sequence[Row], since: float) -> list[Entry]:
+    """Encode messages together, which takes a quarter of the time. An entry expires whole."""
+    if len(rows) == 1:
+        return [entry_of(encoder, rows[0], since)]
+    entries: list[Entry] = []
+    for at in range(0, len(rows), CHUNK):
+        part = rows[at : at + CHUNK]  # by column; unpacking each row would take twice as long
+        envelopes, payloads = [row[0] for row in part], [row[1] for row in part]
+        headers = [row[2] for row in part]
+        count, limit_ms = len(payloads), 0
+        if envelopes[0] is envelopes[-1] and envelopes.count(envelopes[0]) == count:
+            envelopes = envelopes[:1]
+        kinds = [envelope.kind for envelope in envelopes]
+        highest = max(kinds)
+        if envelopes[0].max_age_ms and highest <= CONFIRMED:
+            limits_ms = [envelope.max_age_ms for envelope in envelopes]
+            limit_ms = min(limits_ms) and max(limits_ms)
+        calls = ([row[3] for row in part], [row[4] for row in part]) if highest else ([], [])
+        record = encoder.message(
+            Batch(envelopes, payloads, headers if any(headers) else (), *calls)
+        )
+        publications = sum(map(kinds.count, PUBLISHED)) * count // len(kinds)
+        entry = Entry(record, MESSAGES, since, limit_ms, count, publications, (), highest >= REPLY)
+        if CONFIRMED in kinds:
+            entry.confirmed = [number for to, _, _, number, _ in part if to.kind == CONFIRMED]
+        entries.append(entry)
+    return entries
+
+
+def discard(number: int, *, read: bool) -> Row:
+    """Return the message that tells a caller that no reply will come."""
+    return DISCARD_ENVELOPE, b"", NO_HEADERS, number, int(read)
+
+
+def batch_in(entry: Entry) -> Batch | None:
+    """Decode an entry, if it is a batch. Keeping its messages would double a queue's memory."""
+    if not entry.record.startswith(BATCH_PREFIX):
+        return None
+    batch = Decoder(b"").record(ONE_RECORD + entry.record)
+    assert isinstance(batch, Batch)
+    return batch

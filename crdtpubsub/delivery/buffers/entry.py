@@ -1,0 +1,124 @@
+"""The entries of the send queues. All receivers of a record share one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from math import inf
+from typing import Final, NamedTuple
+
+from crdtpubsub.crdt.intervals import Ranges
+from crdtpubsub.names import NodeId
+
+GOSSIP: Final = 0
+MESSAGES: Final = 1
+LEGACY: Final = 2
+GAP: Final = 3
+"""The kinds of entries. Only `MESSAGES` take numbers in a peer's sequence. `LEGACY` is a confirmed
+message that `engine/legacy` resends. The frames from a `GAP` on tell the receiver of a gap."""
+
+_NONE: Final = frozenset[NodeId]()
+
+
+class Entry:
+    """An encoded record, and what its queue needs to know of it. Entries compare by identity."""
+
+    __slots__ = (
+        "confirmed",
+        "has_responses",
+        "kind",
+        "max_age_ms",
+        "messages",
+        "publications",
+        "record",
+        "since",
+    )
+
+    def __init__(  # noqa: PLR0917  (keywords would slow down each message)
+        self,
+        record: bytes,
+        kind: int = GOSSIP,
+        since: float = inf,
+        max_age_ms: int = 0,
+        messages: int = 0,
+        publications: int = 0,
+        confirmed: Sequence[int] = (),
+        has_responses: bool = False,
+    ) -> None:
+        self.record = record
+        self.kind = kind
+        self.since = since  # when it was published; a job keeps that when it moves
+        self.max_age_ms = max_age_ms  # 0: no limit
+        self.messages = messages  # of any kind
+        self.publications = publications  # the messages whose outcome no caller awaits
+        self.confirmed = confirmed  # the numbers of its confirmed messages
+        self.has_responses = has_responses  # replies, discards or answers
+
+
+class Audience(NamedTuple):
+    """For whom a message is, as far as the publisher knew."""
+
+    scope: str
+    channel: str
+    served: frozenset[str] = frozenset()  # the queue groups that got it when it was published
+    promised: frozenset[str] = frozenset()  # those that its receipt names, and that still wait
+    key: bytes | None = None
+    groups_only: frozenset[NodeId] = _NONE  # nodes whose ungrouped members must not get it
+    owner: NodeId | None = None  # for a message to one client, its node
+
+
+class Unrouted(Entry):
+    """Broadcasts to one channel that may have unknown receivers. See `LateRouting`."""
+
+    __slots__ = ("audience", "served")
+
+    def __init__(self, plain: Entry, audience: Audience) -> None:
+        super().__init__(*_fields(plain))
+        self.audience = audience
+        self.served = audience.served  # grows as queue groups are found
+
+    def plain(self) -> Entry:
+        """Return the entry that a node gets for its ungrouped members."""
+        return Entry(*_fields(self))
+
+    def is_owed(self, node_id: NodeId) -> bool:
+        """Return False if the node could only have been one more worker for a finished job."""
+        is_done = bool(self.served) and self.audience.promised <= self.served
+        return not (is_done and node_id in self.audience.groups_only)
+
+
+class Barrier(Unrouted):
+    """No message, but the later ones wait behind it. See `delivery/ordering/token_barriers.py`."""
+
+    __slots__ = ()
+
+    def __init__(self, scope: str, since: float) -> None:
+        super().__init__(Entry(b"barrier", MESSAGES, since), Audience(scope, ""))
+
+    def is_owed(self, node_id: NodeId) -> bool:
+        del node_id
+        return False
+
+
+class RemovalEntry(Entry):
+    """A `Removal` record. No queue drops it to make room: see `Stream.removals`."""
+
+    __slots__ = ("follows_messages", "ranges", "scope")
+
+    def __init__(self, record: bytes, since: float, scope: str, ranges: Ranges) -> None:
+        super().__init__(record, MESSAGES, since, messages=1)
+        self.scope = scope
+        self.ranges = ranges
+        self.follows_messages = False  # some were unacknowledged when it was queued
+
+
+def _fields(entry: Entry) -> tuple[bytes, int, float, int, int, int]:
+    return entry.record, MESSAGES, entry.since, entry.max_age_ms, entry.messages, entry.publications
+
+
+def stand_in(publications: int, since: float) -> Entry:
+    """Return an entry for publications whose records are gone, to count them as lost."""
+    return Entry(b"", MESSAGES, since, 0, publications, publications)
+
+
+def publications_in(entries: Iterable[Entry]) -> int:
+    return sum([entry.publications for entry in entries])

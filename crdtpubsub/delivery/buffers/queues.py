@@ -1,0 +1,729 @@
+"""What waits to be sent, by link or by node, and when publishers must wait for room."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from itertools import chain, groupby
+from math import inf
+from operator import itemgetter
+from typing import Final
+
+from crdtpubsub.crdt.delta import Delta
+from crdtpubsub.delivery.buffers.batch import (
+    BATCH_BYTES_MAX,
+    RECORD_BYTES,
+    ROW_BYTES,
+    OpenBatch,
+    Receivers,
+    batch_in,
+    entries_of,
+    entry_of,
+    headers_bytes,
+)
+from crdtpubsub.delivery.buffers.budget import Budget, SpareBudget
+from crdtpubsub.delivery.buffers.entry import (
+    GOSSIP,
+    LEGACY,
+    MESSAGES,
+    Audience,
+    Entry,
+    RemovalEntry,
+    Unrouted,
+    stand_in,
+)
+from crdtpubsub.delivery.buffers.held import Held
+from crdtpubsub.delivery.buffers.outbox import ACK_REQUEST_ENTRY, GAP_ENTRY, STAMP_EVERY_S, Outbox
+from crdtpubsub.delivery.buffers.replay import ReplayLog
+from crdtpubsub.delivery.buffers.streams import SendCounters, Stream
+from crdtpubsub.delivery.driver import Waiter
+from crdtpubsub.engine.engine import Engine
+from crdtpubsub.engine.messaging.accounting import numbered
+from crdtpubsub.names import NodeId
+from crdtpubsub.support.dataclass import mutable_dataclass
+from crdtpubsub.wire.encode import Encoder
+from crdtpubsub.wire.header import pack_ends
+from crdtpubsub.wire.limits import U32_MAX
+from crdtpubsub.wire.messages import ANYBODY, KNOWS_AGE, KNOWS_RESUME, Age, Row
+
+TRIM_STEPS: Final = 32
+"""Over budget, the longest queues of held publications shrink by one such part at a time."""
+
+CREDIT_FLOOR_BYTES: Final = 1024 * 1024
+"""A small `Config.outbox_bytes_max` lowers the largest send window, but not below this."""
+
+STREAM_MESSAGES_MIN: Final = 3
+"""So many messages in one batch are a stream. After fewer, waiting for more would only delay."""
+
+REPLAY_LOG: Final = "replay log"
+"""Names the replay log among the queues that publishers wait for. The others are named by their
+node id, so that a wait goes on when a link breaks or comes up."""
+
+
+@mutable_dataclass
+class LinkSender:
+    """The outbox and the send state of one link."""
+
+    endpoint: str
+    outbox: Outbox
+    ends: bytes = b""  # `pack_ends`, for the node to which the outbox is bound
+    parked: bytes | None = None  # a frame the transport did not take yet
+    blocked: bool = False
+    progress_at: float = 0.0  # time of the peer's last acknowledgement, or of a resumption
+    stalled: bool = False  # a publisher timed out on this link; others no longer wait for it
+    awaited: bool = False  # a publisher found the outbox above its mark; until there is space
+
+
+class Turn(Waiter):
+    """A message that waits for room in the buffer of one node: see `admission.py`."""
+
+    def __init__(  # noqa: PLR0917
+        self,
+        node_id: NodeId,
+        entry: Entry,
+        since: float,
+        deadline: float,
+        members: int,
+        group: str,
+        on_refused: Callable[[], object] | None,
+    ) -> None:
+        """`members` and `group` are what the receipt loses by a refusal."""
+        super().__init__()
+        self.node_id, self.entry = node_id, entry
+        self.since, self.deadline = since, deadline
+        self.members, self.group = members, group
+        self.on_refused = on_refused
+        self.refused = False
+        self.gap_follows = False  # a later message was refused while this one waited
+
+
+class Queues:
+    """The outboxes, the held publications and the replay log. All methods require the lock."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        cluster: bytes,
+        encoder: Encoder,
+        clock: Callable[[], float],
+        sent: SendCounters,
+    ) -> None:
+        """Queue for `engine` in the cluster with the tag `cluster`. `clock` is the engine's."""
+        self.config = config = engine.config
+        self.encoder = encoder
+        self.clock = clock
+        self.sent = sent
+        self.budget = Budget(config.outboxes_bytes_max)
+        self.spare = SpareBudget(self.budget)
+        self.outbox_bytes_max = config.outbox_bytes_max
+        self.credit_bytes_max = config.link_credit_bytes
+        self.links: dict[str, LinkSender] = {}  # by endpoint
+        self.held: dict[NodeId, Held] = {}
+        self.lines: dict[NodeId, deque[Turn]] = {}
+        self.replay = ReplayLog(config.outbox_bytes_max)
+        self.to_drain: set[str] = set()  # endpoints that may have a frame to send
+        self.open: OpenBatch | None = None  # being filled; ordered after all queued records
+        self.appended = 0  # total of the publications that joined a batch without the lock
+        self.streaming = False  # callers send faster than frames can leave; the driver resets this
+        self._engine = engine
+        self._ends_to = partial(pack_ends, cluster, engine.me)
+        self._bound: dict[NodeId, LinkSender] = {}  # the link of each node's outbox
+        self._link_of = self._bound.get
+
+    # ---------------------------------------------------------------- links
+
+    def add(self, endpoint: str) -> None:
+        """Create the outbox for a newly dialled link. Idempotent."""
+        if endpoint not in self.links:
+            # What is in flight returns to the queue when the link breaks, and must fit there.
+            credit_bytes = max(self.outbox_bytes_max // 2, CREDIT_FLOOR_BYTES)
+            limits = self.outbox_bytes_max, min(credit_bytes, self.credit_bytes_max)
+            outbox = Outbox(*limits, self.sent, self.budget, self._terms, self._age)
+            self.links[endpoint] = LinkSender(endpoint, outbox)
+
+    def _terms(self, node_id: NodeId) -> bytes | None:
+        terms = self._engine.legacy.sender.terms(node_id)
+        return None if terms is None else self.encoder.message(terms)
+
+    def _translate(self, node_id: NodeId, entry: Entry) -> list[Entry]:
+        batch = batch_in(entry)
+        assert batch is not None
+        entries: list[Entry] = []
+        for record, limit_ms in self._engine.legacy.records(batch, node_id):
+            count, encoded = numbered(record), self.encoder.message(record)
+            kind = MESSAGES if count else GOSSIP
+            entries.append(Entry(encoded, kind, entry.since, limit_ms, count, count))
+        return entries
+
+    def _age(self, node_id: NodeId, waited_ms: int, max_ms: int) -> bytes | None:
+        if not self._engine.knows(node_id, KNOWS_AGE):
+            return None
+        return self.encoder.message(Age(min(waited_ms, U32_MAX), min(max_ms, U32_MAX)))
+
+    def shut(self, endpoint: str) -> None:
+        """Remove a link."""
+        self.disconnected(endpoint)
+        self.to_drain.discard(endpoint)
+        self.links.pop(endpoint, None)
+
+    def connected(self, endpoint: str, number: int) -> None:
+        """Reset the outbox of `endpoint` after a handshake."""
+        self.disconnected(endpoint)
+        if (link := self.links.get(endpoint)) is not None:
+            link.outbox.connected(number)
+            link.blocked = False
+
+    def disconnected(self, endpoint: str) -> None:
+        """Clear and block the outbox of a broken connection."""
+        if (link := self.links.get(endpoint)) is not None:
+            self._unbind(link)
+            link.outbox.clear()
+            link.parked, link.blocked = None, True
+
+    def block(self, endpoints: Iterable[str]) -> None:
+        """Draw no frames until `writable`: a parked one would not age, and never expire.
+
+        One that is parked already counts as lost in transit, so its messages are resent.
+        """
+        for link in filter(None, map(self.links.get, endpoints)):
+            link.parked, link.blocked = None, True
+
+    def bind(self, endpoint: str, node_id: NodeId, *, resumes: bool) -> None:
+        if (link := self.links.get(endpoint)) is None:
+            return
+        if link.outbox.node_id != node_id:
+            self._unbind(link)
+            if (old := self._link_of(node_id)) is not None:
+                self._unbind(old)
+        link.ends = self._ends_to(node_id)  # first, in case of an interrupt
+        link.outbox.bind(node_id)
+        self._bound[node_id] = link
+        earlier = self._engine.legacy.serves(node_id)
+        link.outbox.translate = partial(self._translate, node_id) if earlier else None
+        stream = link.outbox.stream
+        stream.link = max(stream.link, link.outbox.link)
+        stream.set_resumes(resumes)
+        if stream.gap_due:
+            stream.flag_gap()
+        if not link.outbox.queued_bytes:
+            link.outbox.repeat_gap()
+
+    def is_superseded(self, endpoint: str) -> bool:
+        """Return whether the peer drops a connection's frames as late: it has used a newer one."""
+        link = self.links.get(endpoint)
+        return link is not None and link.outbox.link < link.outbox.stream.link
+
+    def reaches(self, node_id: NodeId) -> bool:
+        """Return whether a node has an outbox, or messages are held for it."""
+        return node_id in self.held or node_id in self._bound
+
+    def is_away(self, node_id: NodeId) -> bool:
+        """Return whether messages are held for a node because it has no link."""
+        return node_id in self.held and node_id not in self._bound
+
+    def _unbind(self, link: LinkSender) -> None:
+        """Hold the publications of an outbox if its node can resume; otherwise they are lost."""
+        self.seal()
+        outbox, stalled = link.outbox, link.stalled
+        if (node_id := outbox.node_id) is not None:
+            self._bound.pop(node_id, None)
+            if node_id in self.held:
+                self.held[node_id].linked = False
+            if outbox.stream.flags:
+                entries = outbox.suspend()
+                held = self._held_for(node_id)
+                held.extend([*entries, *held.stream.take_removals(), *held.take()])
+                held.stalled = stalled
+        outbox.unbind()
+        outbox.charge_to(self.budget)
+        link.stalled = False
+
+    # ---------------------------------------------------------------- held publications
+
+    def _held_for(self, node_id: NodeId) -> Held:
+        if (held := self.held.get(node_id)) is None:
+            held = self.held[node_id] = Held(self.sent.stream(node_id), self.sent, self.spare)
+            held.since, held.linked = self.clock(), node_id in self._bound
+        held.stream.in_use = True
+        return held
+
+    def hold(self, node_id: NodeId, replay_since: float = inf) -> None:
+        """See `effects.Hold`."""
+        self.seal()
+        if (link := self._link_of(node_id)) is not None:
+            self._unbind(link)
+        held, peer = self._held_for(node_id), self._engine.cluster.peers.get(node_id)
+        if replay_since < inf and peer is not None:
+            lost, entries = self.replay.replay(node_id, peer.info.scopes, replay_since)
+            self.sent.skip(held.stream, lost)
+            held.extend(entries)
+            self._trim()
+
+    def resume(self, node_id: NodeId) -> None:
+        """Move the held messages to the node's outbox, as far as they are routed.
+
+        Publishers wait for a long backlog only if it would overflow, as for a stalled link that
+        moves again.
+        """
+        self.seal()
+        if (link := self._link_of(node_id)) is None:
+            return
+        outbox, held = link.outbox, self.held.get(node_id)
+        if held is not None and held.linked and outbox.stream.gap_due and outbox.stream.flags:
+            outbox.add(GAP_ENTRY)
+        if outbox.stream.removals:
+            outbox.extend(outbox.stream.take_removals())
+            self.to_drain.add(link.endpoint)
+        if held is not None:
+            held.linked, entries = True, held.take_routed()
+            if not held.entries:
+                del self.held[node_id]
+            if sum([len(x.record) for x in entries]) > 2 * self.config.outbox_high_water_bytes:
+                self._stall(link)
+            link.progress_at = self.clock()
+            outbox.extend(entries)
+            if entries and self.sent.backlogs:
+                outbox.add(ACK_REQUEST_ENTRY)
+            link.awaited = self._room_bytes(link) < 0
+            self.to_drain.add(link.endpoint)
+        self._queue_responses(outbox.stream)
+
+    def _queue_responses(self, stream: Stream) -> None:
+        rows, stream.responses = stream.responses, []
+        for entry in entries_of(self.encoder, rows, self.clock()):
+            self.add_unlimited(stream.node_id, entry)
+
+    def give_up(self, node_id: NodeId, *, harmless: bool = False, left: bool = False) -> None:
+        """Drop the unacknowledged publications for a node, and count them as lost."""
+        self.seal()
+        if (link := self._link_of(node_id)) is not None:
+            self._unbind(link)
+        if (held := self.held.pop(node_id, None)) is not None:
+            held.shrink(0, self.clock(), harmless=harmless, left=left)
+        stream = self.sent.stream(node_id)
+        peer = self._engine.cluster.peers.get(node_id)
+        # The stream of a peer must not be evicted, or its gap would be forgotten.
+        stream.in_use, stream.gap_due = peer is not None, True
+        if peer is None or peer.ended:
+            stream.responses = []
+        if peer is None:  # it may return, and may have counted them
+            self.sent.skip(stream, stream.take_removals(), harmless=True)
+
+    def flag_gap(self, node_id: NodeId) -> None:
+        """Report a gap to a node: behind its queue, and again behind its line if it has one."""
+        if line := self.lines.get(node_id):
+            line[-1].gap_follows = True
+        self.queue_gap(node_id)
+
+    def queue_gap(self, node_id: NodeId) -> None:
+        """Tell a node of a gap behind the queued publications, or else on its next link."""
+        self.seal()
+        if (held := self.held.get(node_id)) is not None and held.entries:
+            held.add(GAP_ENTRY)
+        elif (link := self._link_of(node_id)) is None:
+            self.sent.stream(node_id).gap_due = True
+        elif link.outbox.stream.flags:
+            link.outbox.add(GAP_ENTRY)
+            self.to_drain.add(link.endpoint)
+
+    def _trim(self) -> None:
+        """Keep the total within the budget, at the expense of the longest idle queues."""
+        spare = self.spare
+        while spare.excess_bytes > 0 and (queues := [h for h in self.held.values() if h.bytes]):
+            # Shared records count once, so all long queues must drop them.
+            longest_bytes = max([held.bytes for held in queues])
+            limit_bytes = longest_bytes - longest_bytes // TRIM_STEPS - 1
+            for held in queues:
+                held.shrink(limit_bytes, self.clock())
+        for link in self.links.values() if spare.excess_bytes > 0 else ():
+            if link.outbox.budget is spare and spare.excess_bytes > 0:
+                link.outbox.shed(max(spare.excess_bytes, link.outbox.queued_bytes // TRIM_STEPS))
+
+    # ---------------------------------------------------------------- queueing
+
+    def writable(self, endpoint: str) -> None:
+        if (link := self.links.get(endpoint)) is not None:
+            link.blocked = False
+            self.to_drain.add(endpoint)
+
+    def put_gossip(self, endpoint: str, record: bytes) -> bool:
+        """Queue a gossip record; return whether it was dropped because the link is lagging."""
+        self.seal()
+        if (link := self.links.get(endpoint)) is None:
+            return False
+        if link.outbox.put(Entry(record)):
+            self.to_drain.add(endpoint)
+            return False
+        return link.outbox.lagging
+
+    def put_confirmed(
+        self, endpoint: str, record: bytes, since: float, max_age_ms: int = 0
+    ) -> None:
+        """Queue a message of `engine/legacy`, which resends it if it is lost or does not fit."""
+        self.seal()
+        link = self.links.get(endpoint)
+        if link is not None and link.outbox.put(Entry(record, LEGACY, since, max_age_ms)):
+            self.to_drain.add(endpoint)
+
+    def put_urgent(self, endpoint: str, record: bytes) -> None:
+        if (link := self.links.get(endpoint)) is not None:
+            link.outbox.put_urgent(record)
+            self.to_drain.add(endpoint)
+
+    def request_acks(self) -> None:
+        """Queue a probe behind the publications that a peer has not acknowledged."""
+        self.seal()
+        for endpoint, link in self.links.items():
+            if link.outbox.has_messages:
+                link.outbox.add(ACK_REQUEST_ENTRY)
+                self.to_drain.add(endpoint)
+
+    def release(self, endpoint: str, number: int, seq: int, resend_from: int | None = None) -> None:
+        """Handle the peer's acknowledgement, which may open the send window."""
+        if (link := self.links.get(endpoint)) is not None:
+            link.progress_at = now = self.clock()
+            link.outbox.release(number, seq, now, resend_from)
+            if link.stalled and link.outbox.queued_bytes <= self.config.outbox_high_water_bytes:
+                link.stalled = False
+                link.outbox.charge_to(self.budget)
+            if link.outbox.stream.responses and not link.stalled:
+                self._queue_responses(link.outbox.stream)
+            if link.outbox:
+                self.to_drain.add(endpoint)
+
+    def entry(self, row: Row, after: tuple[Delta, ...] = ()) -> Entry:
+        """Return the entry of one message that is sent now."""
+        return entry_of(self.encoder, row, self.clock(), after)
+
+    def queued_bytes(self, node_id: NodeId) -> int:
+        link, held = self._link_of(node_id), self.held.get(node_id)
+        return (0 if link is None else link.outbox.queued_bytes) + (held.bytes if held else 0)
+
+    def has_room(self, node_id: NodeId, entry: Entry, *, first: bool = False) -> bool:
+        """Return whether a node's buffer takes an entry now. `first`: it leads the node's line."""
+        self.seal()
+        if not first and node_id in self.lines:
+            return False
+        if node_id in self.held:
+            has_room = self.queued_bytes(node_id) <= self.outbox_bytes_max
+            return has_room or not self._engine.is_visible(node_id)
+        if (link := self._link_of(node_id)) is None:
+            return False
+        below_mark = self._room_bytes(link) >= 0
+        if link.stalled and not link.outbox.stream.flags and not below_mark:
+            return False
+        # Backpressure comes before refusal. A long record can exceed the queue's share of the
+        # budget at once, and other queues can shrink that share, before a publisher has waited.
+        return link.outbox.fits(entry, overdraw=not link.awaited or below_mark)
+
+    def publish(self, node_id: NodeId, entry: Entry, full: list[str | Turn]) -> bool:
+        """Queue or hold an entry; count a refusal, and return False, if there is no room."""
+        if self.has_room(node_id, entry):
+            self.enqueue(node_id, entry, full)
+            return True
+        link = self._link_of(node_id)
+        if link is not None and not link.outbox.fits(entry, overdraw=False):
+            link.outbox.count_refusal(entry)
+        elif self.reaches(node_id):
+            self.sent.dropped_publications += entry.publications
+        return False
+
+    def enqueue(self, node_id: NodeId, entry: Entry, full: list[str | Turn]) -> None:
+        """Queue or hold an entry that has room; add its queue to `full` if callers should wait."""
+        self.add_unlimited(node_id, entry)
+        if self.spare.bytes:
+            self._trim()
+        if self.room_at(node_id) is not None:
+            full.append(node_id)
+            if (link := self._link_of(node_id)) is not None:
+                link.awaited = True
+
+    def add_unlimited(self, node_id: NodeId, entry: Entry) -> None:
+        """Queue or hold a publication, even if the node's queue is full."""
+        if (held := self.held.get(node_id)) is not None:
+            self._add_held(held, entry)
+        elif (link := self._link_of(node_id)) is None:
+            if isinstance(entry, RemovalEntry):
+                self.sent.stream(node_id).removals.append(entry)
+            else:
+                self.sent.skip(self.sent.stream(node_id), [entry])
+        elif isinstance(entry, Unrouted):
+            self._held_for(node_id).add(entry)
+        else:
+            link.outbox.add(entry)
+            self.to_drain.add(link.endpoint)
+
+    def _add_held(self, held: Held, entry: Entry) -> None:
+        held.add(entry)
+        if held.bytes > self.outbox_bytes_max and not self._engine.is_visible(held.stream.node_id):
+            held.shrink(max(self.outbox_bytes_max, len(entry.record)), self.clock())
+
+    def keep_for_replay(self, entry: Unrouted, full: list[str | Turn]) -> None:
+        self.seal()
+        self.replay.add(entry)
+        if self.room_at(REPLAY_LOG) is not None:
+            full.append(REPLAY_LOG)
+
+    def lose_replay(self, node_id: NodeId, forgotten: int) -> None:
+        """See `effects.Unfound`."""
+        self.seal()
+        unsent = stand_in(self.replay.publications + self.replay.dropped, -inf)
+        self.sent.lose(Stream(node_id), unsent=[unsent], unknown=[stand_in(forgotten, -inf)])
+
+    def end_replay(self) -> None:
+        """Drop the replay log if the view is complete. Messages to unknown nodes are lost."""
+        self.seal()
+        if self.replay.entries and self._engine.cluster.discovery.complete:
+            for owner, entries in self.replay.undeliverable().items():
+                self.sent.skip(self.sent.stream(owner), entries)
+            self.replay.clear()
+
+    def gather(self, receivers: Receivers, row: Row, audience: Audience | None = None) -> bool:
+        """Add a message to the open batch. Return False if it is too long, or a queue is full.
+
+        A batch stays small enough to exceed no high-water mark. Any other
+        write to an outbox seals it first, which preserves the order.
+        """
+        envelope, payload, headers, _, _ = row
+        size_bytes = ROW_BYTES + len(envelope.packed) + len(payload)
+        if headers:
+            size_bytes += headers_bytes(headers)
+        now = self.clock() if envelope.max_age_ms else 0.0
+        batch = self.open
+        if (
+            batch is None
+            or batch.closed
+            or size_bytes > batch.room_bytes
+            or (now and 0 < batch.since < now - STAMP_EVERY_S)
+        ):
+            self.seal()
+            batch = OpenBatch(self._batch_bytes_max)
+        if receivers not in batch.admitted and not self._admit(batch, receivers, size_bytes):
+            return False
+        if audience is not None:
+            if not batch.logged and self.room_at(REPLAY_LOG) is not None:
+                return False
+            batch.logged += (
+                (audience, row),
+            )  # no calls from here on: an interrupt adds all or nothing
+        self.open = batch
+        batch.since = batch.since or now
+        batch.room_bytes -= size_bytes
+        batch.counted += 1
+        batch.items += ((receivers, row),)
+        return True
+
+    @property
+    def _batch_bytes_max(self) -> int:
+        """A full queue drops whole batches, so each is only a small part of one."""
+        return min(max(self.outbox_bytes_max // 8, self.config.frame_bytes), BATCH_BYTES_MAX)
+
+    def _admit(self, batch: OpenBatch, receivers: Receivers, size_bytes: int) -> bool:
+        """Open a batch to these receivers, if they have room for a message."""
+        frame_bytes = buffer_bytes = batch.room_bytes + batch.spare_bytes
+        for node_id in receivers - batch.nodes:
+            if node_id in self.lines or not self.reaches(node_id):
+                return False
+            if (held := self.held.get(node_id)) is not None:
+                room_bytes = self._held_room_bytes(held)
+            else:
+                link = self._bound[node_id]
+                room_bytes = self._room_bytes(link, refusing=True)
+                frame_bytes = min(
+                    frame_bytes, link.outbox.batch_bytes(self.config.frame_bytes) - RECORD_BYTES
+                )
+            buffer_bytes = min(buffer_bytes, room_bytes - RECORD_BYTES)
+        if batch.admitted and (not receivers or not receivers.isdisjoint(batch.nodes)):
+            frame_bytes = 0
+        room_bytes = min(batch.room_bytes + frame_bytes, buffer_bytes)
+        if size_bytes > room_bytes:
+            return False
+        batch.room_bytes, batch.spare_bytes = room_bytes, buffer_bytes - room_bytes
+        batch.nodes |= receivers
+        batch.admitted[receivers] = None
+        return True
+
+    def seal(self) -> None:
+        """Encode the open batch, and queue one record on each of its links.
+
+        After an interrupt the next call resumes, without loss or duplication.
+        """
+        if (batch := self.open) is None:
+            return
+        batch.closed = True  # first: see `OpenBatch`
+        if batch.entries is None:
+            count = len(batch.items)
+            batch.entries = self._encode(batch, count)  # no calls until the items are gone
+            self.appended += count - batch.counted
+            self.streaming |= count >= STREAM_MESSAGES_MIN
+            batch.counted = 0
+            del batch.items[:count]
+        while batch.entries:
+            to, entry = batch.entries[-1]
+            if to is not None:
+                self.add_unlimited(to, entry)
+            elif isinstance(entry, Unrouted):
+                self.replay.add(entry)
+            del batch.entries[-1]
+        self.open = None
+        if self.spare.bytes:
+            self._trim()
+
+    def _encode(self, batch: OpenBatch, count: int) -> list[tuple[NodeId | None, Entry]]:
+        since = batch.since or self.clock()
+        entries: list[tuple[NodeId | None, Entry]] = []
+        for nodes, rows in batch.by_link(count):
+            for entry in entries_of(self.encoder, rows, since) if nodes else ():
+                entries += [(node_id, entry) for node_id in nodes]
+        for audience, items in groupby(batch.logged, itemgetter(0)):
+            encoded = entries_of(self.encoder, [row for _, row in items], since)
+            entries += [(None, Unrouted(entry, audience)) for entry in encoded]
+        return entries[::-1]
+
+    # ---------------------------------------------------------------- backpressure
+
+    def room_at(self, queue: str) -> float | None:
+        """Return when a full queue last made progress, or None if publishers need not wait."""
+        if queue == REPLAY_LOG:
+            full = self.replay.full and not self.replay.stalled
+            full = full and bool(self._engine.cluster.discovery.awaited())
+        elif (held := self.held.get(NodeId(queue))) is not None:
+            full = not held.stalled and self._held_room_bytes(held) < 0
+        else:
+            link = self._link_of(NodeId(queue))
+            return link.progress_at if link is not None and self._room_bytes(link) < 0 else None
+        return 0.0 if full else None
+
+    def _room_bytes(self, link: LinkSender, *, refusing: bool = False) -> float:
+        """Return what an outbox takes before publishers wait or, with `refusing`, are refused.
+
+        A stalled link makes them wait only if it moves again, and would overflow otherwise.
+        """
+        outbox = link.outbox
+        room_bytes = outbox.mark_bytes(self.config.outbox_high_water_bytes) - outbox.queued_bytes
+        if not link.stalled or room_bytes >= 0 or not outbox.stream.flags:
+            return room_bytes
+        if self.clock() - link.progress_at < self.config.publish_stall_s:
+            return outbox.bytes_max // 2 - outbox.queued_bytes
+        return outbox.bytes_max - outbox.queued_bytes if refusing else inf
+
+    def _held_room_bytes(self, held: Held) -> float:
+        """Return what may be held before publishers wait or are refused: no limit if hidden."""
+        if not self._engine.is_visible(held.stream.node_id):
+            return inf
+        limit = self.outbox_bytes_max if held.stalled else self.config.outbox_high_water_bytes
+        return limit - self.queued_bytes(held.stream.node_id)
+
+    def is_slow(self, node_id: NodeId) -> bool:
+        link, high_water_bytes = self._link_of(node_id), self.config.outbox_high_water_bytes
+        return link is None or link.outbox.queued_bytes > link.outbox.mark_bytes(high_water_bytes)
+
+    def is_stalled(self, node_id: NodeId) -> bool:
+        """Return whether waiting for room is pointless: a caller has waited, and nothing moves."""
+        if (held := self.held.get(node_id)) is not None:
+            return held.stalled
+        if (link := self._link_of(node_id)) is None:
+            return True
+        return link.stalled and self.clock() - link.progress_at >= self.config.publish_stall_s
+
+    def progress_at(self, node_id: NodeId) -> float:
+        """Return when a node last accepted something; infinite if it owes nothing."""
+        link, held = self._link_of(node_id), self.held.get(node_id)
+        if held is not None:
+            return held.since if link is None else max(held.since, link.progress_at)
+        if link is None:
+            return -inf
+        return link.progress_at if link.outbox.has_messages or link.outbox.queued_bytes else inf
+
+    def stall(self, queue: str) -> None:
+        """Stop publishers from waiting for this queue until it drains.
+
+        Links that have been silent for as long stall too, so that they share one wait.
+        """
+        self._engine.counters["stalled"] += 1
+        if queue == REPLAY_LOG:
+            self.replay.stalled = True
+        elif (held := self.held.get(NodeId(queue))) is not None:
+            held.stalled = True
+        elif (link := self._link_of(NodeId(queue))) is not None:
+            self._stall(link)
+            silent_at = self.clock() - self.config.publish_stall_s
+            for other in self.links.values():
+                outbox = other.outbox
+                busy_at = outbox.busy_since if outbox.stream.flags else inf
+                if max(busy_at, other.progress_at) <= silent_at and not other.stalled:
+                    self._stall(other)
+            self._trim()
+
+    def _stall(self, link: LinkSender) -> None:
+        link.stalled = True
+        if link.outbox.stream.flags:
+            link.outbox.charge_to(self.spare)
+
+    # ---------------------------------------------------------------- greetings, and the state
+
+    def greet(self, endpoint: str, to: NodeId, record: bytes) -> None:
+        if (link := self.links.get(endpoint)) is not None:
+            if to != ANYBODY and not (stream := self.sent.stream(to)).in_flight:
+                stream.set_resumes(self._engine.knows(to, KNOWS_RESUME))
+            link.outbox.greet(to, record)
+            self.to_drain.add(endpoint)
+
+    def recover(self) -> None:
+        """Repair the state after an interrupt: recount the bytes and mark every link as ready."""
+        self.seal()
+        self.budget.clear()
+        self.spare.clear()
+        self.replay.recount()
+        for held in self.held.values():
+            held.recount()
+        for endpoint, link in self.links.items():
+            link.outbox.recount()
+            self.to_drain.add(endpoint)
+
+    @property
+    def ready(self) -> bool:
+        """Whether the I/O thread has something to drain."""
+        return self.open is not None or bool(self.to_drain)
+
+    def unacknowledged(self) -> Iterator[tuple[Stream, Iterable[Entry]]]:
+        """Yield each queue of each node: its outbox, its held messages and its line."""
+        self.seal()
+        for link in self.links.values():
+            outbox = link.outbox
+            if outbox.node_id is not None and (outbox.stream.in_flight or outbox.queued_bytes):
+                yield outbox.stream, outbox.unacknowledged()
+        for held in self.held.values():
+            yield held.stream, held.entries
+        for node_id, line in self.lines.items():
+            yield self.sent.stream(node_id), [turn.entry for turn in line]
+
+    def entries_for(self, node_id: NodeId, *, newest_first: bool = False) -> Iterator[Entry]:
+        """Return the unacknowledged entries for one node, in the order of their sending."""
+        self.seal()
+        link, held = self._link_of(node_id), self.held.get(node_id)
+        line = [turn.entry for turn in self.lines.get(node_id, ())]
+        waiting = self.sent.stream(node_id).removals, () if held is None else held.entries, line
+        if newest_first:
+            return chain(*map(reversed, waiting[::-1]), link.outbox.newest_first() if link else ())
+        return chain(link.outbox.unacknowledged() if link else (), *waiting)
+
+    def counters(self) -> dict[str, int]:
+        sent, batch = self.sent, self.open
+        return {
+            "publications": self.appended + (len(batch.items) - batch.counted if batch else 0),
+            "publications_sent": sent.publications,
+            "publications_resent": sent.resent,
+            "publications_held": sum([held.publications for held in self.held.values()]),
+            "publications_acknowledged": sent.acknowledged,
+            "publications_unacknowledged": sent.unknown,
+            "publications_unsent": sent.unsent,
+            "dropped_publications": sent.dropped_publications,
+            "dropped_gossip": sent.dropped_gossip,
+            "dropped_urgent": sent.dropped_urgent,
+            "expired": sent.expired,
+            "outbox_bytes": sum([link.outbox.queued_bytes for link in self.links.values()]),
+            "outboxes_bytes": self.budget.bytes + self.spare.bytes,
+            "outboxes_full": self.budget.refused + self.spare.refused,
+        }

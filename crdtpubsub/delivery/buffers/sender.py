@@ -1,0 +1,250 @@
+"""How the frames of the queues get to the transport. Shared by both drivers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from math import inf
+from typing import Final, Protocol
+
+from crdtpubsub.delivery.buffers.batch import Receivers, entries_of, entry_of
+from crdtpubsub.delivery.buffers.entry import Audience, Unrouted
+from crdtpubsub.delivery.buffers.queues import STREAM_MESSAGES_MIN, LinkSender, Queues
+from crdtpubsub.delivery.buffers.streams import SendCounters
+from crdtpubsub.engine.effects import Report
+from crdtpubsub.engine.engine import Engine
+from crdtpubsub.names import NodeId
+from crdtpubsub.wire.decode import ONE_RECORD
+from crdtpubsub.wire.encode import Encoder, frame
+from crdtpubsub.wire.header import pack_header
+from crdtpubsub.wire.limits import RECORD_BYTES_MAX
+from crdtpubsub.wire.messages import Row
+
+FRAMES_PER_TURN = 8
+OVERDUE_S = 1.0
+"""A link whose publications stay unacknowledged for this long is probed: its path may be dead."""
+
+DIRECT_INTERVAL_S = 0.0003
+"""The shortest mean interval between sends from callers' threads (GCRA, ITU-T I.371). The I/O
+thread batches faster traffic."""
+DIRECT_BURST: Final = 8
+"""So many may follow each other at once, as when a timer is late or one event causes several."""
+DIRECT_LINKS_MAX = 16
+"""A caller's thread sends directly on at most this many links, at about 15 us each."""
+DIRECT_BYTES_MAX = 8192
+
+ANSWERS_BYTES_MAX: Final = RECORD_BYTES_MAX + 2 * 1024 * 1024
+"""How far answers may exceed a buffer, which one long message may exceed already."""
+
+
+class FrameSink(Protocol):
+    """The part of a transport that takes frames; see `transport/base.py:Transport`."""
+
+    def try_send(self, endpoint: str, frame: bytes) -> bool:
+        """Queue a frame, or return False and have `Sender.writable` called when there is space."""
+
+    def send_asleep(self, endpoint: str, frame: bytes) -> bool:
+        """Try to queue a frame from any thread, without waking the I/O thread."""
+
+
+class Sender(Queues):
+    """Drains the queues of a node: from the I/O thread, or from a caller's while that sleeps."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        lock: AbstractContextManager[object],
+        cluster: bytes,
+        encoder: Encoder,
+        clock: Callable[[], float],
+        sent: SendCounters,
+    ) -> None:
+        super().__init__(engine, cluster, encoder, clock, sent)
+        self.lock = lock
+        self.direct: Callable[[], FrameSink | None] = lambda: None
+        """Set by the driver: return the transport if the calling thread should send frames."""
+        self.response_due = False  # a message has arrived, so the next direct send has no limit
+        self._overdue_at = 0.0  # when `overdue` next looks at all links
+        self._direct_at = -inf  # when the rate limit allows the next direct send
+
+    def put(self, receivers: Receivers, row: Row, audience: Audience | None = None) -> bool:
+        """Send a message at once, or add it to the open batch; False if it needs `Admission`."""
+        if self.open is not None or self.to_drain or (transport := self.direct()) is None:
+            return self.gather(receivers, row, audience)
+        now = self.clock()
+        if (
+            not (self.response_due or now >= self._direct_at)
+            or len(row[1]) > DIRECT_BYTES_MAX
+            or (links := self._idle_links(receivers)) is None
+        ):
+            return self.gather(receivers, row, audience)
+        entry, now_cs = entry_of(self.encoder, row, now), int(100 * now)
+        for link in links:  # bypassing the queue saves 11 % of the latency
+            seq, published, flags = link.outbox.record_direct_send(entry, now)
+            header = pack_header(link.ends, flags, link.outbox.link, seq, published, now_cs)
+            data = header + ONE_RECORD + entry.record
+            if not transport.send_asleep(link.endpoint, data):
+                link.parked = data
+                self.to_drain.add(link.endpoint)
+        if audience is not None:
+            self.replay.add(Unrouted(entry, audience))
+        self._count_direct_send(now)
+        return True
+
+    def put_answers(self, node_id: NodeId, rows: list[Row]) -> None:
+        """Queue answers without waiting for room, or two full peers would block each other."""
+        if len(rows) == 1 and self.put(frozenset((node_id,)), rows[0]):
+            return
+        if not self.reaches(node_id):
+            if (peer := self._engine.cluster.peers.get(node_id)) is not None and not peer.ended:
+                self.sent.stream(node_id).keep_responses(rows)
+            return
+        self.seal()
+        if self.queued_bytes(node_id) > self.outbox_bytes_max + ANSWERS_BYTES_MAX:  # never reads
+            self.sent.dropped_urgent += len(rows)
+            self.sent.report(Report("dropped_urgent", node_id, len(rows)))
+            return
+        for entry in entries_of(self.encoder, rows, self.clock()):
+            self.add_unlimited(node_id, entry)
+
+    def overdue(self) -> list[str]:
+        """Return the endpoints whose acknowledgement is overdue, at most twice in `OVERDUE_S`."""
+        now = self.clock()
+        if now < self._overdue_at:
+            return []
+        self._overdue_at = now + OVERDUE_S / 2
+        return [
+            endpoint
+            for endpoint, link in self.links.items()
+            if max(link.outbox.unacknowledged_since, link.progress_at) <= now - OVERDUE_S
+        ]
+
+    # ---------------------------------------------------------------- direct sends
+    # Waking the I/O thread takes longer than sending a frame, so callers send occasional frames
+    # themselves while that thread sleeps: 50 instead of 110 us of latency. Requires the lock.
+
+    def send_directly(self, transport: FrameSink) -> None:
+        """Send the next frame of each ready link, within the limits on direct sends.
+
+        The I/O thread draws no frame while the caller holds the lock, so frames keep their order.
+        An interrupt may lose a frame; the peer then asks for its publications again.
+        """
+        links = len(self.to_drain) + (0 if self.open is None else len(self.open.nodes))
+        now = self.clock()
+        if not links or links > DIRECT_LINKS_MAX:
+            return
+        if now < self._direct_at and not self.response_due:
+            self.streaming |= self.open is not None
+            return
+        self.seal()
+        for endpoint in sorted(self.to_drain):
+            link = self.links.get(endpoint)
+            if link is None or link.blocked or link.parked is not None or link.outbox.lagging:
+                continue
+            if (drawn := self._next_frame(link, now)) is not None:
+                data = frame(*drawn)
+                if not transport.send_asleep(endpoint, data):
+                    link.parked = data
+                    continue
+            if not link.outbox:
+                self.to_drain.discard(endpoint)
+        self._count_direct_send(now)
+
+    def _idle_links(self, receivers: Receivers) -> list[LinkSender] | None:
+        """Return the links of these nodes, unless a message would overtake or wait on one."""
+        if len(receivers) > DIRECT_LINKS_MAX:
+            return None
+        links = []
+        for to in sorted(receivers):
+            if to in self.lines or to in self.held or (link := self._bound.get(to)) is None:
+                return None
+            if link.blocked or link.stalled or link.parked or not link.outbox.idle:
+                return None
+            links.append(link)
+        return links
+
+    def _count_direct_send(self, began_at: float) -> None:
+        """Count a send unless it responds. With its duration, a busy machine would never batch."""
+        if self.response_due:
+            self.response_due = False
+        else:
+            direct_at = max(self._direct_at, began_at - (DIRECT_BURST - 1) * DIRECT_INTERVAL_S)
+            self._direct_at = direct_at + DIRECT_INTERVAL_S + self.clock() - began_at
+
+    # ---------------------------------------------------------------- the I/O thread
+
+    def drain(
+        self, transport: FrameSink, on_error: Callable[[str, Exception], object]
+    ) -> list[str]:
+        """Pass a few frames per link to the transport, taking the lock for each.
+
+        Return the endpoints that have caught up: they lag no more, or have room for a publisher
+        that waits. A link that fails is blocked, and passed to `on_error`.
+        """
+        caught_up: list[str] = []
+        before = self.sent.publications
+        if self.open is not None:
+            with self.lock:
+                self.seal()
+        for endpoint in sorted(self.to_drain):
+            link = self.links.get(endpoint)
+            try:
+                done = link is None or link.blocked or self._drain_link(transport, endpoint, link)
+            except Exception as error:  # noqa: BLE001 - one failing link must not stop the others
+                assert link is not None
+                link.parked, link.blocked, done = None, True, True
+                on_error(endpoint, error)
+            if done:
+                self.to_drain.discard(endpoint)
+                with self.lock:
+                    if link is not None and not link.blocked:
+                        if link.outbox:  # refilled since the last check
+                            self.to_drain.add(endpoint)
+                        elif self._has_caught_up(link):
+                            caught_up.append(endpoint)
+        self.streaming |= self.sent.publications - before >= STREAM_MESSAGES_MIN  # long ones
+        return caught_up
+
+    def _has_caught_up(self, link: LinkSender) -> bool:
+        drained = link.outbox.lagging and not link.outbox.queued_bytes
+        has_room = link.awaited and self._room_bytes(link) >= 0
+        link.outbox.lagging &= not drained
+        link.awaited &= not has_room
+        return drained or has_room
+
+    def put_last(self, record: bytes) -> None:
+        """Queue `record` ahead of the backlog, on every link that still has one."""
+        self.seal()
+        for endpoint, link in self.links.items():
+            if link.outbox.queued_bytes and link.outbox.node_id is not None:
+                if link.outbox.has_messages:
+                    link.outbox.stream.flag_gap()
+                self.greet(endpoint, link.outbox.node_id, record)
+
+    def _drain_link(self, transport: FrameSink, endpoint: str, link: LinkSender) -> bool:
+        """Send up to `FRAMES_PER_TURN` frames. Return whether the link is empty or blocked."""
+        for _ in range(FRAMES_PER_TURN):
+            with self.lock:
+                drawn = None
+                if link.parked is None and (drawn := self._next_frame(link, self.clock())) is None:
+                    return True
+            if drawn is not None:
+                link.parked = frame(*drawn)
+            assert link.parked is not None
+            if not transport.try_send(endpoint, link.parked):
+                link.blocked = True
+                return True
+            link.parked = None
+            if not link.outbox:  # `drain` checks again under the lock
+                return True
+        return False
+
+    def _next_frame(self, link: LinkSender, now: float) -> tuple[bytes, list[bytes]] | None:
+        """Return the header and the records of the next frame, if one can be sent."""
+        outbox = link.outbox
+        if (drawn := outbox.next_frame(self.config.frame_bytes, now)) is None:
+            return None
+        to, records, published, flags = drawn
+        ends = link.ends if to == outbox.node_id else self._ends_to(to)
+        position = outbox.link, outbox.next_seq(), published
+        return pack_header(ends, flags, *position, int(100 * now)), records

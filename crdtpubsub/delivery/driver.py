@@ -1,0 +1,87 @@
+"""What differs between a real node and a simulated one."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
+
+from crdtpubsub.concurrency.bell import Bell
+from crdtpubsub.delivery.outgoing import Outgoing
+from crdtpubsub.engine import effects as ef
+from crdtpubsub.names import NodeId
+from crdtpubsub.wire.messages import Row
+
+
+class Waiter:
+    """Something that a caller waits for. Fields change under the lock, and are read afterwards."""
+
+    ready = False  # set before the bell rings
+
+    def __init__(self) -> None:
+        self.bell = Bell()
+
+    def is_ready(self) -> bool:
+        return self.ready
+
+
+class Driver(Protocol):
+    """Connections, clients and reports. The links call these methods under the lock."""
+
+    def dial(self, effect: ef.Connect | ef.Redial | ef.Disconnect) -> None:
+        """Open, renew or close a connection. Call `Sender.add` for one that can be opened."""
+
+    def deliver(
+        self,
+        sender: NodeId,
+        segment: ef.Segment,
+        payloads: Sequence[bytes],
+        headers: Sequence[dict[str, str]],
+        age_ms: int,
+    ) -> None:
+        """Queue unconfirmed messages for all their clients; for a queue group, each for one.
+
+        `payloads` and `headers` are columns of the whole batch.
+        """
+
+    def offer(
+        self, sender: NodeId, row: Row, clients: tuple[str, ...], age_ms: int
+    ) -> tuple[int, int]:
+        """Queue a confirmed message without evicting; count the clients (accepted, full)."""
+
+    def offer_request(
+        self, sender: NodeId, row: Row, clients: tuple[str, ...], age_ms: int
+    ) -> tuple[int, int]:
+        """Like `offer`, for a request, which has at most one client."""
+
+    def deliver_local(self, message: Outgoing, clients: tuple[str, ...]) -> None:
+        """Queue a local caller's message for `clients`, except the one that it excludes."""
+
+    def deliver_to(self, message: Outgoing, client: str, group: str, age_ms: int = 0) -> bool:
+        """Queue a local caller's message for one client; return False if that is not open."""
+
+    def lacks_queue(self, client: str) -> bool:
+        """Return whether a local client exists, and never receives messages."""
+
+    def has_room(self, client: str, size_bytes: int) -> bool:
+        """Return whether the client's queue would take a message without overflow."""
+
+    def wake(self, waiter: Waiter) -> None:
+        """Set `waiter.ready`, and ring its bell once the lock is free."""
+
+    def on_changed(self, effect: ef.Changed) -> None:
+        """Report changes of members to watchers."""
+
+    def on_exited(self, effect: ef.Exited) -> None:
+        """Notify a client that its membership was ended by others."""
+
+    def on_missed(self, effect: ef.Missed) -> None:
+        """Signal a gap to the clients that want to know."""
+
+    def on_progress(self, effect: ef.Progress) -> None:
+        """Wake callers that wait for peers to connect, to synchronise, or to acknowledge."""
+
+    def on_surveyed(self, effect: ef.Surveyed) -> None:
+        """Send statistics through the engine, or hand them to the caller that asked."""
+
+    def report(self, effect: ef.Report | ef.PeerChanged) -> None:
+        """Report an event to the application or the operator."""

@@ -1,0 +1,61 @@
+"""Makes sure that the removals of a closing node do not end with it, or reports that they may."""
+
+from __future__ import annotations
+
+from crdtpubsub.crdt.intervals import EMPTY
+from crdtpubsub.crdt.token import Token, Writes
+from crdtpubsub.delivery.buffers.entry import RemovalEntry
+from crdtpubsub.delivery.buffers.queues import Queues
+from crdtpubsub.engine.engine import Engine
+from crdtpubsub.engine.replication.queries import Query
+from crdtpubsub.names import NodeId
+
+
+class LastRemovals:
+    """A removal survives if its owner has acknowledged it, or any other node has seen it.
+
+    The last one for each owner and scope stands for the earlier ones. All methods require the lock.
+    """
+
+    def __init__(self, engine: Engine, queues: Queues) -> None:
+        self._engine = engine
+        self._queues = queues
+        self._queries: dict[tuple[NodeId, str], Query] = {}
+        self._at_risk = {
+            (owner, entry.scope): entry
+            for owner in sorted(engine.cluster.peers)
+            for entry in queues.entries_for(owner)
+            if isinstance(entry, RemovalEntry)
+        }
+
+    def _update(self) -> None:
+        engine = self._engine
+        for (owner, scope), entry in [*self._at_risk.items()]:
+            is_seen = (query := self._queries.get((owner, scope))) and query.confirmed
+            is_queued = entry in self._queues.entries_for(owner, newest_first=True)
+            if is_seen or not (is_queued and engine.cluster.may_run(owner)):
+                del self._at_risk[owner, scope]
+
+    def ask(self) -> bool:
+        """Ask the peers about the removals at risk; return whether one of them may yet confirm."""
+        self._update()
+        engine, has_hope = self._engine, False
+        scopes = engine.writer(self._queues.clock()).scopes
+        for (owner, scope), entry in self._at_risk.items():
+            has_hope |= any(scope in peer.info.scopes for peer in engine.cluster.reachable())
+            token = Token(scope, (Writes(owner, 1, EMPTY, entry.ranges[:2], ()),))
+            is_committed = scope not in scopes or scopes[scope].seen(token.writes)
+            if is_committed and (owner, scope) not in self._queries:
+                self._queries[owner, scope] = engine.queries.open(token, None)
+        return has_hope
+
+    def warn(self) -> None:
+        self._update()
+        cluster = self._engine.cluster
+        for owner, scope in self._at_risk:
+            cluster.report(
+                "removal_unsent",
+                "this node ends, and no other has confirmed its removal of clients of "
+                f"{cluster.peers[owner].name} in scope {scope!r}; they may still be members",
+                subject=owner,
+            )

@@ -1,0 +1,237 @@
+"""Keeps a removal of another node's members in its place among this node's messages.
+
+Gossip has other routes than messages, and could overtake them. So a removal first travels to the
+owner in the sequence of the messages, which keeps later ones from the member. It enters the member
+set, and with that gossip, once the owner has acknowledged the earlier ones. If that cannot be
+awaited, it *goes ahead*, with a warning.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+from functools import partial
+from math import inf
+from typing import Final
+
+from crdtpubsub.crdt.delta import Delta, MemberRow
+from crdtpubsub.crdt.intervals import Ranges, from_seqs
+from crdtpubsub.delivery.buffers.admission import Admission
+from crdtpubsub.delivery.buffers.batch import batch_in
+from crdtpubsub.delivery.buffers.entry import GOSSIP, Entry, RemovalEntry
+from crdtpubsub.delivery.buffers.outbox import ACK_REQUEST_ENTRY
+from crdtpubsub.delivery.buffers.queues import Queues
+from crdtpubsub.delivery.driver import Driver
+from crdtpubsub.delivery.responses.backlog import is_unacknowledged
+from crdtpubsub.engine.effects import Answered
+from crdtpubsub.engine.engine import Engine
+from crdtpubsub.engine.replication.scopes import ScopeState
+from crdtpubsub.names import DECLARATION, NodeId
+from crdtpubsub.wire.messages import KNOWS_REMOVAL, Deltas, Removal
+
+WAIT_MAX_S: Final = 10.0
+"""The limit of each wait of a removal: for a member list, and for an owner."""
+
+
+class PendingRemoval:
+    """A removal that waits for its owner's acknowledgement of the earlier messages."""
+
+    def __init__(self, state: ScopeState, delta: Delta, since: float) -> None:
+        """`delta` has the members that it ends."""
+        self.state, self.delta, self.since = state, delta, since
+        self.deadline = since + WAIT_MAX_S
+        self.is_committed = False  # it is in the member set
+
+
+class _Addressees:
+    """The addresses of one node's unacknowledged messages, as far as those have been decoded."""
+
+    def __init__(self) -> None:
+        self._decoded_until = -inf
+        self._found: set[tuple[str, str, str]] = set()  # scope, channel and client
+        self._is_partial = False  # records for an earlier release are not decoded
+
+    def extend(self, newest_first: Iterable[Entry], until: float) -> None:
+        for entry in newest_first:
+            if entry.since < self._decoded_until:
+                break
+            if entry.since <= until and entry.messages and not isinstance(entry, RemovalEntry):
+                batch = batch_in(entry)
+                self._is_partial |= batch is None
+                envelopes = () if batch is None else batch.envelopes
+                self._found.update([(to.scope, to.channel, to.client) for to in envelopes])
+        self._decoded_until = until
+
+    def include(self, scope: str, member: MemberRow) -> bool:
+        channel, client, _, _ = member
+        addresses = (scope, channel, ""), (scope, channel, client), (scope, "", client)
+        return self._is_partial or not self._found.isdisjoint(addresses)
+
+
+class Removals:
+    """All methods require the lock, and their callers perform the engine's effects."""
+
+    def __init__(
+        self, engine: Engine, queues: Queues, admission: Admission, driver: Driver
+    ) -> None:
+        self.pending: dict[NodeId, deque[PendingRemoval]] = {}  # by owner, in call order
+        self.addressees: dict[NodeId, _Addressees] = {}  # a cache, for owners without a link
+        self.is_patient = True  # no call has waited in vain for a silent node's members
+        self._engine = engine
+        self._scopes = engine.replication.scopes
+        self._queues = queues
+        self._admission = admission
+        self._driver = driver
+
+    def awaiting_jobs(self, since: float) -> list[NodeId]:
+        """Return the linked peers that may still get jobs from before `since`."""
+        held = self._queues.held.items()
+        return [
+            x for x, its in held if its.linked and its.unrouted and its.unrouted[0].since <= since
+        ]
+
+    def begin(self, scope: str, owner: NodeId, ranges: Ranges, *, can_wait: bool = True) -> int:
+        """Remove these sequence numbers of an owner; return how many memberships that ends."""
+        engine, state = self._engine, self._scopes[scope]
+        if owner == engine.me:
+            return len(self._writer_removes(scope, owner, ranges))
+        delta = state.members.delta(owner, ranges)
+        if leaving := state.router.leaving:  # another call has begun to remove these
+            seqs = [
+                seq
+                for channel, clients in delta.entries.items()
+                for client, seq in clients.items()
+                if leaving.get((channel, owner), {}).get(client) != seq
+            ]
+            delta = state.members.delta(owner, from_seqs(seqs))
+        if not delta.entries:
+            return 0
+        self._queues.seal()
+        removal = PendingRemoval(state, delta, self._queues.clock())
+        is_linked = engine.link_of(owner) is not None
+        must_wait = is_linked and self._follows_messages(owner)
+        self._send(scope, owner, delta.ranges, follows_messages=must_wait)
+        if must_wait and can_wait:
+            self._wait(removal)
+        else:
+            self._commit(removal, goes_ahead=must_wait or not is_linked)
+        return sum([len(x) - (DECLARATION in x) for x in delta.entries.values()])
+
+    def ask_owner(self, scope: str, owner: NodeId, ranges: Ranges) -> None:
+        """Have a sharded peer remove its members. It tells the nodes that follow them."""
+        self._scopes[scope].removals.add(owner, ranges)
+        queued = () if self._engine.link_of(owner) else self._queues.entries_for(owner)
+        if not any(
+            isinstance(x, RemovalEntry) and (x.scope, x.ranges) == (scope, ranges) for x in queued
+        ):
+            self._send(scope, owner, ranges, follows_messages=True)
+
+    def _send(self, scope: str, owner: NodeId, ranges: Ranges, *, follows_messages: bool) -> None:
+        """Queue a removal for its owner. For an earlier release it is gossip, which may be lost."""
+        encode, now = self._queues.encoder.message, self._queues.clock()
+        entry: Entry
+        if self._engine.knows(owner, KNOWS_REMOVAL):
+            entry = RemovalEntry(encode(Removal(scope, ranges)), now, scope, ranges)
+            entry.follows_messages = follows_messages
+        else:
+            entry = Entry(encode(Deltas(scope, (Delta(owner, ranges, {}),))), GOSSIP, now)
+        self._admission.put_unlimited(owner, entry)
+
+    def _follows_messages(self, owner: NodeId) -> bool:
+        """The newest removal ends the search, or a loop of removals would take quadratic time."""
+        for entry in self._queues.entries_for(owner, newest_first=True):
+            if entry.messages:
+                is_quiet = isinstance(entry, RemovalEntry) and not entry.follows_messages
+                return not is_quiet and self._oldest_message_at(owner) < inf
+        return False
+
+    def _oldest_message_at(self, owner: NodeId) -> float:
+        stream = self._queues.sent.stream(owner)
+        for entry in self._queues.entries_for(owner):
+            if is_unacknowledged(stream, entry):
+                return entry.since
+        return inf
+
+    # ---------------------------------------------------------------- waiting
+
+    def _wait(self, removal: PendingRemoval) -> None:
+        owner = removal.delta.owner
+        self._engine.set_alarm(removal.deadline)
+        self.pending.setdefault(owner, deque()).append(removal)
+        removal.state.router.begin_leaving(removal.delta)
+        if self._engine.link_of(owner) is not None:
+            self._admission.put_unlimited(owner, ACK_REQUEST_ENTRY)
+
+    def has_pending(self, scope: str) -> bool:
+        return any(x.state.scope == scope for owner in self.pending.values() for x in owner)
+
+    def stop_waiting(self, scope: str | None = None, owners: Iterable[NodeId] = ()) -> None:
+        """Let the removals of a scope go ahead now, or of all; with `owners`, only theirs."""
+        for owner in owners or self.pending:
+            for removal in self.pending.get(owner, ()):
+                if scope in (None, removal.state.scope):
+                    removal.deadline = -inf
+        self.advance(seqs_max=inf)
+
+    def advance(self, seqs_max: float = 0) -> None:
+        """Commit the removals that need not, or cannot, wait longer: one batch at a time."""
+        engine, now = self._engine, self._queues.clock()
+        seqs_left = seqs_max or engine.config.transfer_births
+        committed: set[str] = set()
+        for owner, removals in sorted(self.pending.items()):
+            oldest_at, is_linked = self._oldest_message_at(owner), bool(engine.link_of(owner))
+            for removal in [*removals]:
+                goes_ahead = oldest_at <= removal.since
+                if goes_ahead and is_linked and now < removal.deadline:
+                    engine.set_alarm(removal.deadline)
+                elif seqs_left <= 0:
+                    engine.set_alarm(now)
+                    break
+                else:
+                    self._commit(removal, goes_ahead=goes_ahead)
+                    seqs_left -= sum(map(len, removal.delta.entries.values()))
+                    committed.add(removal.state.scope)
+                    removals.remove(removal)
+                    removal.is_committed = True
+                    self._driver.on_progress(Answered(removal.state.scope, owner))
+            if not removals:
+                del self.pending[owner]
+        for scope in sorted(committed):
+            engine.writer(now).push_pending_changes(scope)
+        peers = engine.cluster.peers
+        self.addressees = {
+            x: found for x, found in self.addressees.items() if x in peers and not peers[x].linked
+        }
+
+    def _commit(self, removal: PendingRemoval, *, goes_ahead: bool) -> None:
+        state, owner = removal.state, removal.delta.owner
+        if state.router.leaving:
+            state.router.end_leaving(removal.delta)
+        if self._scopes.get(state.scope) is state and state.members.holds(owner):
+            members = self._writer_removes(state.scope, owner, removal.delta.ranges)
+            if goes_ahead and self._engine.cluster.may_run(owner):
+                self._warn_if_overtaking(removal, members)
+
+    def _writer_removes(self, scope: str, owner: NodeId, ranges: Ranges) -> Sequence[MemberRow]:
+        return self._engine.writer(self._queues.clock()).remove_seqs(scope, owner, ranges).removed
+
+    def _warn_if_overtaking(self, removal: PendingRemoval, members: Sequence[MemberRow]) -> None:
+        cluster, owner, scope = self._engine.cluster, removal.delta.owner, removal.state.scope
+        addressees = self.addressees.setdefault(owner, _Addressees())
+        addressees.extend(self._queues.entries_for(owner, newest_first=True), removal.since)
+        if passed := next(filter(partial(addressees.include, scope), members), None):
+            cluster.report(
+                "removal_overtakes",
+                f"client {passed[1]!r} is removed from {passed[0]!r}, although its node "
+                f"{cluster.peers[owner].name} has not acknowledged the earlier messages; the "
+                "client may get its Exit without them",
+                subject=owner,
+            )
+
+    def recover(self) -> None:
+        """Rebuild the routes' view of the pending removals after an interrupt."""
+        for state in self._scopes.values():
+            state.router.leaving.clear()
+        for removals in self.pending.values():
+            for removal in removals:
+                removal.state.router.begin_leaving(removal.delta)

@@ -1,0 +1,157 @@
+"""Performs the engine's effects for both drivers: real sockets and the simulator.
+
+engine --effects--> Performer --messages--> Sender --frames--> transport
+                              --the rest--> Driver: dialling, clients, reports
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+
+from crdtpubsub.delivery.buffers.outbox import CONFIRMED, URGENT
+from crdtpubsub.delivery.buffers.sender import FrameSink, Sender
+from crdtpubsub.delivery.dispatcher import Dispatcher
+from crdtpubsub.delivery.driver import Driver
+from crdtpubsub.delivery.receiver import Receiver
+from crdtpubsub.engine import effects as ef
+from crdtpubsub.engine.engine import Engine
+from crdtpubsub.engine.events import LinkDrained, LinkLagging
+from crdtpubsub.names import NodeId
+from crdtpubsub.wire.messages import Addressed, FrameAck, Resend
+
+
+class Performer:
+    """Queues what the engine sends, and hands everything else to the driver, in order."""
+
+    def __init__(
+        self, engine: Engine, sender: Sender, dispatcher: Dispatcher, driver: Driver
+    ) -> None:
+        self.receiver = Receiver(engine, sender, dispatcher, driver)
+        self._dispatcher = dispatcher
+        self.unsent_acks: dict[str, FrameAck | Resend] = {}  # the latest for each endpoint
+        self._engine = engine
+        self._sender = sender
+        self._driver = driver
+
+    def perform(self) -> list[ef.Effect]:  # noqa: PLR0915  (one case for each effect)
+        """Perform and return the engine's pending effects. The caller holds the lock."""
+        engine, sender, driver = self._engine, self._sender, self._driver
+        dispatcher, effects = self._dispatcher, engine.take()
+        learned = review = acknowledged = False
+        for effect in effects:
+            match effect:
+                case ef.Send():
+                    self._send(effect)
+                case ef.FramesAcked():
+                    sender.release(effect.endpoint, effect.link, effect.seq, effect.resend_from)
+                    acknowledged = True
+                    driver.on_progress(effect)
+                case ef.Deliver():
+                    self.receiver.deliver(effect)
+                case ef.Changed():
+                    driver.on_changed(effect)
+                case ef.Exited():
+                    driver.on_exited(effect)
+                case ef.Greet():
+                    sender.greet(effect.endpoint, effect.to, sender.encoder.message(effect.message))
+                case ef.Bind():
+                    sender.bind(effect.endpoint, effect.node_id, resumes=effect.resumes)
+                    if sender.is_superseded(effect.endpoint):  # the peer is back at an old address
+                        driver.dial(ef.Redial(effect.endpoint))
+                    driver.on_progress(effect)
+                case ef.Connect() | ef.Redial():
+                    driver.dial(effect)
+                case ef.Disconnect():
+                    sender.shut(effect.endpoint)
+                    driver.dial(effect)
+                case ef.Hold():
+                    sender.hold(effect.node_id, effect.replay_since)
+                    dispatcher.jobs.on_hold(effect.node_id)
+                    if effect.replay_since < inf:
+                        dispatcher.barriers.on_replay(effect.node_id)
+                    learned = review = True
+                case ef.Resume():
+                    dispatcher.questions.before_resume(effect.node_id)
+                    sender.resume(effect.node_id)
+                    learned, review = learned or bool(dispatcher.barriers.owed), True
+                case ef.Release():
+                    dispatcher.before_release(effect.node_id)
+                    left = effect.node_id in engine.cluster.left
+                    sender.give_up(effect.node_id, harmless=effect.harmless, left=left)
+                case ef.Unfound():
+                    sender.lose_replay(NodeId(effect.name), effect.forgotten)
+                case ef.Block():
+                    sender.block(effect.endpoints)
+                case ef.FlagGap():
+                    sender.flag_gap(effect.node_id)
+                case ef.Missed():
+                    driver.on_missed(effect)
+                case ef.Learned():
+                    learned = True
+                    driver.on_progress(effect)
+                case ef.Answered() | ef.JoinsAcked():
+                    learned |= bool(dispatcher.barriers.owed)
+                    driver.on_progress(effect)
+                case ef.Report() | ef.PeerChanged():
+                    driver.report(effect)
+                    review |= isinstance(effect, ef.PeerChanged)
+                case ef.Surveyed():
+                    driver.on_surveyed(effect)
+                case ef.Invited():
+                    self.receiver.on_invited(effect)
+                case ef.Settled():
+                    answer = effect.number, effect.outcome, effect.clients
+                    dispatcher.questions.on_answer(effect.node, *answer)
+                case ef.Alarm():
+                    dispatcher.tick()
+        if review:  # only now do the queues agree with the engine
+            dispatcher.review()
+        elif acknowledged and dispatcher.removals.pending:
+            dispatcher.removals.advance()
+        if learned:  # only now: each of these effects may need the log
+            dispatcher.late_routing.schedule()
+            sender.end_replay()
+        return effects + self.perform() if engine.cluster.out else effects
+
+    def send_acks(self) -> None:
+        """Queue the pending acknowledgement for each peer. The caller holds the lock."""
+        while self.unsent_acks:
+            endpoint, message = self.unsent_acks.popitem()
+            self._sender.put_urgent(endpoint, self._sender.encoder.message(message))
+
+    def drain(self, transport: FrameSink, on_error: Callable[[str, Exception], object]) -> bool:
+        """Run `Sender.drain`, without the lock. Return whether a link has caught up.
+
+        The caller then performs the effects, and wakes the publishers that wait.
+        """
+        sender = self._sender
+        caught_up = sender.drain(transport, on_error)
+        if sender.lines:
+            with sender.lock:
+                self._dispatcher.admission.advance()
+        for endpoint in caught_up:
+            with sender.lock:
+                if (link := sender.links.get(endpoint)) is not None and not link.outbox.lagging:
+                    self._engine.handle(LinkDrained(endpoint), sender.clock())
+        return bool(caught_up)
+
+    def _send(self, effect: ef.Send) -> None:
+        sender, message = self._sender, effect.message
+        if isinstance(message, FrameAck | Resend):
+            self.unsent_acks.update(dict.fromkeys(effect.endpoints, message))
+            return
+        record = sender.encoder.message(message)
+        if effect.urgent or isinstance(message, URGENT):
+            for endpoint in effect.endpoints:
+                sender.put_urgent(endpoint, record)
+        elif isinstance(message, CONFIRMED):
+            since, max_age_ms = 0.0, 0
+            if isinstance(message, Addressed):
+                since, max_age_ms = message.since, message.max_age_ms
+            for endpoint in effect.endpoints:
+                sender.put_confirmed(endpoint, record, since or sender.clock(), max_age_ms)
+        else:
+            for endpoint in effect.endpoints:
+                if sender.put_gossip(endpoint, record):
+                    self._engine.handle(LinkLagging(endpoint), sender.clock())

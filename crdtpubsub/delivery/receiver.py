@@ -1,0 +1,143 @@
+"""The way of frames into a node, and of their messages to clients and callers, for both drivers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from crdtpubsub.delivery.buffers.queues import STREAM_MESSAGES_MIN
+from crdtpubsub.delivery.buffers.sender import Sender
+from crdtpubsub.delivery.dispatcher import Dispatcher
+from crdtpubsub.delivery.driver import Driver
+from crdtpubsub.delivery.responses.queueless import members_with_queues
+from crdtpubsub.engine.effects import Deliver, Invited, Segment
+from crdtpubsub.engine.engine import Engine
+from crdtpubsub.engine.messaging.outcome import answer_of, read_answer
+from crdtpubsub.names import NodeId
+from crdtpubsub.wire.decode import Arrival
+from crdtpubsub.wire.envelope import ANSWER_ENVELOPE, NO_HEADERS
+from crdtpubsub.wire.header import SEQ_MASK
+from crdtpubsub.wire.messages import (
+    ANSWER,
+    CONFIRMED,
+    INVITE,
+    KNOWS_QUEUES,
+    MESSAGE,
+    NO_QUEUE,
+    REPLY,
+    REQUEST,
+    Columns,
+    Row,
+)
+
+CONCURRENT_S: Final = 0.02
+"""After a batch of calls, this node batches for so long. Frames sent singly would be answered
+singly, and never merge again."""
+
+
+class Receiver:
+    """All methods require the lock."""
+
+    def __init__(
+        self, engine: Engine, sender: Sender, dispatcher: Dispatcher, driver: Driver
+    ) -> None:
+        self.answers_due = False  # the driver sends them before it wakes the readers
+        self.concurrent_until = 0.0
+        self._engine = engine
+        self._sender = sender
+        self._questions = dispatcher.questions
+        self._requests = dispatcher.requests
+        self._driver = driver
+
+    def receive(self, arrival: Arrival, size_bytes: int, now: float) -> bool:
+        """Deliver the messages of a frame that is next in its peer's sequence.
+
+        Return False for any other frame, which the caller passes to `Engine.receive`.
+        """
+        origin, seq, published, columns = arrival
+        engine, envelopes, count = self._engine, columns[0], len(columns[1])
+        if origin.flags:
+            seq &= SEQ_MASK
+        if envelopes[0].kind == INVITE or not engine.accept_in_order(
+            origin, seq, published, count, size_bytes, now
+        ):
+            return False
+        self._deliver(origin.sender, columns, engine.arrivals.route(envelopes, count))
+        return True
+
+    def deliver(self, effect: Deliver) -> None:
+        delays_ms = effect.waited_ms, effect.waited_ms + effect.unread_ms
+        columns = effect.batch.columns
+        self._deliver(effect.sender, columns, effect.segments, *delays_ms, effect.legacy_counter)
+
+    def _deliver(
+        self,
+        peer: NodeId,
+        columns: Columns,
+        segments: Sequence[Segment],
+        waited_ms: int = 0,
+        age_ms: int = 0,
+        legacy_counter: int = 0,
+    ) -> None:
+        _, payloads, headers, numbers, values = columns
+        driver, answers = self._driver, []
+        self._sender.response_due = True
+        if len(numbers) >= STREAM_MESSAGES_MIN:
+            self.concurrent_until = self._sender.clock() + CONCURRENT_S
+        for segment in segments:
+            envelope, start, end, clients = segment
+            if (kind := envelope.kind) == MESSAGE:
+                driver.deliver(peer, segment, payloads, headers, age_ms)
+                continue
+            if kind == ANSWER:
+                self._on_answers(peer, columns, start, end)
+                continue
+            for at in range(start, end):
+                own = headers[at] if headers else NO_HEADERS
+                row = envelope, payloads[at], own, numbers[at], values[at]
+                if kind >= REPLY:
+                    took: int = self._requests.on_reply(peer, row)
+                    full = 0
+                elif kind != REQUEST:
+                    took, full = driver.offer(peer, row, clients, age_ms)
+                elif waited_ms <= values[at]:
+                    took, full = driver.offer_request(peer, row, clients, age_ms)
+                else:  # sent after its timeout
+                    self._engine.counters["expired"] += 1
+                    took = full = 0
+                if not took and kind == REQUEST:
+                    answers.append(self._refusal(peer, row, full))
+                elif kind == CONFIRMED or legacy_counter:
+                    answer = answer_of(int(took), full)
+                    answers.append((ANSWER_ENVELOPE, b"", NO_HEADERS, numbers[at], answer))
+        if answers:
+            self._answer(peer, answers, legacy_counter)
+
+    def _refusal(self, peer: NodeId, request: Row, full: int) -> Row:
+        envelope, _, _, number, _ = request
+        listed = members_with_queues(self._engine, self._driver, envelope)
+        if listed is None or not self._engine.knows(peer, KNOWS_QUEUES):
+            return ANSWER_ENVELOPE, b"", NO_HEADERS, number, answer_of(0, full)
+        return ANSWER_ENVELOPE, listed, NO_HEADERS, number, NO_QUEUE
+
+    def _on_answers(self, peer: NodeId, columns: Columns, start: int, end: int) -> None:
+        _, payloads, _, numbers, answers = columns
+        for at in range(start, end):
+            if answers[at] == NO_QUEUE:
+                self._requests.on_no_queue(peer, numbers[at], payloads[at])
+            self._questions.on_answer(peer, numbers[at], *read_answer(answers[at]))
+        stream = self._sender.sent.stream(peer)
+        stream.answered = max(stream.answered, numbers[end - 1])
+
+    def on_invited(self, effect: Invited) -> None:
+        row = ANSWER_ENVELOPE, b"", NO_HEADERS, effect.number, answer_of(effect.took, effect.full)
+        self._answer(effect.sender, [row], effect.legacy_counter)
+
+    def _answer(self, peer: NodeId, answers: list[Row], legacy_counter: int) -> None:
+        if legacy_counter:
+            *_, answer = answers[0]
+            self._engine.legacy.receiver.answered(peer, legacy_counter, answer)
+        else:
+            self._sender.put_answers(peer, answers)
+        if legacy_counter or self._sender.ready:
+            self.answers_due = True

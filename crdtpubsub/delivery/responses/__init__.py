@@ -1,0 +1,1 @@
+"""The messages that await an answer: confirmations, requests and flushes."""

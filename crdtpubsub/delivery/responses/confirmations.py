@@ -1,0 +1,219 @@
+"""Routes confirmed messages, for both drivers.
+
+Only a refused job goes to another member. An unanswered one may have arrived, so its outcome stays
+unknown. A message with a key goes to another member only if the key's owner has ended or is hidden.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from math import inf
+
+from crdtpubsub.delivery.buffers.sender import Sender
+from crdtpubsub.delivery.driver import Driver
+from crdtpubsub.delivery.outgoing import Outgoing
+from crdtpubsub.delivery.responses.questions import Question, Questions
+from crdtpubsub.delivery.responses.ticket import Ticket
+from crdtpubsub.engine.effects import Report
+from crdtpubsub.engine.engine import Engine
+from crdtpubsub.engine.messaging.outcome import MEMBER_GONE, Outcome, outcome_of
+from crdtpubsub.engine.messaging.queue_groups import GroupMember
+from crdtpubsub.engine.messaging.routes import Route
+from crdtpubsub.errors import QueueFullError
+from crdtpubsub.names import NodeId
+from crdtpubsub.wire.messages import CONFIRMED
+
+_UNSENT = (Outcome.REFUSED_NO_LINK, Outcome.REFUSED_LAGGING, Outcome.REFUSED_RESTARTED)
+
+
+class _Confirmation(Question):
+    """The message for a node's ungrouped members, or for one member of a queue group."""
+
+    def __init__(
+        self,
+        confirmations: Confirmations,
+        ticket: Ticket,
+        owner: NodeId,
+        group: str | None = None,
+        tried: tuple[GroupMember, ...] = (),
+    ) -> None:
+        self.confirmations = confirmations
+        self.ticket = ticket
+        self.since = ticket.since
+        self.owner = owner
+        self.group = group
+        self.tried = tried  # this member is the last
+
+    def on_outcome(self, outcome: Outcome, clients: int) -> None:
+        self.confirmations.on_outcome(self, outcome, clients)
+
+    def is_reported(self) -> bool:
+        return self.ticket.ready and not self.ticket.overdue
+
+    def leaves_gap(self) -> bool:
+        return self.confirmations.leaves_gap(self)
+
+    def should_move(self) -> bool:
+        return self.confirmations.should_move(self)
+
+
+class Confirmations:
+    """All methods require the lock. Those that send may raise as `Questions.send` does."""
+
+    def __init__(
+        self, engine: Engine, sender: Sender, questions: Questions, driver: Driver
+    ) -> None:
+        self._engine = engine
+        self._sender = sender
+        self._questions = questions
+        self._driver = driver
+        self._wake_at: dict[Ticket, float] = {}
+
+    def limit_wait(self, ticket: Ticket, wait_s: float) -> None:
+        """Wake the caller after `wait_s` at the latest. The message stays on its way."""
+        self._wake_at[ticket] = at = ticket.since + wait_s
+        self._engine.set_alarm(at)
+
+    def tick(self, now: float) -> None:
+        for ticket in [ticket for ticket, at in self._wake_at.items() if now >= at]:
+            del self._wake_at[ticket]
+            ticket.overdue = True
+            self._driver.wake(ticket)
+        self._engine.set_alarm(min(self._wake_at.values(), default=inf))
+
+    def ask_client(self, ticket: Ticket, owner: NodeId) -> None:
+        ticket.listed = {owner: 1}
+        if owner == self._engine.me:
+            self.ask_local(ticket)
+        elif self._engine.is_visible(owner):
+            self.ask_peers(ticket, (owner,))
+        else:
+            ticket.settle(owner, Outcome.REFUSED_NO_LINK, 0)
+
+    def ask_peers(self, ticket: Ticket, owners: tuple[NodeId, ...]) -> None:
+        message, number = ticket.message, self._questions.next_number()
+        row = message.envelope(CONFIRMED), message.payload, message.headers, number, 0
+        ticket.waiting.update(owners)
+        questions = [_Confirmation(self, ticket, owner) for owner in owners]
+        self._questions.send(row, questions, number, ticket.deadline)
+
+    def ask_local(self, ticket: Ticket) -> None:
+        took, full = self._offer(ticket.message)
+        ticket.settle(self._engine.me, outcome_of(took, full), took)
+
+    def _offer(self, message: Outgoing, client: str = "", group: str = "") -> tuple[int, int]:
+        envelope = message.envelope(CONFIRMED, client, group)
+        clients = self._engine.router(message.scope).clients_for(envelope)
+        row = envelope, message.payload, message.headers, 0, 0
+        return self._driver.offer(self._engine.me, row, clients, 0)
+
+    def ask_groups(self, ticket: Ticket, route: Route, groups: tuple[str, ...]) -> None:
+        for group in groups:
+            try:
+                self._ask_member(ticket, group, ())
+            except QueueFullError:
+                if not (route.links or route.unlinked or route.clients or len(groups) > 1):
+                    raise  # the only recipient, so nothing was sent
+                _, owner = next(self._untried(ticket.message, group, ()))
+                ticket.settle(owner, Outcome.REFUSED_LAGGING, 0, group)
+
+    def _ask_member(self, ticket: Ticket, group: str, tried: tuple[GroupMember, ...]) -> bool:
+        """Send to the next member of a group; return False if none is left."""
+        message, questions, full = ticket.message, self._questions, None
+        named = group if message.key is None else ""  # with a group, the receiver may choose
+        for member in self._untried(message, group, tried):
+            client, owner = member
+            question = _Confirmation(self, ticket, owner, group, (*tried, member))
+            ticket.picked[group] = owner
+            ticket.picks.add(group)
+            if message.key is None:
+                self._engine.router(message.scope).round_robin.took(message.channel, group, member)
+            if owner == self._engine.me:
+                took, no_room = self._offer(message, client, named)
+                self.on_outcome(question, outcome_of(took, no_room), took)
+                return True
+            number, envelope = questions.next_number(), message.envelope(CONFIRMED, client, named)
+            try:
+                row = envelope, message.payload, message.headers, number, 0
+                questions.send(row, (question,), number, ticket.deadline)
+            except QueueFullError as error:
+                full = error
+            else:
+                return True
+        if full is not None:
+            raise full
+        return False
+
+    def _untried(
+        self, message: Outgoing, group: str, tried: tuple[GroupMember, ...]
+    ) -> Iterator[GroupMember]:
+        """Yield the owner of the key; without a key, one member on each node that was not tried."""
+        if (state := self._engine.replication.scopes.get(message.scope)) is None:
+            return
+        channel, key = message.channel, message.key
+        if key is not None:
+            yield from state.router.candidates(channel, group, key, message.excluded + tried)
+            return
+        nodes = {owner for _, owner in tried}
+        for member in state.router.candidates(channel, group, None, message.excluded):
+            if member[1] not in nodes:
+                nodes.add(member[1])
+                yield member
+
+    def should_move(self, question: _Confirmation) -> bool:
+        if question.group is None:
+            return False
+        best = next(
+            self._untried(question.ticket.message, question.group, question.tried[:-1]), None
+        )
+        return best is not None and (
+            best[1] == self._engine.me or bool(self._engine.link_of(best[1]))
+        )
+
+    def on_outcome(self, question: _Confirmation, outcome: Outcome, clients: int) -> None:
+        ticket = question.ticket
+        if not clients and outcome.refused:
+            if question.group is not None and self._ask_again(question, question.group, outcome):
+                return
+            if outcome in _UNSENT and not question.gap_flagged and self.leaves_gap(question):
+                self._sender.flag_gap(question.owner)
+        if not clients and ticket.reports_loss:
+            self._report_loss(question, outcome)
+        ticket.settle(question.owner, outcome, clients, question.group)
+        if not (ticket.waiting or ticket.picks or ticket.routing or ticket.overdue):
+            self._wake_at.pop(ticket, None)
+            self._driver.wake(ticket)
+
+    def _report_loss(self, question: _Confirmation, outcome: Outcome) -> None:
+        """Report what the caller cannot act on: a doubt, or a refusal after its wait."""
+        ticket, is_job = question.ticket, question.group is not None
+        if not is_job and question.owner in ticket.owners_maybe_empty:
+            return
+        if outcome is Outcome.UNKNOWN:
+            self._driver.report(Report("lost_unknown", question.owner))
+        elif ticket.overdue and (is_job or outcome in _UNSENT):
+            self._driver.report(Report("lost_unsent", question.owner))
+
+    def leaves_gap(self, question: _Confirmation) -> bool:
+        """Return whether the message is a broadcast that has not expired."""
+        ticket, message = question.ticket, question.ticket.message
+        expired = 0 < message.max_age_ms <= 1000 * (self._sender.clock() - ticket.since) + 1
+        return question.group is None and not (question.legacy or message.owner or expired)
+
+    def _ask_again(self, question: _Confirmation, group: str, outcome: Outcome) -> bool:
+        ticket = question.ticket
+        owns_key = outcome not in MEMBER_GONE and self._engine.is_visible(question.owner)
+        if self._sender.clock() >= ticket.deadline or (ticket.message.key is not None and owns_key):
+            return False
+        try:
+            asked = self._ask_member(ticket, group, question.tried)
+        except QueueFullError:
+            return False
+        self._engine.counters["picked_again"] += asked
+        return asked
+
+    def abandon(self, ticket: Ticket) -> None:
+        """Forget a message whose sending was interrupted, so that no flush waits for it."""
+        for key, question in [*self._questions.open.items()]:
+            if isinstance(question, _Confirmation) and question.ticket is ticket:
+                del self._questions.open[key]

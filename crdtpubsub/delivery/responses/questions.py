@@ -1,0 +1,232 @@
+"""The messages of this node that await a response, each from one node.
+
+Nothing here resends or detects duplicates: the sequence of the peer does that for all messages. A
+question is refused only if it certainly does not arrive: its receiver said so, or it was taken back
+before it was sent.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Sequence
+from functools import partial
+from itertools import count
+from math import inf
+from typing import Final
+
+from crdtpubsub.delivery.buffers.admission import Admission
+from crdtpubsub.delivery.buffers.batch import batch_in
+from crdtpubsub.delivery.buffers.entry import Entry
+from crdtpubsub.delivery.buffers.sender import Sender
+from crdtpubsub.engine.engine import Engine
+from crdtpubsub.engine.messaging.outcome import Outcome
+from crdtpubsub.errors import QueueFullError
+from crdtpubsub.names import NodeId
+from crdtpubsub.wire.messages import INVITE, Row
+
+REVIEW_INTERVAL_S: Final = 0.2
+"""How often the questions to nodes without a link are checked."""
+
+SCAN_PAUSE_S: Final = 5e-6
+MOVE_PAUSE_S: Final = 1e-4
+"""The pauses after a check of the deadlines, and of those questions, for each that is open. They
+keep the checks below a tenth of a core."""
+
+_COUNTERS: Final = {outcome: f"confirmed_{outcome.split(':')[0]}" for outcome in Outcome}
+
+
+class Question:
+    """One message to one node. Subclasses decide what its outcome means."""
+
+    flushed = True  # `flush`, `drain` and `close` wait for the outcome
+    since = inf  # when a `flushed` message was published
+    gap_flagged = False  # in the place of the withdrawn message
+    owner = NodeId("")
+    number = 0
+    deadline = inf
+    entry: Entry | None = None  # set while the message may be unsent
+    legacy = False  # `Engine.legacy` sends and settles it
+
+    @abstractmethod
+    def on_outcome(self, outcome: Outcome, clients: int) -> None:
+        """Handle the final outcome. Called at most once."""
+
+    def is_reported(self) -> bool:
+        """Return whether the caller has its result."""
+        return False
+
+    def leaves_gap(self) -> bool:
+        """Return whether the owner's subscribers must learn of it if the message is never sent."""
+        return False
+
+    def should_move(self) -> bool:
+        """Return whether to take the unsent message back from its owner, which has no link."""
+        return False
+
+    def outlasts_absence(self) -> bool:
+        """Return whether to keep waiting for a hidden owner for which messages are held."""
+        return True
+
+    def is_final(self, outcome: Outcome) -> bool:
+        """Return whether an answer about the delivery ends the wait."""
+        del outcome
+        return True
+
+
+class Questions:
+    """Sends questions, and settles each once. All methods require the lock."""
+
+    def __init__(self, engine: Engine, sender: Sender, admission: Admission) -> None:
+        self.open: dict[tuple[NodeId, int], Question] = {}  # by owner and number
+        self.next_number = count(1).__next__
+        self._engine = engine
+        self._sender = sender
+        self._admission = admission
+        self._check_at = inf  # a lower bound of all deadlines
+        self._scan_at = self._move_at = -inf  # no timer causes these checks earlier
+
+    def send(self, row: Row, questions: Sequence[Question], number: int, deadline: float) -> None:
+        """Send one message to the owners of `questions`. Some may be settled at once.
+
+        Raises:
+            QueueFullError: an owner of an earlier release has too many unanswered messages, or all
+                owners are stalled and their buffers are full; nothing was sent.
+        """
+        sender, legacy, current = self._sender, self._engine.legacy, []
+        for question in questions:
+            question.legacy = legacy.serves(question.owner)
+            if not question.legacy:
+                current.append(question.owner)
+        if len(current) < len(questions):
+            self._engine.writer(sender.clock())
+            legacy.ask(row, [x.owner for x in questions if x.legacy], number, deadline)
+        for question in questions:
+            self.track(question, number, deadline)
+        # A held message gets an entry of its own, so that it can be taken back.
+        if current and (
+            row[0].kind == INVITE
+            or (sender.held and not sender.held.keys().isdisjoint(current))
+            or not sender.put(frozenset(current), row)
+        ):
+            self._send_alone(sender.entry(row), questions)
+
+    def track(self, question: Question, number: int, deadline: float) -> None:
+        question.number, question.deadline = number, deadline
+        if deadline < self._check_at:
+            self.check_at(deadline)
+        self.open[question.owner, number] = question
+
+    def _send_alone(self, entry: Entry, questions: Sequence[Question]) -> None:
+        refused: list[Question] = []
+        for question in questions:
+            if question.legacy:
+                continue
+            question.entry = entry
+            lagging = partial(self.settle, question, Outcome.REFUSED_LAGGING)
+            if not self._admission.put(question.owner, entry, [], on_refused=lagging):
+                refused.append(question)
+            elif question.owner in self._sender.held:
+                self.check_at(self._sender.clock() + REVIEW_INTERVAL_S)
+        if sum([self._sender.reaches(x.owner) for x in refused]) == len(questions):
+            for question in questions:
+                del self.open[question.owner, question.number]
+            raise QueueFullError(
+                f"node {refused[0].owner[:8]} is stalled, and the send buffer for it is full; "
+                "nothing was sent: wait for answers, or publish less"
+            )
+        for question in refused:
+            full = self._sender.reaches(question.owner)
+            self.settle(question, Outcome.REFUSED_LAGGING if full else Outcome.REFUSED_NO_LINK)
+
+    def on_answer(self, owner: NodeId, number: int, outcome: Outcome, clients: int) -> None:
+        if (question := self.open.get((owner, number))) is not None and question.is_final(outcome):
+            self.settle(question, outcome, clients)
+
+    def settle(self, question: Question, outcome: Outcome, clients: int = 0) -> None:
+        """Report an outcome. The question stays open until then, in case of an interrupt."""
+        if (key := (question.owner, question.number)) in self.open:
+            question.on_outcome(outcome, clients)
+            del self.open[key]
+            self._engine.counters[_COUNTERS[outcome]] += question.owner != self._engine.me
+
+    def recover(self) -> None:
+        """Finish a `settle` that was interrupted after it woke the caller."""
+        for key in [key for key, question in self.open.items() if question.is_reported()]:
+            del self.open[key]
+        self.check_at(self._sender.clock())
+
+    def give_up(self, question: Question) -> None:
+        if not self._withdraw(question):
+            self.settle(question, Outcome.UNKNOWN)
+
+    def _withdraw(self, question: Question) -> bool:
+        """Settle a question as refused, if it is still unsent."""
+        entry, question.entry, owner = question.entry, None, question.owner
+        gap = question.leaves_gap()
+        if entry is None or not self._admission.withdraw(owner, entry, gap=gap):
+            return False
+        question.gap_flagged = gap
+        cluster, outcome = self._engine.cluster, Outcome.REFUSED_NO_LINK
+        if owner in cluster.left:
+            outcome = Outcome.REFUSED_LEFT
+        elif (peer := cluster.peers.get(owner)) is not None and peer.replaced:
+            outcome = Outcome.REFUSED_RESTARTED
+        elif peer is not None and peer.linked:
+            outcome = Outcome.REFUSED_LAGGING
+        self.settle(question, outcome)
+        return True
+
+    # ---------------------------------------------------------------- time, and absent owners
+
+    def check_at(self, at: float) -> None:
+        self._check_at = min(self._check_at, at)
+        self._engine.set_alarm(at)
+
+    def tick(self, now: float) -> None:
+        if now >= max(self._check_at, self._scan_at):
+            if now >= self._move_at:
+                self.review(now)
+            else:
+                self._expire(now, self._move_at)
+        self._engine.set_alarm(max(self._check_at, self._scan_at))
+
+    def _expire(self, now: float, check_at: float) -> None:
+        legacy_due = self._engine.legacy.sender.next_deadline() <= now  # it knows what is unsent
+        for question in [x for x in self.open.values() if x.deadline <= now]:
+            if not (question.legacy and legacy_due):
+                self.give_up(question)
+        self._check_at = min([check_at, *[question.deadline for question in self.open.values()]])
+        self._scan_at = now + SCAN_PAUSE_S * len(self.open)
+        self._engine.set_alarm(self._check_at)
+
+    def _absent(self) -> list[Question]:
+        """Return the questions to peers without a link."""
+        engine, owners = self._engine, {owner for owner, _ in self.open}
+        absent = {x for x in owners if x != engine.me and engine.link_of(x) is None}
+        return [x for x in self.open.values() if x.owner in absent] if absent else []
+
+    def review(self, now: float) -> None:
+        """Settle the questions that are overdue, or that their owners can no longer answer."""
+        cluster, absent = self._engine.cluster, self._absent()
+        for question in absent:
+            held = cluster.is_held(question.owner)
+            if question.entry is not None and (not held or question.should_move()):
+                self._withdraw(question)
+            expected = held or (question.legacy and question.flushed)
+            if not (
+                cluster.is_visible(question.owner) or (expected and question.outlasts_absence())
+            ):
+                self.give_up(question)
+        self._move_at = now + MOVE_PAUSE_S * len(absent)
+        self._expire(now, now + REVIEW_INTERVAL_S if absent else inf)
+
+    def before_resume(self, node_id: NodeId) -> None:
+        """Send the held questions anew, if their owner turns out to be of an earlier release."""
+        for question in [*self.open.values()] if self._engine.legacy.serves(node_id) else ():
+            entry = question.entry if question.owner == node_id else None
+            if entry and (batch := batch_in(entry)) and self._admission.withdraw(node_id, entry):
+                question.entry = None
+                try:
+                    self.send(next(batch.rows()), (question,), question.number, question.deadline)
+                except QueueFullError:
+                    self.settle(question, Outcome.REFUSED_LAGGING)

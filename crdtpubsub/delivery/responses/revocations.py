@@ -1,0 +1,97 @@
+"""Lets a removal end a membership that this node has asked for, and has not seen yet.
+
+While the client's node is paused, the caller of a join waits or gives up. The invitation takes
+effect later, so a removal that follows must name the client, and travel behind the invitation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from crdtpubsub.delivery.buffers.admission import Admission
+from crdtpubsub.delivery.buffers.entry import MESSAGES, Entry
+from crdtpubsub.delivery.buffers.queues import Queues
+from crdtpubsub.delivery.outgoing import Outgoing
+from crdtpubsub.engine.engine import Engine
+from crdtpubsub.names import NodeId
+from crdtpubsub.support.dataclass import mutable_dataclass
+from crdtpubsub.wire.envelope import NO_HEADERS, envelope_of
+from crdtpubsub.wire.messages import INVITE, KNOWS_REVOKE, REVOKE
+
+Membership = tuple[str, str, str]
+"""A scope, a channel and a client."""
+
+
+@mutable_dataclass
+class Invitation:
+    owner: NodeId
+    membership: Membership
+    number: int
+    is_revoked: bool = False
+
+
+class Revocations:
+    """All methods require the lock."""
+
+    def __init__(
+        self, engine: Engine, queues: Queues, admission: Admission, next_number: Callable[[], int]
+    ) -> None:
+        self.unanswered: dict[NodeId, dict[Membership, list[Invitation]]] = {}
+        self._last: dict[NodeId, int] = {}  # the highest number of these
+        self._engine = engine
+        self._queues = queues
+        self._admission = admission
+        self._next_number = next_number
+
+    def track(self, owner: NodeId, message: Outgoing, number: int) -> Invitation:
+        """Remember an invitation that was sent."""
+        self._prune()
+        invitation = Invitation(owner, (message.scope, message.channel, message.client), number)
+        if self._engine.knows(owner, KNOWS_REVOKE):
+            self._last[owner] = max(number, self._last.get(owner, 0))
+            theirs = self.unanswered.setdefault(owner, {})
+            theirs.setdefault(invitation.membership, []).append(invitation)
+        return invitation
+
+    def forget(self, invitation: Invitation) -> None:
+        """Forget an invitation that was answered, and the earlier ones for its membership."""
+        theirs = self.unanswered.get(invitation.owner, {})
+        if later := [
+            x for x in theirs.get(invitation.membership, ()) if x.number > invitation.number
+        ]:
+            theirs[invitation.membership] = later
+        else:
+            theirs.pop(invitation.membership, None)
+
+    def _prune(self) -> None:
+        for owner, last in [*self._last.items()]:
+            if owner not in self._engine.cluster.peers or self._is_answered(owner, last):
+                self.unanswered.pop(owner, None)
+                del self._last[owner]
+
+    def _is_answered(self, owner: NodeId, number: int) -> bool:
+        """The owner sends the join ahead of its answer, so an ordinary removal ends it then."""
+        return number <= self._queues.sent.stream(owner).answered
+
+    def revoke(self, scope: str, rows: Iterable[tuple[NodeId, str, str]]) -> None:
+        """Undo the unanswered invitations among these `(owner, channel, client)`."""
+        self._prune()
+        for owner, channel, client in rows:
+            invitations = self.unanswered.get(owner, {}).pop((scope, channel, client), ())
+            if invitations and not self._is_answered(owner, invitations[-1].number):
+                for invitation in invitations:
+                    invitation.is_revoked = True
+                envelope = envelope_of(INVITE, scope, channel, client)
+                record = self._queues.encoder.row(
+                    (envelope, b"", NO_HEADERS, self._next_number(), REVOKE)
+                )
+                entry = Entry(record, MESSAGES, self._queues.clock(), 0, 1, 1)  # a loss is reported
+                self._admission.put_unlimited(owner, entry)
+
+    def of_channel(self, scope: str, channel: str) -> list[tuple[NodeId, str, str]]:
+        return [
+            (owner, channel, membership[2])
+            for owner, theirs in self.unanswered.items()
+            for membership in theirs
+            if membership[:2] == (scope, channel)
+        ]

@@ -1,0 +1,103 @@
+"""The outcomes of a confirmed message, while its caller waits."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final
+
+from crdtpubsub.delivery.driver import Waiter
+from crdtpubsub.delivery.outgoing import Outgoing
+from crdtpubsub.delivery.receipt import Receipt
+from crdtpubsub.engine.messaging.outcome import Outcome
+from crdtpubsub.engine.messaging.queue_groups import NO_GROUP
+from crdtpubsub.names import NodeId
+
+_PRECEDENCE: Final = {Outcome.UNKNOWN: 2, Outcome.DELIVERED: 1}
+"""If an owner has several outcomes (one per queue group, say), the highest ranked is reported."""
+
+_ANSWERS: Final = (Outcome.DELIVERED, Outcome.REFUSED_NOBODY, Outcome.REFUSED_FULL)
+_UNSENT: Final = (Outcome.REFUSED_NO_LINK, Outcome.REFUSED_LAGGING)
+
+
+class Ticket(Waiter):
+    """Collects the outcomes of one confirmed publication."""
+
+    def __init__(self, message: Outgoing, now: float, confirm_s: float) -> None:
+        super().__init__()
+        self.message = message
+        self.since, self.deadline = now, now + confirm_s
+        self.overdue = False  # the caller was woken before all answers had arrived
+        self.reports_loss = False  # as for an unconfirmed message: the caller may not wait
+        self.routing = True  # more nodes or queue groups may be asked
+        self.waiting: set[NodeId] = set()  # the owners of ungrouped members that have not answered
+        self.picks: set[str] = set()  # the queue groups that have not answered
+        self.picked: dict[str, NodeId] = {}  # the node that was last asked, by queue group
+        self.owners: dict[NodeId, Outcome] = {}
+        self.clients: dict[NodeId, int] = {}
+        self.groups: dict[str, Outcome] = {}
+        self.listed: dict[NodeId, int] = {}  # ungrouped members at the time of sending, by owner
+        self.owners_maybe_empty: frozenset[NodeId] = frozenset()  # see `Route.maybe`
+        self.ungrouped: dict[NodeId, Outcome] = {}  # as `owners`, without the queue groups
+        self.delivered_by_owner: dict[NodeId, int] = {}  # to ungrouped members
+        self.held: tuple[NodeId, ...] = ()
+        self.logged = False  # nodes that are found later get it from the replay log
+        self.unrouted: frozenset[NodeId] = frozenset()  # their queue groups get it once known
+        self.unanswered: Sequence[str] = ()  # nodes whose members were not known in time
+
+    def settle(
+        self, owner: NodeId, outcome: Outcome, clients: int, group: str | None = None
+    ) -> None:
+        """Record the outcome for an owner's ungrouped members, or for one queue group."""
+        if group is None:
+            self.waiting.discard(owner)
+            self.delivered_by_owner[owner], self.ungrouped[owner] = clients, outcome
+            if outcome is Outcome.REFUSED_NOBODY and owner in self.owners_maybe_empty:
+                self.listed.pop(owner, None)  # the owner has no members, so none missed it
+                return
+        else:
+            self.picks.discard(group)
+            self.groups[group] = outcome
+            if outcome.refused and owner in self.held:
+                return  # its ungrouped members may still get the message
+        previous = self.owners.get(owner)
+        if previous is None or _PRECEDENCE.get(outcome, 0) > _PRECEDENCE.get(previous, 0):
+            self.owners[owner] = outcome
+        if clients:
+            self.clients[owner] = self.clients.get(owner, 0) + clients
+
+    def in_doubt(self) -> list[NodeId]:
+        """Return the owners of ungrouped members that have not answered. Needs no lock."""
+        outcomes = self.ungrouped.copy()
+        return [x for x in self.listed.copy() if outcomes.get(x) not in _ANSWERS]
+
+    def receipt(self, names_of: Callable[[Iterable[NodeId]], Iterable[str]]) -> Receipt:
+        """Build the receipt. `names_of` returns the names of nodes for error messages."""
+        missing = [
+            owner
+            for owner, count in self.listed.items()
+            if self.delivered_by_owner.get(owner, 0) < count
+        ]
+        failures = [*map(self._shortfall, names_of(missing), missing)] if missing else []
+        for group, outcome in self.groups.items():
+            if outcome is not Outcome.DELIVERED:
+                who = "the owner of the key" if group == NO_GROUP else f"queue group {group!r}"
+                failures.append(f"{who}: {_reason(outcome)}")
+        failures += [f"{name}: its members are not known yet" for name in self.unanswered]
+        members, owners = sum(self.clients.values()), self.owners
+        for owner in self.unrouted:
+            if owners.get(owner) in _UNSENT:  # only to its ungrouped members
+                owners = {**owners, owner: Outcome.UNKNOWN}
+        if self.logged and not (members or failures or self.held):
+            failures.append("some are not known yet; the message is held, and may still arrive")
+        groups = {group: outcome for group, outcome in self.groups.items() if group != NO_GROUP}
+        return Receipt(members, owners, self.clients, groups, tuple(failures), held=self.held)
+
+    def _shortfall(self, name: str, owner: NodeId) -> str:
+        if took := self.delivered_by_owner.get(owner):
+            return f"{name}: delivered to {took} of {self.listed[owner]} clients"
+        outcome = self.ungrouped.get(owner) or self.owners.get(owner, Outcome.UNKNOWN)
+        return f"{name}: {_reason(outcome)}"
+
+
+def _reason(outcome: Outcome) -> str:
+    return outcome.reason or "no answer; it may have arrived"

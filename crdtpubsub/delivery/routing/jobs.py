@@ -1,0 +1,224 @@
+"""Unconfirmed messages for one member: of a queue group, or the owner of a key.
+
+If all candidates are hidden, a job is held for one of them, in order with that node's other
+messages. Until it is sent, it moves to the first member that becomes available.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator
+from typing import Final
+
+from crdtpubsub.crdt.delta import Delta
+from crdtpubsub.delivery.buffers.admission import Admission, Waits
+from crdtpubsub.delivery.buffers.batch import batch_in, entries_of, entry_of
+from crdtpubsub.delivery.buffers.entry import Entry, Unrouted, stand_in
+from crdtpubsub.delivery.buffers.sender import Sender
+from crdtpubsub.delivery.driver import Driver
+from crdtpubsub.delivery.outgoing import Outgoing
+from crdtpubsub.engine.engine import Engine
+from crdtpubsub.engine.messaging.outcome import Outcome
+from crdtpubsub.engine.messaging.queue_groups import GroupMember
+from crdtpubsub.names import NodeId
+from crdtpubsub.wire.limits import KEY_BYTES_MAX
+from crdtpubsub.wire.messages import MESSAGE, Envelope, Row
+
+CHECK_INTERVAL_S: Final = 0.1
+"""How often held jobs look for a new member."""
+
+Pick = tuple[str, NodeId, Outcome]
+"""A queue group, the node of the chosen member, and what happened there."""
+
+_Pool = tuple[str, str, str, tuple[NodeId, str] | None]
+"""The members that can take a job: its scope, channel and queue group, and whom it excludes."""
+
+_QUEUED: Final = Outcome.QUEUED
+
+
+class Jobs:
+    """All methods require the lock."""
+
+    def __init__(
+        self, engine: Engine, sender: Sender, admission: Admission, driver: Driver
+    ) -> None:
+        self.held: dict[NodeId, dict[_Pool, None]] = {}  # the pools of the jobs that may move
+        self._engine = engine
+        self._scopes = engine.replication.scopes
+        self._sender = sender
+        self._admission = admission
+        self._driver = driver
+        self._size_bytes = 0  # of the job that is being routed
+
+    def publish(
+        self,
+        message: Outgoing,
+        group: str,
+        after: tuple[Delta, ...],
+        refused: Container[NodeId],
+        waits: Waits | None,
+    ) -> Pick | None:
+        """Queue a message for the first candidate that accepts it; None if there is none."""
+        router, sender = self._scopes[message.scope].router, self._sender
+        channel, key, first = message.channel, message.key, None
+        excluded = () if message.exclude is None else message.excluded
+        self._size_bytes = len(message.payload)
+        for member in router.candidates(channel, group, key, excluded, self._is_slow):
+            client, owner = member
+            if owner == self._engine.me:
+                took = self._driver.deliver_to(message, client, group)
+                outcome = Outcome.DELIVERED if took else Outcome.REFUSED_NOBODY
+            else:
+                row, outcome = self._row(message, group, member), _QUEUED
+                took = owner not in refused and (
+                    (not after and sender.put(frozenset((owner,)), row))
+                    or self._admission.put(owner, sender.entry(row, after), waits, group=group)
+                )
+                batch = sender.open
+                if (
+                    batch is not None
+                    and owner in batch.nodes
+                    and owner not in batch.healthy
+                    and not (router.round_robin.grade(owner) or sender.is_slow(owner))
+                ):
+                    batch.healthy.add(owner)
+                if not took:
+                    full = sender.reaches(owner)
+                    outcome = Outcome.REFUSED_LAGGING if full else Outcome.REFUSED_NO_LINK
+            if took:
+                if key is None:
+                    router.round_robin.took(channel, group, member)
+                return group, owner, outcome
+            first = first or (group, owner, outcome)
+        return first
+
+    def _row(self, message: Outgoing, group: str, member: GroupMember) -> Row:
+        (client, owner), key = member, message.key
+        held = self._sender.is_away(owner)
+        if key is None or (
+            held and len(key) <= KEY_BYTES_MAX and not self._engine.is_visible(owner)
+        ):
+            envelope = message.envelope(MESSAGE, client, group, key)
+            if held:
+                self._note(owner, envelope)
+        else:  # without the group, so that it goes to no other member
+            envelope = message.envelope(MESSAGE, client)
+        return envelope, message.payload, message.headers, 0, 0
+
+    def _is_slow(self, member: GroupMember) -> bool:
+        client, owner = member
+        if (batch := self._sender.open) is not None and owner in batch.healthy:
+            return False
+        if owner == self._engine.me:
+            return not self._driver.has_room(client, self._size_bytes)
+        return self._sender.is_slow(owner)
+
+    def candidates(self, row: Row, group: str) -> Iterator[GroupMember]:
+        """Yield the members of a group that could take a queued message, the best first."""
+        to, _, _, _, _ = row
+        excluded = [to.exclude[::-1]] if to.exclude else []
+        return self._scopes[to.scope].router.candidates(to.channel, group, to.key, excluded)
+
+    def assign(self, row: Row, group: str, member: GroupMember) -> Row:
+        """Return a queued message as the job of a remote member, which uses up its turn."""
+        message = _message_of(row)
+        self._took(message, group, member)
+        return self._row(message, group, member)
+
+    def _took(self, message: Outgoing, group: str, member: GroupMember) -> None:
+        if message.key is None:
+            self._scopes[message.scope].router.round_robin.took(message.channel, group, member)
+
+    def forward(self, row: Row, group: str, since: float, after: tuple[Delta, ...] = ()) -> bool:
+        """Route a message again. It takes no more memory than before, so no queue refuses it."""
+        sender, message = self._sender, _message_of(row)
+        for member in self.candidates(row, group):
+            client, owner = member
+            if sender.reaches(owner):
+                job = self.assign(row, group, member)
+                sender.add_unlimited(owner, entry_of(sender.encoder, job, since, after))
+                return True
+            age_ms = int(1000 * (sender.clock() - since))
+            if owner == self._engine.me and self._driver.deliver_to(message, client, group, age_ms):
+                self._took(message, group, member)
+                return True
+        return False
+
+    # ---------------------------------------------------------------- held jobs
+
+    def _note(self, node_id: NodeId, envelope: Envelope) -> None:
+        if (pool := _pool_of(envelope)) is not None:
+            self.held.setdefault(node_id, {})[pool] = None
+            self._engine.set_alarm(self._sender.clock() + CHECK_INTERVAL_S)
+
+    def on_hold(self, node_id: NodeId) -> None:
+        """Find the unsent jobs for a node that has lost its link."""
+        if (held := self._sender.held.get(node_id)) is not None:
+            for entry in held.unsent():
+                self._note_all(node_id, entry)
+
+    def _note_all(self, node_id: NodeId, entry: Entry) -> None:
+        if not isinstance(entry, Unrouted) and (batch := batch_in(entry)) is not None:
+            for envelope in dict.fromkeys(batch.envelopes):
+                self._note(node_id, envelope)
+
+    def on_admitted(self, node_id: NodeId, entry: Entry) -> None:
+        """Move a job on at once, or the next ones of its line could push it out of the buffer."""
+        if self._sender.is_away(node_id):
+            self._note_all(node_id, entry)
+            self.reroute()
+
+    def reroute(self) -> None:
+        """Move the held jobs that an available member can take."""
+        for node_id, pools in [*self.held.items()]:
+            if not (pools and self._sender.is_away(node_id)):
+                del self.held[node_id]
+            elif due := [*filter(self._is_available, pools)]:
+                self._move(node_id, {*due})
+                for pool in due:
+                    del pools[pool]
+        if self.held:
+            self._engine.set_alarm(self._sender.clock() + CHECK_INTERVAL_S)
+
+    def _is_available(self, pool: _Pool) -> bool:
+        scope, channel, group, exclude = pool
+        state, excluded = self._scopes.get(scope), [exclude[::-1]] if exclude else []
+        return state is not None and state.router.has_available(channel, group, None, excluded)
+
+    def _move(self, node_id: NodeId, pools: Container[_Pool]) -> None:
+        sender = self._sender
+        sender.seal()
+        held = sender.held[node_id]
+        staying: dict[Entry, list[Entry]] = {}
+        moving: list[tuple[Row, str, float, tuple[Delta, ...]]] = []
+        for entry in held.unsent():
+            batch = batch_in(entry)
+            if batch is None or not any(_pool_of(to) in pools for to in batch.envelopes):
+                continue
+            rows: list[Row] = []
+            for row in batch.rows():
+                to, _, _, _, _ = row
+                if _pool_of(to) in pools:
+                    moving.append((row, to.group, entry.since, batch.after))
+                else:
+                    rows.append(row)
+            staying[entry] = entries_of(sender.encoder, rows, entry.since)
+        held.replace(staying)  # first: after an interrupt, rather a reported loss than twice
+        moved = 0
+        try:
+            for job in moving:
+                moved += self.forward(*job)
+        finally:
+            if lost := len(moving) - moved:
+                since = min([entry.since for entry in staying])
+                sender.sent.lose(held.stream, unsent=[stand_in(lost, since)])
+            self._engine.counters["jobs_rerouted"] += moved
+
+
+def _message_of(row: Row) -> Outgoing:
+    to, payload, headers, _, _ = row
+    return Outgoing(to.scope, to.channel, payload, headers, to.exclude, None, to.max_age_ms, to.key)
+
+
+def _pool_of(to: Envelope) -> _Pool | None:
+    movable = to.kind == MESSAGE and (to.group or to.key is not None)
+    return (to.scope, to.channel, to.group, to.exclude) if movable else None

@@ -1,0 +1,154 @@
+"""Fork and exit hooks for the nodes of this process."""
+
+from __future__ import annotations
+
+import atexit
+import signal
+import sys
+import threading
+import weakref
+from collections.abc import Iterator
+from types import ModuleType
+from typing import Final, Protocol
+
+from crdtpubsub.concurrency.forks import after_fork_in_child, detect_fork
+from crdtpubsub.hosts.uwsgi import PausableNode, UwsgiSupport, install_post_fork_hook
+from crdtpubsub.runtime.reports.logs import wait_for_log_threads
+from crdtpubsub.support.private_parts import private_attribute
+
+
+class ManagedNode(PausableNode, Protocol):
+    """A node that is closed when its process exits, and notified of a fork."""
+
+    def stop(self) -> None: ...
+
+    def close(self) -> None: ...
+
+    def after_fork(self) -> None: ...
+
+
+_created: weakref.WeakSet[ManagedNode] = weakref.WeakSet()
+_running: weakref.WeakSet[ManagedNode] = weakref.WeakSet()
+_worker_hooks_installed = False  # see `_install_worker_hooks`
+_uwsgi: Final = UwsgiSupport(lambda: list(_running))
+
+EXIT_PRIORITY: Final = -100
+"""Exit priority: after the queues and children of `multiprocessing`, which may need a node."""
+
+
+def register_created(node: ManagedNode) -> None:
+    """Register a new node, so that it is notified of a fork."""
+    detect_fork()  # first: a node of this process must not be taken for an inherited one
+    _created.add(node)
+    install_post_fork_hook()
+
+
+def register_started(node: ManagedNode) -> None:
+    """Register a started node, so that it is closed at the exit of the process."""
+    _running.add(node)
+    _install_worker_hooks()
+    install_uvicorn_hook()
+    _uwsgi.on_start(node.status.name)
+
+
+def _close_all(**_signal_args: object) -> None:
+    detect_fork()
+    nodes = list(_running)
+    for node in nodes:  # stop all first, so that they close in parallel
+        node.stop()
+    for node in nodes:
+        node.close()
+    wait_for_log_threads()
+
+
+def _install_worker_hooks() -> None:
+    """Install exit hooks for forked workers, which end with `os._exit` and so skip `atexit`.
+
+    Before a worker exits, `multiprocessing` runs its finalizers and Celery sends a signal. If
+    neither is imported, this process is not their worker. A process that is killed, or calls
+    `os._exit` in any other way, sends no goodbye.
+    """
+    global _worker_hooks_installed  # noqa: PLW0603  (process-wide state)
+    if _worker_hooks_installed:
+        return
+    _worker_hooks_installed = True
+    if (util := sys.modules.get("multiprocessing.util")) is not None:
+        _add_finalizer(util)
+        # A forkserver's worker imports the main module first, and then clears its finalizers.
+        util.register_after_fork(util, _add_finalizer)
+    if (signals := sys.modules.get("celery.signals")) is not None:
+        signals.worker_process_shutdown.connect(_close_all, weak=False)
+
+
+def _add_finalizer(util: ModuleType) -> None:
+    util.Finalize(None, _close_in_worker, exitpriority=EXIT_PRIORITY)
+
+
+def _close_in_worker() -> None:
+    """Close the nodes of a `multiprocessing` worker, once it has failed or its threads ended."""
+    multiprocessing = sys.modules["multiprocessing"]
+    if multiprocessing.current_process().name == "MainProcess":
+        return  # `atexit` closes those of the main process, after the application's handlers
+    try:
+        # Up to 3.12, a worker runs finalizers, then prints its error, and then joins its threads.
+        # A worker of billiard, which has no `parent_process`, never joins them.
+        failed = not isinstance(sys.exception(), SystemExit | None)
+        if _running and multiprocessing.parent_process() and not failed:
+            _join_threads()
+    finally:
+        _close_all()
+
+
+def _join_threads() -> None:
+    """`Thread.join` would hang: only `_shutdown` ends thread pools, and the main thread's joins."""
+    shutdown = private_attribute(
+        threading,
+        "_shutdown",
+        of="threading",
+        otherwise="a multiprocessing worker closes its nodes before its other threads have ended",
+    )
+    if shutdown is not None:
+        shutdown()  # idempotent
+
+
+def install_uvicorn_hook() -> None:
+    """If uvicorn is serving, close the nodes before it ends the process with a signal.
+
+    After its shutdown, uvicorn restores the previous signal handlers, and raises the signals that
+    it has captured again. `SIGTERM` then skips `atexit`. The lifespan is no place to close: Django
+    has none, and only the restored handler shows whether the program goes on using its nodes.
+    """
+    server = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
+    if not isinstance(server, getattr(sys.modules.get("uvicorn"), "Server", ())):
+        return
+    captured = private_attribute(
+        server,
+        "_captured_signals",
+        of="uvicorn.Server",
+        otherwise="SIGTERM may end this process without closing its nodes: unsent messages are "
+        "lost, and peers see a crash, unless the application's lifespan closes the nodes",
+    )
+    if type(captured) is list:
+        vars(server)["_captured_signals"] = _CapturedSignals(captured)
+
+
+class _CapturedSignals(list[int]):
+    """The list of a `uvicorn.Server`, which calls `reversed` just before it raises them."""
+
+    def __reversed__(self) -> Iterator[int]:
+        if signal.SIG_DFL in map(signal.getsignal, self):
+            _close_all()
+        install_uvicorn_hook()  # the restored handler may be that of another server
+        return super().__reversed__()
+
+
+def _forget_in_child() -> None:
+    global _worker_hooks_installed  # noqa: PLW0603
+    for node in list(_created):
+        node.after_fork()
+    _running.clear()  # the parent closes its own nodes
+    _worker_hooks_installed = False
+
+
+atexit.register(_close_all)
+after_fork_in_child(_forget_in_child)

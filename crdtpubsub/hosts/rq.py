@@ -1,0 +1,116 @@
+"""Delivers the messages of RQ jobs, whose processes end with `os._exit` and so close no node.
+
+RQ has no hook for the end of a job that a library could set. So each call that sends a message
+waits for its acknowledgement. The methods are wrapped on the objects of such a process, which
+leaves the path of a message in all other processes as it is.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import wraps
+from typing import Any, Final
+
+from crdtpubsub.calls.waits import wait_until_flushed, wait_until_replicated
+from crdtpubsub.errors import ClosedError, DrainError, WouldBlockError
+from crdtpubsub.runtime.reports.logs import log
+from crdtpubsub.runtime.runtime import CLOSE_WAIT_MAX_S, Runtime
+from crdtpubsub.system import monotonic
+
+FIRST_POLL_S: Final = 0.001
+"""The first wait while a peer is stalled. Each further wait is twice as long."""
+
+Missing = dict[str, tuple[str, int]]
+"""As `DrainError.publications`."""
+
+
+class JobFlusher:
+    """Waits for a node's messages as `close` does: once for a stalled peer, and without errors."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        """Create the flusher of a node."""
+        self._runtime = runtime
+        self._stalled: Missing = {}
+
+    def flush_after(self, target: object, *methods: str) -> None:
+        """Have these coroutine methods of `target` wait for their messages, unless they confirm."""
+        for name in methods:
+            setattr(target, name, self._flushing(getattr(target, name)))
+
+    def wrap_scope(self, scope: object, name: str) -> None:
+        """Have a scope wait for its messages, and until the peers know its removals."""
+        self.flush_after(scope, "publish", "send")
+        for method in ("leave", "leave_many", "del_channel"):
+            setattr(scope, method, self._replicating(name, getattr(scope, method)))
+
+    def _replicating(
+        self, scope: str, remove: Callable[..., Awaitable[int]]
+    ) -> Callable[..., Awaitable[int]]:
+        @wraps(remove)
+        async def remove_and_wait(*args: Any, **kwargs: Any) -> int:
+            if removed := await remove(*args, **kwargs):
+                with suppress(ClosedError, WouldBlockError):
+                    await wait_until_replicated(self._runtime, scope)
+            return removed
+
+        return remove_and_wait
+
+    def _flushing(self, send: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
+        @wraps(send)
+        async def send_and_flush(*args: Any, **kwargs: Any) -> Any:
+            if kwargs.get("confirm") is not None or self._runtime.status.cannot_wait():
+                return await send(*args, **kwargs)
+            if self._stalled:
+                await self._forget_recovered()
+            result = await send(*args, **kwargs)
+            await self._flush()
+            return result
+
+        return send_and_flush
+
+    async def _forget_recovered(self) -> None:
+        """Wait again for the peers that have acknowledged anything since the last call."""
+        missing = await self._missing_after(0.0)
+        self._stalled = {
+            peer: (name, count)
+            for peer, (name, count) in self._stalled.items()
+            if peer in missing and missing[peer][1] >= count
+        }
+
+    async def _flush(self) -> None:
+        """Wait for all peers but the stalled ones, and log those that stall now."""
+        patience_s = min(2 * self._runtime.config.suspicion_min_s(1), CLOSE_WAIT_MAX_S)
+        until = monotonic() + patience_s
+        # A flush cannot omit a peer, so short ones show when only the stalled peers are left.
+        wait_s = FIRST_POLL_S if self._stalled else patience_s
+        while True:
+            poll_at = monotonic() + wait_s
+            missing = await self._missing_after(wait_s)
+            new = [missing[peer] for peer in missing if peer not in self._stalled]
+            # A flush that fails before its timeout has nothing left to wait for.
+            if not new or not poll_at <= (now := monotonic()) < until:
+                break
+            wait_s = min(2 * wait_s, until - now)
+        self._stalled = missing  # before the warning, because a log handler may publish
+        if new:
+            log.warning(
+                "%s: this RQ job continues without acknowledgements; these messages may be lost "
+                "when it ends: %s",
+                self._runtime.status.name,
+                ", ".join([f"{count} for {name}" for name, count in new]),
+            )
+
+    async def _missing_after(self, timeout_s: float) -> Missing:
+        try:
+            with suppress(ClosedError, WouldBlockError):  # `close` has taken over; or no asyncio
+                await wait_until_flushed(self._runtime, timeout_s)
+        except DrainError as error:
+            return error.publications
+        return {}
+
+
+def job_flusher(runtime: Runtime) -> JobFlusher | None:
+    """Return a flusher for a node that starts in the process of an RQ job, and else None."""
+    return JobFlusher(runtime) if "RQ_JOB_ID" in os.environ else None

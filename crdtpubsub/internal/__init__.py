@@ -1,0 +1,145 @@
+"""What the integrations need beyond the public API. They import it from here alone.
+
+It is not public: any release may change it. Each name is described by its docstring.
+
+    access       the private parts of nodes and scopes
+    joining      joins and removals that wait for peers as `subscribe` does
+    starting     sending from a node that has just started
+    undelivered  warnings about messages that did not arrive
+    scatter      one request to every member
+    survey       the statistics of other nodes
+
+The other names come from the layers below.
+"""
+
+from crdtpubsub.api.addressing import key_bytes
+from crdtpubsub.api.grace import identify_by
+from crdtpubsub.api.node import LOOPBACK, shared_nodes
+from crdtpubsub.api.sharded import ShardedScope
+from crdtpubsub.api.sync import copy_docstrings_from
+from crdtpubsub.arguments.validation import (
+    check_flag,
+    check_handler,
+    check_interval,
+    check_seconds,
+    check_timeout,
+    is_whole,
+)
+from crdtpubsub.hosts.lifecycle import install_uvicorn_hook
+from crdtpubsub.internal.access import (
+    asyncio_version,
+    blocking_version,
+    job_flusher_of,
+    may_miss_members,
+    open_client,
+    runtime_of,
+)
+from crdtpubsub.internal.joining import (
+    ask_hung_peers,
+    begin_join,
+    hung_peers,
+    invite_and_wait,
+    is_out_of_reach,
+    join_and_wait,
+    may_be_running,
+    remove_channel,
+    remove_members,
+    remove_within,
+    skip_peers,
+    wait_for_changes,
+    wait_for_joins,
+    wait_for_owner,
+    warn_of_unknown_members,
+)
+from crdtpubsub.internal.scatter import Scatter
+from crdtpubsub.internal.starting import (
+    catch_up,
+    check_node,
+    confirm_or_hold,
+    confirmed_or_silent,
+    has_receivers,
+    is_discovering,
+    is_loading_members,
+    publish_and_flush,
+    wait_for_links,
+    wait_until_known,
+)
+from crdtpubsub.internal.survey import survey_nodes
+from crdtpubsub.internal.undelivered import (
+    Reach,
+    causes_of_isolation,
+    gap_warning,
+    is_open_on_a_peer,
+    losses_of,
+    scopes_of_peers,
+)
+from crdtpubsub.runtime.clients.leader_jobs import LeaderJob
+from crdtpubsub.runtime.operations.surveys import NodeReport
+from crdtpubsub.runtime.reports.logs import child_log
+from crdtpubsub.runtime.reports.throttle import Throttle
+from crdtpubsub.wire.limits import PAYLOAD_BYTES_MAX
+from crdtpubsub.wire.messages import StatsReply
+from crdtpubsub.wire.payload import pack, unpack
+
+__all__ = [
+    "LOOPBACK",
+    "PAYLOAD_BYTES_MAX",
+    "LeaderJob",
+    "NodeReport",
+    "Reach",
+    "Scatter",
+    "ShardedScope",
+    "StatsReply",
+    "Throttle",
+    "ask_hung_peers",
+    "asyncio_version",
+    "begin_join",
+    "blocking_version",
+    "catch_up",
+    "causes_of_isolation",
+    "check_flag",
+    "check_handler",
+    "check_interval",
+    "check_node",
+    "check_seconds",
+    "check_timeout",
+    "child_log",
+    "confirm_or_hold",
+    "confirmed_or_silent",
+    "copy_docstrings_from",
+    "gap_warning",
+    "has_receivers",
+    "hung_peers",
+    "identify_by",
+    "install_uvicorn_hook",
+    "invite_and_wait",
+    "is_discovering",
+    "is_loading_members",
+    "is_open_on_a_peer",
+    "is_out_of_reach",
+    "is_whole",
+    "job_flusher_of",
+    "join_and_wait",
+    "key_bytes",
+    "losses_of",
+    "may_be_running",
+    "may_miss_members",
+    "open_client",
+    "pack",
+    "publish_and_flush",
+    "remove_channel",
+    "remove_members",
+    "remove_within",
+    "runtime_of",
+    "scopes_of_peers",
+    "shared_nodes",
+    "skip_peers",
+    "survey_nodes",
+    "unpack",
+    "wait_for_changes",
+    "wait_for_joins",
+    "wait_for_links",
+    "wait_for_owner",
+    "wait_until_known",
+    "warn_of_unknown_members",
+]

@@ -1,0 +1,44 @@
+"""The private parts of nodes and scopes that integrations need."""
+
+# ruff: noqa: SLF001
+
+from __future__ import annotations
+
+from typing import Any
+
+from crdtpubsub.api.client import Client
+from crdtpubsub.api.node import Node
+from crdtpubsub.api.scope_base import ScopeBase
+from crdtpubsub.api.sync import SyncNode, SyncScopeBase
+from crdtpubsub.hosts.rq import JobFlusher
+from crdtpubsub.runtime.runtime import Runtime
+
+
+def asyncio_version(scope: ScopeBase | SyncScopeBase) -> ScopeBase:
+    """Return the `Node` or `Scope` that a blocking one wraps; an asyncio one as it is."""
+    return scope._base if isinstance(scope, SyncScopeBase) else scope
+
+
+def blocking_version(node: Node) -> SyncNode:
+    """Return a `SyncNode` that wraps this node."""
+    return SyncNode.__new__(SyncNode)._twin_of(node)
+
+
+def open_client(scope: ScopeBase, *args: Any, outlives_drain: bool, **options: Any) -> Client:
+    """Like `client`, with the option `outlives_drain` of `subscribe`."""
+    return scope._open_client(*args, outlives_drain=outlives_drain, **options)
+
+
+def job_flusher_of(node: Node) -> JobFlusher | None:
+    """Return what makes a node wait for its messages in an RQ job; elsewhere None."""
+    return node._job_flusher
+
+
+def may_miss_members(scope: ScopeBase, channel: str) -> bool:
+    """Return whether a node that may have members of this channel has not named them yet."""
+    return scope._runtime.queries.may_miss_members(scope._scope_name, channel)
+
+
+def runtime_of(scope: ScopeBase) -> Runtime:
+    """Return the runtime, for the services that take part in a drain, or ask about dead peers."""
+    return scope._runtime

@@ -1,0 +1,144 @@
+"""Joins and removals for the integrations, which wait for peers as `subscribe` does."""
+
+# ruff: noqa: SLF001
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from crdtpubsub.api.client import Client
+from crdtpubsub.api.scope_base import ScopeBase
+from crdtpubsub.api.types import Address, Member
+from crdtpubsub.calls.waits import (
+    remove,
+    run_steps,
+    wait_for_members,
+    wait_for_round,
+    wait_until_replicated,
+)
+from crdtpubsub.crdt.delta import HIDDEN
+from crdtpubsub.names import NodeId, check_channel
+from crdtpubsub.runtime.operations.consistency import HUNG_S
+from crdtpubsub.waits.changes import seen_unless_hung
+
+
+async def join_and_wait(
+    client: Client, channel: str, *, queue: str = "", visible: bool = True
+) -> None:
+    """Join, and wait until the peers know this member. A cancelled call has joined."""
+    runtime, rows = client._runtime, [(check_channel(channel), None if visible else HIDDEN)]
+    awaited = runtime.memberships.subscribe(client._mailbox, rows, queue, listed=True)
+    await wait_for_round(runtime, awaited)
+
+
+def begin_join(client: Client, channel: str) -> None:
+    """Join, and start the round trip that a later `join_and_wait` waits for."""
+    rows = [(check_channel(channel), None)]
+    client._runtime.memberships.subscribe(client._mailbox, rows, "", listed=True)
+
+
+async def invite_and_wait(scope: ScopeBase, channel: str, address: Address) -> None:
+    """Like `join_and_wait`, for a client of any node. Errors are those of `join`.
+
+    Only the client's own node can make it a member, so the call waits for that until it is hidden.
+    """
+    runtime = scope._runtime
+    if address.node == scope.node.id:
+        await scope.join(channel, address)
+    else:
+        invited = Member(check_channel(channel), address.client, address.node)
+        limit_s = max(runtime.config.resume_s, HUNG_S)
+        await scope._requester.invite(channel, invited, None, "", limit_s, is_brief=True)
+    member = scope._scope_name, channel, address.node, address.client
+    token = runtime.consistency.membership_token(*member)
+    await run_steps(runtime, seen_unless_hung(runtime.dispatcher, token))
+
+
+async def wait_for_owner(scope: ScopeBase, node_id: NodeId, timeout_s: float) -> None:
+    """In a new process, wait for a node that may be among those that have not answered yet."""
+    runtime = scope._runtime
+    await wait_for_members(
+        runtime,
+        scope._scope_name,
+        timeout_s,
+        lambda: (
+            runtime.queries.is_linked(node_id) or runtime.queries.may_be_alive(node_id) is False
+        ),
+    )
+
+
+def may_be_running(scope: ScopeBase, node_id: NodeId) -> bool:
+    """Return False if a node has ended, or is unknown although all others have answered."""
+    runtime = scope._runtime
+    if (may_be_alive := runtime.queries.may_be_alive(node_id)) is None:
+        return bool(scope._waiting.missing() or runtime.queries.unresponsive())
+    return may_be_alive
+
+
+def is_out_of_reach(scope: ScopeBase, node_id: NodeId) -> bool:
+    """Return whether a node may be running, although it is hidden or has no link to this one."""
+    queries = scope._runtime.queries
+    is_reached = queries.is_linked(node_id) and queries.is_visible(node_id)
+    return not is_reached and may_be_running(scope, node_id)
+
+
+def warn_of_unknown_members(scope: ScopeBase, channel: str) -> None:
+    """Warn, as `del_channel` does, if a node was hidden before this one could learn its members."""
+    scope._runtime.memberships.warn_of_unmet_owners(scope._scope_name, channel)
+
+
+async def remove_members(
+    scope: ScopeBase, members: Iterable[tuple[str, Address]], *, learn_s: float = 0.0
+) -> int:
+    """Like `leave_many` in a full scope, but it finishes later if the node of a member hangs.
+
+    `learn_s` limits the wait for a node whose members are not known yet.
+    """
+    rows = [(who.node, channel, who.client) for channel, who in members]
+    return await remove(scope._runtime, scope._scope_name, rows, learn_s=learn_s, confirm_s=HUNG_S)
+
+
+async def remove_within(
+    scope: ScopeBase, members: Iterable[tuple[str, Address]], timeout_s: float
+) -> None:
+    """Like `leave_many`, for known members. In a full scope it finishes later after `timeout_s`.
+
+    No node counts as hung after that, so joins still wait for it.
+    """
+    if scope._waiting.shard is not None:
+        await scope.leave_many(members)
+    else:
+        rows = [(who.node, channel, who.client) for channel, who in members]
+        runtime, name = scope._runtime, scope._scope_name
+        await remove(runtime, name, rows, learn_s=0, confirm_s=timeout_s, skips_hung=False)
+
+
+async def remove_channel(scope: ScopeBase, channel: str) -> None:
+    """Like `remove_members`, for `del_channel`."""
+    await remove(scope._runtime, scope._scope_name, channel, learn_s=0, confirm_s=HUNG_S)
+
+
+async def wait_for_joins(scope: ScopeBase) -> None:
+    """Wait as `join_and_wait` does, for all joins of this node so far."""
+    runtime = scope._runtime
+    await wait_for_round(runtime, runtime.consistency.round_of_all_joins(scope._scope_name))
+
+
+async def wait_for_changes(scope: ScopeBase) -> None:
+    """Wait until the peers that do not hang know all changes of this node."""
+    await wait_until_replicated(scope._runtime, scope._scope_name)
+
+
+def hung_peers(scope: ScopeBase) -> set[NodeId]:
+    """Return the peers that joins do not wait for, until they answer."""
+    return scope._runtime.consistency.hung()
+
+
+def ask_hung_peers(scope: ScopeBase) -> None:
+    """Send the hung peers a question, whose answer shows that they have recovered."""
+    scope._runtime.consistency.ask_hung()
+
+
+def skip_peers(scope: ScopeBase, node_ids: Collection[NodeId], waited_s: float) -> None:
+    """Let joins skip these peers and the unanswered dials, if they were silent for that wait."""
+    scope._runtime.consistency.skip(node_ids, waited_s)

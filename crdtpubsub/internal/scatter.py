@@ -1,0 +1,250 @@
+"""One request to every member of a channel: the work behind `coordination.request_all`.
+
+One caller waits for all open requests, so neither a task nor a thread is needed for each member.
+"""
+
+# ruff: noqa: SLF001
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import AsyncGenerator, Generator, Mapping
+from functools import partial
+from typing import Final
+
+from crdtpubsub.api.addressing import addressed, excluded
+from crdtpubsub.api.client import Client
+from crdtpubsub.api.scope_base import ScopeBase
+from crdtpubsub.api.sync import SyncClient, SyncScopeBase, _unwrap
+from crdtpubsub.api.types import Member
+from crdtpubsub.arguments.validation import check_seconds
+from crdtpubsub.calls.waits import wait_for_nodes
+from crdtpubsub.concurrency.bell import Bell
+from crdtpubsub.concurrency.threads import run
+from crdtpubsub.concurrency.waits import next_signal, yield_gil
+from crdtpubsub.delivery.responses.requests import PendingRequest
+from crdtpubsub.errors import (
+    ClosedError,
+    ConfigError,
+    CrdtPubSubError,
+    NoMembersError,
+    QueueFullError,
+    UnreachableError,
+    short_repr,
+)
+from crdtpubsub.names import NodeId, check_channel
+from crdtpubsub.runtime.clients.message import Message
+from crdtpubsub.system import monotonic
+from crdtpubsub.waits.members import EVERY_MEMBER, MemberWait
+from crdtpubsub.wire.payload import check_headers
+
+Result = Message | Exception
+
+OPEN_MAX: Final = 8192
+OPEN_PER_NODE_MAX: Final = 2048
+"""Limits of one call, which leave room in the buffers for the other calls of its node."""
+
+_BURST_REQUESTS: Final = 256
+
+
+class Scatter:
+    """The state of one call. Use one of `gather`, `each` and their blocking twins, once."""
+
+    def __init__(
+        self,
+        node: ScopeBase | SyncScopeBase,
+        channel: str,
+        data: object,
+        timeout: float,
+        headers: Mapping[str, str] | None,
+        exclude: Client | SyncClient | Member | None,
+    ) -> None:
+        """Check the arguments and pack the data. Nothing is sent yet."""
+        self.is_blocking = isinstance(node, SyncScopeBase)
+        scope: object = node._base if isinstance(node, SyncScopeBase) else node
+        if not isinstance(scope, ScopeBase):
+            raise ConfigError(
+                f"node must be a Node, Scope, SyncNode or SyncScope, got {short_repr(node)}"
+            )
+        check_seconds("timeout", timeout)
+        self._scope, self._runtime, self._timeout_s = scope, scope._runtime, timeout
+        self._channel, self._excluded = check_channel(channel), excluded(_unwrap(exclude))
+        payload = scope._packers.packer.pack(data, scope._payload_max)
+        self._message = scope._outgoing("", payload, check_headers(headers))
+        self._until = 0.0
+        self._unsent: dict[NodeId, deque[Member]] = {}
+        self._open: dict[Member, PendingRequest] = {}
+        self._open_by_node: Counter[NodeId] = Counter()
+        self._ready: deque[Member] = deque()  # any thread appends, and then rings `_bell`
+        self._bell = Bell()
+        self._results: list[tuple[Member, Result]] = []  # not yet returned
+
+    async def gather(self) -> dict[Member, Result]:
+        """Return all results, in the order of `members`."""
+        try:
+            results: dict[Member, Result] = {}
+            await self._begin()
+            while True:  # no condition: CPython 3.13 can skip `finally` there (cpython#130279)
+                if not (batch := await self._next_results()):
+                    break
+                results.update(batch)
+            return dict(sorted(results.items(), key=lambda item: (item[0].node, item[0].id)))
+        finally:
+            self._forget_all()
+
+    def gather_blocking(self) -> dict[Member, Result]:
+        """Blocking version of `gather`."""
+        return run(self.gather())
+
+    async def each(self) -> AsyncGenerator[tuple[Member, Result], None]:
+        """Yield the results as they arrive."""
+        try:
+            await self._begin()
+            while True:  # no condition: CPython 3.13 can skip `finally` there (cpython#130279)
+                if not (batch := await self._next_results()):
+                    break
+                for item in batch:
+                    yield item
+        finally:
+            self._forget_all()
+
+    def each_blocking(self) -> Generator[tuple[Member, Result], None, None]:
+        """Blocking version of `each`."""
+        try:
+            run(self._begin())
+            while True:  # no condition: CPython 3.13 can skip `finally` there (cpython#130279)
+                if not (batch := run(self._next_results())):
+                    break
+                yield from batch
+        finally:
+            self._forget_all()
+
+    async def _begin(self) -> None:
+        """Start the timeout, and list the members to ask."""
+        status, channel = self._runtime.status, self._channel
+        status.check_can_wait()
+        self._until = monotonic() + self._timeout_s
+        runtime, queries = self._runtime, self._runtime.queries
+        wait = MemberWait(runtime.dispatcher, EVERY_MEMBER, self._message.scope, channel)
+        missing = await wait_for_nodes(runtime, wait, self._timeout_s / 2)
+        listed = self._scope._views.members_so_far(channel)
+        skipped = {NodeId(x) for x in wait.unknown.silent + wait.unknown.hidden}
+        skipped -= {member.node for member in listed if (member.node, member.id) != self._excluded}
+        hidden = [x for x in sorted(skipped - {*wait.blocking}) if queries.is_held(x)]
+        missing += [*queries.unresponsive(), *queries.names_of(hidden)]
+        silent = ", ".join([*dict.fromkeys(missing)][:8])
+        incomplete = f"the members of {channel!r} are incomplete: no answer from {silent}"
+        if status.sealed:
+            raise status.refusal()
+        self._enqueue([member for member in listed if (member.node, member.id) != self._excluded])
+        if not (self._unsent or self._results):
+            if silent:
+                raise TimeoutError(f"{incomplete}; nothing was sent")
+            other = "no other member" if listed else "no member"
+            raise NoMembersError(f"{channel!r} has {other} on a reachable node; nothing was sent")
+        if silent:
+            self._results.append((Member(channel, "", NodeId("")), TimeoutError(incomplete)))
+
+    def _enqueue(self, members: list[Member]) -> None:
+        """Queue a request for each visible member, and an error for each hidden one."""
+        hidden = sorted({member.node for member in members if member.down})
+        names = dict(zip(hidden, self._runtime.queries.names_of(hidden), strict=True))
+        for member in members:
+            if member.down:
+                text = f"{member.id!r} on {names[member.node]} did not get the request"
+                self._results.append(
+                    (member, UnreachableError(f"{text}: its node is not responding"))
+                )
+            else:
+                self._unsent.setdefault(member.node, deque()).append(member)
+
+    async def _next_results(self) -> list[tuple[Member, Result]]:
+        """Wait for further results; return [] once every member has had one."""
+        self._runtime.status.check_process()
+        while self._open or self._unsent:
+            rings = self._runtime.bell.rings
+            await self._send()
+            for _ in range(len(self._ready)):
+                if (member := self._ready.popleft()) in self._open:
+                    self._finish(member)
+            if (left_s := self._until - monotonic()) <= 0:
+                self._give_up()
+            if self._results:
+                break
+            if self._unsent:  # a send buffer may be full; the node's next event may make room
+                self._runtime.bell.subscribe(self._bell.ring)
+            await next_signal(self._bell, partial(self._can_continue, rings), left_s)
+        results, self._results = self._results, []
+        return results
+
+    def _can_continue(self, rings: int) -> bool:
+        return bool(self._ready or (self._unsent and self._runtime.bell.has_rung_since(rings)))
+
+    async def _send(self) -> None:
+        """Send as many requests as the limits allow, round robin by node."""
+        nodes, sent = deque(self._unsent), 0
+        while nodes and len(self._open) < OPEN_MAX and (left_s := self._until - monotonic()) > 0:
+            if self._open_by_node[node := nodes.popleft()] >= OPEN_PER_NODE_MAX:
+                continue
+            member = self._unsent[node][0]
+            try:
+                self._ask(member, left_s)
+            except QueueFullError:
+                self._forget(member)
+                continue
+            except ClosedError as error:
+                self._forget(member)
+                self._results.append((member, error.with_traceback(None)))
+            self._unsent[node].popleft()
+            if self._unsent[node]:
+                nodes.append(node)
+            else:
+                del self._unsent[node]
+            if (sent := sent + 1) % _BURST_REQUESTS == 0:
+                await yield_gil()
+
+    def _ask(self, member: Member, timeout_s: float) -> None:
+        pending = self._open[member] = PendingRequest()
+        self._open_by_node[member.node] += 1
+        pending.bell.subscribe(partial(self._on_ready, member))
+        self._runtime.requests.ask(pending, addressed(member, self._message), (), timeout_s)
+        if pending.ready:
+            self._ready.append(member)
+
+    def _on_ready(self, member: Member) -> None:
+        self._ready.append(member)
+        self._bell.ring()
+
+    def _finish(self, member: Member) -> None:
+        pending = self._open[member]
+        self._forget(member)
+        self._results.append((member, self._result_of(pending)))
+
+    def _result_of(self, pending: PendingRequest) -> Result:
+        try:
+            if (reply := self._scope._requester.reply_of(pending, self._timeout_s)) is not None:
+                return reply
+        except (CrdtPubSubError, TimeoutError) as error:
+            return error.with_traceback(None)
+        why = (pending.outcome.reason if pending.outcome else "") or "discarded unread"
+        (node,) = self._runtime.queries.names_of([pending.owner])
+        return UnreachableError(f"{pending.client!r} on {node} did not get the request: {why}")
+
+    def _give_up(self) -> None:
+        for member in [*self._open]:
+            self._finish(member)
+        for members in self._unsent.values():
+            for member in members:
+                text = f"{member.id!r} could not be asked within {self._timeout_s:g} s"
+                self._results.append((member, TimeoutError(f"{text}; nothing was sent to it")))
+        self._unsent.clear()
+
+    def _forget(self, member: Member) -> None:
+        self._runtime.requests.forget(self._open[member])  # first: an interrupt must not lose it
+        del self._open[member]
+        self._open_by_node[member.node] -= 1
+
+    def _forget_all(self) -> None:
+        if not self._runtime.status.forked:  # the lock may stay held forever after a fork
+            for member in [*self._open]:
+                self._forget(member)

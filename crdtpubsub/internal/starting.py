@@ -1,0 +1,168 @@
+"""What integrations and commands need from a node that has just started, beyond the public API.
+
+It must not wait for a process that hangs, or for the members of a large cluster, and its
+messages must arrive nevertheless.
+"""
+
+# ruff: noqa: SLF001
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from functools import partial
+
+from crdtpubsub.api.addressing import addressed
+from crdtpubsub.api.scope_base import ScopeBase
+from crdtpubsub.api.types import Address
+from crdtpubsub.calls.waits import run_steps, wait_for_members
+from crdtpubsub.delivery.receipt import Receipt
+from crdtpubsub.errors import ConfigError, DrainError, QueueFullError, short_repr
+from crdtpubsub.names import NodeId, check_channel
+from crdtpubsub.runtime.operations.publisher import wait_until_ready
+from crdtpubsub.runtime.operations.requests import Outcome
+from crdtpubsub.system import monotonic
+from crdtpubsub.waits.digests import CatchUp
+from crdtpubsub.waits.members import GROUPS
+from crdtpubsub.wire.payload import check_headers
+
+
+def check_node(node: object, types: tuple[type, ...], options: Collection[str] = ()) -> None:
+    """Check `node=` of an integration, which excludes the `options` for starting a node."""
+    if node is not None and not isinstance(node, types):
+        expected = " or a ".join([kind.__name__ for kind in types])
+        raise ConfigError(f"node must be a {expected}, got {short_repr(node)}")
+    if node is not None and options:
+        raise ConfigError(f"node cannot be combined with node options, got {[*options]}")
+
+
+async def wait_for_links(scope: ScopeBase, timeout_s: float) -> list[str]:
+    """Wait until the dialled nodes have answered; return the endpoints that have not."""
+    dials = scope._runtime.queries.unanswered_dials
+    awaited = await wait_until_known(scope, timeout_s, lambda: not dials())
+    return sorted(dials()) if awaited else []
+
+
+async def wait_until_known(
+    scope: ScopeBase, timeout_s: float, enough: Callable[[], object] | None = None
+) -> list[str]:
+    """Wait for the members of all nodes, or for `enough`; return the nodes that are missing."""
+    return await wait_for_members(scope._runtime, scope._scope_name, timeout_s, enough)
+
+
+def is_loading_members(scope: ScopeBase) -> bool:
+    """Return whether a node has answered, but its members have not arrived yet."""
+    if not scope._runtime.is_learning(scope._scope_name):
+        return False
+    queries = scope._runtime.queries
+    return not queries.unanswered_dials().issuperset(queries.unknown(scope._scope_name).awaited)
+
+
+async def catch_up(scope: ScopeBase, timeout_s: float) -> bool:
+    """Like `met`, without its wait for the dials; return whether it ended in time."""
+    wait = CatchUp(scope._runtime.dispatcher)
+    await run_steps(scope._runtime, wait.steps(monotonic() + timeout_s))
+    return not wait.differing
+
+
+def knows_groups(scope: ScopeBase, channel: str) -> bool:
+    """Return whether the nodes of the start have answered, and named the channel's queue groups."""
+    return not scope._runtime.queries.unknown(scope._scope_name, channel, GROUPS.need).awaited
+
+
+def is_discovering(scope: ScopeBase) -> bool:
+    """Return whether a message that finds no member now is kept for nodes that answer later."""
+    return scope._runtime.queries.is_discovering()
+
+
+async def has_receivers(scope: ScopeBase, channel: str, timeout_s: float) -> bool:
+    """Wait for a receiver; return False only if all nodes have answered and none has one."""
+    found = partial(scope._runtime.queries.has_receivers, scope._scope_name, channel)
+    return bool(await wait_until_known(scope, timeout_s, found)) or found()
+
+
+async def confirm_or_hold(
+    scope: ScopeBase, to: Address, data: object, limit_s: float, *, wait_s: float
+) -> Outcome | None:
+    """Send with confirmation; for a node that may be paused, hold the message unconfirmed.
+
+    Either is queued before the call suspends, so concurrent calls keep their order. Return None if
+    the node is silent for `wait_s`. It gets the message later.
+    """
+    runtime, payload = scope._runtime, scope._packers.packer.pack(data, scope._payload_max)
+    message = addressed(to, scope._outgoing("", payload, {}, None, None))
+    ticket = runtime.publisher.confirm(message, limit_s, wait_s)
+    if not ticket.ready:
+        await wait_until_ready(ticket)
+    elif ticket.owners.get(to.node) is Outcome.REFUSED_NO_LINK and (
+        runtime.queries.is_held(to.node) or runtime.queries.unknown(scope._scope_name).awaited
+    ):
+        await scope.send(to, data, max_age_s=limit_s)
+        return Outcome.UNKNOWN
+    else:
+        await scope._pace(payload)
+    return None if ticket.overdue else ticket.owners[to.node]
+
+
+async def confirmed(
+    scope: ScopeBase,
+    channel: str,
+    data: object,
+    confirm_s: float,
+    max_age_s: float | None = None,
+    headers: Mapping[str, str] | None = None,
+) -> Receipt:
+    """Like `publish` with `confirm`, but without waiting for the members of new nodes.
+
+    Each node looks up its own clients instead, and answers with their number.
+    """
+    payload = scope._packers.packer.pack(data, scope._payload_max)
+    channel = check_channel(channel)
+    message = scope._outgoing(channel, payload, check_headers(headers), None, max_age_s)
+    return await scope._send_confirmed(message, min(confirm_s, max_age_s or confirm_s))
+
+
+async def confirmed_or_silent(
+    scope: ScopeBase,
+    channel: str,
+    data: object,
+    confirm_s: float,
+    max_age_s: float | None,
+    *,
+    wait_s: float,
+) -> Receipt | set[NodeId]:
+    """Like `confirmed`, but after `wait_s` return the silent nodes. They get the message later."""
+    runtime, payload = scope._runtime, scope._packers.packer.pack(data, scope._payload_max)
+    message = scope._outgoing(check_channel(channel), payload, {}, None, max_age_s)
+    ticket = runtime.publisher.confirm(message, min(confirm_s, max_age_s or confirm_s), wait_s)
+    await (scope._pace(payload) if ticket.ready else wait_until_ready(ticket))
+    if ticket.overdue:
+        return {*ticket.in_doubt(), *[ticket.picked[group] for group in ticket.picks.copy()]}
+    return ticket.receipt(runtime.queries.names_of)
+
+
+async def publish_and_flush(
+    scope: ScopeBase, channel: str, data: object, timeout_s: float
+) -> Receipt:
+    """Do `publish` and `flush`. Among known peers an answer is the acknowledgement.
+
+    That costs a third less.
+    """
+    runtime = scope._runtime
+    unknown = runtime.queries.unknown(scope._scope_name, channel, GROUPS.need)
+    if not (unknown.missing or runtime.status.cannot_wait()):
+        payload = scope._packers.packer.pack(data, scope._payload_max)
+        message = scope._outgoing(channel, payload, {})
+        kept_s = max(timeout_s, runtime.config.resume_s)
+        with suppress(QueueFullError):  # nothing was sent
+            ticket = runtime.publisher.confirm(message, kept_s, timeout_s)
+            await wait_until_ready(ticket)
+            if silent := ticket.in_doubt():
+                named = zip(silent, runtime.queries.names_of(silent), strict=True)
+                missing = {str(node_id): (name, 1) for node_id, name in named}
+                waited_s = monotonic() - ticket.since
+                raise DrainError(publications=missing, waited_s=waited_s, closed=False)
+            return ticket.receipt(runtime.queries.names_of)
+    receipt = await scope.publish(channel, data)
+    await scope.node.flush(timeout=timeout_s)
+    return receipt

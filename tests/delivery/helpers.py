@@ -1,0 +1,36 @@
+"""Outboxes and counters without a `Sender`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from crdtpubsub.delivery.buffers.budget import Budget
+from crdtpubsub.delivery.buffers.entry import MESSAGES, Entry
+from crdtpubsub.delivery.buffers.outbox import Outbox
+from crdtpubsub.delivery.buffers.streams import SendCounters
+from crdtpubsub.names import NodeId
+
+
+def publication(record: bytes) -> Entry:
+    return Entry(record, MESSAGES, messages=1, publications=1)
+
+
+def gossip(record: bytes) -> Entry:
+    return Entry(record)
+
+
+def send_counters() -> SendCounters:
+    return SendCounters(lambda _report: None)
+
+
+def unbound_outbox(
+    bytes_max: int,
+    credit_bytes: int,
+    *,
+    sent: SendCounters | None = None,
+    budget: Budget | None = None,
+    age: Callable[[NodeId, int, int], bytes | None] = lambda *_: None,
+) -> Outbox:
+    """Return an outbox that sends no `Terms`, by default with an unlimited budget."""
+    budget = Budget(1 << 62) if budget is None else budget
+    return Outbox(bytes_max, credit_bytes, sent or send_counters(), budget, lambda _: None, age)

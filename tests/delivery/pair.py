@@ -1,0 +1,164 @@
+"""A `Sender` without an engine, and receivers whose frames and acknowledgements a test passes."""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from contextlib import nullcontext
+from types import SimpleNamespace
+from typing import Any, Final, NoReturn
+
+from crdtpubsub.config import Config
+from crdtpubsub.delivery.buffers.batch import entries_of
+from crdtpubsub.delivery.buffers.sender import Sender
+from crdtpubsub.engine.messaging.accounting import Inbound
+from crdtpubsub.names import NodeId
+from crdtpubsub.wire import messages as msg
+from crdtpubsub.wire.assembly import Assemblies
+from crdtpubsub.wire.decode import Decoder
+from crdtpubsub.wire.encode import Encoder
+from crdtpubsub.wire.envelope import envelope_of
+from tests.delivery.helpers import send_counters
+from tests.engine.helpers import ME
+
+MIB: Final = 1024 * 1024
+CLUSTER: Final = bytes(8)
+GAP: Final = -1
+"""Stands for a gap among the numbers that a peer received."""
+
+
+class Publisher:
+    """A sender without an engine, and its transport."""
+
+    def __init__(self, config: Config) -> None:
+        self.now = 0.0
+        self.peers: dict[str, Peer] = {}
+        engine: Any = SimpleNamespace(
+            config=config,
+            me=ME,
+            counters=Counter(),
+            legacy=SimpleNamespace(serves=lambda _: False),
+            knows=lambda *_: True,
+            is_visible=lambda node_id: self.peers[node_id].visible,
+            cluster=SimpleNamespace(peers={}),
+        )
+        self.sender = Sender(
+            engine, nullcontext(), CLUSTER, Encoder(), lambda: self.now, send_counters()
+        )
+        self.count = 0
+        self.waits: list[str] = []  # the queues that `publish` was to wait for
+
+    def add_peer(self) -> Peer:
+        peer = Peer(self, NodeId(f"{len(self.peers) + 2:032x}"))
+        self.peers[peer.id] = self.peers[peer.endpoint] = peer
+        self.sender.add(peer.endpoint)
+        peer.link()
+        return peer
+
+    def publish(self, *to: Peer, size: int = 0, count: int = 1, max_age_ms: int = 0) -> range:
+        """Publish the next `count` numbers in one record, and return them."""
+        sender, numbers = self.sender, range(self.count, self.count + count)
+        self.count += count
+        payloads = [(b"%d" % number).ljust(size) for number in numbers]
+        envelope = envelope_of(msg.MESSAGE, "s", "c", max_age_ms=max_age_ms)
+        (entry,) = entries_of(sender.encoder, [(envelope, x, {}, 0, 0) for x in payloads], self.now)
+        for peer in to:
+            if not sender.publish(peer.id, entry, self.waits):
+                peer.refused += numbers
+                sender.flag_gap(peer.id)
+        return numbers
+
+    def drain(self) -> None:
+        while self.sender.to_drain:
+            self.sender.drain(self, self._fail)
+
+    def try_send(self, endpoint: str, frame: bytes) -> bool:
+        self.peers[endpoint].frames.append(Decoder(CLUSTER).decode(frame))
+        return True
+
+    def send_asleep(self, endpoint: str, frame: bytes) -> bool:
+        return self.try_send(endpoint, frame)
+
+    @staticmethod
+    def _fail(_endpoint: str, error: Exception) -> NoReturn:
+        raise error
+
+    @property
+    def memory_bytes(self) -> int:
+        return self.sender.counters()["outboxes_bytes"]
+
+
+class Peer:
+    """A receiver, and the frames and acknowledgements on their way."""
+
+    def __init__(self, publisher: Publisher, node_id: NodeId) -> None:
+        self.publisher, self.sender = publisher, publisher.sender
+        self.id, self.endpoint = node_id, f"tcp://{node_id}"
+        self.visible, self.linked, self.links = True, False, 0
+        self.frames: deque[msg.Frame] = deque()
+        self.stray: list[msg.Frame] = []  # of broken links
+        self.acks: deque[msg.FrameAck | msg.Resend] = deque()
+        self.inbound = Inbound()
+        self.assemblies = Assemblies(
+            node_id, Decoder(CLUSTER), 64 * MIB, held=lambda _: True, count=lambda *_: None
+        )
+        self.got: list[int] = []
+        self.refused: list[int] = []
+        self.lost = 0
+
+    def link(self) -> None:
+        if not self.linked:
+            self.linked = self.visible = True
+            self.links += 1
+            self.sender.connected(self.endpoint, self.links)
+            self.sender.bind(self.endpoint, self.id, resumes=True)
+            self.sender.resume(self.id)
+
+    def unlink(self, *, visible: bool = False) -> None:
+        self.linked, self.visible = False, visible
+        self.sender.disconnected(self.endpoint)
+        self.sender.hold(self.id)
+        self.stray += self.frames
+        self.frames.clear()
+
+    def receive(self, frame: msg.Frame) -> None:
+        """Account for a frame as `Engine.receive` does."""
+        header, inbound = frame.header, self.inbound
+        whole = self.assemblies.take(frame)
+        if whole is None or inbound.record_frame(ME, header.link, header.seq, 0)[0]:
+            return
+        lost, flagged = inbound.begin(header)
+        self.lost += lost
+        if lost or flagged:
+            self.got.append(GAP)
+        for message in inbound.take(ME, whole.messages)[0]:
+            if isinstance(message, msg.Batch | msg.Publications):
+                self.got += map(int, message.payloads)
+        ack = inbound.ack(ME)
+        assert ack is not None
+        self.acks.append(ack)
+
+    def acknowledge(self) -> None:
+        ack = self.acks.popleft()
+        first = ack.published if isinstance(ack, msg.Resend) else None
+        self.sender.release(self.endpoint, ack.link, ack.seq, first)
+
+    def exchange(self) -> None:
+        """Pass frames and acknowledgements until none is left."""
+        self.publisher.drain()
+        while self.frames or self.acks:
+            while self.frames:
+                self.receive(self.frames.popleft())
+            while self.acks:
+                self.acknowledge()
+            self.publisher.drain()
+
+    def probe(self) -> None:
+        """Send a probe, which reveals the loss of the last frames."""
+        self.sender.put_urgent(self.endpoint, Encoder().message(msg.ACK_REQUEST))
+        self.exchange()
+
+    def settle(self) -> None:
+        self.link()
+        for _ in range(3):
+            self.probe()
+        assert not self.sender.links[self.endpoint].outbox.has_messages

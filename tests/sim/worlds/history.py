@@ -1,0 +1,211 @@
+"""What the programs of one episode did, and the checks of `docs/guarantees.md` against that."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple, NoReturn
+
+from crdtpubsub.delivery.outgoing import Outgoing
+from crdtpubsub.delivery.receipt import Receipt
+from crdtpubsub.delivery.responses.requests import PendingRequest
+from crdtpubsub.delivery.responses.ticket import Ticket
+from crdtpubsub.sim.process import Process
+from crdtpubsub.sim.world import World
+
+_TRANSIT_S: Final = 1.5
+"""The longest delay of the simulated network, which no node can add to the age of a message."""
+
+
+class Subscription(NamedTuple):
+    process: Process
+    scope: str
+    channel: str
+    client: str
+    group: str
+
+
+@dataclass(slots=True)
+class Call:
+    process: Process
+    message: Outgoing
+    at: float
+    audience: list[Subscription]  # whose `subscribe` had returned
+    down: set[Process]
+    losses: int  # that the node had reported before
+    result: Receipt | Ticket | PendingRequest | None = None
+    abandoned: bool = False  # its scope was closed before all nodes had answered
+
+    def __str__(self) -> str:
+        return f"{self.message.payload.decode()} of node {self.process.index}"
+
+    def shares(self) -> list[list[Subscription]]:
+        """Return the sets of subscribers of which one each must get the message."""
+        shares: dict[object, list[Subscription]] = {}
+        for member in self.audience:
+            shares.setdefault(member.group or member, []).append(member)
+        return [*shares.values()]
+
+    def is_refused(self, share: list[Subscription]) -> bool:
+        """Return whether the caller has learned that these subscribers do not get the message."""
+        result, group, owner = self.result, share[0].group, share[0].process.node
+        if not isinstance(result, Receipt | Ticket):
+            return True  # a request has a check of its own
+        owners = result.ungrouped or result.owners if isinstance(result, Ticket) else result.owners
+        # In a sharded scope, the publisher may not know the groups of a node that it cannot reach.
+        outcome = result.groups.get(group) or owners.get(owner)
+        return outcome is not None and outcome.refused
+
+
+@dataclass(slots=True)
+class History:
+    """The script sets the exceptions that the guarantees make for the fault of the episode."""
+
+    world: World
+    since: float
+    calls: dict[bytes, Call] = field(default_factory=dict)  # by payload, in call order
+    has_fault: bool = False
+    exceeds_resume_s: bool = False  # messages may be lost, but not silently
+    has_kill: bool = False  # jobs may be lost with their worker, but not silently
+    new: set[Process] = field(default_factory=set)  # these may skip a peer in `subscribe`
+    were_hidden: set[Process] = field(default_factory=set)
+    cut_off: set[Process] = field(default_factory=set)  # started without their seed or broker
+    known_at_close: list[set[str]] = field(default_factory=list)
+    """The peers of each node that closed a scope during its start. The others may get a gap."""
+
+    def _fail(self, text: str) -> NoReturn:
+        self.world.checks.fail(text)
+
+    def _arrivals(self, call: Call, share: list[Subscription]) -> int:
+        """Count the copies that a subscriber, or any member of a queue group, has got."""
+        first, payload = share[0], call.message.payload
+        if not first.group:
+            return first.process.delivered.count((first.client, call.message.channel, payload))
+        jobs = [job for process in self.world.processes for job in process.worked]
+        return jobs.count((first.group, first.client, payload))
+
+    # ---------------------------------------------------------------- when a call returns
+
+    def hidden(self) -> set[Process]:
+        """Return the nodes that some other node considers down."""
+        running, hidden = self.world.running(), self.world.checks.hidden
+        return {x for x in running if any(x.node in hidden[other.node] for other in running)}
+
+    def is_misled(self, process: Process) -> bool:
+        """Return whether a new node may take itself for the first of its cluster.
+
+        It waits neither for a seed that refuses, nor for nodes that the broker has lost, and for
+        silent ones only for `resume_s`. But it knows whether it has reached its broker.
+        """
+        if process in self.cut_off:
+            return process.engine.brokered.has_roll or not process.engine.cluster.broker
+        is_overdue = self.world.now - self.since > self.world.config.resume_s
+        return process in self.new and is_overdue
+
+    def check_flushed(self, calls: list[Call], down: set[Process]) -> None:
+        """Check a flush that has succeeded. `down` are the nodes that were down as it began."""
+        for call in calls:
+            if call.message.max_age_ms or call.process.losses[call.losses :]:
+                continue
+            for share in call.shares():
+                nodes = {member.process for member in share}
+                if nodes & (down | call.down | self._unknown_to(call.process)) or call.is_refused(
+                    share
+                ):
+                    continue
+                if not (self._arrivals(call, share) or self._is_with_dead(call, share)):
+                    self._fail(f"flush succeeded, and {call} has not reached {_name(share)}")
+
+    def check_list(self, reader: Process, members: list[Subscription]) -> None:
+        """Check a member list that its node calls complete."""
+        self.were_hidden |= self.hidden()  # their members arrive later, as changes
+        for process, scope, channel, client, _ in members:
+            listed = {row[:2] for row in reader.engine.members(scope, channel)}
+            if (process.node, client) not in listed and process not in self.were_hidden:
+                self._fail(f"the complete list of node {reader.index} lacks node {process.index}")
+
+    # ---------------------------------------------------------------- at the end
+
+    def check(self) -> None:
+        # Release 0.3 does not report that it is starting, so a subscriber may assume a gap.
+        is_mixed_start = bool(self.new) and any(x.is_earlier for x in self.world.processes)
+        for process in self.world.running():
+            self._check_order(process)
+            self._check_ages(process)
+            may_gap = self.has_fault or any(process.node not in x for x in self.known_at_close)
+            if not (may_gap or is_mixed_start) and any(
+                at >= self.since for at in process.gap_times
+            ):
+                self._fail(f"on_gap on node {process.index} without a fault")
+        if wrong := self.unfinished():
+            self._fail(wrong)
+
+    def unfinished(self) -> str | None:
+        """Describe a call that still lacks an arrival, a report or an answer."""
+        for call in self.calls.values():
+            if isinstance(call.result, Ticket | PendingRequest) and self._waits_in_vain(call):
+                return f"{call} still waits for an answer"
+            for share in call.shares():
+                if (count := self._arrivals(call, share)) > 1:
+                    return f"{call} reached {_name(share)} {count} times"
+                if not count and not self._may_be_lost(call, share):
+                    return f"{call} is lost for {_name(share)}"
+        return None
+
+    def _unknown_to(self, sender: Process) -> set[Process]:
+        """Return the nodes whose subscriptions a fault may hide from a publisher."""
+        # A seed names only the nodes that are up, whereas a broker names all.
+        has_seed = sender in self.new and not sender.engine.cluster.broker
+        unknown = self.new | self.were_hidden if has_seed else self.new
+        return unknown if self.has_fault else set()
+
+    def _waits_in_vain(self, call: Call) -> bool:
+        assert isinstance(call.result, Ticket | PendingRequest)
+        return not (call.result.ready or self._holds_for_dead(call.process))
+
+    def _holds_for_dead(self, sender: Process) -> bool:
+        """Behind a broker, a killed node may only have lost its connection."""
+        return any(not x.running and x.node in sender.sender.held for x in self.world.processes)
+
+    def _is_with_dead(self, call: Call, share: list[Subscription]) -> bool:
+        """Return whether a job may be held for a killed worker, or its ticket has named that."""
+        is_known = self._holds_for_dead(call.process) or isinstance(call.result, Ticket)
+        return bool(share[0].group) and self.has_kill and is_known
+
+    def _may_be_lost(self, call: Call, share: list[Subscription]) -> bool:
+        sender, nodes, is_job = call.process, {x.process for x in share}, bool(share[0].group)
+        if call.is_refused(share):
+            return self.has_fault or sender in self.new or not isinstance(call.result, Receipt)
+        if call.message.max_age_ms and (self.has_fault or sender.publications.expired):
+            return True
+        is_at_risk = is_job and (self.has_kill or self.exceeds_resume_s or call.abandoned)
+        if (is_at_risk and sender.losses[call.losses :]) or self._is_with_dead(call, share):
+            return True
+        has_gap = any(at >= call.at for x in nodes for at in x.gap_times[-1:])
+        is_unknown = sender in self.cut_off or bool(nodes & self._unknown_to(sender))
+        return has_gap and (self.exceeds_resume_s or is_unknown)
+
+    def _check_order(self, receiver: Process) -> None:
+        numbers = {payload: number for number, payload in enumerate(self.calls)}
+        jobs = {payload for _, _, payload in receiver.worked}
+        latest: dict[Process, int] = {}
+        for _, _, payload in receiver.delivered:
+            if (call := self.calls.get(payload)) is None or call.process is receiver:
+                continue
+            counters = call.process.engine.counters
+            has_moved = counters["jobs_rerouted"] or counters["picked_again"]
+            if payload in jobs and has_moved and self.has_fault:
+                continue
+            if numbers[payload] < latest.get(call.process, 0):
+                self._fail(f"{call} arrived out of order on node {receiver.index}")
+            latest[call.process] = numbers[payload]
+
+    def _check_ages(self, receiver: Process) -> None:
+        for payload, (at, age_ms) in receiver.ages.items():
+            call = self.calls.get(payload)
+            if call and age_ms < call.message.max_age_ms < 1000 * (at - call.at - _TRANSIT_S):
+                self._fail(f"{call} arrived as fresh after {at - call.at:.1f} s")
+
+
+def _name(share: list[Subscription]) -> str:
+    first = share[0]
+    return f"group {first.group}" if first.group else f"node {first.process.index}"
