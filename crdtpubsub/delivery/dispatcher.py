@@ -1,10 +1,19 @@
-"""The one way of messages out of a node, for both drivers."""
+"""The one way of messages out of a node, for both drivers.
+
+The rule: a message follows everything that its node did before. So each method first queues the
+pending membership changes, and the jobs that still wait for workers:
+
+    join("replies"); publish("work", job)    the worker's node knows "replies" when the job arrives
+
+A node that has just started, or opened a scope, does not know all receivers: `Route.learning`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Container, Sequence
 from typing import Final
 
+from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.delivery.buffers.admission import Admission, Waits
 from crdtpubsub.delivery.buffers.batch import Receivers
 from crdtpubsub.delivery.buffers.entry import Audience, Entry, Unrouted
@@ -136,35 +145,59 @@ class Dispatcher:
         after = () if message.after is None else self.engine.seen_tokens.deltas(message.after)
         refused: dict[NodeId, Outcome] = {}
         groups = target.groups
-        if message.key is not None and target.keys is None and target.only_group is not None:
-            target.keys = state.router.key_table(message.channel, target.only_group)
-        if message.key is not None and not groups:
+        if message.key is not None:
+            target.cache_keys(state.router)
+        if message.key is not None and not groups:  # only the owner of the key gets it
             route, groups = _NOBODY, (NO_GROUP,)
         elif target.receivers or target.refused or route.learning:
-            plain = message.exclude is None and not message.max_age_ms
-            envelope = target.envelope if plain else message.envelope(MESSAGE)
-            row = envelope, message.payload, message.headers, 0, 0
-            receivers, audience, unrouted = target.receivers, None, _NO_NODES
-            if route.learning:
-                unrouted = _unrouted(route, deferred=deferred)
-                audience = self._audience(message, target, unrouted - receivers, deferred=deferred)
-            logged = None if audience is None or self._discovery.complete else audience
-            if after or unrouted or not self._sender.put(receivers, row, logged):
-                entry = self._sender.entry(row, after)
-                refused = self._put_alone(entry, route, receivers, unrouted, audience, waits)
-            for owner in target.refused:
-                refused[owner] = Outcome.REFUSED_NO_LINK
+            refused = self._broadcast(message, route, target, after, waits, deferred=deferred)
         if route.clients:
             self._driver.deliver_local(message, route.clients)
         if not (groups or refused or message.exclude):
             return target.receipt
-        picks: tuple[Pick, ...] = ()
-        for group in groups:
-            if deferred:
-                owners = [owner for _, owner in dict(route.groups)[group]]
-                picks += ((group, min(owners, key=refused.__contains__), Outcome.QUEUED),)
-            elif pick := self.jobs.publish(message, group, after, refused, waits):
-                picks += (pick,)
+        if deferred:
+            picks = _promised(route, groups, refused)
+        else:
+            picks = self.jobs.publish_to_groups(message, groups, after, refused, waits)
+        return self._report(message, route, target, picks, refused)
+
+    def _broadcast(
+        self,
+        message: Outgoing,
+        route: Route,
+        target: Target,
+        after: tuple[Delta, ...],
+        waits: Waits | None,
+        *,
+        deferred: bool,
+    ) -> dict[NodeId, Outcome]:
+        """Queue a message for the ungrouped members of other nodes; return the refusals."""
+        plain = message.exclude is None and not message.max_age_ms
+        envelope = target.envelope if plain else message.envelope(MESSAGE)
+        row = envelope, message.payload, message.headers, 0, 0
+        receivers, unrouted, audience, logged = target.receivers, _NO_NODES, None, None
+        if route.learning:
+            unrouted = _unrouted(route, deferred=deferred)
+            audience = self._audience(message, target, unrouted - receivers, deferred=deferred)
+            logged = None if self._discovery.complete else audience
+        refused: dict[NodeId, Outcome] = {}
+        is_queued = not (after or unrouted) and self._sender.put(receivers, row, logged)
+        if not is_queued:
+            entry = self._sender.entry(row, after)
+            refused = self._put_alone(entry, route, receivers, unrouted, audience, waits)
+        for owner in target.refused:
+            refused[owner] = Outcome.REFUSED_NO_LINK
+        return refused
+
+    def _report(
+        self,
+        message: Outgoing,
+        route: Route,
+        target: Target,
+        picks: tuple[Pick, ...],
+        refused: dict[NodeId, Outcome],
+    ) -> Receipt:
+        """Report the refusals, and return the receipt. Those without any are cached."""
         if not refused and message.exclude is None and (receipt := target.receipts.get(picks)):
             return receipt
         receipt = self._receipt(message, route, picks, refused)
@@ -423,3 +456,9 @@ def _unrouted(route: Route, *, deferred: bool) -> Receivers:
     """Return the nodes that may get a job later."""
     workers = [owner for _, members in route.groups for _, owner in members] if deferred else []
     return frozenset([*route.unrouted, *workers])
+
+
+def _promised(route: Route, groups: Sequence[str], refused: Container[NodeId]) -> tuple[Pick, ...]:
+    """Return the picks that the receipt of a deferred job names: for each group, any worker."""
+    owners = {group: [owner for _, owner in members] for group, members in route.groups}
+    return tuple([(x, min(owners[x], key=refused.__contains__), Outcome.QUEUED) for x in groups])

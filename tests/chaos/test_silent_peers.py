@@ -9,7 +9,7 @@ from typing import Final
 import pytest
 
 from crdtpubsub import Config
-from crdtpubsub.delivery.buffers.outbox import WINDOW_MIN_BYTES
+from crdtpubsub.delivery.buffers.window import WINDOW_MIN_BYTES
 from crdtpubsub.support.speedups import FREE_THREADED
 from tests.chaos.schedule import Rules, between
 from tests.chaos.streaming import MODULE

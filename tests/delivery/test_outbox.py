@@ -13,9 +13,9 @@ from crdtpubsub.delivery.buffers.entry import LEGACY, MESSAGES, Entry, publicati
 from crdtpubsub.delivery.buffers.outbox import (
     URGENT_BYTES_MAX,
     URGENT_MAX,
-    WINDOW_MIN_BYTES,
     Outbox,
 )
+from crdtpubsub.delivery.buffers.window import WINDOW_MIN_BYTES
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.encode import chunk
 from tests.delivery.helpers import gossip, publication, unbound_outbox
@@ -69,7 +69,7 @@ def test_slow_link_keeps_little_data_in_flight() -> None:
     box.put(publication(bytes(2 * MIB)))
     line = SimulatedLink(box, 125_000)
     line.run(until=8.0)
-    assert box.window_bytes == WINDOW_MIN_BYTES
+    assert box.window.bytes == WINDOW_MIN_BYTES
     assert line.longest_s < 0.4  # 0.53 if the first wait is taken for the base round trip
 
 
@@ -91,14 +91,14 @@ def test_fast_link_uses_the_whole_credit() -> None:
     line = SimulatedLink(box, 500 * MIB)
     line.run(until=0.2)
     assert not box.queued_bytes
-    assert box.window_bytes == MIB
+    assert box.window.bytes == MIB
 
 
 def test_long_round_trip_does_not_shrink_the_window() -> None:
     box = outbox()
     box.put(publication(bytes(16 * MIB)))
     SimulatedLink(box, 500 * MIB, rtt_s=0.3).run(until=9.0)
-    assert box.window_bytes == MIB
+    assert box.window.bytes == MIB
 
 
 @given(st.lists(st.integers(0, 3000), max_size=12), st.randoms(use_true_random=False))
@@ -184,7 +184,7 @@ def test_drain_does_not_count_confirmed_messages_as_publications() -> None:
 def test_batch_is_sent_whole_when_the_window_is_large() -> None:
     box = outbox()
     record = bytes(BATCH_BYTES_MAX)
-    box.window_bytes = 2 * MIB
+    box.window.bytes = 2 * MIB
     assert box.batch_bytes(64 * 1024) == BATCH_BYTES_MAX
     box.put(publication(b"before"))
     batch = Entry(record, MESSAGES, messages=30, publications=30)

@@ -103,7 +103,7 @@ def test_reader_is_not_refused_when_silent_peers_shrink_its_share(
     publisher = Publisher(SMALL_BUDGET)
     reader, *silent = [publisher.add_peer() for _ in range(11)]
     outbox = publisher.sender.links[reader.endpoint].outbox
-    outbox.window_bytes = outbox.credit_bytes
+    outbox.window.bytes = outbox.window.bytes_max
     receivers = [[reader, x] if i % 2 else [x, reader] for i, x in enumerate(silent)]
     if not shared:
         receivers = [[reader]] * 5 + [[peer] for peer in silent]
@@ -153,7 +153,7 @@ def test_publisher_that_waits_loses_nothing_when_the_link_breaks(limit_mib: int)
     publisher = Publisher(Config(outbox_bytes_max=limit_mib * MIB))
     peer = publisher.add_peer()
     outbox = publisher.sender.links[peer.endpoint].outbox
-    outbox.window_bytes = outbox.credit_bytes
+    outbox.window.bytes = outbox.window.bytes_max
     while not publisher.waits:
         publisher.publish(peer, size=60_000)
         publisher.drain()

@@ -245,7 +245,7 @@ def test_one_flipped_bit_blocks_no_link(field: str, bits: int, in_flight: int) -
 def test_backlog_of_short_messages_fits_the_longest_frames() -> None:
     publisher = Publisher(Config(frame_bytes=512 * 1024))
     peer = publisher.add_peer()
-    publisher.sender.links[peer.endpoint].outbox.window_bytes = MIB
+    publisher.sender.links[peer.endpoint].outbox.window.bytes = MIB
     for _ in range(17):
         publisher.publish(peer, count=4096)
     peer.settle()

@@ -1,4 +1,12 @@
-"""The outgoing queue of one link: ordered, and bounded in bytes. Shared by both drivers."""
+"""The outgoing queue of one link: ordered, and bounded in bytes. Shared by both drivers.
+
+The rule: messages leave in the order in which they were queued, and stay until the peer has
+acknowledged them. Only greetings and urgent records, which depend on nothing, go ahead:
+
+    queued   DELTAS, BATCH 1, BATCH 2, and then a PROBE
+    sent     PROBE, DELTAS, BATCH 1, BATCH 2
+    resent   BATCH 1, BATCH 2; digests repair the gossip
+"""
 
 from __future__ import annotations
 
@@ -21,6 +29,7 @@ from crdtpubsub.delivery.buffers.entry import (
     publications_in,
 )
 from crdtpubsub.delivery.buffers.streams import SendCounters, Stream
+from crdtpubsub.delivery.buffers.window import SendWindow
 from crdtpubsub.engine.effects import Report
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.batch import BATCH_PREFIX
@@ -71,19 +80,6 @@ URGENT_MAX: Final = 1024
 URGENT_BYTES_MAX: Final = 2 * 1024 * 1024
 """Nearly all urgent records are short, but a complete `Answers` can take 200 kB."""
 
-WINDOW_MIN_BYTES: Final = 32 * 1024
-"""The initial and smallest send window. At 1 Mbit/s it delays the answer to a probe by a third of a
-second. It is twice the amount after which a receiver sends `FrameAck`."""
-
-WAIT_LOW_S: Final = 0.1
-WAIT_HIGH_S: Final = 0.25
-"""Thresholds for the queueing delay, which is the round-trip time above the best one seen. The
-window grows below the first and halves above the second (the idea of LEDBAT, RFC 6817)."""
-
-USED_PARTS: Final = 8
-"""The window grows only while one such part of it is in flight (RFC 7661). Light traffic says
-nothing about a link's capacity, and a later burst would delay probes for seconds."""
-
 _PUBLICATIONS_MAX: Final = RECORDS_MAX - CHUNK
 """Beyond so many in a frame, another record could exceed what a decoder accepts."""
 
@@ -100,15 +96,11 @@ class Outbox:
     as frames are drawn, so that urgent records can go between its chunks. A frame is numbered when
     it is drawn, so the numbers count only frames that left the queue.
 
-    Publications stay until they are acknowledged, so that they can be resent (go-back-N).
-
-    Data in flight (in ZeroMQ, TCP or the network) delays every probe behind it. A send window
-    limits that data, and adapts between `WINDOW_MIN_BYTES` and `credit_bytes` to the time that the
-    peer takes to acknowledge frames.
+    Publications stay until they are acknowledged, so that they can be resent (go-back-N). A
+    `SendWindow` limits the bytes in flight.
     """
 
     __slots__ = (
-        "_best_rtt_s",
         "_chunk_id",
         "_chunk_offset",
         "_drawing",
@@ -117,13 +109,11 @@ class Outbox:
         "_records",
         "_resends",
         "_rewound_seq",
-        "_shrink_at",
         "_terms",
         "_unacked",
         "_urgent",
         "budget",
         "bytes_max",
-        "credit_bytes",
         "in_flight_bytes",
         "lagging",
         "link",
@@ -133,7 +123,7 @@ class Outbox:
         "seq",
         "stream",
         "translate",
-        "window_bytes",
+        "window",
     )
 
     def __init__(
@@ -164,7 +154,6 @@ class Outbox:
         self._resends = 0  # without progress
         self._rewound_seq = 0  # a request to resend earlier frames has been served
         self.bytes_max = bytes_max
-        self.credit_bytes = credit_bytes
         self.in_flight_bytes = 0
         self.link = 0
         self.seq = 0
@@ -172,9 +161,7 @@ class Outbox:
         self.stream = _UNBOUND
         self.lagging = False
         self.queued_bytes = 0
-        self.window_bytes = WINDOW_MIN_BYTES
-        self._best_rtt_s = inf
-        self._shrink_at = float("-inf")
+        self.window = SendWindow(credit_bytes)
         self._drawing: Sequence[Entry] = ()  # taken from the queue for an unfinished frame
         self._chunk_offset = 0  # bytes of the first record already sent as chunks
         self._chunk_id = 0
@@ -189,15 +176,14 @@ class Outbox:
         if self._greetings:
             return True
         return self.node_id is not None and bool(
-            self._urgent or (self._records and self.in_flight_bytes < self.window_bytes)
+            self._urgent or (self._records and self.in_flight_bytes < self.window.bytes)
         )
 
     def connected(self, link: int) -> None:
         """Start link `link` after a handshake: reset the numbering and drop older records."""
         self.link = link
         self.seq = self._rewound_seq = 0
-        self.window_bytes = WINDOW_MIN_BYTES
-        self._best_rtt_s = inf
+        self.window.reset()
         self.clear()
 
     def bind(self, node_id: NodeId) -> None:
@@ -303,11 +289,11 @@ class Outbox:
 
     def batch_bytes(self, frame_bytes: int) -> int:
         """Return the size of the largest batch that needs no chunks."""
-        return max(min(frame_bytes, self.window_bytes // 2), self._batch_frame_bytes)
+        return max(min(frame_bytes, self.window.bytes // 2), self._batch_frame_bytes)
 
     @property
     def _batch_frame_bytes(self) -> int:
-        return min(BATCH_BYTES_MAX, self.window_bytes // 4)
+        return min(BATCH_BYTES_MAX, self.window.bytes // 4)
 
     def add(self, entry: Entry) -> None:
         """Queue an entry regardless of the limits. Repeating the last call has no effect."""
@@ -318,7 +304,7 @@ class Outbox:
         for entry in entries:
             self._append(entry)
 
-    def next_frame(  # noqa: PLR0915  (one pass over what is queued)
+    def next_frame(
         self, frame_bytes: int, now: float, records_max: int = 4096
     ) -> tuple[NodeId, list[bytes], int, int] | None:
         """Dequeue the next frame: its receiver, its records, `Header.published` and the flags.
@@ -331,84 +317,22 @@ class Outbox:
             to, record = self._greetings.popleft()
             stream = _UNBOUND if to == ANYBODY else self.sent.stream(to)
             return to, [record], stream.published, _flags(stream)
-        if self.node_id is None or not (self._urgent or self._records):
+        if self.node_id is None:
             return None
-        limit = min(frame_bytes, self.window_bytes // 2)
         records: list[bytes] = []
         urgent_bytes = 0
         while self._urgent and urgent_bytes < frame_bytes:
             urgent_bytes += len(self._urgent[0])
             records.append(self._urgent.popleft())
-        size = messages = fresh = resent = 0
-        confirmed = False
-        retained: list[Entry] = []
-        self._drawing = retained
-        queue, budget, stream = self._records, self.budget, self.stream
-        announced_age = age = (0, 0)
-        if self.in_flight_bytes >= self.window_bytes:
-            records_max = 0
-        while queue and len(records) < records_max and messages <= _PUBLICATIONS_MAX:
-            entry = queue[0]
-            record, kind = entry.record, entry.kind
-            if self.translate is not None and record.startswith(BATCH_PREFIX):
-                self._replace_first(self.translate(entry))
-                continue
-            record_bytes = len(record)
-            if kind == GAP:
-                if size:
-                    break
-                stream.flag_gap()
-            elif kind != GOSSIP:
-                waited_s = now - entry.since
-                waited_ms = int(1000 * waited_s) if waited_s >= STAMP_EVERY_S else 0
-                age = waited_ms, entry.max_age_ms
-                # Publications that were sent before keep their numbers; the receiver drops them.
-                if (
-                    0 < entry.max_age_ms < waited_ms
-                    and not self._chunk_offset
-                    and (kind == LEGACY or stream.published + messages >= stream.sent_max)
-                ):
-                    self.sent.expired += self._remove_first().publications
-                    continue
-            left = record_bytes - self._chunk_offset
-            if size + left > limit and (
-                size
-                or entry.messages <= 1
-                or record_bytes > self._batch_frame_bytes
-                or self._chunk_offset
-            ):
-                if not size:  # the record alone exceeds a frame
-                    size = limit
-                    records.append(self._chunk(record, limit))
-                break
-            if kind != GOSSIP and age != announced_age:
-                announced_age = self._append_age(self.node_id, age, records)
-            if self._chunk_offset:
-                records.append(self._chunk(record, left))
-                self._end_chunking()
-            else:
-                records.append(record)
-            del queue[0]
-            if kind == MESSAGES:
-                if stream.published + messages < stream.sent_max:
-                    resent += entry.publications
-                else:
-                    fresh += entry.publications
-                messages += entry.messages
-                retained += (entry,)  # no signal handler runs between the `del` and here
-            elif kind == LEGACY:
-                confirmed = True
-            # `Budget.release` inlined: runs hundreds of times a frame.
-            if record_bytes < SHARED_BYTES:
-                budget.bytes -= record_bytes + ENTRY_BYTES
-            else:
-                budget.release(record)
-            size += left
+        size = messages = publications = 0
+        if self._records and self.in_flight_bytes < self.window.bytes:
+            limit = min(frame_bytes, self.window.bytes // 2)
+            size, messages, publications = self._fill(records, limit, records_max, now)
         if not records:
             return None
-        if confirmed and (terms := self._terms(self.node_id)) is not None:
-            records.insert(0, terms)
+        stream, retained = self.stream, self._drawing
         before, flags = stream.published, _flags(stream)
+        resent = _resent_in(retained, stream) if before < stream.sent_max else 0
         self._drawing = ()  # no calls from here on, so an interrupt finds all counted or nothing
         self.queued_bytes -= size
         if size:  # the next `next_seq()` gives this frame `self.seq`
@@ -419,9 +343,72 @@ class Outbox:
             stream.published += messages
             if stream.published > stream.sent_max:
                 stream.sent_max = stream.published
-            self.sent.publications += fresh
+            self.sent.publications += publications - resent
             self.sent.resent += resent
         return self.node_id, records, before, flags
+
+    def _fill(
+        self, records: list[bytes], limit_bytes: int, records_max: int, now: float
+    ) -> tuple[int, int, int]:
+        """Move queued records into a frame; return their bytes, messages and publications."""
+        size = messages = publications = 0
+        retained: list[Entry] = []
+        self._drawing = retained
+        queue, budget, needs_terms = self._records, self.budget, False
+        announced_age = age = (0, 0)
+        while queue and len(records) < records_max and messages <= _PUBLICATIONS_MAX:
+            entry = queue[0]
+            record, kind = entry.record, entry.kind
+            if self.translate is not None and record.startswith(BATCH_PREFIX):  # before 0.3
+                self._replace_first(self.translate(entry))
+                continue
+            if kind == GAP:  # the header counts it, so it begins a frame
+                if size:
+                    break
+                self.stream.flag_gap()
+            elif kind != GOSSIP:
+                waited_s = now - entry.since
+                waited_ms = int(1000 * waited_s) if waited_s >= STAMP_EVERY_S else 0
+                age = waited_ms, entry.max_age_ms
+                if 0 < entry.max_age_ms < waited_ms and self._may_expire(entry, messages):
+                    self.sent.expired += self._remove_first().publications
+                    continue
+            left = len(record) - self._chunk_offset
+            if size + left > limit_bytes and (size or not self._may_exceed_frame(entry)):
+                if not size:  # the record alone exceeds a frame
+                    size = limit_bytes
+                    records.append(self._chunk(record, limit_bytes))
+                break
+            if kind != GOSSIP and age != announced_age:
+                announced_age = self._append_age(age, records)
+            records.append(self._last_chunk(record, left) if self._chunk_offset else record)
+            del queue[0]
+            if kind == MESSAGES:
+                messages += entry.messages
+                publications += entry.publications
+                retained += (entry,)  # no signal handler runs between the `del` and here
+            needs_terms |= kind == LEGACY
+            if len(record) < SHARED_BYTES:  # `Budget.release` inlined: hundreds of times a frame
+                budget.bytes -= len(record) + ENTRY_BYTES
+            else:
+                budget.release(record)
+            size += left
+        if needs_terms:  # before 0.3
+            self._prepend_terms(records)
+        return size, messages, publications
+
+    def _may_expire(self, entry: Entry, messages_ahead: int) -> bool:
+        """Publications that were sent before keep their numbers; the receiver drops them."""
+        is_new = self.stream.published + messages_ahead >= self.stream.sent_max
+        return not self._chunk_offset and (entry.kind == LEGACY or is_new)
+
+    def _may_exceed_frame(self, entry: Entry) -> bool:
+        is_batch = entry.messages > 1 and len(entry.record) <= self._batch_frame_bytes
+        return is_batch and not self._chunk_offset
+
+    def _prepend_terms(self, records: list[bytes]) -> None:
+        if (terms := self._terms(self.stream.node_id)) is not None:
+            records.insert(0, terms)
 
     def _replace_first(self, entries: list[Entry]) -> None:
         record, last_first = self._records[0].record, entries[::-1]
@@ -444,10 +431,8 @@ class Outbox:
             self.extend((GAP_ENTRY, GAP_ENTRY))
             self._records.rotate(2)
 
-    def _append_age(
-        self, node_id: NodeId, age: tuple[int, int], records: list[bytes]
-    ) -> tuple[int, int]:
-        if (record := self._encode_age(node_id, *age)) is not None:
+    def _append_age(self, age: tuple[int, int], records: list[bytes]) -> tuple[int, int]:
+        if (record := self._encode_age(self.stream.node_id, *age)) is not None:
             records.append(record)
         return age
 
@@ -456,7 +441,7 @@ class Outbox:
         """Whether a bound outbox is empty and within its send window, and sends batches."""
         if self._records or self._urgent or self._greetings or self.translate:
             return False
-        return self.in_flight_bytes < self.window_bytes
+        return self.in_flight_bytes < self.window.bytes
 
     def record_direct_send(self, entry: Entry, now: float) -> tuple[int, int, int]:
         """Account for one message that bypasses the queue of an `idle` outbox.
@@ -480,6 +465,11 @@ class Outbox:
         at = self._chunk_offset
         self._chunk_offset = at + size
         return chunk(self._chunk_id, len(record), at, memoryview(record)[at : at + size])
+
+    def _last_chunk(self, record: bytes, size: int) -> bytes:
+        last = self._chunk(record, size)
+        self._end_chunking()
+        return last
 
     def _end_chunking(self) -> None:
         """Stop chunking the first record, and advance the chunk id if it was used."""
@@ -516,7 +506,7 @@ class Outbox:
         if drawn_at is not None and resend_from is None and not (self._unacked or self._records):
             self.stream.gaps_acknowledged = self.stream.gaps
         if drawn_at is not None:
-            self._adapt_window(released_bytes, now - drawn_at, now)
+            self.window.adapt(released_bytes, self.in_flight_bytes, now - drawn_at, now)
 
     def _acknowledge(self, publications: int) -> None:
         self.sent.acknowledged += publications
@@ -564,25 +554,10 @@ class Outbox:
         """Let the frames in flight hold nothing but credit."""
         self._unacked = deque([(seq, size, (), 0, at) for seq, size, _, _, at in self._unacked])
 
-    def _adapt_window(self, released_bytes: int, rtt_s: float, now: float) -> None:
-        """Grow or shrink the send window according to the queueing delay: see `WAIT_LOW_S`."""
-        if self._best_rtt_s == inf:
-            self._best_rtt_s = rtt_s
-            return  # no baseline yet: on a slow link the first sample may be mostly queueing
-        self._best_rtt_s = min(self._best_rtt_s, rtt_s)
-        waited_s = rtt_s - self._best_rtt_s
-        if waited_s < WAIT_LOW_S:
-            if USED_PARTS * (self.in_flight_bytes + released_bytes) >= self.window_bytes:
-                grown = self.window_bytes + released_bytes  # doubles in each round trip
-                self.window_bytes = min(grown, self.credit_bytes)
-        elif waited_s > WAIT_HIGH_S and now >= self._shrink_at:
-            self.window_bytes = max(self.window_bytes // 2, WINDOW_MIN_BYTES)
-            self._shrink_at = now + rtt_s  # frames already in flight will show the same delay
-
     @property
     def unacknowledged_since(self) -> float:
         """When the oldest frame in flight was sent; infinite if no acknowledgement is owed."""
-        owed = self.stream.in_flight or self.in_flight_bytes >= self.window_bytes
+        owed = self.stream.in_flight or self.in_flight_bytes >= self.window.bytes
         return self._oldest_drawn_at() if owed else inf
 
     def _oldest_drawn_at(self) -> float:
@@ -658,7 +633,7 @@ class Outbox:
         The chunks that were sent stay in the budget until the last one, so they are subtracted.
         """
         ahead_bytes = min(
-            self.window_bytes - self.in_flight_bytes, self.bytes_max // 2 - high_water_bytes
+            self.window.bytes - self.in_flight_bytes, self.bytes_max // 2 - high_water_bytes
         )
         half_share_bytes = self.budget.share_bytes // 2 - self._chunk_offset
         return min(high_water_bytes + max(ahead_bytes, 0), half_share_bytes)
@@ -681,6 +656,15 @@ class Outbox:
             self.sent.dropped_gossip += entry.kind == GOSSIP
         self._records.clear()
         self.queued_bytes = 0
+
+
+def _resent_in(entries: Sequence[Entry], stream: Stream) -> int:
+    """Count the publications of the stream's next entries that were sent before."""
+    number, resent = stream.published, 0
+    for entry in entries:
+        resent += entry.publications if number < stream.sent_max else 0
+        number += entry.messages
+    return resent
 
 
 def _flags(stream: Stream) -> int:

@@ -34,8 +34,8 @@ class Stream:
     in_use: bool = False  # an outbox is bound to the node, or publications are held for it
     responses: list[Row] = field(default_factory=list)  # see `keep_responses`
     removals: list[Entry] = field(default_factory=list)
-    """Those that have outlived the messages around them. They precede the held entries, and
-    keep their numbers, or take those of the dropped messages behind them."""
+    """The removals that remain after the messages around them were dropped. They are sent first on
+    the next link. Each keeps its number, or takes that of a dropped message behind it."""
 
     def set_resumes(self, resumes: bool) -> None:
         self.flags = RESUMES + GAP_STEP * self.gaps % 256 if resumes else 0

@@ -6,7 +6,7 @@ messages. Until it is sent, it moves to the first member that becomes available.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, Sequence
 from typing import Final
 
 from crdtpubsub.crdt.delta import Delta
@@ -48,6 +48,20 @@ class Jobs:
         self._admission = admission
         self._driver = driver
         self._size_bytes = 0  # of the job that is being routed
+
+    def publish_to_groups(
+        self,
+        message: Outgoing,
+        groups: Sequence[str],
+        after: tuple[Delta, ...],
+        refused: Container[NodeId],
+        waits: Waits | None,
+    ) -> tuple[Pick, ...]:
+        picks: tuple[Pick, ...] = ()
+        for group in groups:
+            if pick := self.publish(message, group, after, refused, waits):
+                picks += (pick,)
+        return picks
 
     def publish(
         self,

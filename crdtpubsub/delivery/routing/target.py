@@ -76,6 +76,11 @@ class Target:
         elif len(self.groups) == len(route.groups) == 1 and not self.receivers:
             self.only_group, self._workers = route.groups[0]
 
+    def cache_keys(self, router: Router) -> None:
+        """Let `job` find the owners of keys. This requires the lock."""
+        if self.keys is None and self.only_group is not None:
+            self.keys = router.key_table(self.envelope.channel, self.only_group)
+
     def job(
         self, router: Router, key: bytes | None, healthy: Container[NodeId]
     ) -> Destination | None:
