@@ -73,7 +73,7 @@ class Dispatcher:
 
     def _push_changes(self, scope: str, to: Collection[NodeId] | None) -> None:
         """Queue the pending membership changes of a scope for these nodes, or for all."""
-        self.engine.writer(self._sender.clock()).push_pending_changes(scope, to)
+        self.engine.writer(self._sender.clock()).pushes.push_pending(scope, to)
         self.perform()
 
     def _push_changes_to_receivers(self, message: Outgoing) -> None:

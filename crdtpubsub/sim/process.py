@@ -45,7 +45,7 @@ from crdtpubsub.engine.engine import Engine, NoClients
 from crdtpubsub.engine.events import Event, LinkUp, Tick
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.engine.messaging.queue_groups import GroupMember
-from crdtpubsub.engine.replication.replication import Replication
+from crdtpubsub.engine.replication.writer import LocalWriter
 from crdtpubsub.errors import CrdtPubSubError, WireError
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim.cpu import Cpu, cost_s
@@ -158,7 +158,7 @@ class Surroundings(Protocol):
     def close(self, link: Link) -> None: ...
 
 
-Command = Callable[[Replication], object]
+Command = Callable[[LocalWriter], object]
 """A local write."""
 
 
@@ -565,7 +565,7 @@ class Process(NoClients):
             call.is_queued = True
             self.feed(partial(self._step, call))
 
-    def _step(self, call: Operation, _writer: Replication) -> None:
+    def _step(self, call: Operation, _writer: LocalWriter) -> None:
         call.is_queued = False
         try:
             resume_at = next(call.steps, None)
@@ -597,7 +597,7 @@ class Process(NoClients):
         self.feed(lambda writer: writer.remove(scope, leaving, by_client=True))
 
     def push_pending_changes(self, scope: str) -> None:
-        self.feed(lambda writer: writer.push_pending_changes(scope))
+        self.feed(lambda writer: writer.pushes.push_pending(scope))
 
     # ---------------------------------------------------------------- for the performer
 

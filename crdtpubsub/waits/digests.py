@@ -75,7 +75,7 @@ class CatchUp:
         engine, clock = self._engine, self._dispatcher.clock
         for scope in scopes or engine.scopes():
             peers = [x for x in self._peers(scope) if peer in (None, x)]
-            self._stamps[scope] = engine.replication.request_digests(scope, peers)
+            self._stamps[scope] = engine.replication.repairs.request_digests(scope, peers)
             self._asked.update(peers)
         count = len(engine.cluster.peers)
         pause_max_s = max(PAUSE_MAX_S, PAUSE_MAX_PER_PEER_S * count)
@@ -88,7 +88,7 @@ class CatchUp:
                 return
             if clock() >= ask_at:  # each digest also starts a repair
                 for scope, peers in awaited.items():
-                    engine.replication.request_digests(scope, peers, again=True)
+                    engine.replication.repairs.request_digests(scope, peers, again=True)
                 pause_s = min(2 * pause_s, pause_max_s)
                 ask_at = clock() + pause_s
             yield min(ask_at, until)

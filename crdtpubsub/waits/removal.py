@@ -110,7 +110,7 @@ class Removal:
             self._channels = [*dict.fromkeys([self.channel, *[row[1] for row in self._rows or ()]])]
             for channel in self._channels:
                 yield from self._pause_before(1)
-                engine.replication.follow(self._scope, channel)
+                engine.writer(clock()).follow(self._scope, channel)
         self._dispatcher.seal()  # which dates the earlier messages
         since = clock()
         if awaited := self._awaited(since):

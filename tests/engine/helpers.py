@@ -8,7 +8,8 @@ from collections.abc import Callable
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
-from crdtpubsub.engine.replication.replication import LocalClients, Replication
+from crdtpubsub.engine.replication.replication import LocalClients
+from crdtpubsub.engine.replication.writer import LocalWriter
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.envelope import envelope_of
@@ -18,7 +19,7 @@ ME, PEER, OTHER = (NodeId(f"{number:032x}") for number in (1, 2, 3))
 OWN_ENDPOINT, PEER_ENDPOINT = "tcp://127.0.0.1:1", "tcp://127.0.0.1:2"
 
 
-Input = Frame | ev.Event | Callable[[Replication], object]
+Input = Frame | ev.Event | Callable[[LocalWriter], object]
 
 
 def engine(clients: LocalClients | None = None) -> Engine:

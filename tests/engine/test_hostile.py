@@ -460,7 +460,7 @@ def add_members(node: Engine, seqs: int) -> None:
     for meta in (None, b"\x01"):  # at version 1
         for number in range(seqs):
             node.writer(0.2).join(DEFAULT_SCOPE, "room", f"c{number}", meta=meta)
-    node.writer(0.2).push_pending_changes(DEFAULT_SCOPE)
+    node.writer(0.2).pushes.push_pending(DEFAULT_SCOPE)
     node.take()
 
 

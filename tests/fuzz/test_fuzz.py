@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from crdtpubsub.crdt.memberset import MemberSet
+from crdtpubsub.engine.replication.commits import Commits
 from crdtpubsub.engine.replication.replication import Replication
 from crdtpubsub.wire import fields
 from tests.conftest import NIGHTLY, scaled
@@ -51,7 +52,7 @@ def _plant(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
             monkeypatch.setattr(Replication, "gap", gap)
         case "a client gets no Exit":
-            monkeypatch.setattr(Replication, "_exit", lambda *_, **__: None)
+            monkeypatch.setattr(Commits, "emit_exits", lambda *_, **__: None)
         case "own births run away":
             monkeypatch.setattr(MemberSet, "skip", _runaway)
 

@@ -155,7 +155,7 @@ async def test_client_in_a_scope_that_was_just_opened_stays(old_is_smaller: bool
     async with nodes(2) as made:
         first, second = sorted(made, key=lambda node: node.id, reverse=not old_is_smaller)
         old = first.scope("tenant").client("ann", replace=True)
-        core_of(first).engine.replication.replacing["ann"] -= 60.0  # opened a minute ago
+        core_of(first).engine.replication.commits.replacing["ann"] -= 60.0  # opened a minute ago
         await old.join("room")
         scope = second.scope("tenant")
         with core_of(first).lock:  # its members arrive after the join

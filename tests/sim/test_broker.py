@@ -9,7 +9,8 @@ from crdtpubsub import Config
 from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.engine.membership.brokered import Brokered
 from crdtpubsub.engine.membership.holds import Holds
-from crdtpubsub.engine.replication import replication
+from crdtpubsub.engine.replication import repairs, replication
+from crdtpubsub.engine.replication.scopes import ScopeState
 from crdtpubsub.sim.faults import Weather
 from crdtpubsub.sim.jobs import Work
 from crdtpubsub.sim.listeners import Listeners
@@ -212,7 +213,7 @@ def test_random_faults_notice_a_planted_bug(owner, method, pinned):
 @pytest.fixture
 def large(monkeypatch):
     """A cluster that counts as large."""
-    monkeypatch.setattr(replication, "WHOLE_DIGEST_PEERS_MAX", 2)
+    monkeypatch.setattr(repairs, "WHOLE_DIGEST_PEERS_MAX", 2)
     monkeypatch.setattr(replication, "ROWS_PER_ROUND", 4)
     return formed(nodes=21)
 
@@ -230,7 +231,7 @@ def test_renewed_links_of_a_large_cluster_compare_only_their_ends(large, monkeyp
     large.run_for(2.0)
     large.join(0, "lobby")
     large.join(1, "lobby")
-    monkeypatch.setattr(replication.Replication, "hashed_owners", None)  # of a whole digest
+    monkeypatch.setattr(ScopeState, "hashed_owners", None)  # of a whole digest
     for process in large.slots:
         process.engine.replication._gossip_at = float("inf")
     large.run_until_quiet(3.0)

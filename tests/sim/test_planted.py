@@ -20,8 +20,9 @@ from crdtpubsub.crdt.memberset import MemberSet, Owner
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.liveness import Liveness
 from crdtpubsub.engine.membership.peers import Peer, PeerEvent
-from crdtpubsub.engine.replication import replication
+from crdtpubsub.engine.replication import pushes
 from crdtpubsub.engine.replication.antientropy import AntiEntropy
+from crdtpubsub.engine.replication.repairs import Repairs
 from crdtpubsub.engine.replication.replication import Replication
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.sim import CutMode, World
@@ -231,30 +232,32 @@ def one_refusal_kills(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Peer, "apply", apply)
 
 
-def _without_flush(patch: pytest.MonkeyPatch, method: str) -> None:
-    plain = getattr(Replication, method)
+def _without_flush(patch: pytest.MonkeyPatch, cls: type, method: str) -> None:
+    plain, callers = getattr(cls, method), []
 
-    def unflushed(self: Replication, *args: Any, **kwargs: Any) -> None:
-        self.__dict__["_push_ahead"] = lambda *_: None
+    def unflushed(*args: Any, **kwargs: Any) -> None:
+        callers.append(method)
         try:
-            plain(self, *args, **kwargs)
+            plain(*args, **kwargs)
         finally:
-            del self.__dict__["_push_ahead"]
+            callers.pop()
 
-    patch.setattr(Replication, method, unflushed)
-    patch.setattr(replication, "PUSH_COST_S", 1.0)  # or there is rarely anything to flush
+    push_ahead = pushes.Pushes.push_ahead
+    patch.setattr(pushes.Pushes, "push_ahead", lambda *args: callers or push_ahead(*args))
+    patch.setattr(cls, method, unflushed)
+    patch.setattr(pushes, "PUSH_COST_S", 1.0)  # or there is rarely anything to flush
 
 
 def round_before_the_deltas(patch: pytest.MonkeyPatch) -> None:
-    _without_flush(patch, "_gossip_round")
+    _without_flush(patch, Replication, "_gossip_round")
 
 
 def digest_before_the_deltas(patch: pytest.MonkeyPatch) -> None:
-    _without_flush(patch, "send_digest")
+    _without_flush(patch, Repairs, "send_digest")
 
 
 def reply_before_the_deltas(patch: pytest.MonkeyPatch) -> None:
-    _without_flush(patch, "_on_digest")
+    _without_flush(patch, Repairs, "on_digest")
 
 
 def gap_blocks_repair(patch: pytest.MonkeyPatch) -> None:

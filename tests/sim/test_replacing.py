@@ -25,7 +25,7 @@ def open_chat(*processes: Process) -> None:
 def connect(process: Process, *channels: str, replace: bool = True) -> None:
     """Open the client `ann`, and let her join."""
     if replace:
-        process.engine.replication.replacing["ann"] = process.clock()
+        process.engine.replication.commits.replacing["ann"] = process.clock()
     for channel in channels or ("room",):
         process.feed(lambda writer, channel=channel: writer.join(CHAT, channel, "ann"))
 
@@ -89,7 +89,9 @@ def test_newer_client_stays_although_an_age_is_read_late(late: str, old_is_small
     open_chat(new)
     world.run_for(2.0)
     connect(old)
-    old.engine.replication.replacing["ann"] -= 0.01  # opened before the other, but joined with it
+    old.engine.replication.commits.replacing["ann"] -= (
+        0.01  # opened before the other, but joined with it
+    )
     connect(new)
     world.run_for(0.00001)
     late_node = old if late == "old" else new
@@ -112,7 +114,7 @@ def test_rounds_without_the_broker_do_not_decide() -> None:
     world.run_for(0.1)
     new.engine.cluster.clock.set_halted(halted=True)
     for _ in range(2 * ROUNDS_MAX):
-        assert not replacements.on_round(new.engine.replication.replacing, new.clock())
+        assert not replacements.on_round(new.engine.replication.commits.replacing, new.clock())
 
 
 def test_older_client_yields_to_a_node_that_ignores_its_age(
@@ -178,7 +180,7 @@ def test_patterns_and_channels_of_the_same_text_replace_only_their_own_kind(meta
     world, old, new = three_nodes(1, old_is_smaller=True)
     open_chat(new)
     for process, meta in zip((old, new), metas, strict=True):
-        process.engine.replication.replacing["ann"] = process.clock()
+        process.engine.replication.commits.replacing["ann"] = process.clock()
         process.feed(lambda writer, meta=meta: writer.join(CHAT, "a.*", "ann", meta=meta))
         world.run_for(0.5)
     assert (exits(old), exits(new)) == ([("a.*", True)] * (metas[0] == metas[1]), [])

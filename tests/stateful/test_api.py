@@ -12,7 +12,7 @@ from hypothesis.errors import Flaky
 from hypothesis.stateful import run_state_machine_as_test
 
 from crdtpubsub import CrdtPubSubError
-from crdtpubsub.engine.replication.replication import Replication
+from crdtpubsub.engine.replication.writer import LocalWriter
 from tests.conftest import scaled
 from tests.stateful.machine import KINDS, RULES, Machine
 
@@ -70,8 +70,8 @@ PLANTED: Final = {
         lambda router, channel, _group, _hidden: router.all_members(channel),
     ),
     "a closed scope sends no exits": (
-        "crdtpubsub.engine.replication.replication.Replication.close_scope",
-        partialmethod(Replication.close_scope, exits=False),
+        "crdtpubsub.engine.replication.writer.LocalWriter.close_scope",
+        partialmethod(LocalWriter.close_scope, exits=False),
     ),
 }
 

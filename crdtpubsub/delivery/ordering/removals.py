@@ -197,7 +197,7 @@ class Removals:
             if not removals:
                 del self.pending[owner]
         for scope in sorted(committed):
-            engine.writer(now).push_pending_changes(scope)
+            engine.writer(now).pushes.push_pending(scope)
         peers = engine.cluster.peers
         self.addressees = {
             x: found for x, found in self.addressees.items() if x in peers and not peers[x].linked

@@ -9,6 +9,7 @@ from operator import is_not
 from crdtpubsub.engine.effects import Deliver, Invited, Segment
 from crdtpubsub.engine.messaging.invitations import Invitations
 from crdtpubsub.engine.replication.replication import Replication
+from crdtpubsub.engine.replication.writer import LocalWriter
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import (
     ANSWER,
@@ -29,13 +30,13 @@ _PUBLISHED = (MESSAGE, REPLY)
 class Arrivals:
     """Routes at once: a later record of the same frame may end a membership."""
 
-    def __init__(self, replication: Replication) -> None:
+    def __init__(self, replication: Replication, writer: LocalWriter) -> None:
         self.unread_ms = 0  # how long the current frame waited for a pause of this node to end
         self._replication = replication
         self._cluster = replication.cluster
         self._scopes = replication.scopes
         self._counters = replication.cluster.counters
-        self._invitations = Invitations(replication)
+        self._invitations = Invitations(writer, replication.clients)
 
     def receive(
         self, batch: Batch, sender: NodeId, now: float, *, late: bool, legacy_counter: int = 0

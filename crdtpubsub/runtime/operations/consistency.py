@@ -7,7 +7,7 @@ from collections.abc import Collection
 from crdtpubsub.crdt.token import Token
 from crdtpubsub.engine.replication.join_acks import HUNG_S as HUNG_S  # noqa: PLC0414
 from crdtpubsub.engine.replication.join_acks import Round
-from crdtpubsub.engine.replication.replication import Replication
+from crdtpubsub.engine.replication.writer import LocalWriter
 from crdtpubsub.names import NodeId
 from crdtpubsub.runtime.core import Core
 
@@ -22,9 +22,9 @@ class Consistency:
         """See `SeenTokens.token`. The changes are pushed, since another node may await them."""
         tokens = self._core.engine.seen_tokens
 
-        def command(writer: Replication) -> Token | None:
+        def command(writer: LocalWriter) -> Token | None:
             token = tokens.token(scope)
-            writer.push_pending_changes(scope)
+            writer.pushes.push_pending(scope)
             return token
 
         return self._core.write(command, lambda: tokens.token(scope))
@@ -57,10 +57,14 @@ class Consistency:
 
     def skip(self, node_ids: Collection[NodeId], waited_s: float) -> None:
         """Count these peers, and the open dials of the start, as hung, unless they are busy."""
-        self._core.write(lambda x: x.join_acks.skip(node_ids, x.now - waited_s), float)
+
+        def skip(writer: LocalWriter) -> None:
+            writer.join_acks.skip(node_ids, writer.cluster.clock.monotonic - waited_s)
+
+        self._core.write(skip, lambda: None)
 
     def round_of_all_joins(self, scope: str) -> Round | None:
-        def request(writer: Replication) -> Round | None:
+        def request(writer: LocalWriter) -> Round | None:
             return writer.join_acks.request(scope, writer.scopes[scope].members.next_seq - 1)
 
         return self._core.write(request, lambda: None)

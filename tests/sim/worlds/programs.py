@@ -12,8 +12,8 @@ from typing import Final
 from crdtpubsub.crdt.token import numbers
 from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.engine.membership.discovery import patience_s
-from crdtpubsub.engine.replication.replication import Replication
 from crdtpubsub.engine.replication.unknown import Need
+from crdtpubsub.engine.replication.writer import LocalWriter
 from crdtpubsub.sim.process import Process
 from crdtpubsub.sim.world import World
 from crdtpubsub.waits.members import LIST, MemberWait
@@ -223,6 +223,6 @@ class Programs:
         return call
 
 
-def _join_users(meta: bytes | None, writer: Replication) -> None:
+def _join_users(meta: bytes | None, writer: LocalWriter) -> None:
     for number in range(_USERS):
         writer.join(MAIN, "online", f"user-{number}", "", meta)
