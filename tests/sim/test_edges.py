@@ -17,7 +17,7 @@ from crdtpubsub.delivery.routing.jobs import Jobs
 from crdtpubsub.delivery.routing.late_routing import LateRouting
 from crdtpubsub.engine.membership.discovery import Discovery
 from crdtpubsub.engine.membership.holds import Holds
-from crdtpubsub.engine.membership.peers import PeerState
+from crdtpubsub.engine.membership.peers import PeerState, PeerView
 from crdtpubsub.engine.replication import ledger
 from crdtpubsub.engine.replication.join_acks import JoinAcks
 from crdtpubsub.engine.sharding.follows import Follows
@@ -106,7 +106,7 @@ def no_replay_in_a_cold_start(patch):
 
 def starting_peer_counts_as_late(patch):
     def admitted(plain, self, peer):
-        peer.was_complete = True
+        peer.admitted.view = PeerView.COMPLETE
         plain(self, peer)
 
     wrap(patch, JoinAcks, "admitted", admitted)
@@ -139,7 +139,7 @@ def list_complete_before_discovery(patch):
 
 def late_publisher_causes_no_gap(patch):
     def admitted(plain, self, peer):
-        peer.was_complete = False
+        peer.admitted.view = PeerView.STARTING
         plain(self, peer)
 
     wrap(patch, JoinAcks, "admitted", admitted)

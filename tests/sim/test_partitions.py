@@ -219,7 +219,7 @@ def test_indirect_probes_do_not_loop_between_two_helpers() -> None:
     world.run_until(lambda: world.views("g") == {frozenset({"p@3"})}, within=30.0)
     for process, other in ((world.slots[0], world.slots[1]), (world.slots[1], world.slots[0])):
         (far,) = [p for p in process.engine.peers() if p.node == world.slots[3].node]
-        far.relayed_by = other.node
+        far.relayed.helper = other.node
     world.crash(2)
     before = sum(p.sent.get("ProbeFor", 0) for p in world.slots)
     world.run_for(10.0)

@@ -25,7 +25,7 @@ from crdtpubsub.delivery.routing.jobs import CHECK_INTERVAL_S, Jobs
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.replication.unknown import Need
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import Row
+from crdtpubsub.wire.messages import KNOWS_BATCH, Row
 
 SPREAD_S: Final = 0.5
 """Once one worker is known, the first jobs and requests wait this long for the other nodes."""
@@ -106,7 +106,7 @@ class LateRouting:
         """Route in the caller's thread, because their confirmed messages bypass the held ones."""
         peers, queues = self._engine.cluster.peers, self._sender.held
         waiting = [x for x, held in queues.items() if held.linked and held.unrouted]
-        if any(x in peers and not peers[x].batches for x in waiting):
+        if any(x in peers and not peers[x].knows(KNOWS_BATCH) for x in waiting):
             self.tick()
 
     def abandon(self) -> None:
@@ -136,10 +136,10 @@ class LateRouting:
             scope, channel = entry.audience.scope, entry.audience.channel
             if isinstance(entry, Barrier):
                 return (node_id, scope) not in self._barriers.owed
-            if (place := (scope, channel, entry.since < peer.group_marks_until)) not in known:
+            if (place := (scope, channel, entry.since < peer.groups.asked_at)) not in known:
                 state = self._scopes.get(scope)
                 lacks = state is not None and state.lacks_groups(node_id, channel)
-                known[place] = not lacks or peer.had_no_groups(channel, entry.since)
+                known[place] = not lacks or peer.groups.exclude(channel, entry.since)
                 if known[place] and self._groups_due(entry, [node_id]):
                     known[place] = not self.awaits_more_workers(scope, channel)
                     self.spreading |= not known[place]

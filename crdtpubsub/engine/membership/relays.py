@@ -93,12 +93,14 @@ class Relays:
         report a failure. A request goes to at most one node and never revisits one, so forwarding
         terminates. The ack always originates at the target, however long the path is.
         """
-        helper = None if peer.relayed_by is None else self._cluster.peers.get(peer.relayed_by)
+        helper = (
+            None if peer.relayed.helper is None else self._cluster.peers.get(peer.relayed.helper)
+        )
         if (
             helper is None
             or not helper.linked
             or not helper.up
-            or (peer.linked and not peer.indirect_acks)
+            or (peer.linked and not peer.relayed.count)
         ):
             return None
         passed = (sender, self._cluster.me.node, *request.through)

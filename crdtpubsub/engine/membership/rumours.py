@@ -57,7 +57,9 @@ class Rumours:
         self.drop(subject.node)
         message, nodes = opinion_of(subject), len(self._cluster.up()) + 2
         self._riding[subject.node] = _Rumour(message, ceil(RETRANSMIT_MULT * log10(nodes)))
-        subject.accused_incarnation = subject.incarnation if isinstance(message, Accuse) else None
+        subject.accusations.incarnation = (
+            subject.incarnation if isinstance(message, Accuse) else None
+        )
         if at_once:
             self.new[subject.node] = message
 

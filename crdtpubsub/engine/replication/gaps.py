@@ -36,14 +36,14 @@ class Gaps:
             peer = self._peer_of(node_id)
             if peer is None or not peer.linked:
                 self._waiting.discard(node_id)  # its next link is compared anyway
-            elif now >= peer.gap_digest_at + GAP_DIGEST_S:
+            elif now >= peer.last.gap_digest_at + GAP_DIGEST_S:
                 self._waiting.discard(node_id)
-                peer.gap_digest_at = now
+                peer.last.gap_digest_at = now
                 self.send_digest(peer)
 
     def next_deadline(self) -> float:
         due = float("inf")
         for node_id in self._waiting:
             peer = self._peer_of(node_id)
-            due = min(due, 0.0 if peer is None else peer.gap_digest_at + GAP_DIGEST_S)
+            due = min(due, 0.0 if peer is None else peer.last.gap_digest_at + GAP_DIGEST_S)
         return due

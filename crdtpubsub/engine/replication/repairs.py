@@ -17,7 +17,7 @@ from crdtpubsub.engine.replication.scopes import OpenScopes, ScopeState
 from crdtpubsub.engine.sharding.state import ShardedState
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire import messages as msg
-from crdtpubsub.wire.messages import Message
+from crdtpubsub.wire.messages import KNOWS_BATCH, KNOWS_RESUME, Message
 
 WHOLE_DIGEST_PEERS_MAX = 32
 
@@ -114,7 +114,7 @@ class Repairs:
 
     def send_own_rows(self, state: ScopeState, peer: Peer) -> None:
         """Compare only the members of both ends, if the peer can."""
-        if peer.batches and state.shares(peer):
+        if peer.knows(KNOWS_BATCH) and state.shares(peer):
             self._pushes.push_ahead(state, [peer.node])
             self.answer(peer.node, [state.gossip.partial(peer.node, reply=False)])
         else:
@@ -137,11 +137,11 @@ class Repairs:
             self._cluster.send([peer.node], message)
         self.send_summary(state, peer)
         # An earlier release sends no summary, but it answers a digest with its own.
-        if many or (peer.node in state.unsynced.peers and not peer.resumes):
+        if many or (peer.node in state.unsynced.peers and not peer.knows(KNOWS_RESUME)):
             self.repair_link(state, peer)
 
     def send_summary(self, state: ScopeState, peer: Peer) -> None:
-        for message in state.introduction(peer) if peer.resumes else ():
+        for message in state.introduction(peer) if peer.knows(KNOWS_RESUME) else ():
             self._cluster.send([peer.node], message)
 
 

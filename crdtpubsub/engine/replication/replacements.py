@@ -24,7 +24,7 @@ from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.peers import PeerState
 from crdtpubsub.names import NodeId
 from crdtpubsub.support.dataclass import mutable_dataclass
-from crdtpubsub.wire.messages import Rival
+from crdtpubsub.wire.messages import KNOWS_RESUME, Rival
 
 ROUNDS_MAX: Final = 10
 """After this many gossip rounds without the age of a live rival, the smaller node id loses."""
@@ -117,7 +117,7 @@ class Replacements:
         if peer is None or client not in opened_at or not self._contested(owner, client):
             del self._conflicts[owner, client]
             return []
-        earlier_release = peer.linked and not peer.resumes
+        earlier_release = peer.linked and not peer.knows(KNOWS_RESUME)
         if earlier_release or self._conflicts[owner, client].rounds >= ROUNDS_MAX:
             losers = self._lose(me, owner, client) if me < owner else []
             del self._conflicts[owner, client]

@@ -7,7 +7,6 @@ for memberships. A peer is synced once this node has seen what it had written wh
 from __future__ import annotations
 
 from collections.abc import Callable
-from math import inf
 
 from crdtpubsub.crdt.intervals import Ranges, difference
 from crdtpubsub.crdt.marks import GROUPS, mark_of, read_marks
@@ -15,6 +14,7 @@ from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.engine.effects import Learned
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.discovery import patience_s
+from crdtpubsub.engine.membership.peers import Guess
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.support.dataclass import mutable_dataclass
 
@@ -43,7 +43,7 @@ class Unsynced:
             return
         self.suspended.discard(peer)
         self.peers.setdefault(peer, _Expected(self._cluster.clock.now))
-        self._cluster.peers[peer].guessed_until = inf
+        self._cluster.peers[peer].guess.is_active = True
         self._on_change()
 
     def suspend(self, peer: NodeId) -> None:
@@ -82,7 +82,8 @@ class Unsynced:
             self._cluster.discovery.finish(peer)
         if self.peers.pop(peer, None) is not None:
             if (known := self._cluster.peers.get(peer)) is not None:
-                known.guessed_until = self._cluster.clock.now + patience_s(self._cluster.config)
+                until = self._cluster.clock.now + patience_s(self._cluster.config)
+                known.guess = Guess(is_active=False, in_flight_until=until)
             self._on_change()
             self._cluster.out.append(Learned())
 
