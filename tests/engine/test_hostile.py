@@ -21,9 +21,10 @@ from crdtpubsub.delivery.slicing import slices
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
-from crdtpubsub.engine.membership.cluster import DIALS_MAX, INCARNATION_JUMP_MAX
+from crdtpubsub.engine.membership.admission import INCARNATION_JUMP_MAX
 from crdtpubsub.engine.membership.handshake import MINE_MAX
 from crdtpubsub.engine.membership.peers import WELCOMES_PER_S, is_local
+from crdtpubsub.engine.membership.unverified import DIALS_MAX
 from crdtpubsub.engine.messaging.accounting import OVERRULED_S
 from crdtpubsub.engine.replication.antientropy import SEGMENT_SEQS, SEGMENTS_MAX, segment_count
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId

@@ -8,6 +8,7 @@ from crdtpubsub.config import Config
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
+from crdtpubsub.engine.membership import admission, unverified
 from crdtpubsub.engine.membership.handshake import SELF_DIAL_INTERVAL_S
 from crdtpubsub.engine.messaging.accounting import STRANGERS_MAX, Inbound
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
@@ -236,7 +237,7 @@ def test_a_refusal_does_not_count_against_the_next_process_at_that_endpoint() ->
 def test_a_node_known_only_by_its_id_is_dialled_once_its_endpoint_is_known() -> None:
     node, worker = engine(), info_of(OTHER, "tcp://10.0.0.9:7400")
     linked(node)
-    cluster_of(node).learn_indirectly(None, OTHER, PEER, 0.2)
+    unverified.learn_indirectly(cluster_of(node), None, OTHER, PEER, 0.2)
     node.receive(frame_from(PEER, msg.NodeInfos((worker,)), seq=2), 100, 0.2)
     assert ef.Connect(worker.endpoint) in node.take()
 
@@ -259,7 +260,9 @@ def test_last_ack_of_a_killed_worker_does_not_undo_its_refusal() -> None:
     linked(node)
     node.handle(ev.Tick(), 0.6)
     (probe,) = [message for message in sent(node) if isinstance(message, msg.Probe)]
-    cluster_of(node).verified(info_of(OTHER, "tcp://127.0.0.1:3"), 0.6)  # a helper to wait for
+    admission.verified(
+        cluster_of(node), info_of(OTHER, "tcp://127.0.0.1:3"), 0.6
+    )  # a helper to wait for
     node.handle(ev.LinkDown(PEER_ENDPOINT), 0.6)
     node.handle(ev.LinkRefused(PEER_ENDPOINT), 0.6)
     node.receive(
@@ -272,7 +275,9 @@ def test_last_ack_of_a_killed_worker_does_not_undo_its_refusal() -> None:
 def test_last_frame_of_a_killed_worker_does_not_keep_it_listed() -> None:
     node = engine()
     linked(node)
-    cluster_of(node).verified(info_of(OTHER, "tcp://127.0.0.1:3"), 0.2)  # a helper, never linked
+    admission.verified(
+        cluster_of(node), info_of(OTHER, "tcp://127.0.0.1:3"), 0.2
+    )  # a helper, never linked
     node.handle(ev.LinkDown(PEER_ENDPOINT), 0.2)
     node.receive(frame_from(PEER, publication(1), seq=2, flags=RESUMES), 100, 0.2)
     node.handle(ev.LinkRefused(PEER_ENDPOINT), 0.2)

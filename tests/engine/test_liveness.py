@@ -7,6 +7,7 @@ from dataclasses import replace
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
+from crdtpubsub.engine.membership import admission, unverified
 from crdtpubsub.engine.membership.liveness import EXTRA_PROBES
 from crdtpubsub.engine.membership.peers import PeerEvent
 from crdtpubsub.names import NodeId
@@ -72,10 +73,10 @@ def test_suspects_do_not_starve_the_probes_of_unverified_peers() -> None:
     cluster = cluster_of(node)
     for number in range(10, 10 + 5 * EXTRA_PROBES):
         suspect = info_of(NodeId(f"{number:032x}"), f"tcp://127.0.0.1:{number}")
-        cluster.verified(suspect, 0.1, relayed_by=PEER)
+        admission.verified(cluster, suspect, 0.1, relayed_by=PEER)
         cluster.transition(cluster.peers[suspect.node], PeerEvent.PROBE_FAILED, 0.1)
     run(node, 0.1, 0.6)
-    cluster.learn_indirectly(None, OTHER, PEER, 0.7)
+    unverified.learn_indirectly(cluster, None, OTHER, PEER, 0.7)
     assert OTHER in [request.target for request in messages(run(node, 0.7, 1.0), msg.ProbeFor)]
 
 
@@ -118,7 +119,9 @@ def test_lost_frame_ack_is_requested_and_repeated() -> None:
 def test_direct_ack_corrects_a_corrupted_node_info() -> None:
     node, info = engine(), info_of(PEER, PEER_ENDPOINT)
     linked(node)
-    node.cluster.learn(node.cluster.peers[PEER], replace(info, name="pger", incarnation=1), 0.1)
+    admission.learn(
+        node.cluster, node.cluster.peers[PEER], replace(info, name="pger", incarnation=1), 0.1
+    )
     probe, *_ = messages(run(node, 0.1, 0.6), msg.Probe)
     node.receive(
         frame_from(PEER, msg.Ack(probe.nonce, replace(info, incarnation=1)), seq=2), 9, 0.7

@@ -25,7 +25,7 @@ from crdtpubsub.delivery.slicing import slices
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
-from crdtpubsub.engine.membership.cluster import LEFT_MAX
+from crdtpubsub.engine.membership.departures import LEFT_MAX
 from crdtpubsub.engine.membership.handshake import MINE_MAX
 from crdtpubsub.engine.membership.holds import SKIPPED_MAX
 from crdtpubsub.engine.membership.relays import RELAYING_MAX

@@ -14,6 +14,7 @@ import zmq
 from crdtpubsub import LIMITS, Config, LimitReached, Node, NodeId, QueueFullError
 from crdtpubsub.delivery.buffers.outbox import URGENT_MAX
 from crdtpubsub.engine import events as ev
+from crdtpubsub.engine.membership import admission
 from crdtpubsub.engine.membership.allowance import BURST
 from crdtpubsub.engine.replication import scopes
 from crdtpubsub.names import DEFAULT_SCOPE
@@ -209,7 +210,7 @@ async def owner_full(here: Node, there: Node) -> str:
 async def peers_full(here: Node, there: Node) -> str:
     core = core_of(here)
     with core.lock:
-        cluster_of(core.engine).verified(info_of(1), monotonic())
+        admission.verified(cluster_of(core.engine), info_of(1), monotonic())
         core.perform()
     return node_id(1)
 

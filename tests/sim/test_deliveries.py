@@ -12,6 +12,7 @@ from crdtpubsub.delivery.buffers.streams import SendCounters, Stream
 from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.delivery.responses.confirmations import Confirmations
 from crdtpubsub.engine.legacy.confirmed_sender import ConfirmedSender
+from crdtpubsub.engine.membership import departures
 from crdtpubsub.engine.membership.discovery import Discovery
 from crdtpubsub.engine.messaging import accounting
 from crdtpubsub.engine.replication.unsynced import Unsynced
@@ -264,7 +265,7 @@ def test_script_that_cannot_reach_a_subscriber_has_another_node_tell_it() -> Non
     i = script(world, b"7")
     world.run_for(4.5)
     assert world.slots[1].gaps_at == []
-    world.slots[i].engine.cluster.abandon([world.slots[1].node])
+    departures.abandon(world.slots[i].engine.cluster, [world.slots[1].node])
     world.goodbye(i)
     world.run_for(0.1)
     assert world.slots[1].gaps_at

@@ -17,6 +17,8 @@ from crdtpubsub.crdt import admission, memberset
 from crdtpubsub.crdt.delta import Change, Delta
 from crdtpubsub.crdt.intervals import Ranges, top, union
 from crdtpubsub.crdt.memberset import MemberSet, Owner
+from crdtpubsub.engine.membership import admission as admitting
+from crdtpubsub.engine.membership import unverified
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.liveness import Liveness
 from crdtpubsub.engine.membership.peers import Peer, PeerEvent
@@ -189,13 +191,13 @@ def admitted_without_verification(patch: pytest.MonkeyPatch) -> None:
         self: Cluster, info: NodeInfo | None, node: NodeId, said_by: NodeId, now: float
     ) -> None:
         if info is not None and node not in self.peers and node != self.me.node:
-            self.verified(info, now, relayed_by=said_by)
+            admitting.verified(self, info, now, relayed_by=said_by)
 
-    patch.setattr(Cluster, "learn_indirectly", learn_indirectly)
+    patch.setattr(unverified, "learn_indirectly", learn_indirectly)
 
 
 def indirect_peers_ignored(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Cluster, "learn_indirectly", lambda self, info, node, said_by, now: None)
+    patch.setattr(unverified, "learn_indirectly", lambda self, info, node, said_by, now: None)
 
 
 def accusation_adopted(patch: pytest.MonkeyPatch) -> None:

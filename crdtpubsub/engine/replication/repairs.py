@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from crdtpubsub.engine.membership import unverified
 from crdtpubsub.engine.membership.allowance import cost
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.peers import Peer
@@ -72,7 +73,9 @@ class Repairs:
         if compared.claimed > state.members.next_seq:
             state.skip_claimed(compared.claimed, sender, now)
         for node_id in compared.strangers:
-            self._cluster.learn_indirectly(None, node_id, sender, self._cluster.clock.now)
+            unverified.learn_indirectly(
+                self._cluster, None, node_id, sender, self._cluster.clock.now
+            )
         if digest.reply and digest.stamp:
             state.record_answer(sender, digest.stamp, digest.rows, equal=compared.equal)
         self.answer(sender, list(compared.messages))

@@ -1,0 +1,196 @@
+"""Turns a node that has answered this one into a peer, and keeps its node info current.
+
+The rule: only the node's own answer counts, directly or through a relay. Such an answer also
+overrides the stored node info, which may be forged or corrupted.
+"""
+
+from __future__ import annotations
+
+from crdtpubsub.engine.membership import departures, unverified
+from crdtpubsub.engine.membership.cluster import Cluster
+from crdtpubsub.engine.membership.peers import (
+    Admitted,
+    Peer,
+    PeerEvent,
+    PeerState,
+    PeerView,
+)
+from crdtpubsub.names import NodeId
+from crdtpubsub.wire.messages import (
+    KNOWS_VIEW,
+    VIEW_INCOMPLETE,
+    NodeInfo,
+    Welcome,
+)
+
+INCARNATION_JUMP_MAX = 2**20
+"""The largest plausible jump of an incarnation: one increment a second for 12 days."""
+DENIALS_MAX = 2
+"""This many acks with a lower incarnation override the stored node info."""
+
+
+def verified(
+    cluster: Cluster,
+    info: NodeInfo,
+    now: float,
+    *,
+    relayed_by: NodeId | None = None,
+    welcome: Welcome | None = None,
+) -> None:
+    """Handle proof that a node is alive: admit the node, or mark it alive again."""
+    if info.node in cluster.left or info.node == cluster.me.node:
+        return
+    candidate = cluster.candidates.pop(info.node, None)
+    peer = cluster.peers.get(info.node)
+    if peer is None:
+        if not _room_for(cluster, info):
+            return
+        peer = _add_peer(cluster, info, now, welcome)
+        if relayed_by is None:
+            cluster.admitted_at.append(now)
+        if cluster.may_dial(info.endpoint):
+            cluster.connect(info.endpoint)
+        if relayed_by is not None:
+            peer.new = False
+            cluster.counters["relay_admitted"] += 1
+        _compare_names(cluster, peer)
+        cluster.listener.admitted(peer)
+        cluster.report_state(peer)
+    if welcome is not None:
+        peer.process = welcome.process or peer.process
+    _reconcile(cluster, peer, info, now, relayed=relayed_by is not None)
+    if not peer.up and cluster.may_dial(peer.endpoint):
+        cluster.connect(peer.endpoint)  # a peer that was down for long has no link
+    if relayed_by is None:
+        peer.relayed.count = 0
+        peer.probing.reset_backoff()
+    else:
+        if not peer.relayed.count:
+            peer.relayed.since = now
+        peer.relayed.count += 1
+        peer.relayed.helper = relayed_by
+        peer.relayed.while_unlinked = peer.relayed.while_unlinked or not peer.linked
+    if candidate is not None and candidate.info is not None:
+        cluster.disconnect_if_idle(candidate.info.endpoint)  # the reported address may be wrong
+    peer.refused_by.clear()
+    peer.ended = peer.absent = False
+    peer.replaced = peer.replaced and relayed_by is not None
+    cluster.detector.clear(peer.node)
+    cluster.transition(peer, PeerEvent.VERIFIED, now)
+    if candidate is not None:
+        unverified.dial_candidates(cluster, now)
+
+
+def _add_peer(cluster: Cluster, info: NodeInfo, now: float, welcome: Welcome | None = None) -> Peer:
+    cluster.met += 1
+    peer = cluster.peers[info.node] = Peer(info.node, info, Admitted(cluster.met))
+    if welcome is not None:
+        peer.process = welcome.process
+        if welcome.capabilities & KNOWS_VIEW:
+            is_starting = welcome.capabilities & VIEW_INCOMPLETE
+            peer.admitted.view = PeerView.STARTING if is_starting else PeerView.COMPLETE
+    cluster.directory.put(info)
+    cluster.clear_up_cache()
+    cluster.book.discard(info.endpoint)
+    cluster.forgotten.pop(info.node, None)
+    cluster.holds.admitted(peer, now)
+    return peer
+
+
+def restore(cluster: Cluster, node_id: NodeId, now: float) -> Peer | None:
+    """Return a purged node to the table, as down, because a frame from it has arrived.
+
+    A process that was paused for longer than `Config.forget_after_s` does not know that it was
+    purged, and its publications must still be delivered.
+    """
+    info = cluster.forgotten.get(node_id)
+    if info is None or not _room_for(cluster, info):
+        return None
+    cluster.counters["restored"] += 1
+    peer = _add_peer(cluster, info, now)
+    peer.state, peer.down_since, peer.new = PeerState.DOWN, now, False
+    cluster.listener.admitted(peer)
+    return peer
+
+
+def _compare_names(cluster: Cluster, new: Peer) -> None:
+    """Report a duplicate node name, which is harmless but may confuse operators.
+
+    A restarted process is no duplicate, because the link to its predecessor broke earlier.
+    """
+    same = [
+        cluster.peers[node_id]
+        for node_id in cluster.directory.named(new.name)
+        if node_id != new.node
+    ]
+    same = [peer for peer in same if peer.linked and peer.state is PeerState.ALIVE]
+    if same or new.name == cluster.me.name:
+        other = min([peer.node for peer in same], default=cluster.me.node)
+        cluster.report("same_name", f"node {other} is also named {new.name}", subject=new.node)
+
+
+def _room_for(cluster: Cluster, info: NodeInfo) -> bool:
+    """Return whether another peer can be admitted, purging a down peer if necessary."""
+    if len(cluster.peers) < cluster.config.peers_max:
+        return True
+    down = [peer for peer in cluster.peers.values() if peer.state is PeerState.DOWN]
+    if down:
+        longest = min(down, key=lambda peer: (peer.down_since, peer.node))
+        cluster.report("peers_replaced", subject=longest.node)
+        departures.purge(cluster, longest, remember=True)
+        return True
+    about = (
+        f"node {info.name} at {info.endpoint} is not admitted: this node knows "
+        f"{len(cluster.peers)} others, the limit of Config.peers_max"
+    )
+    cluster.report("peers_full", about, subject=info.node)
+    cluster.discovery.finish(info.endpoint)
+    cluster.disconnect_if_idle(info.endpoint)
+    return False
+
+
+def _reconcile(cluster: Cluster, peer: Peer, info: NodeInfo, now: float, *, relayed: bool) -> None:
+    """Update the stored node info from an ack, which is fresh and authoritative.
+
+    Repeated acks with a lower incarnation mean that the stored info was forged. For a linked
+    peer, only direct acks can lower the incarnation.
+    """
+    if info.incarnation >= peer.info.incarnation:
+        if info is not peer.info:
+            peer.denied = 0
+        if relayed:
+            learn(cluster, peer, info, now)
+        elif info != peer.info:  # at an equal incarnation, the stored info was corrupted
+            _adopt(cluster, peer, info, now)
+        return
+    if relayed and peer.linked:
+        return
+    peer.denied += 1
+    if peer.denied >= DENIALS_MAX:
+        peer.denied = 0
+        cluster.counters["fact_undone"] += 1
+        peer.accusations.rumoured_incarnation = 0
+        _adopt(cluster, peer, info, now)
+
+
+def learn(cluster: Cluster, peer: Peer, info: NodeInfo, now: float) -> None:
+    """Adopt a peer's own node info if the incarnation is higher and plausible."""
+    ahead = info.incarnation - peer.info.incarnation
+    if ahead > INCARNATION_JUMP_MAX:
+        cluster.counters["fact_refused"] += 1
+    elif ahead > 0:
+        _adopt(cluster, peer, info, now)
+
+
+def _adopt(cluster: Cluster, peer: Peer, info: NodeInfo, now: float) -> None:
+    old = peer.info
+    if info.endpoint != old.endpoint and not cluster.may_dial(info.endpoint):
+        return
+    cluster.directory.drop(old)
+    peer.info = info
+    cluster.directory.put(info)
+    if info.endpoint != old.endpoint:
+        cluster.unlink(peer, now)
+        cluster.connect(info.endpoint)
+        cluster.disconnect_if_idle(old.endpoint)
+    cluster.listener.info_changed(peer, cluster.clock.monotonic)

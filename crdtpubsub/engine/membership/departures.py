@@ -1,0 +1,106 @@
+"""Forgets the nodes that have said goodbye, or have been down for long.
+
+The rule: a goodbye is final, and silence is not. Frames of a node in `Cluster.left` are ignored,
+while one in `Cluster.forgotten` is restored by its next frame.
+"""
+
+from __future__ import annotations
+
+from crdtpubsub.engine.effects import (
+    Cause,
+)
+from crdtpubsub.engine.membership.cluster import Cluster
+from crdtpubsub.engine.membership.peers import (
+    Peer,
+    PeerEvent,
+    PeerState,
+)
+from crdtpubsub.names import NodeId
+from crdtpubsub.wire.limits import RELAYS_MAX
+from crdtpubsub.wire.messages import (
+    KNOWS_RESUME,
+    Abandoned,
+    Departed,
+)
+
+LEFT_MAX = 4096
+FORGOTTEN_MAX = 256
+
+
+def goodbye(cluster: Cluster, node_id: NodeId, now: float) -> None:
+    """Purge a node that shut down, and remember its goodbye."""
+    candidate = cluster.candidates.pop(node_id, None)
+    peer = cluster.peers.get(node_id)
+    cluster.forgotten.pop(node_id, None)
+    if peer is not None or len(cluster.left) < LEFT_MAX:
+        cluster.left[node_id] = now + cluster.config.goodbye_kept_s
+        if len(cluster.left) > 2 * LEFT_MAX:  # strangers alone fill at most LEFT_MAX
+            del cluster.left[next(iter(cluster.left))]
+    if peer is not None:
+        cluster.departed[node_id] = now
+        if len(cluster.departed) > LEFT_MAX:
+            del cluster.departed[next(iter(cluster.departed))]
+        cluster.transition(peer, PeerEvent.GOODBYE, now)
+        purge(cluster, peer, remember=False)
+    elif candidate is not None and candidate.info is not None:
+        cluster.discovery.finish(candidate.info.endpoint)
+        cluster.disconnect_if_idle(candidate.info.endpoint)
+
+
+def relay_goodbyes(cluster: Cluster, peer: Peer) -> None:
+    """Send `peer` the goodbyes received since shortly before its link broke."""
+    since = peer.unlinked_at - cluster.config.goodbye_kept_s
+    gone = [node_id for node_id, at in cluster.departed.items() if at >= since]
+    for at in range(0, len(gone), RELAYS_MAX):
+        cluster.send([peer.node], Departed(tuple(gone[at : at + RELAYS_MAX])))
+
+
+def abandon(cluster: Cluster, node_ids: list[NodeId]) -> None:
+    """Ask the peers to flag a gap at the nodes that this closing node gives up."""
+    witnesses = [peer.node for peer in cluster.reachable() if peer.knows(KNOWS_RESUME)]
+    for at in range(0, len(node_ids), RELAYS_MAX):
+        cluster.send(witnesses, Abandoned(tuple(node_ids[at : at + RELAYS_MAX])))
+
+
+def forget_expired(cluster: Cluster, now: float) -> None:
+    """Drop old goodbyes, and purge the peers that have been down for long."""
+    for node_id in [node_id for node_id, until in cluster.left.items() if now >= until]:
+        del cluster.left[node_id]
+    kept_s = cluster.config.forget_after_s
+    for node_id in [node_id for node_id, at in cluster.departed.items() if now - at >= kept_s]:
+        del cluster.departed[node_id]
+    cluster.inbound.forget_strangers(cluster.peers.keys() | cluster.forgotten.keys())
+    cluster.holds.expire(now)
+    for peer in [p for p in cluster.peers.values() if p.state is PeerState.DOWN]:
+        after_s = (
+            cluster.config.suspicion_min_s(len(cluster.peers) + 1) if peer.replaced else kept_s
+        )
+        if now - peer.down_since >= after_s:
+            purge(cluster, peer, remember=True)
+
+
+def purge(cluster: Cluster, peer: Peer, *, remember: bool) -> None:
+    """Forget a peer on this node. With `remember`, keep its endpoint in the address book."""
+    cluster.counters["purged"] += 1
+    if remember and not (peer.replaced or cluster.has_refused(peer.node)):
+        cluster.forgotten[peer.node] = peer.info
+        if len(cluster.forgotten) > FORGOTTEN_MAX:
+            del cluster.forgotten[next(iter(cluster.forgotten))]
+    del cluster.peers[peer.node]
+    cluster.directory.drop(peer.info)
+    cluster.clear_up_cache()
+    cluster.candidates.pop(peer.node, None)
+    for other in cluster.peers.values():
+        other.refused_by.discard(peer.node)
+        other.last.probed_for.pop(peer.node, None)
+    cluster.forget_aliases(peer.node)
+    cluster.detector.forget(peer.node)
+    cluster.inbound.forget(peer.node)
+    cluster.holds.purged(peer, cluster.clock.now)
+    cluster.disconnect_if_idle(peer.endpoint)
+    if remember and peer.endpoint not in cluster.links and cluster.may_dial(peer.endpoint):
+        cluster.book.add(peer.endpoint)
+    cause = Cause.OP if peer.state is PeerState.LEFT else Cause.NODE_DOWN
+    cluster.listener.purged(peer.node, cause)
+    for watcher in cluster.watchers:
+        watcher.purged(peer.node, cause)

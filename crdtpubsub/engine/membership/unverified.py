@@ -1,0 +1,78 @@
+"""The nodes that this one knows only from gossip, and dials or probes to verify them.
+
+The rule: another node's word admits nobody. If A names a dead node C to B, then B dials C, gets no
+answer, and forgets it. Otherwise C could live on forever, passed from node to node.
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+from crdtpubsub.engine.membership.cluster import Cluster
+from crdtpubsub.engine.membership.peers import (
+    Candidate,
+    PeerState,
+)
+from crdtpubsub.names import NodeId
+from crdtpubsub.wire.messages import (
+    NodeInfo,
+)
+
+DIALS_MAX = 32
+"""Concurrent dials of unverified peers, divided by the clock's slowdown. Without a limit, the
+handshakes of nodes that start together on few cores queue up until they time out."""
+
+
+def learn_indirectly(
+    cluster: Cluster, info: NodeInfo | None, node: NodeId, reported_by: NodeId, now: float
+) -> None:
+    """Take note of a node that a peer named. It becomes an unverified peer at most."""
+    if node in cluster.left or node == cluster.me.node:
+        return
+    peer = cluster.peers.get(node)
+    if peer is not None:
+        # Ignore second-hand node info: a forged incarnation could be too high to refute.
+        # Right after a death, the reporter has merely not noticed it yet.
+        since = max(peer.down_since, peer.last.probed_for.get(reported_by, -inf))
+        if peer.state is PeerState.DOWN and now - since > 1.0:
+            peer.last.probed_for[reported_by] = now
+            cluster.candidates[node] = Candidate(node, peer.info, reported_by, now)
+        return
+    if (known := cluster.candidates.get(node)) is not None:
+        if known.info is None and info is not None and cluster.may_dial(info.endpoint):
+            known.info = info  # a digest had named only the id
+            known.probe_at = inf
+            dial_candidates(cluster, now)
+        return
+    if _candidates_full(cluster, reported_by):
+        cluster.report("candidates_refused", subject=reported_by)
+        return
+    if info is not None and not cluster.may_dial(info.endpoint):
+        info = None
+    # Dial first. If the dial stays unanswered, ask the reporting peer to probe.
+    cluster.candidates[node] = Candidate(node, info, reported_by, now if info is None else inf)
+    if info is not None:
+        dial_candidates(cluster, now)
+
+
+def dial_candidates(cluster: Cluster, now: float) -> None:
+    """Dial unverified peers within `DIALS_MAX`, in random order: all nodes hear of the same."""
+    pending = [c for c in cluster.candidates.values() if now < c.probe_at]
+    waiting = [c for c in pending if c.undialled]
+    dialling = sum([not (c.undialled or c.silences or c.refused) for c in pending])
+    free = max(0, DIALS_MAX // cluster.clock.slowdown - dialling)
+    for candidate in waiting if len(waiting) <= free else cluster.rng.sample(waiting, free):
+        assert candidate.info is not None
+        candidate.probe_at = now + cluster.config.hello_interval_s
+        cluster.connect(candidate.info.endpoint)
+
+
+def _candidates_full(cluster: Cluster, reported_by: NodeId) -> bool:
+    """Return whether the candidate table is full, or this peer has filled half of it.
+
+    The share per peer keeps a lying peer from crowding out the others.
+    """
+    most, heard = cluster.config.candidates_max, len(cluster.candidates)
+    if heard >= most or 2 * heard < most:
+        return heard >= most
+    return 2 * sum(c.reported_by == reported_by for c in cluster.candidates.values()) >= most
