@@ -13,7 +13,7 @@ from typing import Any, Final
 from crdtpubsub.config import Config
 from crdtpubsub.sim import World
 from crdtpubsub.sim.checks import Checks
-from crdtpubsub.sim.process import Link
+from crdtpubsub.sim.process import SimulatedLink
 
 QUIET_AFTER_S: Final = 12.0
 """Nodes may still gossip about cluster formation for this long."""
@@ -35,7 +35,7 @@ class Counting(World):
     sent_bytes = 0
     outbox_bytes_max = Config().outbox_bytes_max  # repairs after an overflow would be counted
 
-    def send(self, link: Link, data: bytes) -> None:
+    def send(self, link: SimulatedLink, data: bytes) -> None:
         self.sent_bytes += len(data)
         super().send(link, data)
 

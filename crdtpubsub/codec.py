@@ -293,14 +293,14 @@ def _as_tuple(value: Any) -> Any:
 # ---------------------------------------------------------------- dataclasses
 
 
-class _Layout(NamedTuple):
+class _DataclassFields(NamedTuple):
     arguments: tuple[str, ...]
     derived: tuple[Field[Any], ...]  # with `init=False`
     has_init_code: bool  # the constructor may do more than store its arguments in the fields
 
 
 @lru_cache(maxsize=1024)
-def _layout(cls: Any) -> _Layout:
+def _layout(cls: Any) -> _DataclassFields:
     code = getattr(cls.__init__, "__code__", None)
     is_plain = (
         code is not None
@@ -309,7 +309,7 @@ def _layout(cls: Any) -> _Layout:
         and {*code.co_varnames[1:]} == {x.name for x in fields(cls)}  # no `InitVar` or `init=False`
     )
     arguments = tuple([x.name for x in fields(cls) if x.init])
-    return _Layout(arguments, tuple([x for x in fields(cls) if not x.init]), not is_plain)
+    return _DataclassFields(arguments, tuple([x for x in fields(cls) if not x.init]), not is_plain)
 
 
 def _is_dataclass_value(value: Any) -> bool:

@@ -32,18 +32,18 @@ def _slot(member: Member) -> _Slot:
     return member.node, member.channel, member.id
 
 
-class _Entry(NamedTuple):
+class _IdentifiedMember(NamedTuple):
     identity: Hashable
     member: Member
 
 
-class _Leave(NamedTuple):
+class _DelayedLeave(NamedTuple):
     due_at: float
     cause: Cause
     member: Member
 
 
-class _Roster:
+class _ListedMembers:
     """The members that a reader lists: those that are present, and those whose leave is delayed.
 
     Only the last member of an identity has a delayed leave. Another one is superseded at once.
@@ -51,11 +51,11 @@ class _Roster:
 
     def __init__(self, identify: Identify) -> None:
         self.identify = identify
-        self._entries: dict[_Slot, _Entry] = {}
+        self._entries: dict[_Slot, _IdentifiedMember] = {}
         self._slots: dict[Hashable, dict[_Slot, None]] = {}  # by identity
-        self._delayed: OrderedDict[_Slot, _Leave] = OrderedDict()  # the earliest first
+        self._delayed: OrderedDict[_Slot, _DelayedLeave] = OrderedDict()  # the earliest first
         # Since the last report: the earlier entry of each changed slot, and the new identities.
-        self._before: dict[_Slot, _Entry | None] = {}
+        self._before: dict[_Slot, _IdentifiedMember | None] = {}
         self._new: set[Hashable] = set()
         self._steps = 0
 
@@ -70,14 +70,14 @@ class _Roster:
             self._add(member)
             yield from self._step()
         for member in change.left:
-            self._leave(_Leave(due_at, change.cause, member))
+            self._leave(_DelayedLeave(due_at, change.cause, member))
             yield from self._step()
 
     def report(self, cause: Cause) -> Steps[Change | None]:
         """Return what differs since the last report."""
         joined: list[Member] = []
         updated: list[Member] = []
-        superseded: list[_Entry] = []
+        superseded: list[_IdentifiedMember] = []
         reported: set[Hashable] = set()
         for slot, old in self._before.items():
             if (entry := self._entries.get(slot)) is None:
@@ -112,14 +112,14 @@ class _Roster:
         return Change((), tuple(left), (), cause)
 
     def restart(
-        self, old: _Roster, members: tuple[Member, ...], now: float, due_at: float
+        self, old: _ListedMembers, members: tuple[Member, ...], now: float, due_at: float
     ) -> Steps[Snapshot]:
         """Fill this new roster with `members`, and with those of `old` whose leave is not yet due.
 
         An interrupt may have left `old` half changed, so its indexes are not used.
         """
         for member in members:
-            self._put(_slot(member), _Entry(self.identify(member), member))
+            self._put(_slot(member), _IdentifiedMember(self.identify(member), member))
             yield from self._step()
         for slot, leave in old._delayed.items():
             if leave.due_at > now:
@@ -127,7 +127,7 @@ class _Roster:
             yield from self._step()
         for slot, entry in old._entries.items():
             if slot not in self._entries and slot not in old._delayed:  # its cause was lost
-                self._keep(slot, entry, _Leave(due_at, Cause.OP, entry.member))
+                self._keep(slot, entry, _DelayedLeave(due_at, Cause.OP, entry.member))
             yield from self._step()
         slots, runs = [*self._delayed], []
         for at in range(0, len(slots), SLICE):
@@ -146,9 +146,9 @@ class _Roster:
         elif (other := next(reversed(slots))) in self._delayed:
             self._before.setdefault(other, self._drop(other))
         self._before.setdefault(slot, self._drop(slot))
-        self._put(slot, _Entry(identity, member))
+        self._put(slot, _IdentifiedMember(identity, member))
 
-    def _leave(self, leave: _Leave) -> None:
+    def _leave(self, leave: _DelayedLeave) -> None:
         slot = _slot(leave.member)
         if (entry := self._entries.get(slot)) is None:
             return
@@ -157,16 +157,16 @@ class _Roster:
         else:
             self._delayed.setdefault(slot, leave)
 
-    def _keep(self, slot: _Slot, entry: _Entry, leave: _Leave) -> None:
+    def _keep(self, slot: _Slot, entry: _IdentifiedMember, leave: _DelayedLeave) -> None:
         if slot not in self._entries and entry.identity not in self._slots:
             self._put(slot, entry)
             self._delayed[slot] = leave
 
-    def _put(self, slot: _Slot, entry: _Entry) -> None:
+    def _put(self, slot: _Slot, entry: _IdentifiedMember) -> None:
         self._entries[slot] = entry
         self._slots.setdefault(entry.identity, {})[slot] = None
 
-    def _drop(self, slot: _Slot) -> _Entry | None:
+    def _drop(self, slot: _Slot) -> _IdentifiedMember | None:
         self._delayed.pop(slot, None)  # first: `restart` needs an entry for each delayed leave
         if (entry := self._entries.pop(slot, None)) is not None:
             slots = self._slots[entry.identity]
@@ -193,7 +193,7 @@ class GraceReader(WatchReader):
         self, runtime: Runtime, feed: WatchFeed, interval_s: float, grace_s: float
     ) -> None:
         super().__init__(runtime, feed, interval_s)
-        self.roster = _Roster(lambda member: (member.channel, member.id))
+        self.roster = _ListedMembers(lambda member: (member.channel, member.id))
         self._grace_s = grace_s
         self._due_at = inf  # of the roster, for threads that do not hold the reader's lock
 
@@ -232,7 +232,7 @@ class GraceReader(WatchReader):
 
     def _snapshot(self, listings: list[tuple[NodeId, Listing]]) -> Steps[Snapshot]:
         members = (yield from super()._snapshot(listings)).members
-        roster, due_at = _Roster(self.roster.identify), monotonic() + self._grace_s
+        roster, due_at = _ListedMembers(self.roster.identify), monotonic() + self._grace_s
         snapshot = yield from roster.restart(self.roster, members, self._read_at, due_at)
         self.roster = roster
         self._schedule()

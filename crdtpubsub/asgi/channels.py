@@ -18,7 +18,7 @@ from crdtpubsub.asgi.origins import Origins
 from crdtpubsub.asgi.outbox import Send
 from crdtpubsub.asgi.payloads import check_payload
 from crdtpubsub.asgi.people import key_of, person_of
-from crdtpubsub.asgi.service import MET_S, Service
+from crdtpubsub.asgi.service import MET_S, BrowserService
 from crdtpubsub.asgi.tasks import log
 from crdtpubsub.asgi.types import Authorize, Handler, OnLeave, Push
 from crdtpubsub.errors import short_repr
@@ -124,7 +124,7 @@ class Channels:
         limits = Limits(
             frame_bytes_max, topics_max, idle_s, events_per_s, max_pending_bytes, bytes_per_s
         )
-        self._service = Service(
+        self._service = BrowserService(
             authorize, prefix, headers, replaced, on_leave, grace_s, limits, node
         )
         self._origins = Origins(origins)

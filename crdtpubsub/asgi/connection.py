@@ -11,11 +11,11 @@ from typing import Any, Final
 from crdtpubsub import ClosedError, PayloadError, PayloadTooLargeError, names
 from crdtpubsub.asgi import frames, shutdown
 from crdtpubsub.asgi.frames import HEARTBEATS, Incoming
-from crdtpubsub.asgi.inbox import DELAY_S, SUPERSEDED, Inbox
+from crdtpubsub.asgi.inbox import DELAY_S, SUPERSEDED, TopicQueues
 from crdtpubsub.asgi.limits import Bucket
-from crdtpubsub.asgi.outbox import CLOSE_S, Outbox, Send
+from crdtpubsub.asgi.outbox import CLOSE_S, BrowserOutbox, Send
 from crdtpubsub.asgi.removals import REMOVALS, authorizing
-from crdtpubsub.asgi.service import Service
+from crdtpubsub.asgi.service import BrowserService
 from crdtpubsub.asgi.session import Session
 from crdtpubsub.asgi.tasks import log
 from crdtpubsub.asgi.types import Join, Leave, OnLeave, Presence, Push, PushError
@@ -87,7 +87,7 @@ class Connection:
 
     def __init__(
         self,
-        service: Service,
+        service: BrowserService,
         scope: MutableMapping[str, Any],
         send: Send,
         query: dict[str, str],
@@ -98,10 +98,10 @@ class Connection:
         self._query = query
         self._token = token
         self._context = copy_context()  # middleware may keep something there
-        self._inbox = Inbox(service.latest, self._handle)
+        self._inbox = TopicQueues(service.latest, self._handle)
         self._excess = Bucket(EXCESS_S)
         self._joins = Bucket(JOINS_S)
-        self._outbox = Outbox(
+        self._outbox = BrowserOutbox(
             send,
             service.limits.max_pending_bytes,
             full=lambda: self._close_after(0, TOO_SLOW),

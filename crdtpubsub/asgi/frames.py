@@ -63,7 +63,7 @@ class Unparsed(NamedTuple):
     frame_text: str
 
 
-class Outgoing(NamedTuple):
+class BrowserFrame(NamedTuple):
     """A frame for browsers: the ASGI event, which all connections share, and its size."""
 
     event: dict[str, Any]
@@ -198,16 +198,16 @@ def _finite(value: object) -> object:
     return None if isinstance(value, float) and not isfinite(value) else value
 
 
-def encode(text: str) -> Outgoing:
+def encode(text: str) -> BrowserFrame:
     """Return a text frame."""
     if text.isascii():
-        return Outgoing({"type": "websocket.send", "text": text}, len(text))
+        return BrowserFrame({"type": "websocket.send", "text": text}, len(text))
     try:
         size_bytes = len(text.encode())
     except UnicodeEncodeError:  # a lone surrogate, which came from the same browser
         text = json.dumps(json.loads(text), separators=(",", ":"))
         size_bytes = len(text)
-    return Outgoing({"type": "websocket.send", "text": text}, size_bytes)
+    return BrowserFrame({"type": "websocket.send", "text": text}, size_bytes)
 
 
 def binary(kind: int, parts: list[str], data: bytes) -> bytes:
@@ -216,12 +216,12 @@ def binary(kind: int, parts: list[str], data: bytes) -> bytes:
     return b"".join([bytes([kind, *map(len, encoded)]), *encoded, data])
 
 
-def _encode_binary(kind: int, parts: list[str], data: bytes) -> Outgoing:
+def _encode_binary(kind: int, parts: list[str], data: bytes) -> BrowserFrame:
     frame = binary(kind, parts, data)
-    return Outgoing({"type": "websocket.send", "bytes": frame}, len(frame))
+    return BrowserFrame({"type": "websocket.send", "bytes": frame}, len(frame))
 
 
-def broadcast(topic: str, event: str, payload: object) -> Outgoing:
+def broadcast(topic: str, event: str, payload: object) -> BrowserFrame:
     """Return a frame for everybody in `topic`.
 
     Raises:
@@ -235,7 +235,7 @@ def broadcast(topic: str, event: str, payload: object) -> Outgoing:
     return encode(f"[null,null,{json_of(topic)},{json_of(event)},{json_of(payload)}]")
 
 
-def success(frame: Incoming, response: dict[str, Any] | bytes) -> Outgoing:
+def success(frame: Incoming, response: dict[str, Any] | bytes) -> BrowserFrame:
     """Return the reply to `frame`. Errors as for `json_of`."""
     if isinstance(response, bytes):
         refs = ["" if ref is None else str(ref) for ref in (frame.join_ref, frame.ref)]
@@ -243,18 +243,18 @@ def success(frame: Incoming, response: dict[str, Any] | bytes) -> Outgoing:
     return _reply(frame, "ok", response)
 
 
-def failure(frame: Incoming, reason: str) -> Outgoing:
+def failure(frame: Incoming, reason: str) -> BrowserFrame:
     """Return the reply that tells why `frame` had no effect."""
     return _reply(frame, "error", {"reason": reason})
 
 
-def _reply(frame: Incoming, status: str, response: dict[str, Any]) -> Outgoing:
+def _reply(frame: Incoming, status: str, response: dict[str, Any]) -> BrowserFrame:
     head = f"{json_of(frame.join_ref)},{json_of(frame.ref)},{json_of(frame.topic)}"
     text = json_of(response) if response else "{}"
     return encode(f'[{head},"{REPLY}",{{"status":"{status}","response":{text}}}]')
 
 
-def control(join_ref: Ref, topic: str, event: str) -> Outgoing:
+def control(join_ref: Ref, topic: str, event: str) -> BrowserFrame:
     """Return the frame that ends a channel: `CLOSE` or `ERROR`."""
     ref = json_of(join_ref)
     return encode(f'[{ref},{ref},{json_of(topic)},"{event}",{{}}]')

@@ -47,7 +47,7 @@ class _Queue:
     cost_s: float = 0.0
 
 
-class Inbox:
+class TopicQueues:
     """A queue for each topic that has frames to handle. A slow one holds up no other."""
 
     __slots__ = ("_handle", "_latest", "_latest_rate", "_rate", "queues")

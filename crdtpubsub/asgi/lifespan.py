@@ -10,7 +10,7 @@ from crdtpubsub import ClosedError, DrainError, Node
 from crdtpubsub.asgi import shutdown
 from crdtpubsub.asgi.connection import Receive
 from crdtpubsub.asgi.outbox import Send
-from crdtpubsub.asgi.service import Service
+from crdtpubsub.asgi.service import BrowserService
 from crdtpubsub.asgi.tasks import log
 from crdtpubsub.internal import install_uvicorn_hook, shared_nodes
 
@@ -40,7 +40,7 @@ async def node_lifespan(_app: object, /) -> AsyncIterator[None]:
 
 
 async def serve_lifespan(
-    app: Application | None, service: Service, scope: Any, receive: Receive, send: Send
+    app: Application | None, service: BrowserService, scope: Any, receive: Receive, send: Send
 ) -> None:
     """Run the lifespan of `app`, if it has one, and then flush the nodes.
 

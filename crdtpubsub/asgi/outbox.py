@@ -11,7 +11,7 @@ from functools import partial
 from types import coroutine
 from typing import Any, Final
 
-from crdtpubsub.asgi.frames import Outgoing
+from crdtpubsub.asgi.frames import BrowserFrame
 from crdtpubsub.asgi.tasks import start_task
 from crdtpubsub.concurrency.timeouts import time_limit
 
@@ -30,11 +30,11 @@ SEND_BYTES: Final = 4096
 _DONE: Final = object()
 """The default for `next`, which avoids a `StopIteration` for each frame."""
 
-_ready: Final[dict[asyncio.AbstractEventLoop, list[Outbox]]] = {}
+_ready: Final[dict[asyncio.AbstractEventLoop, list[BrowserOutbox]]] = {}
 """The outboxes that have got a frame in this turn of each event loop."""
 
 
-class Outbox:
+class BrowserOutbox:
     """Frames for one browser, sent in their order.
 
     A timeout or a cancel scope of middleware belongs to the task that calls `send`. So a `send`
@@ -64,14 +64,14 @@ class Outbox:
         self._limit_bytes = limit_bytes
         self._full = full
         self._failed = failed
-        self._waiting: deque[Outgoing] = deque()
+        self._waiting: deque[BrowserFrame] = deque()
         self._pending_bytes = 0
         self._busy = self._sending = self._stopped = False
         self._loop = asyncio.get_running_loop()
         self._context = copy_context()  # of this connection: middleware may keep something there
         self._writer: asyncio.Task[None] | None = None
 
-    def put(self, frame: Outgoing) -> None:
+    def put(self, frame: BrowserFrame) -> None:
         """Send a frame, after those that wait."""
         if self._stopped:
             return
@@ -152,7 +152,7 @@ async def _write_ready(loop: asyncio.AbstractEventLoop) -> None:
             await rest
 
 
-def _forget_ready(loop: asyncio.AbstractEventLoop, ready: list[Outbox], _: object) -> None:
+def _forget_ready(loop: asyncio.AbstractEventLoop, ready: list[BrowserOutbox], _: object) -> None:
     if _ready.get(loop) is ready:  # the task was cancelled before it ran: the event loop ends
         del _ready[loop]
 

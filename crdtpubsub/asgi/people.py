@@ -47,7 +47,7 @@ def _meta_of(member: Member) -> dict[Any, Any]:
     return found if isinstance(found, dict) else {}
 
 
-class _Entry(NamedTuple):
+class _EncodedPerson(NamedTuple):
     key: str
     text: str  # the metadata with its `phx_ref`, as JSON
 
@@ -56,7 +56,7 @@ class People:
     """The presence list of a topic, which turns membership changes into diffs."""
 
     def __init__(self) -> None:
-        self._entries: Final[dict[MemberId, _Entry]] = {}
+        self._entries: Final[dict[MemberId, _EncodedPerson]] = {}
 
     def apply(self, item: Snapshot | Change) -> str | None:
         """Change the list, and return the payload of `presence_diff`, or None if nothing changed.
@@ -90,16 +90,16 @@ class People:
         return _by_key(self._entries.values())
 
 
-def _entry_of(member: Member) -> _Entry | None:
+def _entry_of(member: Member) -> _EncodedPerson | None:
     if (person := person_of(member)) is None:
         return None
     try:
-        return _Entry(person.key, json_of({**person.meta, "phx_ref": member.ref}))
+        return _EncodedPerson(person.key, json_of({**person.meta, "phx_ref": member.ref}))
     except (TypeError, ValueError, RecursionError):  # the metadata is not JSON: bytes, say
         return None
 
 
-def _by_key(entries: Iterable[_Entry]) -> str:
+def _by_key(entries: Iterable[_EncodedPerson]) -> str:
     metas: dict[str, list[str]] = {}
     for key, text in entries:
         metas.setdefault(key, []).append(text)

@@ -10,7 +10,7 @@ from typing import Final, Protocol
 
 from crdtpubsub import Change, ClosedError, CrdtPubSubError, Exit, Message, Node, Scope, Snapshot
 from crdtpubsub.asgi import frames, removals
-from crdtpubsub.asgi.outbox import SEND_BYTES, Outbox
+from crdtpubsub.asgi.outbox import SEND_BYTES, BrowserOutbox
 from crdtpubsub.asgi.people import MemberId, People, identity_of
 from crdtpubsub.asgi.removals import REMOVALS, Attempt, Rejoins
 from crdtpubsub.asgi.tasks import Tasks, log
@@ -34,7 +34,7 @@ class Listener(Protocol):
     """One browser in a room."""
 
     member: MemberId
-    outbox: Outbox
+    outbox: BrowserOutbox
     presence: Presence
 
     def end(self, event: str) -> None:
@@ -117,13 +117,13 @@ class Room:
             for id in ids:
                 unlisted.pop(id).outbox.put(state)
 
-    def _state(self) -> frames.Outgoing:
+    def _state(self) -> frames.BrowserFrame:
         return self._presence("presence_state", self._people.state())
 
-    def _presence(self, event: str, payload: str) -> frames.Outgoing:
+    def _presence(self, event: str, payload: str) -> frames.BrowserFrame:
         return frames.encode(f'[null,null,{frames.json_of(self.topic)},"{event}",{payload}]')
 
-    async def _send(self, frame: frames.Outgoing, sessions: Iterable[Listener]) -> None:
+    async def _send(self, frame: frames.BrowserFrame, sessions: Iterable[Listener]) -> None:
         rest, count = [*sessions], SENDS_MAX // (1 + frame.size_bytes // SEND_BYTES) or 1
         while len(rest) > count:
             for session in rest[:count]:
@@ -170,7 +170,7 @@ class Rooms:
             await join_and_wait(self._client, REMOVALS, visible=False)
 
     @contextmanager
-    def attempt(self, topic: str, connection: Outbox) -> Iterator[Attempt]:
+    def attempt(self, topic: str, connection: BrowserOutbox) -> Iterator[Attempt]:
         """Record the removals from a topic while a browser joins it."""
         attempt = Attempt(self._prefix + topic, connection)
         self._attempts.add(attempt)

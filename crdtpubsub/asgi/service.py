@@ -18,7 +18,7 @@ MET_S: Final = 2.0
 
 
 @dataclass(slots=True, eq=False)
-class Service:
+class BrowserService:
     """The settings and functions of an application, and the rooms on each event loop."""
 
     authorize: Authorize

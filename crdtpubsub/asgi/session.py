@@ -8,7 +8,7 @@ from typing import Any
 
 from crdtpubsub import ClosedError, Exit
 from crdtpubsub.asgi import frames
-from crdtpubsub.asgi.outbox import Outbox
+from crdtpubsub.asgi.outbox import BrowserOutbox
 from crdtpubsub.asgi.payloads import check_payload
 from crdtpubsub.asgi.people import MemberId
 from crdtpubsub.asgi.rooms import Room, Rooms
@@ -37,7 +37,7 @@ class Session:
         id: str,
         presence: Presence,
         join_ref: frames.Ref,
-        outbox: Outbox,
+        outbox: BrowserOutbox,
         forget: Callable[[Session], object],
     ) -> None:
         """Create a session that calls `forget` when it ends, for any reason."""

@@ -18,7 +18,7 @@ from functools import cache
 from importlib import import_module
 from typing import Any, Final, Protocol
 
-from crdtpubsub.asgi.service import Service
+from crdtpubsub.asgi.service import BrowserService
 from crdtpubsub.asgi.tasks import log
 from crdtpubsub.internal import Throttle
 from crdtpubsub.support.private_parts import private_attribute
@@ -56,11 +56,11 @@ class Stoppable(Protocol):
         """Leave all topics, and return the calls of `on_leave` that are running."""
 
 
-_open: Final[dict[Stoppable, tuple[asyncio.AbstractEventLoop, Service]]] = {}
+_open: Final[dict[Stoppable, tuple[asyncio.AbstractEventLoop, BrowserService]]] = {}
 
 
 @contextmanager
-def stopped_with_server(connection: Stoppable, service: Service) -> Iterator[None]:
+def stopped_with_server(connection: Stoppable, service: BrowserService) -> Iterator[None]:
     """Register a connection for `stop_all`, and for the exit of the process."""
     _install_exit_hook()
     _open[connection] = asyncio.get_running_loop(), service
@@ -80,7 +80,7 @@ async def stop(connections: list[Stoppable]) -> None:
         _open.pop(connection, None)
 
 
-async def stop_all(service: Service | None = None) -> None:
+async def stop_all(service: BrowserService | None = None) -> None:
     """Stop the connections of this event loop: those of one `service`, or all."""
     here = asyncio.get_running_loop()
     found = _open.copy().items()  # other threads change it

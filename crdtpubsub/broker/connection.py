@@ -19,7 +19,7 @@ READ_BYTES: Final = 256 * 1024
 _RECORD_BYTES: Final = 16 * 1024  # of TLS
 
 
-class Connection(asyncio.Transport):
+class BrokerConnection(asyncio.Transport):
     """Other threads may call `send_now` and `read` while they hold `lock`.
 
     The buffer has no limit of its own: the send windows of the links limit the frames in it.

@@ -1,4 +1,4 @@
-"""Logs the errors in a broker's event loop that `Session` does not report."""
+"""Logs the errors in a broker's event loop that `BrokerSession` does not report."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def log_loop_error(_loop: object, context: dict[str, Any]) -> None:
     if (error := context.get("exception")) is None:
         return  # a pending task was destroyed, as in the child of a fork
     if "future" in context and _is_connection_error(error):
-        return  # a lost connection fails several tasks, and `Session` reports the first error
+        return  # a lost connection fails several tasks, and `BrokerSession` reports the first error
     frames = traceback.extract_tb(error.__traceback__)[-3:]
     places = ", ".join([f"{frame.filename}:{frame.lineno}" for frame in frames])
     _log_once(type(error).__name__, places)  # not its text, which may quote a password

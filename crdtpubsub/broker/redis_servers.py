@@ -10,7 +10,7 @@ from redis.asyncio.connection import Connection, UnixDomainSocketConnection
 from redis.crc import key_slot
 from redis.exceptions import AuthenticationError, RedisError, ResponseError
 
-from crdtpubsub.broker.client import Listener, UnusableError
+from crdtpubsub.broker.client import BrokerListener, UnusableError
 from crdtpubsub.broker.urls import BrokerUrl, SentinelAnswer, Server
 from crdtpubsub.system import monotonic
 
@@ -103,7 +103,7 @@ class Sentinels:
         await asyncio.wait(tasks)
         return self._primary()
 
-    def follow(self, listener: Listener) -> None:
+    def follow(self, listener: BrokerListener) -> None:
         """End the connection when the Sentinels name another primary, but not in their outages."""
         for server in self.connections:
             listener.spawn(self._keep_asking(server, self._primary()))

@@ -9,7 +9,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from crdtpubsub.broker.client import Client
+from crdtpubsub.broker.client import BrokerClient
 from crdtpubsub.broker.urls import FILE_OPTIONS, read_broker
 from crdtpubsub.errors import ConfigError
 from crdtpubsub.support.spelling import spelled
@@ -45,7 +45,7 @@ class BrokerSettings:
     def new_seal(self) -> Seal | None:
         return None if self._seal is None else self._seal(self._keys)
 
-    def _import_libraries(self) -> type[Client]:
+    def _import_libraries(self) -> type[BrokerClient]:
         """Return the adapter. PyInstaller finds only what an `import` statement names."""
         if self._keys:
             from crdtpubsub.broker.seal import Seal
@@ -54,9 +54,9 @@ class BrokerSettings:
         if self.urls[0].kind == "redis":
             from crdtpubsub.broker import redis
 
-            return redis.Adapter
+            return redis.RedisAdapter
         from crdtpubsub.broker import nats
 
         if any("user_credentials" in url.options for url in self.urls):
             import_module("nkeys")  # nats-py would import it at the login
-        return nats.Adapter
+        return nats.NatsAdapter

@@ -18,7 +18,7 @@ from crdtpubsub.runtime.runtime import CLOSE_WAIT_MAX_S, Runtime
 from crdtpubsub.system import monotonic
 from crdtpubsub.waits.changes import seen_unless_hung
 from crdtpubsub.waits.members import MEMBERS, MemberWait
-from crdtpubsub.waits.removal import MemberName, Removal
+from crdtpubsub.waits.removal import MemberName, RemovalCall
 from crdtpubsub.waits.steps import CONTINUE, Steps
 
 
@@ -77,7 +77,7 @@ async def wait_for_members(
 async def remove(
     runtime: Runtime, scope: str, what: str | Sequence[MemberName], **options: Any
 ) -> int:
-    """Run a `Removal` with these options, and return the number of memberships that it ended.
+    """Run a `RemovalCall` with these options, and return the number of memberships that it ended.
 
     Raises:
         UnreachableError: in a sharded scope, an owner did not answer.
@@ -85,7 +85,7 @@ async def remove(
     runtime.status.check()
     if not what:
         return 0
-    removal = Removal(runtime.dispatcher, scope, what, **options)
+    removal = RemovalCall(runtime.dispatcher, scope, what, **options)
     try:
         await run_steps(runtime, removal.steps())
     except WouldBlockError:  # a signal handler or a finalizer, or no asyncio loop runs

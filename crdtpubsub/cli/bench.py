@@ -50,10 +50,10 @@ def run(args: argparse.Namespace) -> int:
         return 2
     options = {"cluster": f"bench-{os.getpid()}", "messages": args.messages}
     with ExitStack() as stack:
-        receiver = stack.enter_context(_Child(options))
+        receiver = stack.enter_context(_BenchProcess(options))
         endpoint = receiver.read_report()["endpoint"]
         sender = stack.enter_context(
-            _Child({**options, "size_bytes": args.size, "endpoint": endpoint})
+            _BenchProcess({**options, "size_bytes": args.size, "endpoint": endpoint})
         )
         with Bar("messages", args.messages) as bar:
             while "at" not in (result := receiver.read_report()):
@@ -89,7 +89,7 @@ def run(args: argparse.Namespace) -> int:
     return int(failed)
 
 
-class _Child:
+class _BenchProcess:
     """A process of the bench; ends with its stdin."""
 
     def __init__(self, options: dict[str, object]) -> None:

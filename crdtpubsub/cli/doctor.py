@@ -25,7 +25,7 @@ from crdtpubsub.arguments.validation import read_seeds
 from crdtpubsub.cli.container import is_of_service
 from crdtpubsub.cli.options import Subparsers
 from crdtpubsub.cli.output import print_json, print_line
-from crdtpubsub.cli.probe import Seen, probe, probe_each
+from crdtpubsub.cli.probe import ProbeResult, probe, probe_each
 from crdtpubsub.cli.session import (
     add_verb,
     cluster_of,
@@ -168,7 +168,7 @@ async def _check_seeds(findings: _Findings, seeds: list[str], *, secret: bool) -
     return candidates
 
 
-def _check_probe(findings: _Findings, endpoint: str, seen: Seen, *, secret: bool) -> bool:
+def _check_probe(findings: _Findings, endpoint: str, seen: ProbeResult, *, secret: bool) -> bool:
     """Report the result of a probe; return whether that node may still answer."""
     if seen.problem:
         findings.report(endpoint, seen.problem, seen.complaint)

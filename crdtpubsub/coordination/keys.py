@@ -12,13 +12,13 @@ from crdtpubsub.names import check_group
 from crdtpubsub.support.rendezvous import TABLES_MAX, Rendezvous
 
 
-class _Table(NamedTuple):
+class _KeyTable(NamedTuple):
     listed: tuple[Member, ...]  # `members` returns the same object until something changes
     candidates: list[Member]
     rendezvous: Rendezvous
 
 
-_TABLES: Final[WeakKeyDictionary[object, dict[tuple[str, str], _Table]]] = WeakKeyDictionary()
+_TABLES: Final[WeakKeyDictionary[object, dict[tuple[str, str], _KeyTable]]] = WeakKeyDictionary()
 """By node or scope, and then by channel and queue group."""
 
 
@@ -68,10 +68,10 @@ def owner(
     return table.candidates[index]
 
 
-def _table_of(listed: tuple[Member, ...], group: str) -> _Table:
+def _table_of(listed: tuple[Member, ...], group: str) -> _KeyTable:
     if group:
         candidates = [member for member in listed if member.group == group]
     else:
         candidates = [member for member in listed if member.group] or [*listed]
     candidates.sort(key=lambda member: (member.id, member.node))
-    return _Table(listed, candidates, Rendezvous([(x.id, x.node) for x in candidates]))
+    return _KeyTable(listed, candidates, Rendezvous([(x.id, x.node) for x in candidates]))

@@ -1,4 +1,4 @@
-"""`Delta`, which sets exchange, and `Change`, which a write or a merge returns."""
+"""`Delta`, which sets exchange, and `OwnerChange`, which a write or a merge returns."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ class Delta:
 
 
 @mutable_dataclass
-class Change:
+class OwnerChange:
     """The effect of a write or a merge on one owner's memberships."""
 
     owner: NodeId

@@ -11,7 +11,7 @@ from itertools import islice
 from operator import mul
 
 from crdtpubsub.crdt.admission import admissible
-from crdtpubsub.crdt.delta import PLAIN, Change, Delta, Extra
+from crdtpubsub.crdt.delta import PLAIN, Delta, Extra, OwnerChange
 from crdtpubsub.crdt.intervals import EMPTY, Ranges, contains, top, union
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.crdt.owner import NO_CLIENTS, Listing, Owner
@@ -91,12 +91,12 @@ class Followed(MemberSet):
         """Return the owner's sequence numbers whose state in the channel is known."""
         return self._known.get(channel, {}).get(owner, EMPTY)
 
-    def merge_in(self, channel: str, delta: Delta) -> Change:
+    def merge_in(self, channel: str, delta: Delta) -> OwnerChange:
         """Merge a delta that describes only this channel; return the change."""
         held, owner = self.add_owner(delta.owner), delta.owner
         known = self.known(channel, owner)
         ranges = admissible(known, delta.ranges)
-        change = Change(owner)
+        change = OwnerChange(owner)
         clients = delta.entries.get(channel, NO_CLIENTS)
         seqs = set(clients.values())
         ended = [
@@ -125,7 +125,7 @@ class Followed(MemberSet):
         client: str,
         seq: int,
         extra: Extra,
-        change: Change,
+        change: OwnerChange,
         known: Ranges,
     ) -> None:
         current = held.channels.get(channel, NO_CLIENTS).get(client)

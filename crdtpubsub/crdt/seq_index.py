@@ -63,7 +63,7 @@ def mix_run(first: int, seqs: int) -> int:
     return ((z ^ (z >> 31)) & low) % ((1 << _LANE_BITS) - 1)  # the modulo adds up the lanes
 
 
-class _Page:
+class _SeqPage:
     """The keys of up to 256 seqs: a flat list `[channel, client, ...]` if dense, else a dict.
 
     A full page is a tuple, because the garbage collector stops tracking tuples of strings and a
@@ -162,7 +162,7 @@ class SeqIndex:
     __slots__ = ("_count", "_pages", "sum")
 
     def __init__(self) -> None:
-        self._pages: dict[int, _Page] = {}
+        self._pages: dict[int, _SeqPage] = {}
         self._count = 0
         self.sum = 0  # of `mix(seq, version)` over everything live, modulo 2**64
 
@@ -184,7 +184,7 @@ class SeqIndex:
         number = seq >> _SHIFT
         page = self._pages.get(number)
         if page is None:
-            page = self._pages[number] = _Page()
+            page = self._pages[number] = _SeqPage()
         page.put(seq & _LOW, key)
         mixed = mix(seq, version)
         page.sum = (page.sum + mixed) & _MASK
@@ -200,7 +200,7 @@ class SeqIndex:
         for at in range(first & ~_LOW, first + len(run) // 2, PAGE_SEQS):
             lo = max(first, at)
             part = run[2 * (lo - first) : 2 * (at + PAGE_SEQS - first)]
-            page = self._pages.get(at >> _SHIFT) or _Page()
+            page = self._pages.get(at >> _SHIFT) or _SeqPage()
             seqs = page.put_run(lo & _LOW, part)
             live = compress(count(lo), part[0::2])  # a channel name is never empty
             if versions:
@@ -286,7 +286,7 @@ class SeqIndex:
                 total += mix(seq, extra[0] if extra else 0)
         return total & _MASK
 
-    def _pages_between(self, first: int, beyond: int) -> Iterator[_Page]:
+    def _pages_between(self, first: int, beyond: int) -> Iterator[_SeqPage]:
         """Iterate over the existing pages numbered `first` to `beyond - 1`, in any order."""
         if beyond - first < len(self._pages):
             return filter(None, map(self._pages.get, range(first, beyond)))

@@ -16,7 +16,7 @@ from typing import Final
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.delivery.buffers.admission import Admission, Waits
 from crdtpubsub.delivery.buffers.batch import Receivers
-from crdtpubsub.delivery.buffers.entry import Audience, Entry, Unrouted
+from crdtpubsub.delivery.buffers.entry import Audience, QueueEntry, Unrouted
 from crdtpubsub.delivery.buffers.sender import Sender
 from crdtpubsub.delivery.driver import Driver
 from crdtpubsub.delivery.ordering.removals import Removals
@@ -108,7 +108,7 @@ class Dispatcher:
         if self._sender.held:
             self.late_routing.route_for_earlier_releases()
 
-    def _on_admitted(self, node_id: NodeId, entry: Entry) -> None:
+    def _on_admitted(self, node_id: NodeId, entry: QueueEntry) -> None:
         self.jobs.on_admitted(node_id, entry)
         self.late_routing.schedule()
 
@@ -233,7 +233,7 @@ class Dispatcher:
 
     def _put_alone(
         self,
-        entry: Entry,
+        entry: QueueEntry,
         route: Route,
         receivers: Receivers,
         unrouted: Receivers,

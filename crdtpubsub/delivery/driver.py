@@ -74,7 +74,7 @@ class Driver(Protocol):
     def on_exited(self, effect: ef.Exited) -> None:
         """Notify a client that its membership was ended by others."""
 
-    def on_missed(self, effect: ef.Missed) -> None:
+    def on_missed(self, effect: ef.SignalGap) -> None:
         """Signal a gap to the clients that want to know."""
 
     def on_progress(self, effect: ef.Progress) -> None:

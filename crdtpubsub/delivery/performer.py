@@ -81,11 +81,11 @@ class Performer:
                     sender.give_up(effect.node_id, harmless=effect.harmless, left=left)
                 case ef.Unfound():
                     sender.lose_replay(NodeId(effect.name), effect.forgotten)
-                case ef.Block():
+                case ef.BlockLinks():
                     sender.block(effect.endpoints)
                 case ef.FlagGap():
                     sender.flag_gap(effect.node_id)
-                case ef.Missed():
+                case ef.SignalGap():
                     driver.on_missed(effect)
                 case ef.Learned():
                     learned = True

@@ -1,13 +1,13 @@
 """Finds endpoints of other nodes: in a private directory on this host, and through DNS."""
 
-from crdtpubsub.discovery.local import RUNTIME_DIR, Rendezvous
+from crdtpubsub.discovery.local import RUNTIME_DIR, LocalEntry
 from crdtpubsub.discovery.names import Names, resolve
 from crdtpubsub.discovery.seeds import Seeds, default_secret, is_dns, rendezvous
 
 __all__ = [
     "RUNTIME_DIR",
+    "LocalEntry",
     "Names",
-    "Rendezvous",
     "Seeds",
     "default_secret",
     "is_dns",

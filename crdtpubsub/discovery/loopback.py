@@ -37,7 +37,7 @@ _USES_KEY: Final = ".key.port"
 
 
 class LoopbackRendezvous:
-    """One node's entry in the directory of its user and cluster. See `Rendezvous`."""
+    """One node's entry in the directory of its user and cluster. See `LocalEntry`."""
 
     endpoint: Final = "tcp://127.0.0.1:*"
     expects_more: Final = False

@@ -17,7 +17,7 @@ from channels.layers import BaseChannelLayer
 from crdtpubsub import ClosedError, ConfigError, ForkedError, Node, PayloadTooLargeError, Scope
 from crdtpubsub.concurrency.threads import run
 from crdtpubsub.django.addressing import SUFFIX_DIGITS, scope_name
-from crdtpubsub.django.inbox import Inbox
+from crdtpubsub.django.inbox import ChannelInbox
 from crdtpubsub.django.local import LocalLayer, close_dropped, drop
 from crdtpubsub.django.ports import shared_node
 from crdtpubsub.internal import PAYLOAD_BYTES_MAX, ShardedScope, check_node, pack, unpack
@@ -116,7 +116,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         self._suffix = secrets.token_hex(SUFFIX_DIGITS // 2)
         self._local: LocalLayer | None = None
         self._locals: dict[str, LocalLayer] = {}  # by the id of their node
-        self._inboxes: dict[str, Inbox] = {}
+        self._inboxes: dict[str, ChannelInbox] = {}
         finalize(self, drop, self._locals).atexit = False
 
     def __repr__(self) -> str:
@@ -208,7 +208,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
                 if self._inboxes.get(channel) is inbox:  # else it was closed while idle
                     self._inboxes.pop(channel, None)
 
-    async def _inbox(self, channel: str) -> Inbox:
+    async def _inbox(self, channel: str) -> ChannelInbox:
         self.require_valid_channel_name(channel)
         local, capacity = await self._ready(), self.get_capacity(channel)
         if "!" not in channel:

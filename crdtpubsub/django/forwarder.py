@@ -7,7 +7,7 @@ from functools import partial
 
 from crdtpubsub import Outcome, Scope
 from crdtpubsub.django.addressing import READERS
-from crdtpubsub.django.isolation import Isolation, log
+from crdtpubsub.django.isolation import LayerWarnings, log
 from crdtpubsub.django.kept import Kept, KeptMessages
 from crdtpubsub.django.peers import Peers
 from crdtpubsub.internal import Throttle, wait_until_known
@@ -22,7 +22,7 @@ class Forwarder:
         scope: Scope,
         peers: Peers,
         kept: KeptMessages,
-        isolation: Isolation,
+        isolation: LayerWarnings,
         *,
         expiry_s: float,
         on_kept: Callable[[bool], None],

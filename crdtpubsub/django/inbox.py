@@ -26,7 +26,7 @@ _NO_CONSUMERS: Final = (
 )
 
 
-class Inbox:
+class ChannelInbox:
     """The messages for one channel name in this process.
 
     Channels never says that a consumer has ended: it only cancels `receive`, and after some errors

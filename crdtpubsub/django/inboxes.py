@@ -11,7 +11,7 @@ from crdtpubsub import Client, ClosedError, Message, Scope
 from crdtpubsub.concurrency.native import RLock
 from crdtpubsub.concurrency.threads import run
 from crdtpubsub.django.addressing import GROUP, GROUP_OF_LAPSED, SERVERS, lapsed_id
-from crdtpubsub.django.inbox import Inbox
+from crdtpubsub.django.inbox import ChannelInbox
 from crdtpubsub.django.isolation import log
 from crdtpubsub.django.kept import Kept
 from crdtpubsub.internal import Throttle, gap_warning
@@ -29,12 +29,12 @@ class Inboxes:
     """
 
     def __init__(self, scope: Scope, expiry_s: float) -> None:
-        self.by_name: dict[str, Inbox] = {}
+        self.by_name: dict[str, ChannelInbox] = {}
         self._scope = scope
         self._expiry_s = expiry_s
         self._lock = RLock()
         # The latest inbox of each task; None while the task has only its first.
-        self._latest = WeakKeyDictionary[asyncio.Task[Any], Inbox | None]()
+        self._latest = WeakKeyDictionary[asyncio.Task[Any], ChannelInbox | None]()
         self._lapsed: dict[str, Client] = {}  # by channel name, the oldest first
         self._throttle = Throttle()
         self._server: Client | None = None  # the member of `SERVERS`
@@ -42,7 +42,7 @@ class Inboxes:
         self._gap_monitor: Client | None = None
         self._on_gap = gap_warning(log, f"{scope.node.name}: consumers may have missed messages")
 
-    def open(self, channel: str, capacity: int) -> Inbox:
+    def open(self, channel: str, capacity: int) -> ChannelInbox:
         """Return the inbox of that name; create it if there is none."""
         with self._lock:
             if (inbox := self.by_name.get(channel)) is not None:
@@ -60,7 +60,7 @@ class Inboxes:
             )
         return inbox
 
-    def _create(self, channel: str, capacity: int) -> Inbox:
+    def _create(self, channel: str, capacity: int) -> ChannelInbox:
         scope, is_specific = self._scope, "!" in channel
         client = scope.client(
             channel if is_specific else None,
@@ -68,7 +68,7 @@ class Inboxes:
             overflow="drop_newest",
             max_age_s=self._expiry_s,
         )
-        inbox = Inbox(channel, client, capacity, joined=is_specific)
+        inbox = ChannelInbox(channel, client, capacity, joined=is_specific)
         if self._gap_monitor is None:
             self._gap_monitor = scope.client(max_pending=1, on_gap=self._on_gap)
         if is_specific and self._server is None:

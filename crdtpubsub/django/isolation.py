@@ -22,7 +22,7 @@ SERVERS_S: Final = 0.5
 """The longest wait of a new process for the list of servers, after a message reached nobody."""
 
 
-class Isolation:
+class LayerWarnings:
     """The warnings of one layer in one process."""
 
     def __init__(self, scope: Scope) -> None:

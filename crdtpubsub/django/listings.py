@@ -18,7 +18,7 @@ from crdtpubsub import Client, ClosedError, ConfigError, NotSeenError, Scope
 from crdtpubsub.concurrency.native import RLock
 from crdtpubsub.concurrency.threads import run
 from crdtpubsub.django.addressing import GROUP_OF_DIRECT, GROUP_OF_NORMAL, READERS
-from crdtpubsub.django.inbox import Inbox
+from crdtpubsub.django.inbox import ChannelInbox
 from crdtpubsub.django.inboxes import Inboxes
 from crdtpubsub.django.recipients import may_lack_members
 from crdtpubsub.internal import hung_peers
@@ -29,7 +29,7 @@ RETIRE_S: Final = 0.5
 
 
 @dataclass(slots=True)
-class _Listing:
+class _GroupListing:
     client: Client  # the member of `GROUP_OF_NORMAL`
     used_at: float = 0.0  # when the channel was last added, or had a reader in any process
     was_read_here: bool = False
@@ -41,7 +41,7 @@ class Listings:
     """The listings by channel name. Can be used in any thread."""
 
     def __init__(self, scope: Scope, inboxes: Inboxes, group_expiry_s: float) -> None:
-        self.by_name: dict[str, _Listing] = {}
+        self.by_name: dict[str, _GroupListing] = {}
         self._scope = scope
         self._inboxes = inboxes
         self._group_expiry_s = group_expiry_s
@@ -51,7 +51,7 @@ class Listings:
         """List a normal channel in a group."""
         with self._lock:
             if channel not in self.by_name:
-                self.by_name[channel] = _Listing(self._scope.client(max_pending=0))
+                self.by_name[channel] = _GroupListing(self._scope.client(max_pending=0))
             run(self.by_name[channel].client.join(GROUP_OF_NORMAL + group, meta=channel))
             self.note_use(channel)
 
@@ -72,11 +72,11 @@ class Listings:
             for channel in [*self.by_name]:
                 run(self.by_name.pop(channel).client.close())
 
-    def _reader(self, channel: str) -> Inbox | None:
+    def _reader(self, channel: str) -> ChannelInbox | None:
         inbox = self._inboxes.by_name.get(channel)
         return inbox if inbox is not None and inbox.joined else None
 
-    def _join_directly(self, channel: str, listing: _Listing) -> None:
+    def _join_directly(self, channel: str, listing: _GroupListing) -> None:
         if (inbox := self._reader(channel)) is None:
             return
         listing.was_read_here = True
@@ -118,7 +118,7 @@ class Listings:
             return False
         return True
 
-    def _check_readers(self, channel: str, listing: _Listing) -> None:
+    def _check_readers(self, channel: str, listing: _GroupListing) -> None:
         """Leave all groups if the channel was read here, and has had no reader for too long."""
         if not listing.was_read_here:
             return
@@ -133,7 +133,7 @@ class Listings:
             for name in listing.client.channels:
                 run(listing.client.leave(name))
 
-    def _retire(self, channel: str, listing: _Listing) -> None:
+    def _retire(self, channel: str, listing: _GroupListing) -> None:
         """Retire the direct members of a shared channel, and those that are no longer listed."""
         if (inbox := self._reader(channel)) is None:
             return
@@ -143,13 +143,13 @@ class Listings:
                 run(inbox.client.update(GROUP_OF_DIRECT + group, meta=[channel, False]))
                 listing.retired.add(group)
 
-    def _remove_retired(self, channel: str, listing: _Listing) -> None:
+    def _remove_retired(self, channel: str, listing: _GroupListing) -> None:
         if (inbox := self._reader(channel)) is not None:
             for group in sorted(listing.retired):
                 run(inbox.client.leave(GROUP_OF_DIRECT + group))
         listing.retired.clear()
 
 
-def _groups(owner: Inbox | _Listing | None, prefix: str) -> set[str]:
+def _groups(owner: ChannelInbox | _GroupListing | None, prefix: str) -> set[str]:
     channels = () if owner is None else owner.client.channels
     return {name.removeprefix(prefix) for name in channels if name.startswith(prefix)}

@@ -20,7 +20,7 @@ _CLIENT: Final = "listener"
 
 
 @dataclass(frozen=True, slots=True)
-class _Owed:
+class _OwedMessages:
     payload: bytes
     at: float
     confirmed: bool  # it may arrive after later messages
@@ -36,7 +36,9 @@ class Listeners:
         self._count = 0
         self._joined: dict[NodeId, int] = {}  # the sequence number of each node's subscriber
         self._known: dict[NodeId, set[NodeId]] = {}  # subscribers that a publisher has learned of
-        self._owed: dict[tuple[Process, Process], list[_Owed]] = {}  # by publisher and subscriber
+        self._owed: dict[
+            tuple[Process, Process], list[_OwedMessages]
+        ] = {}  # by publisher and subscriber
 
     def subscribe(self, process: Process, *, promised: bool = False) -> None:
         """Subscribe on a node. With `promised`, it owes its messages to all earlier subscribers."""
@@ -74,7 +76,9 @@ class Listeners:
 
     def _owe(self, publisher: Process, size_bytes: int, *, confirmed: bool) -> bytes:
         self._count += 1
-        owed = _Owed((b"feed %d" % self._count).ljust(size_bytes), self._world.now, confirmed)
+        owed = _OwedMessages(
+            (b"feed %d" % self._count).ljust(size_bytes), self._world.now, confirmed
+        )
         known = self._known[publisher.node]
         for other in self._world.running():
             if other is not publisher and self._has_learned(publisher, other.node):
@@ -106,7 +110,7 @@ class Listeners:
             if publisher.resumes and subscriber.resumes:
                 self._check(publisher, subscriber, owed)
 
-    def _check(self, publisher: Process, subscriber: Process, owed: list[_Owed]) -> None:
+    def _check(self, publisher: Process, subscriber: Process, owed: list[_OwedMessages]) -> None:
         pair = f"node {subscriber.index}, of node {publisher.index}"
         positions = {payload: n for n, (_, _, payload) in enumerate(subscriber.delivered)}
         arrived = [positions[x.payload] for x in owed if not x.confirmed and x.payload in positions]

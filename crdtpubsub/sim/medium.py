@@ -13,7 +13,7 @@ from typing import Any, Final
 from crdtpubsub.engine.events import LinkDown, LinkRefused, LinkUp
 from crdtpubsub.sim.cpu import Cpu
 from crdtpubsub.sim.faults import CutMode, Weather
-from crdtpubsub.sim.process import REDIAL_MIN_S, Flight, Link, Observer, Process
+from crdtpubsub.sim.process import REDIAL_MIN_S, Flight, Observer, Process, SimulatedLink
 from crdtpubsub.wire.decode import Bodies
 from crdtpubsub.wire.encode import Encoder
 
@@ -137,7 +137,7 @@ class Medium:
                 link.owner.sender.writable(link.endpoint)
                 link.owner.send_queued()
 
-    def send(self, link: Link, data: bytes) -> None:
+    def send(self, link: SimulatedLink, data: bytes) -> None:
         """Send a frame on a connection."""
         assert link.peer is not None
         for at in self.network.arrivals(link, link.peer.index, self.now):
@@ -173,12 +173,12 @@ class Medium:
         if self._arrived == nodes * (_FRAMES_A_SECOND_MAX + _GREETINGS_MAX * nodes):
             self.checks.fail(f"a storm: {self._arrived} frames arrived within one second")
 
-    def dial_later(self, link: Link, seconds: float) -> None:
+    def dial_later(self, link: SimulatedLink, seconds: float) -> None:
         """Dial after a while, unless something else happens to the link first."""
         link.dials += 1
         self.later(seconds, self._dial, link, link.dials)
 
-    def _dial(self, link: Link, number: int) -> None:
+    def _dial(self, link: SimulatedLink, number: int) -> None:
         if link.closed or number != link.dials:
             return
         target = self.listening.get(link.endpoint)
@@ -190,7 +190,7 @@ class Medium:
             return
         source.receive(LinkUp(link.endpoint, source.connected(link, target)))
 
-    def _report_refusal(self, link: Link, target: Process | None) -> None:
+    def _report_refusal(self, link: SimulatedLink, target: Process | None) -> None:
         """Report a refusal of the first dial, if the port is closed or a firewall rejects it."""
         there = (
             [p for p in self.processes if p.endpoint == link.endpoint] if not link.checked else []
@@ -206,7 +206,7 @@ class Medium:
             self.checks.refused(link.owner.node, there[-1].node)
             self.later(0.001, link.owner.receive, LinkRefused(link.endpoint))
 
-    def break_link(self, link: Link, *, refused: bool) -> None:
+    def break_link(self, link: SimulatedLink, *, refused: bool) -> None:
         """Break a connection; its owner gets `LinkDown`, then `LinkRefused` if `refused`."""
         if link.closed or link.peer is None:
             return
@@ -219,7 +219,7 @@ class Medium:
             self.later(0.002, link.owner.receive, LinkRefused(link.endpoint))
         self.dial_later(link, link.redial_s)
 
-    def redial(self, link: Link) -> None:
+    def redial(self, link: SimulatedLink) -> None:
         """Drop a connection that hangs, and dial again."""
         link.redial_s, link.checked = REDIAL_MIN_S, False
         if link.peer is not None:
@@ -246,14 +246,14 @@ class Medium:
                     answers[endpoint] = target, answered_at
         return [*answers]
 
-    def close(self, link: Link) -> None:
+    def close(self, link: SimulatedLink) -> None:
         """Close a link, and stop dialling."""
         link.closed = True
 
-    def _all_links(self) -> list[Link]:
+    def _all_links(self) -> list[SimulatedLink]:
         return [link for process in self.running() for link in process.links.values()]
 
-    def links_to(self, peer: Process) -> list[Link]:
+    def links_to(self, peer: Process) -> list[SimulatedLink]:
         """Return the connections to a process."""
         return [link for link in self._all_links() if link.peer is peer]
 
@@ -340,7 +340,7 @@ class Network:
         """Stop loss, duplication and reordering; keep the delays."""
         self.weather = replace(self.weather, loss=0.0, duplicate=0.0, shuffle=0.0)
 
-    def arrivals(self, link: Link, to: int, now: float) -> list[float]:
+    def arrivals(self, link: SimulatedLink, to: int, now: float) -> list[float]:
         """Return the arrival times of a frame sent now: none if lost, two if duplicated."""
         if not self.passes(link.owner.index, to):
             return []

@@ -31,7 +31,6 @@ from crdtpubsub.engine.effects import (
     Exited,
     FramesAcked,
     Greet,
-    Missed,
     PeerChanged,
     Progress,
     Redial,
@@ -39,6 +38,7 @@ from crdtpubsub.engine.effects import (
     Report,
     Segment,
     Send,
+    SignalGap,
     Surveyed,
 )
 from crdtpubsub.engine.engine import Engine, NoClients
@@ -50,7 +50,7 @@ from crdtpubsub.errors import CrdtPubSubError, WireError
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim.cpu import Cpu, cost_s
 from crdtpubsub.support.version import VERSION
-from crdtpubsub.waits.removal import MemberName, Removal
+from crdtpubsub.waits.removal import MemberName, RemovalCall
 from crdtpubsub.waits.steps import Steps
 from crdtpubsub.wire.assembly import Assemblies
 from crdtpubsub.wire.decode import Bodies, Decoder, frame_of
@@ -93,14 +93,14 @@ _ANSWERS: Final = (Welcome, Ack, Echo)
 class Flight:
     """A frame in flight."""
 
-    link: Link
+    link: SimulatedLink
     peer: Process
     data: bytes
     lost: bool = False
 
 
 @dataclass(slots=True, eq=False)
-class Link:
+class SimulatedLink:
     """One DEALER of a process: it dials an endpoint until told to stop. Frames go one way."""
 
     owner: Process
@@ -151,11 +151,11 @@ class Surroundings(Protocol):
     def at(self, when: float, action: Callable[..., Any], *arguments: Any) -> None: ...
     def later(self, seconds: float, action: Callable[..., Any], *arguments: Any) -> None: ...
     def say(self, index: int, text: str) -> None: ...
-    def send(self, link: Link, data: bytes) -> None: ...
-    def dial_later(self, link: Link, seconds: float) -> None: ...
-    def redial(self, link: Link) -> None: ...
+    def send(self, link: SimulatedLink, data: bytes) -> None: ...
+    def dial_later(self, link: SimulatedLink, seconds: float) -> None: ...
+    def redial(self, link: SimulatedLink) -> None: ...
     def check_hosts(self, process: Process) -> list[str]: ...
-    def close(self, link: Link) -> None: ...
+    def close(self, link: SimulatedLink) -> None: ...
 
 
 Command = Callable[[LocalWriter], object]
@@ -196,7 +196,7 @@ class Process(NoClients):
         self.paused = False
         self.cpu: Cpu | None = None  # None: work takes no time
         self.slept_at: float | None = None  # since when its clock stands still
-        self.links: dict[str, Link] = {}
+        self.links: dict[str, SimulatedLink] = {}
         self.answered: set[NodeId] = set()  # peers that answered, directly or through a relay
         self.delivered: list[tuple[str, str, bytes]] = []  # (client, channel, payload)
         self.ages: dict[bytes, tuple[float, int]] = {}  # by payload: arrival time, and age in ms
@@ -477,7 +477,7 @@ class Process(NoClients):
         self.engine.counters["sent_directly"] += 1
         return self.try_send(endpoint, frame)
 
-    def connected(self, link: Link, peer: Process) -> int:
+    def connected(self, link: SimulatedLink, peer: Process) -> int:
         """Record a completed handshake; return the connection's number within this process."""
         self._links_made += 1
         link.peer, link.redial_s, link.last_arrival = peer, REDIAL_MIN_S, self.world.now
@@ -548,7 +548,7 @@ class Process(NoClients):
 
     def remove(self, scope: str, what: str | Sequence[MemberName], *, can_wait: bool = True) -> int:
         """Begin to remove these known members, or a channel; return how many the call has begun."""
-        removal = Removal(self.dispatcher, scope, what, learn_s=0)
+        removal = RemovalCall(self.dispatcher, scope, what, learn_s=0)
         if not can_wait:
             return self.feed(lambda _: removal.run_without_waiting())
         self.call(removal.steps())
@@ -606,7 +606,7 @@ class Process(NoClients):
         match effect:
             case Connect():
                 if endpoint not in self.links:
-                    link = self.links[endpoint] = Link(self, endpoint)
+                    link = self.links[endpoint] = SimulatedLink(self, endpoint)
                     self.sender.add(endpoint)
                     self.world.dial_later(link, _TURN_S)
             case Redial():
@@ -687,7 +687,7 @@ class Process(NoClients):
         self.exits.append(effect)
         self.exits_at.append(len(self.delivered))
 
-    def on_missed(self, effect: Missed) -> None:
+    def on_missed(self, effect: SignalGap) -> None:
         del effect
         self.gaps_at.append(len(self.delivered))
         self.gap_times.append(self.world.now)

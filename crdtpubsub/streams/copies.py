@@ -16,7 +16,7 @@ from crdtpubsub import Address, ClosedError, QueueFullError, RemoteError, Unreac
 from crdtpubsub.internal import Throttle, child_log
 from crdtpubsub.streams.directory import KEEPERS, newest
 from crdtpubsub.streams.placement import Keepers
-from crdtpubsub.streams.store import SHARE, Block, Log, Store, size_of
+from crdtpubsub.streams.store import SHARE, Block, Store, StreamLog, size_of
 from crdtpubsub.system import monotonic
 
 logger: Final = child_log("streams")
@@ -53,10 +53,10 @@ class Due:
     """
 
     def __init__(self) -> None:
-        self._queues: list[OrderedDict[Log, None]] = [OrderedDict() for _ in range(3)]
-        self._queue_of: dict[Log, OrderedDict[Log, None]] = {}
+        self._queues: list[OrderedDict[StreamLog, None]] = [OrderedDict() for _ in range(3)]
+        self._queue_of: dict[StreamLog, OrderedDict[StreamLog, None]] = {}
 
-    def add(self, log: Log, *, is_begun: bool) -> None:
+    def add(self, log: StreamLog, *, is_begun: bool) -> None:
         chosen = self._queues[0 if log.has_writer else 1 + log.has_copy]
         if (queue := self._queue_of.get(log, chosen)) is not chosen:
             del queue[log]
@@ -64,10 +64,10 @@ class Due:
         if is_begun and not log.has_writer:
             chosen.move_to_end(log, last=False)
 
-    def remove(self, log: Log) -> None:
+    def remove(self, log: StreamLog) -> None:
         del self._queue_of.pop(log)[log]
 
-    def first(self) -> Log | None:
+    def first(self) -> StreamLog | None:
         live, sole, copied = self._queues
         return next(iter(live or sole or copied), None)
 
@@ -83,7 +83,7 @@ class Copies:
 
     # ---------------------------------------------------------------- sending
 
-    async def review(self, logs: Iterable[Log] | None = None) -> None:
+    async def review(self, logs: Iterable[StreamLog] | None = None) -> None:
         """Choose the keepers of these logs, or of all, again, and check what they hold."""
         self.had_other_keepers |= any(x != self._store.address for x in self._keepers().hosts)
         for number, log in enumerate(self._store.snapshot() if logs is None else logs, 1):
@@ -92,7 +92,7 @@ class Copies:
             if number % 256 == 0:
                 await asyncio.sleep(0)
 
-    async def plan(self, log: Log, begun_at: Address | None = None) -> None:
+    async def plan(self, log: StreamLog, begun_at: Address | None = None) -> None:
         """Queue `log` for the keepers that lack some of it, or drop it if it is a third copy."""
         store = self._store
         if log.dropped:
@@ -117,7 +117,7 @@ class Copies:
         if not lacking and store.address not in (log.origin, *log.targets) and self._is_spare(log):
             await store.drop(log)
 
-    def _is_spare(self, log: Log) -> bool:
+    def _is_spare(self, log: StreamLog) -> bool:
         keepers, here = self._keepers(), self._store.address
         ranking = keepers.ranking(log, self._silent)
         if ranking[:COPIES] != log.targets or here not in ranking:
@@ -125,7 +125,7 @@ class Copies:
         is_offered_again = here in keepers.ranking(log, self._silent, by_host=False)[:COPIES]
         return not (log.is_from_old_release and is_offered_again)
 
-    def warn_of_last_copies(self, logs: Iterable[Log]) -> None:
+    def warn_of_last_copies(self, logs: Iterable[StreamLog]) -> None:
         """Log the streams that no keeper took over, unless this has always been the only server."""
         store, keepers = self._store, self._keepers().hosts
         last = [x for x in logs if x.targets == [] and x.origin not in keepers and not x.dropped]
@@ -176,9 +176,9 @@ class Copies:
         self._silent.discard(keeper)
         del self._due[keeper]
 
-    def _take_batch(self, keeper: Address, due: Due) -> dict[Log, Offer]:
+    def _take_batch(self, keeper: Address, due: Due) -> dict[StreamLog, Offer]:
         store, now = self._store, monotonic()
-        batch: dict[Log, Offer] = {}
+        batch: dict[StreamLog, Offer] = {}
         room_bytes = store.page_bytes
         while (log := due.first()) is not None:
             if not log.dropped and log.expires_at > now and keeper in (log.targets or ()):
@@ -221,17 +221,19 @@ class Copies:
                 await store.drop(log)
             return None
 
-    async def _create(self, offer: Offer, sent_at: float, block: Block) -> Log | None:
+    async def _create(self, offer: Offer, sent_at: float, block: Block) -> StreamLog | None:
         store = self._store
         latest = newest(store.scope, offer.channel)
         if store.scope.node.draining or (latest and latest.epoch > offer.epoch):
             return None
         self._check_room(block, offer.size_bytes)
-        log = Log(offer.channel, offer.epoch, Address.parse(offer.origin), offer.keep_s, block)
+        log = StreamLog(
+            offer.channel, offer.epoch, Address.parse(offer.origin), offer.keep_s, block
+        )
         log.expires_at = sent_at + offer.left_s
         return log if await store.add(log) else None
 
-    def _merge(self, log: Log, offer: Offer, sent_at: float) -> int:
+    def _merge(self, log: StreamLog, offer: Offer, sent_at: float) -> int:
         store = self._store
         if log.end is not None:
             return log.progress

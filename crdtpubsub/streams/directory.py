@@ -22,7 +22,7 @@ EPOCH: Final = "[0-9a-f]{24}"
 _LISTING_ID: Final = re.compile(rf"({EPOCH}) (\S+) (\S+)@([0-9a-f]{{32}})")
 
 
-class Listing(NamedTuple):
+class StreamListing(NamedTuple):
     channel: str
     epoch: str
     holder: Address
@@ -48,22 +48,22 @@ def listing_id(epoch: str, holder: Address, origin: Address) -> str:
     return f"{epoch} {holder.client} {origin}"
 
 
-def read_listings(members: Iterable[Member]) -> list[Listing]:
+def read_listings(members: Iterable[Member]) -> list[StreamListing]:
     """Skip other members, such as a `crdtpubsub sub` in this scope."""
     return [
-        Listing(x.channel, m[1], Address(x.node, m[2]), Address(NodeId(m[4]), m[3]), x.down)
+        StreamListing(x.channel, m[1], Address(x.node, m[2]), Address(NodeId(m[4]), m[3]), x.down)
         for x in members
         if (m := _LISTING_ID.fullmatch(x.id))
     ]
 
 
-def listings(scope: Scope, channel: str, *, include_down: bool = False) -> list[Listing]:
+def listings(scope: Scope, channel: str, *, include_down: bool = False) -> list[StreamListing]:
     # The node would cache the other form of `members`, long after the stream has expired.
     found = read_listings(scope.members(channel, include_down=True))
     return [listing for listing in found if include_down or not listing.down]
 
 
-def newest(scope: Scope, channel: str, *, include_down: bool = False) -> Listing | None:
+def newest(scope: Scope, channel: str, *, include_down: bool = False) -> StreamListing | None:
     found = listings(scope, channel, include_down=include_down)
     return max(found, key=lambda listing: listing.epoch, default=None)
 

@@ -8,7 +8,7 @@ from typing import Final
 from crdtpubsub.concurrency.waits import next_signal
 from crdtpubsub.internal import Throttle
 from crdtpubsub.streams.copies import logger
-from crdtpubsub.streams.store import Block, Log, Store
+from crdtpubsub.streams.store import Block, Store, StreamLog
 from crdtpubsub.system import monotonic
 
 PATIENCE_S: Final = 5.0
@@ -21,7 +21,7 @@ class Handover:
         self._dropped_count = 0
         self._unreported: str | None = None  # a stream that was dropped since the last warning
 
-    async def wait(self, logs: Sequence[Log], blocks: Sequence[Block] = ()) -> None:
+    async def wait(self, logs: Sequence[StreamLog], blocks: Sequence[Block] = ()) -> None:
         """Wait `PATIENCE_S` for the copies, and longer while those of `blocks` make progress."""
         began_at = monotonic()
         for log in logs:
@@ -37,7 +37,7 @@ class Handover:
             if log.targets == [] and not (is_server or log.block is self._store.leftovers):
                 self._warn(log, "no other node with Streams keeps a copy")
 
-    def warn_of_open_writers(self, logs: Sequence[Log]) -> None:
+    def warn_of_open_writers(self, logs: Sequence[StreamLog]) -> None:
         logger.warning(
             "%s: Streams closed with %d open writer(s), such as %r, so their readers fail; let the "
             "writers finish first. A worker does so by calling drain before it closes Streams",
@@ -58,7 +58,7 @@ class Handover:
                 sole[0].channel,
             )
 
-    def count_dropped(self, logs: Sequence[Log]) -> None:
+    def count_dropped(self, logs: Sequence[StreamLog]) -> None:
         """Count the sole copies that were dropped from the leftovers."""
         if logs:
             self._dropped_count += len(logs)
@@ -78,11 +78,11 @@ class Handover:
             )
             self._unreported = None
 
-    def _warn(self, log: Log, cause: str) -> None:
+    def _warn(self, log: StreamLog, cause: str) -> None:
         if self._throttle.allows(cause):
             text = "%s: %r may end with this process: %s"
             logger.warning(text, self._store.scope.node.name, log.channel, cause)
 
 
-def _is_safe(log: Log) -> bool:
+def _is_safe(log: StreamLog) -> bool:
     return log.dropped or log.copied >= log.progress

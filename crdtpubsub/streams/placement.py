@@ -12,7 +12,7 @@ from collections.abc import Container, Iterable
 from hashlib import blake2b
 
 from crdtpubsub import Address, Member
-from crdtpubsub.streams.store import Log
+from crdtpubsub.streams.store import StreamLog
 
 
 def host_of(endpoint: str) -> str:
@@ -30,7 +30,7 @@ class Keepers:
         self._knows_hosts = all(isinstance(host, str) for host in self.hosts.values())
 
     def ranking(
-        self, log: Log, silent: Container[Address], *, by_host: bool = True
+        self, log: StreamLog, silent: Container[Address], *, by_host: bool = True
     ) -> list[Address]:
         def rank(keeper: Address) -> tuple[bool, bool, bytes]:
             score = blake2b(f"{log.epoch}{keeper.node}".encode(), digest_size=8).digest()

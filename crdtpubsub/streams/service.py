@@ -33,7 +33,7 @@ from crdtpubsub.streams import directory
 from crdtpubsub.streams.copies import Copies, logger
 from crdtpubsub.streams.handover import Handover
 from crdtpubsub.streams.placement import host_of
-from crdtpubsub.streams.store import ENTRY_BYTES, Block, Log, Store
+from crdtpubsub.streams.store import ENTRY_BYTES, Block, Store, StreamLog
 from crdtpubsub.system import monotonic
 
 ROUND_S: Final = 0.05
@@ -50,7 +50,7 @@ class _WeakBell(Bell):
     __slots__ = ("__weakref__",)
 
 
-class Service:
+class StreamService:
     """Any thread may use the public names."""
 
     def __init__(self, node: Node) -> None:
@@ -61,18 +61,18 @@ class Service:
         self.handover = Handover(self.store)
         self.runtime = runtime_of(node)
         self._pid = os.getpid()
-        self._changed: dict[Log, None] = {}
+        self._changed: dict[StreamLog, None] = {}
         self._closed_blocks = deque[Block]()
         self._awaited = WeakValueDictionary[str, Bell]()
         self._urgent = self._ended = self._knows_members = False
         self._bell = Bell()
 
     @classmethod
-    async def of(cls, node: Node) -> Service:
+    async def of(cls, node: Node) -> StreamService:
         """Return the service of a node; start it if there is none."""
         runtime = runtime_of(node)
         runtime.status.check()
-        service: Service | None = runtime.singletons.get(cls)
+        service: StreamService | None = runtime.singletons.get(cls)
         if service is None:
             new = cls(node)
             try:
@@ -152,7 +152,7 @@ class Service:
             bell = self._awaited.setdefault(channel, _WeakBell())
         await next_signal(bell, ready, timeout_s)
 
-    def append(self, log: Log, payload: bytes, limit_bytes: int) -> int:
+    def append(self, log: StreamLog, payload: bytes, limit_bytes: int) -> int:
         """Return the number of entries so far, or 0 if the log is no longer open."""
         store, size_bytes = self.store, len(payload) + ENTRY_BYTES
         with store.lock:
@@ -170,7 +170,7 @@ class Service:
             self._bell.ring()
         return total
 
-    def finish(self, log: Log, end: str) -> bool:
+    def finish(self, log: StreamLog, end: str) -> bool:
         """End the log, unless it is no longer open; return whether it was."""
         with self.store.lock:
             if log.dropped or log.end is not None:
@@ -180,12 +180,12 @@ class Service:
         self._publish(log, log.count, [], end)
         return True
 
-    def copy_now(self, log: Log) -> None:
+    def copy_now(self, log: StreamLog) -> None:
         with self.store.lock:
             self._changed[log], self._urgent = None, True
         self._bell.ring()
 
-    def _publish(self, log: Log, total: int, payloads: list[bytes], end: str | None) -> None:
+    def _publish(self, log: StreamLog, total: int, payloads: list[bytes], end: str | None) -> None:
         page = [total - len(payloads), payloads, total, end]
         try:
             self.scope.publish_nowait(directory.live_channel(log.epoch), page)
@@ -215,8 +215,8 @@ class Service:
 
     def _on_ended(self) -> None:
         singletons = self.runtime.singletons
-        if singletons.get(Service) is self and not self.scope.node.draining:
-            del singletons[Service]  # the next block starts anew
+        if singletons.get(StreamService) is self and not self.scope.node.draining:
+            del singletons[StreamService]  # the next block starts anew
         self.runtime.drain.services.discard(self._stop)
         self.store.closing = self._ended = True
         self._bell.ring()
@@ -325,11 +325,11 @@ class Service:
                 if log.targets is None:  # also a new copy: its sender may have died, or chosen anew
                     await self._copies.plan(log)
 
-    def _is_idle(self, log: Log, now: float) -> bool:
+    def _is_idle(self, log: StreamLog, now: float) -> bool:
         """Each offer renews an open copy. At its origin, an open log has no expiry."""
         return log.expires_at - now <= max(log.keep_s - 2 * SWEEP_S, 0)
 
-    def _has_writer(self, log: Log) -> bool:
+    def _has_writer(self, log: StreamLog) -> bool:
         return directory.is_origin_listed(self.scope, log.channel, log.epoch, log.origin)
 
     async def _keepers(self) -> None:

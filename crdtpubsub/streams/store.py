@@ -38,7 +38,7 @@ class Block:
 
     max_bytes: int
     keeps_copies: bool
-    logs: dict[Log, None] = field(default_factory=dict)
+    logs: dict[StreamLog, None] = field(default_factory=dict)
     used_bytes: int = 0
     closed: bool = False
     handed_over: bool = False
@@ -46,7 +46,7 @@ class Block:
 
 
 @dataclass(slots=True, eq=False)
-class Log:
+class StreamLog:
     """The entries `first` to `count - 1` of a stream. A position has one value on all nodes."""
 
     channel: str
@@ -147,7 +147,7 @@ class Store:
     def __init__(self, scope: Scope, address: Address) -> None:
         self.scope, self.address = scope, address
         self.lock = RLock()
-        self.logs: dict[str, Log] = {}  # by channel
+        self.logs: dict[str, StreamLog] = {}  # by channel
         self.blocks: dict[Block, None] = {}  # those that have not handed over yet
         # What ended blocks have left. Its `max_bytes` is the largest of theirs.
         self.leftovers = Block(0, keeps_copies=False, closed=True)
@@ -155,7 +155,7 @@ class Store:
         self.entry_bytes_max = scope.node.config.payload_bytes_max - HEADER_BYTES
         self.page_bytes = min(PAGE_BYTES, self.entry_bytes_max)
 
-    def snapshot(self) -> list[Log]:
+    def snapshot(self) -> list[StreamLog]:
         with self.lock:
             return [*self.logs.values()]
 
@@ -185,7 +185,7 @@ class Store:
                 elif not log.has_copy:
                     log.move_to(self.leftovers)
 
-    async def trim_leftovers(self) -> list[Log]:
+    async def trim_leftovers(self) -> list[StreamLog]:
         """Drop the oldest leftovers beyond their budget, the sole copies last. Return those."""
         with self.lock:
             excess = self._excess_leftovers()
@@ -193,7 +193,7 @@ class Store:
             await self.drop(log)
         return [log for log in excess if not log.has_copy]
 
-    def _excess_leftovers(self) -> list[Log]:
+    def _excess_leftovers(self) -> list[StreamLog]:
         leftovers, excess = self.leftovers, []
         copied = (log for log in leftovers.logs if log.has_copy)
         sole = (log for log in leftovers.logs if not log.has_copy)
@@ -211,7 +211,7 @@ class Store:
                 f"max_bytes={block.max_bytes}; raise it, or lower keep_s"
             )
 
-    async def add(self, log: Log) -> bool:
+    async def add(self, log: StreamLog) -> bool:
         """Hold and list `log` in place of an earlier one. Return False if a rival has its name."""
         with self.lock:
             if self.closing or log.block.closed:
@@ -234,17 +234,17 @@ class Store:
                 await self.drop(each)
         return True
 
-    def _is_written_here(self, *logs: Log) -> bool:
+    def _is_written_here(self, *logs: StreamLog) -> bool:
         return all(log.origin == self.address and log.end is None for log in logs)
 
-    async def drop(self, log: Log) -> None:
+    async def drop(self, log: StreamLog) -> None:
         with self.lock:
             self._remove(log)
         log.bell.ring()
         if log.listing is not None:
             await log.listing.close()
 
-    def _remove(self, log: Log) -> None:
+    def _remove(self, log: StreamLog) -> None:
         log.dropped = True
         if self.logs.get(log.channel) is log:
             del self.logs[log.channel]

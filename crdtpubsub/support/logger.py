@@ -21,12 +21,12 @@ def print_error() -> None:
             traceback.print_exc()
 
 
-class _ThreadState(threading.local):
+class _LoggingState(threading.local):
     put: Callable[[logging.LogRecord], None] | None = None
     """Queues a record for the log thread of the node that runs in this thread."""
 
 
-thread_state: Final = _ThreadState()
+thread_state: Final = _LoggingState()
 
 
 class _QueueingLogger(logging.Logger):

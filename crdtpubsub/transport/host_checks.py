@@ -38,7 +38,7 @@ _KEEPALIVE: Final = (
 
 
 @mutable_dataclass
-class _Check:
+class _HostCheck:
     at: str  # the numeric endpoint
     connection: socket.socket | None = None
     dialled_at: float = -inf
@@ -52,7 +52,7 @@ class HostChecks:
 
     def __init__(self, selector: selectors.BaseSelector) -> None:
         self._selector = selector
-        self._checks: dict[str, _Check] = {}
+        self._checks: dict[str, _HostCheck] = {}
         self._retry_at = -inf
 
     def listening(self) -> list[str]:
@@ -65,7 +65,7 @@ class HostChecks:
             self._hang_up(checks.pop(endpoint))
         for endpoint, at in wanted.items():
             if (check := checks.get(endpoint)) is None:
-                self._dial(checks.setdefault(endpoint, _Check(at)))
+                self._dial(checks.setdefault(endpoint, _HostCheck(at)))
             elif check.connecting and now - check.dialled_at >= CONNECT_S:
                 self._hang_up(check)
             elif not check.listening:
@@ -79,7 +79,7 @@ class HostChecks:
     def close(self) -> None:
         self.update({})
 
-    def _dial(self, check: _Check) -> None:
+    def _dial(self, check: _HostCheck) -> None:
         check.dialled_at = monotonic()
         if (found := address_of(check.at)) is None:
             return
@@ -98,7 +98,7 @@ class HostChecks:
             self._hang_up(check)
             check.listening = is_backlog_full(address, code)
 
-    def _on_writable(self, check: _Check, connection: socket.socket) -> None:
+    def _on_writable(self, check: _HostCheck, connection: socket.socket) -> None:
         failed = connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         if failed or is_self_connected(connection):
             self._hang_up(check)
@@ -109,7 +109,7 @@ class HostChecks:
         self._selector.unregister(connection)
         self._wait(check, selectors.EVENT_READ, self._on_readable)
 
-    def _on_readable(self, check: _Check, connection: socket.socket) -> None:
+    def _on_readable(self, check: _HostCheck, connection: socket.socket) -> None:
         if connection.recv(4096):
             check.greeted = True
             return
@@ -121,7 +121,7 @@ class HostChecks:
             self._dial(check)
 
     def _wait(
-        self, check: _Check, events: int, then: Callable[[_Check, socket.socket], None]
+        self, check: _HostCheck, events: int, then: Callable[[_HostCheck, socket.socket], None]
     ) -> None:
         connection = check.connection
         assert connection is not None
@@ -136,7 +136,7 @@ class HostChecks:
 
         self._selector.register(connection, events, handle)
 
-    def _hang_up(self, check: _Check) -> None:
+    def _hang_up(self, check: _HostCheck) -> None:
         connection, check.connection = check.connection, None
         check.connecting = check.greeted = check.listening = False
         if connection is not None:

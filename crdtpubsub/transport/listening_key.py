@@ -14,7 +14,7 @@ import zmq
 
 from crdtpubsub.concurrency.native import sleep
 from crdtpubsub.system import monotonic
-from crdtpubsub.transport.link import HANDSHAKE_SUCCEEDED, Link, monitor_events
+from crdtpubsub.transport.link import HANDSHAKE_SUCCEEDED, DialledSocket, monitor_events
 from crdtpubsub.transport.options import check_room_to_start
 from crdtpubsub.transport.security import CurveSecurity
 
@@ -51,7 +51,7 @@ def choose_listening_key(
         return
     check_room_to_start()
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    links: list[tuple[int, Link]] = []
+    links: list[tuple[int, DialledSocket]] = []
     dialled: set[str] = set()
     until_s, answered = monotonic() + WAIT_S, False
     try:
@@ -76,15 +76,15 @@ def choose_listening_key(
 
 def _dial(
     context: zmq.Context[zmq.Socket[bytes]], security: CurveSecurity, endpoint: str
-) -> Iterator[tuple[int, Link]]:
+) -> Iterator[tuple[int, DialledSocket]]:
     """Dial with the first key of either reading."""
     for key in (0, security.meant):
-        link = Link(endpoint, endpoint)
+        link = DialledSocket(endpoint, endpoint)
         with contextlib.suppress(zmq.ZMQError):  # the node reports a bad endpoint later
             link.dial(context, security, key)
             yield key, link
 
 
-def _handshake_succeeded(link: Link) -> bool:
+def _handshake_succeeded(link: DialledSocket) -> bool:
     """Return whether a handshake has succeeded since the last call."""
     return HANDSHAKE_SUCCEEDED in [event for event, _value in monitor_events(link.monitor)]

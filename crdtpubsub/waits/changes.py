@@ -11,7 +11,7 @@ from typing import Final
 from crdtpubsub.crdt.token import Token
 from crdtpubsub.delivery.dispatcher import Dispatcher
 from crdtpubsub.engine.engine import Engine
-from crdtpubsub.engine.membership.peers import Peer
+from crdtpubsub.engine.membership.peers import KnownPeer
 from crdtpubsub.engine.replication.queries import Query
 from crdtpubsub.errors import NotSeenError
 from crdtpubsub.waits.members import NODES, MemberWait
@@ -28,7 +28,7 @@ def _missing_here(engine: Engine, token: Token) -> Missing:
     return {} if engine.seen_tokens.seen(token) else {engine.me: (engine.info.name, NOT_HERE)}
 
 
-def _missing_peers(peers: list[Peer]) -> Missing:
+def _missing_peers(peers: list[KnownPeer]) -> Missing:
     return {x.node: (x.name, "not confirmed yet" if x.linked else NO_LINK) for x in peers}
 
 

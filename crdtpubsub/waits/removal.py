@@ -26,7 +26,7 @@ MemberName = tuple[NodeId, str, str]
 """A membership: its owner, channel and client."""
 
 
-class Removal:
+class RemovalCall:
     def __init__(
         self,
         dispatcher: Dispatcher,

@@ -9,7 +9,7 @@ from select import select
 import pytest
 
 from crdtpubsub import SyncNode
-from crdtpubsub.broker.connection import Connection
+from crdtpubsub.broker.connection import BrokerConnection
 from tests.broker.helpers import daily, with_mutual_tls
 from tests.broker.test_processes import program
 from tests.robustness.test_interrupts import SPARED
@@ -45,8 +45,8 @@ async def check_no_hand_over(monkeypatch, url, **options):
         return plain(self, argument)
 
     async with loop_receiving(url, **options) as (here, messages, lend):
-        for plain in (Connection.write, Connection.send_now, Connection.read):
-            monkeypatch.setattr(Connection, plain.__name__, lambda *x, f=plain: record(f, *x))
+        for plain in (BrokerConnection.write, BrokerConnection.send_now, BrokerConnection.read):
+            monkeypatch.setattr(BrokerConnection, plain.__name__, lambda *x, f=plain: record(f, *x))
         async with asyncio.timeout(WAIT_S):
             while threads != {name: {threading.get_ident()} for name in ("send_now", "read")}:
                 await lend()

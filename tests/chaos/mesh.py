@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from random import Random
 from typing import Final
 
-from crdtpubsub.cli.demo.proxy import Link, Proxy
+from crdtpubsub.cli.demo.proxy import ProxiedConnection, Proxy
 from tests.chaos.arena import Arena
 from tests.chaos.schedule import Way
 from tests.cluster.cluster import Process
@@ -30,9 +30,9 @@ class _Line(Proxy):
     def __init__(self, mesh: Mesh, name: str) -> None:
         super().__init__(mesh, name)
         self._mesh = mesh
-        self._half_closed: list[Link] = []
+        self._half_closed: list[ProxiedConnection] = []
 
-    async def pass_on(self, link: Link, data: bytes, *, inward: bool) -> bytes | None:
+    async def pass_on(self, link: ProxiedConnection, data: bytes, *, inward: bool) -> bytes | None:
         """Hold back what is cut, delay what is slow, swallow what was to end."""
         if not link.dialler:
             return data  # ZeroMQ's greeting: the dialling node is not known yet
@@ -45,7 +45,7 @@ class _Line(Proxy):
         await asyncio.sleep(self._mesh.delay_s(way, len(data)))
         return b"" if inward and link in self._half_closed else data
 
-    def reset_soon(self, link: Link) -> None:
+    def reset_soon(self, link: ProxiedConnection) -> None:
         """When this link is closed, both ends get a reset."""
         for end in link.writers:
             with contextlib.suppress(OSError):

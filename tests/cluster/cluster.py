@@ -26,7 +26,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import IO, Any, Final, Self
 
-from crdtpubsub.cli.demo.proxy import Network, Proxy
+from crdtpubsub.cli.demo.proxy import Proxy, ProxyNetwork
 from tests.support.forking import python
 from tests.support.ports import free_port
 
@@ -284,7 +284,7 @@ class Process:
         self.errors.close()
 
 
-class Cluster(Network):
+class Cluster(ProxyNetwork):
     """Processes by name. Whatever happens, none of them survives `async with`."""
 
     def __init__(self, *, flags: tuple[str, ...] = STRICT) -> None:

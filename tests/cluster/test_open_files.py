@@ -18,7 +18,7 @@ from typing import Final
 import pytest
 
 from crdtpubsub import Config, SyncNode
-from crdtpubsub.discovery import Rendezvous
+from crdtpubsub.discovery import LocalEntry
 from crdtpubsub.engine.effects import Connect, Redial
 from crdtpubsub.runtime.runtime import Runtime
 from crdtpubsub.transport import Connected, FrameIn, ZmqTransport, accept, options
@@ -202,14 +202,14 @@ def test_transport_without_free_files_keeps_its_links(
 
 def test_process_killed_without_free_files_leaves_nothing_behind() -> None:
     """Its socket has another name at that time."""
-    held = Rendezvous("default")
+    held = LocalEntry("default")
     held.prepare()
     path = Path(held.endpoint.removeprefix("ipc://"))
     for name in (path, f"{path}.kept"):
         with socket.socket(socket.AF_UNIX) as dead:
             dead.bind(str(name))
     Path(f"{path}.lock").write_text("held\n")
-    other = Rendezvous("default")
+    other = LocalEntry("default")
     assert other.others() == ()
     assert list(path.parent.iterdir()) == []
 

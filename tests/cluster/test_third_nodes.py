@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 
 from crdtpubsub import Config, Node, Scope
-from crdtpubsub.cli.demo.proxy import Network
+from crdtpubsub.cli.demo.proxy import ProxyNetwork
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S
 from tests.support.ports import free_port
@@ -22,7 +22,7 @@ CONFIG = Config(
 )
 
 
-class OneBrokenLink(Network):
+class OneBrokenLink(ProxyNetwork):
     broken = False
 
     def divided(self, one: str, other: str) -> bool:
@@ -30,7 +30,7 @@ class OneBrokenLink(Network):
 
 
 @asynccontextmanager
-async def mixed_scopes(network: Network, full: str = "third") -> AsyncIterator[list[Scope]]:
+async def mixed_scopes(network: ProxyNetwork, full: str = "third") -> AsyncIterator[list[Scope]]:
     """Open a scope on three nodes behind proxies; only the node `full` holds all members."""
     async with AsyncExitStack() as stack:
         stack.push_async_callback(network.close)

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, invariant, multiple, rule
 
 from crdtpubsub.crdt import admission, memberset
-from crdtpubsub.crdt.delta import Change, Delta, Extra
+from crdtpubsub.crdt.delta import Delta, Extra, OwnerChange
 from crdtpubsub.crdt.intervals import Ranges, contains, difference
 from crdtpubsub.crdt.memberset import MemberSet, Owner
 from crdtpubsub.names import DECLARATION, NodeId
@@ -123,7 +123,7 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
         seqs = {seq} if seq else set[int]()
         meaning = self.textbook[at].remove(at, seqs)
         self.ended |= {(at, seq) for seq in seqs}
-        self.watch(at, Change(at, removed=rows, touched=bool(seq)))
+        self.watch(at, OwnerChange(at, removed=rows, touched=bool(seq)))
         return Sent(real.delta(at, some.flatten(seqs)), meaning)
 
     @rule(target=messages, at=some.nodes, channel=some.channels)
@@ -236,7 +236,7 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
 
     # -------------------------------------------------------------- invariants
 
-    def watch(self, at: NodeId, change: Change) -> None:
+    def watch(self, at: NodeId, change: OwnerChange) -> None:
         """Apply `change` to a watcher that has built its view from changes alone."""
         seen = self.watched[at]
         assert change.touched or not change

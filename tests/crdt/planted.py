@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 from crdtpubsub.crdt import memberset as module
 from crdtpubsub.crdt import seq_index
-from crdtpubsub.crdt.delta import PLAIN, Change, Delta, Extra
+from crdtpubsub.crdt.delta import PLAIN, Delta, Extra, OwnerChange
 from crdtpubsub.crdt.intervals import Ranges, contains, from_seqs, intersection, pairs, union
 from crdtpubsub.crdt.memberset import MemberSet, Owner
 from crdtpubsub.names import NodeId
@@ -48,7 +48,9 @@ Patches = list[tuple[Any, str, Any]]
 def _context_ignored() -> Patches:
     right = MemberSet._merge_entries
 
-    def wrong(self: MemberSet, state: Owner, delta: Delta, ranges: Ranges, change: Change) -> None:
+    def wrong(
+        self: MemberSet, state: Owner, delta: Delta, ranges: Ranges, change: OwnerChange
+    ) -> None:
         live = from_seqs(state.seqs.within((1, 1 << 40)))
         seen, state.seen = state.seen, live
         try:
@@ -100,7 +102,7 @@ def _seen_too_early() -> Patches:
 
     def wrong(
         self: MemberSet, owner: NodeId, ranges: Ranges, listed: Mapping[int, int]
-    ) -> tuple[Change, Ranges, Ranges]:
+    ) -> tuple[OwnerChange, Ranges, Ranges]:
         result = right(self, owner, ranges, listed)
         if owner != self.me and self.holds(owner):
             state = self.add_owner(owner)
@@ -114,7 +116,9 @@ def _seen_too_early() -> Patches:
 def _seq_reused() -> Patches:
     right = MemberSet.join
 
-    def wrong(self: MemberSet, channel: str, client: str, **extra: Any) -> tuple[Change, Ranges]:
+    def wrong(
+        self: MemberSet, channel: str, client: str, **extra: Any
+    ) -> tuple[OwnerChange, Ranges]:
         state = self.add_owner(self.me)
         if self._next > 1 and state.seqs.get(self._next - 1) is None:
             self._next -= 1
@@ -128,7 +132,7 @@ def _removal_by_key() -> Patches:
     right = MemberSet.merge
     keys: dict[tuple[NodeId, int], tuple[str, str]] = {}
 
-    def wrong(self: MemberSet, delta: Delta) -> Change:
+    def wrong(self: MemberSet, delta: Delta) -> OwnerChange:
         for channel, clients in delta.entries.items():
             for client, seq in clients.items():
                 keys[delta.owner, seq] = (channel, client)
@@ -146,9 +150,9 @@ def _removal_by_key() -> Patches:
 
 @planted("a removal ends dots that were never observed")
 def _unobserved() -> Patches:
-    def wrong(self: MemberSet, owner: NodeId, ranges: Ranges) -> tuple[Change, Ranges]:
+    def wrong(self: MemberSet, owner: NodeId, ranges: Ranges) -> tuple[OwnerChange, Ranges]:
         if not self.holds(owner):
-            return Change(owner), ()
+            return OwnerChange(owner), ()
         ranges = intersection(ranges, (1, self._next if owner == self.me else 12))
         return self.merge(Delta(owner, ranges, {})), ranges
 
@@ -172,7 +176,7 @@ def _live_ends_too_much() -> Patches:
 
     def wrong(
         self: MemberSet, owner: NodeId, ranges: Ranges, listed: Mapping[int, int]
-    ) -> tuple[Change, Ranges, Ranges]:
+    ) -> tuple[OwnerChange, Ranges, Ranges]:
         return right(self, owner, union(ranges, self.seen(owner)), listed)
 
     return [(MemberSet, "merge_live", wrong)]
@@ -193,7 +197,7 @@ def _version_ignored() -> Patches:
 def _last_wins() -> Patches:
     right = MemberSet.merge
 
-    def wrong(self: MemberSet, delta: Delta) -> Change:
+    def wrong(self: MemberSet, delta: Delta) -> OwnerChange:
         change = right(self, delta)
         if self.holds(delta.owner) and delta.owner != self.me:
             state = self.add_owner(delta.owner)
@@ -212,7 +216,7 @@ def _last_wins() -> Patches:
 def _update_is_new() -> Patches:
     def wrong(
         self: MemberSet, state: Owner, channel: str, client: str, seq: int, *extra: Any
-    ) -> tuple[Change, Ranges]:
+    ) -> tuple[OwnerChange, Ranges]:
         group, meta = extra
         change, ranges = self.remove(self.me, (seq, seq + 1))
         joined, fresh = self.join(channel, client, group=group, meta=meta)
@@ -226,7 +230,9 @@ def _update_is_new() -> Patches:
 def _smaller_stays() -> Patches:
     right = MemberSet._merge_entries
 
-    def wrong(self: MemberSet, state: Owner, delta: Delta, ranges: Ranges, change: Change) -> None:
+    def wrong(
+        self: MemberSet, state: Owner, delta: Delta, ranges: Ranges, change: OwnerChange
+    ) -> None:
         kept = {
             channel: {
                 c: b for c, b in clients.items() if state.channels.get(channel, {}).get(c, b) >= b

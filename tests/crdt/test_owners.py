@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from crdtpubsub.crdt.delta import Delta
-from crdtpubsub.crdt.memberset import Claimed, MemberSet
+from crdtpubsub.crdt.memberset import MemberSet, SeqsClaimed
 from crdtpubsub.names import DECLARATION
 from tests.crdt.strategies import (
     A,
@@ -25,7 +25,7 @@ def test_only_the_owner_adds_its_members() -> None:
     mine = MemberSet(A)
     mine.join("x", "u", meta=b"1")
     before = canonical(mine)
-    with pytest.raises(Claimed):
+    with pytest.raises(SeqsClaimed):
         mine.merge(Delta(A, (1, 3), {"x": {"u": 1}}))
     mine.merge(Delta(A, (1, 2), {"x": {"u": 1}}, {1: (9, "g", b"forged")}))
     mine.merge(Delta(A, (), {}))

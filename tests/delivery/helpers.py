@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from crdtpubsub.delivery.buffers.budget import Budget
-from crdtpubsub.delivery.buffers.entry import MESSAGES, Entry
+from crdtpubsub.delivery.buffers.entry import MESSAGES, QueueEntry
 from crdtpubsub.delivery.buffers.outbox import Outbox
 from crdtpubsub.delivery.buffers.streams import SendCounters
 from crdtpubsub.names import NodeId
 
 
-def publication(record: bytes) -> Entry:
-    return Entry(record, MESSAGES, messages=1, publications=1)
+def publication(record: bytes) -> QueueEntry:
+    return QueueEntry(record, MESSAGES, messages=1, publications=1)
 
 
-def gossip(record: bytes) -> Entry:
-    return Entry(record)
+def gossip(record: bytes) -> QueueEntry:
+    return QueueEntry(record)
 
 
 def send_counters() -> SendCounters:

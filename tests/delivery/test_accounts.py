@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crdtpubsub.delivery.buffers.entry import MESSAGES, Entry
+from crdtpubsub.delivery.buffers.entry import MESSAGES, QueueEntry
 from crdtpubsub.delivery.buffers.outbox import Outbox
 from crdtpubsub.delivery.buffers.streams import SendCounters
 from crdtpubsub.engine import effects as ef
@@ -52,7 +52,7 @@ class Pair:
     gaps: int = 0
 
     def put(self) -> None:
-        taken = self.outbox.put(Entry(b"publication", MESSAGES, messages=1, publications=1))
+        taken = self.outbox.put(QueueEntry(b"publication", MESSAGES, messages=1, publications=1))
         self.queued += taken
         self.refused += not taken
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from crdtpubsub.delivery.buffers.batch import BATCH_BYTES_MAX
-from crdtpubsub.delivery.buffers.entry import LEGACY, MESSAGES, Entry, publications_in
+from crdtpubsub.delivery.buffers.entry import LEGACY, MESSAGES, QueueEntry, publications_in
 from crdtpubsub.delivery.buffers.outbox import (
     URGENT_BYTES_MAX,
     URGENT_MAX,
@@ -173,7 +173,7 @@ def test_urgent_records_are_bounded_and_counted() -> None:
 def test_drain_does_not_count_confirmed_messages_as_publications() -> None:
     """They have their own acknowledgement; `DrainError` would name them twice."""
     box = outbox()
-    box.put(Entry(b"asked", LEGACY))
+    box.put(QueueEntry(b"asked", LEGACY))
     assert (box.has_messages, publications_in(box.unacknowledged())) == (False, 0)
     box.put(publication(b"said"))
     assert (box.has_messages, publications_in(box.unacknowledged())) == (True, 1)
@@ -187,7 +187,7 @@ def test_batch_is_sent_whole_when_the_window_is_large() -> None:
     box.window.bytes = 2 * MIB
     assert box.batch_bytes(64 * 1024) == BATCH_BYTES_MAX
     box.put(publication(b"before"))
-    batch = Entry(record, MESSAGES, messages=30, publications=30)
+    batch = QueueEntry(record, MESSAGES, messages=30, publications=30)
     box.add(batch)
     box.add(batch)  # an interrupt came after the first time
     assert (box.queued_bytes, publications_in(box.unacknowledged())) == (6 + len(record), 31)
@@ -207,7 +207,7 @@ def test_batch_is_cut_when_the_link_is_slow() -> None:
     """The messages queued when the link breaks are counted one by one."""
     box = outbox()
     assert box.batch_bytes(64 * 1024) == WINDOW_MIN_BYTES // 2
-    box.add(Entry(bytes(3 * WINDOW_MIN_BYTES // 4), MESSAGES, messages=30, publications=30))
+    box.add(QueueEntry(bytes(3 * WINDOW_MIN_BYTES // 4), MESSAGES, messages=30, publications=30))
     drawn = box.next_frame(64 * 1024, 0.0)
     assert drawn is not None
     assert sum(map(len, drawn[1])) < WINDOW_MIN_BYTES // 2 + 30
@@ -227,11 +227,11 @@ def test_waiting_time_is_sent_once_for_messages_of_one_age() -> None:
     for node_id, ages in ((PEER, [b"age"]), (NodeId("03" * 16), [])):
         box = unbound_outbox(MIB, MIB, age=age)
         box.bind(node_id)
-        box.put(Entry(b"new", MESSAGES, 1.0, 0, 1, 1))
+        box.put(QueueEntry(b"new", MESSAGES, 1.0, 0, 1, 1))
         assert box.next_frame(MIB, 1.001) == (node_id, [b"new"], 0, 0)
         assert not encoded
         for record, since in ((b"a", 2.0), (b"b", 2.0), (b"c", 5.0)):
-            box.put(Entry(record, MESSAGES, since, 0, 1, 1))
+            box.put(QueueEntry(record, MESSAGES, since, 0, 1, 1))
         box.put(gossip(b"gossip"))
         drawn = box.next_frame(MIB, 5.0)
         assert drawn == (node_id, [*ages, b"a", b"b", *ages, b"c", b"gossip"], 1, 0)
@@ -243,9 +243,9 @@ def test_waiting_time_is_sent_once_for_messages_of_one_age() -> None:
 def test_expired_messages_leave_no_trace() -> None:
     box = unbound_outbox(MIB, MIB)
     box.bind(PEER)
-    box.put(Entry(b"old", MESSAGES, 1.0, 1000, 1, 1))
-    box.put(Entry(b"asked", LEGACY, 1.0, 1000))
-    box.put(Entry(b"kept", MESSAGES, 1.0, 0, 1, 1))
+    box.put(QueueEntry(b"old", MESSAGES, 1.0, 1000, 1, 1))
+    box.put(QueueEntry(b"asked", LEGACY, 1.0, 1000))
+    box.put(QueueEntry(b"kept", MESSAGES, 1.0, 0, 1, 1))
     assert publications_in(box.unacknowledged()) == 2
     assert box.next_frame(MIB, 2.5) == (PEER, [b"kept"], 0, 0)
     assert (publications_in(box.unacknowledged()), box.sent.expired) == (1, 1)

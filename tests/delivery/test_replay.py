@@ -4,14 +4,20 @@ from __future__ import annotations
 
 from math import inf
 
-from crdtpubsub.delivery.buffers.entry import MESSAGES, Audience, Entry, Unrouted, publications_in
+from crdtpubsub.delivery.buffers.entry import (
+    MESSAGES,
+    Audience,
+    QueueEntry,
+    Unrouted,
+    publications_in,
+)
 from crdtpubsub.delivery.buffers.replay import ReplayLog
 from tests.engine.helpers import OTHER, PEER
 
 
 def logged(record, scope="chat", since=0.0, count=1, owner=None):
     return Unrouted(
-        Entry(record, MESSAGES, since, 0, count, count), Audience(scope, "", owner=owner)
+        QueueEntry(record, MESSAGES, since, 0, count, count), Audience(scope, "", owner=owner)
     )
 
 

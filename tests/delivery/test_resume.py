@@ -10,7 +10,7 @@ import pytest
 
 from crdtpubsub.config import Config
 from crdtpubsub.delivery.buffers.budget import ENTRY_BYTES
-from crdtpubsub.delivery.buffers.entry import MESSAGES, Entry
+from crdtpubsub.delivery.buffers.entry import MESSAGES, QueueEntry
 from crdtpubsub.delivery.buffers.held import Held
 from crdtpubsub.delivery.buffers.outbox import RESENDS_MAX
 from crdtpubsub.wire.assembly import Assemblies
@@ -210,7 +210,7 @@ def test_idle_queues_yield_their_memory_to_a_live_peer(stalled: bool, shared: bo
 
 def test_interrupted_add_to_a_held_queue_can_be_repeated() -> None:
     sent, budget = send_counters(), Publisher(Config()).sender.spare
-    held, entry = Held(sent.stream(ME), sent, budget), Entry(b"record", MESSAGES, 0.0, 0, 2, 2)
+    held, entry = Held(sent.stream(ME), sent, budget), QueueEntry(b"record", MESSAGES, 0.0, 0, 2, 2)
     held.add(entry)
     held.add(entry)
     assert (held.publications, held.bytes, budget.bytes) == (2, 6, 6 + ENTRY_BYTES)

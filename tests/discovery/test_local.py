@@ -20,7 +20,7 @@ import pytest
 
 from crdtpubsub import Config, ConfigError, Node
 from crdtpubsub.discovery import RUNTIME_DIR, local
-from crdtpubsub.discovery.local import Rendezvous
+from crdtpubsub.discovery.local import LocalEntry
 from crdtpubsub.system import IPC_PATH_BYTES_MAX as PATH_BYTES_MAX
 from crdtpubsub.transport import ZmqTransport, is_endpoint
 from crdtpubsub.transport.ipc import PathLock
@@ -233,7 +233,7 @@ async def test_first_message_after_a_restart_of_the_runtime_directory_arrives(
         try:
             assert (await jobs.get(timeout=WAIT_S)).data == "first"
             assert [peer.node for peer in await web.met(timeout=WAIT_S)] == [worker.id]
-            assert Rendezvous("another").other_clusters() == ["default"]
+            assert LocalEntry("another").other_clusters() == ["default"]
         finally:
             await web.close()
 
@@ -243,7 +243,7 @@ def test_node_is_expected_between_closing_its_deleted_socket_and_listening_again
 ) -> None:
     """Then only its restored lock file shows that it runs."""
     monkeypatch.setattr(local, "RESTORE_WAIT_S", 1000)
-    web, worker = Rendezvous("default"), Rendezvous("default")
+    web, worker = LocalEntry("default"), LocalEntry("default")
     web.prepare()
     path = Path(worker.endpoint.removeprefix("ipc://"))
     lock = PathLock(worker.endpoint, str(path))
@@ -262,7 +262,7 @@ def test_lock_file_of_a_killed_node_is_not_waited_for(
 ) -> None:
     """It was killed before it listened, or after it had removed its socket."""
     monkeypatch.setattr(local, "RESTORE_WAIT_S", 1000)
-    web, killed = Rendezvous("default"), Rendezvous("default")
+    web, killed = LocalEntry("default"), LocalEntry("default")
     web.prepare()
     Path(killed.endpoint.removeprefix("ipc://") + ".lock").write_bytes(content)
     web.announce(web.endpoint)
@@ -272,19 +272,19 @@ def test_lock_file_of_a_killed_node_is_not_waited_for(
 
 @async_test
 async def test_other_running_clusters_are_named() -> None:
-    assert Rendezvous("default").other_clusters() == []
+    assert LocalEntry("default").other_clusters() == []
     async with Node(cluster="shop"), Node(cluster="größe") as node, Node():
-        assert Rendezvous("shop").other_clusters() == ["default", "größe"]
+        assert LocalEntry("shop").other_clusters() == ["default", "größe"]
         lock = Path(node.endpoint.removeprefix("ipc://") + ".lock")
         lock.write_text("held\n")  # as earlier releases do
-        assert Rendezvous("default").other_clusters() == [lock.parent.name, "shop"]
+        assert LocalEntry("default").other_clusters() == [lock.parent.name, "shop"]
         shutil.rmtree(lock.parent)
 
         async def named() -> bool:
-            return Rendezvous("default").other_clusters() == ["größe", "shop"]
+            return LocalEntry("default").other_clusters() == ["größe", "shop"]
 
         await until(named)
-    assert Rendezvous("default").other_clusters() == []
+    assert LocalEntry("default").other_clusters() == []
 
 
 @async_test
@@ -332,7 +332,7 @@ async def test_relative_ipc_path_is_the_same_from_every_directory(
 @async_test
 async def test_leftovers_of_dead_clusters_are_removed() -> None:
     async with Node(cluster="lives") as alive:
-        gone = Rendezvous("gone")
+        gone = LocalEntry("gone")
         gone.prepare()
         path = Path(gone.endpoint.removeprefix("ipc://"))
         with socket.socket(socket.AF_UNIX) as killed:
@@ -340,14 +340,14 @@ async def test_leftovers_of_dead_clusters_are_removed() -> None:
         Path(f"{path}.lock").touch()
         async with Node():
             assert not path.parent.exists()
-        assert Rendezvous("lives").others() == (alive.endpoint,)
+        assert LocalEntry("lives").others() == (alive.endpoint,)
 
 
 @async_test
 async def test_a_node_starts_while_another_one_removes_its_empty_directory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    leaving, mkdir = Rendezvous("default"), Path.mkdir
+    leaving, mkdir = LocalEntry("default"), Path.mkdir
     leaving.prepare()
     removed: list[Path] = []
 
@@ -374,7 +374,7 @@ async def linked(*nodes: Node) -> None:
 
 def test_forked_child_does_not_keep_the_lock_of_its_parent() -> None:
     """A lock belongs to an open file, which a child shares: it would outlive a killed parent."""
-    local = Rendezvous("default")
+    local = LocalEntry("default")
     local.prepare()
     path = local._directory / "0123.sock"
     lock = PathLock(f"ipc://{path}", str(path))
@@ -402,7 +402,7 @@ def test_non_private_directory_is_rejected() -> None:
 
     def refused(why: str) -> None:
         with pytest.raises(ConfigError, match=why) as caught:
-            Rendezvous("default").prepare()
+            LocalEntry("default").prepare()
         assert "set XDG_RUNTIME_DIR" in str(caught.value)
 
     base = here / "crdtpubsub"
@@ -417,7 +417,7 @@ def test_non_private_directory_is_rejected() -> None:
     base.mkdir(mode=0o755)
     refused("chmod 700")
     base.chmod(0o700)
-    inner = Rendezvous("default")
+    inner = LocalEntry("default")
     inner._directory.symlink_to(elsewhere)
     refused("symbolic link")
     inner._directory.unlink()
@@ -425,7 +425,7 @@ def test_non_private_directory_is_rejected() -> None:
         os.chown(base, 61_000, -1)
         refused("belongs to user 61000")
         os.chown(base, 0, -1)
-    Rendezvous("default").prepare()
+    LocalEntry("default").prepare()
 
 
 def test_unusable_runtime_directory_is_skipped(
@@ -434,9 +434,9 @@ def test_unusable_runtime_directory_is_skipped(
     in_tmp = Path(f"/tmp/crdtpubsub-{os.geteuid()}")
     for unusable in ("", "relative", str(tmp_path / "not-there")):
         monkeypatch.setenv("XDG_RUNTIME_DIR", unusable)
-        assert Rendezvous("default").base == in_tmp
+        assert LocalEntry("default").base == in_tmp
     monkeypatch.delenv("XDG_RUNTIME_DIR")
-    assert Rendezvous("default").base == in_tmp
+    assert LocalEntry("default").base == in_tmp
 
 
 @pytest.mark.parametrize("mode", [0o777, 0o770, 0o720])
@@ -444,9 +444,9 @@ def test_runtime_directory_writable_by_others_is_skipped(mode: int) -> None:
     """WSL2 creates such directories. All processes of the user then meet in another one."""
     here, in_tmp = Path(os.environ["XDG_RUNTIME_DIR"]), Path(f"/tmp/crdtpubsub-{os.geteuid()}")
     here.chmod(mode)
-    assert Rendezvous("default").base == in_tmp
+    assert LocalEntry("default").base == in_tmp
     here.chmod(mode | stat.S_ISVTX)  # nobody may rename what is another's
-    assert Rendezvous("default").base == here / "crdtpubsub"
+    assert LocalEntry("default").base == here / "crdtpubsub"
 
 
 def test_unwritable_runtime_directory_is_skipped(
@@ -454,9 +454,9 @@ def test_unwritable_runtime_directory_is_skipped(
 ) -> None:
     here, in_tmp = Path(os.environ["XDG_RUNTIME_DIR"]), Path(f"/tmp/crdtpubsub-{os.geteuid()}")
     monkeypatch.setattr(os, "access", lambda path, *_, **__: Path(path) != here)  # root may
-    assert Rendezvous("default").base == in_tmp
+    assert LocalEntry("default").base == in_tmp
     (here / "crdtpubsub").mkdir(mode=0o700)  # where nodes of before have met, others find them
-    assert Rendezvous("default").base == here / "crdtpubsub"
+    assert LocalEntry("default").base == here / "crdtpubsub"
 
 
 @async_test
@@ -508,13 +508,13 @@ def test_a_path_too_long_for_a_socket_is_refused(
     long.mkdir()
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(long))
     with pytest.raises(ConfigError, match=f"{PATH_BYTES_MAX} bytes"):
-        Rendezvous("default")
+        LocalEntry("default")
     assert is_endpoint("ipc://" + "x" * PATH_BYTES_MAX)
     assert not is_endpoint("ipc://" + "x" * (PATH_BYTES_MAX + 1))
 
 
 def test_leftovers_of_an_interrupted_start_are_removed_later() -> None:
-    local = Rendezvous("default")
+    local = LocalEntry("default")
     local.prepare()
     left = local._directory / "0123.sock.lock"
     left.touch()
@@ -529,14 +529,14 @@ def test_socket_without_its_lock_file_is_kept_if_it_answers() -> None:
     async def main() -> None:
         async with Node() as node:
             Path(node.endpoint.removeprefix("ipc://") + ".lock").unlink()
-            assert Rendezvous("default").others() == (node.endpoint,)
+            assert LocalEntry("default").others() == (node.endpoint,)
 
     asyncio.run(main())
 
 
 def test_node_that_is_about_to_take_its_lock_is_not_removed() -> None:
     """Between the two steps of making a lock the file exists, and nobody holds it."""
-    place = Rendezvous("default")
+    place = LocalEntry("default")
     place.prepare()
     path = Path(place.endpoint.removeprefix("ipc://"))
     with socket.socket(socket.AF_UNIX) as node:
@@ -544,9 +544,9 @@ def test_node_that_is_about_to_take_its_lock_is_not_removed() -> None:
         node.listen()
         lock = Path(f"{path}.lock")
         lock.touch()
-        assert Rendezvous("default").others() == (place.endpoint,)
+        assert LocalEntry("default").others() == (place.endpoint,)
         assert lock.exists()
-    assert Rendezvous("default").others() == ()
+    assert LocalEntry("default").others() == ()
     assert not path.exists()
     assert not lock.exists()
 

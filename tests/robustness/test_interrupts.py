@@ -21,7 +21,7 @@ from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.runtime.clients.mailbox import Mailbox
 from crdtpubsub.runtime.clients.member_cache import MemberCaches
 from crdtpubsub.runtime.core import Core
-from crdtpubsub.waits.removal import Removal
+from crdtpubsub.waits.removal import RemovalCall
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of, engine_of, mailbox_of, replication_of, views_of
 from tests.support.interrupts import interrupted
@@ -258,7 +258,7 @@ async def test_interrupt_anywhere_in_a_removal_that_waits_keeps_its_place() -> N
         stage, runtime = Stage(node, other), node._runtime
 
         def begin() -> None:
-            removal = Removal(runtime.dispatcher, DEFAULT_SCOPE, [(other.id, "room", "theirs")])
+            removal = RemovalCall(runtime.dispatcher, DEFAULT_SCOPE, [(other.id, "room", "theirs")])
             with closing(removal.steps()) as steps:
                 runtime.resume(steps)
 

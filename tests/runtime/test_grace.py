@@ -272,7 +272,7 @@ async def test_many_members_leave_in_slices_and_in_one_change(
     clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     many = 100_000 if NIGHTLY else 4 * SLICE
-    touched, steps, slot, drop = [0], [0], grace._slot, grace._Roster._drop
+    touched, steps, slot, drop = [0], [0], grace._slot, grace._ListedMembers._drop
 
     def counted(function: Any) -> Any:
         def call(*arguments: Any) -> Any:
@@ -290,7 +290,7 @@ async def test_many_members_leave_in_slices_and_in_one_change(
                 return item
 
     monkeypatch.setattr(grace, "_slot", counted(slot))
-    monkeypatch.setattr(grace._Roster, "_drop", counted(drop))
+    monkeypatch.setattr(grace._ListedMembers, "_drop", counted(drop))
     async with nodes(1) as (node,):
         await node.join_many(("room", node.client(max_pending=0)) for _ in range(many))
         reader = reader_of(node.watch("room", grace_s=GRACE_S))

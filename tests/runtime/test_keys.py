@@ -11,7 +11,7 @@ from time import monotonic, sleep
 import pytest
 
 from crdtpubsub import ClosedError, Node, Outcome, QueueFullError, UnreachableError
-from crdtpubsub.cli.demo.proxy import Network
+from crdtpubsub.cli.demo.proxy import ProxyNetwork
 from crdtpubsub.engine.membership.holds import Holds
 from crdtpubsub.engine.sharding.follows import Followers
 from tests.api.adapters import scope_of, scopes
@@ -30,7 +30,7 @@ BIND = "tcp://127.0.0.1:*"
 @pytest.mark.slow
 @async_test
 async def test_owner_without_a_link_keeps_its_keys_until_it_is_down() -> None:
-    network = Network()
+    network = ProxyNetwork()
     made: list[Node] = []
     try:
         for name in "ab":

@@ -23,7 +23,7 @@ from crdtpubsub.runtime.core import Core
 from crdtpubsub.runtime.io import driver
 from crdtpubsub.runtime.operations.delivery import offer
 from crdtpubsub.runtime.operations.replies import Replies
-from crdtpubsub.runtime.operations.requests import Requests
+from crdtpubsub.runtime.operations.requests import RequestOperations
 from crdtpubsub.wire.messages import Row
 from tests.support.coroutines import async_test
 from tests.support.internals import open_questions
@@ -71,7 +71,7 @@ def treat_departure_as_refusal(patch: pytest.MonkeyPatch) -> None:
 
 
 def leak_pending_requests(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Requests, "forget", lambda *_: None)
+    patch.setattr(RequestOperations, "forget", lambda *_: None)
 
 
 def allow_a_second_reply(patch: pytest.MonkeyPatch) -> None:
@@ -85,13 +85,13 @@ def allow_a_second_reply(patch: pytest.MonkeyPatch) -> None:
 
 
 def retry_refusing_members(patch: pytest.MonkeyPatch) -> None:
-    plain = Requests.ask
+    plain = RequestOperations.ask
 
-    def ask(self: Requests, *args: object) -> int | None:
+    def ask(self: RequestOperations, *args: object) -> int | None:
         pending, outgoing, _, timeout_s = args
         return plain(self, pending, outgoing, (), timeout_s)
 
-    patch.setattr(Requests, "ask", ask)
+    patch.setattr(RequestOperations, "ask", ask)
 
 
 def deliver_to_the_whole_group(patch: pytest.MonkeyPatch) -> None:

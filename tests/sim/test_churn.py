@@ -25,7 +25,7 @@ from crdtpubsub.waits.changes import seen_by_all
 from crdtpubsub.waits.digests import CatchUp, Convergence
 from crdtpubsub.waits.members import LIST, MemberWait
 from crdtpubsub.waits.remote_join import RemoteJoin
-from crdtpubsub.waits.removal import Removal
+from crdtpubsub.waits.removal import RemovalCall
 from tests.conftest import NIGHTLY, scaled
 from tests.sim.helpers import first_seeds
 from tests.sim.pinned import cases
@@ -127,7 +127,7 @@ class Site:
         room = f"room-{next(self.numbers)}"
         user = self.join(owner, room)
         self.world.run_for(0.2)
-        removal = Removal(remover.dispatcher, SCOPE, room)
+        removal = RemovalCall(remover.dispatcher, SCOPE, room)
         self.wait(remover, removal.steps(), "del_channel")
         owner.feed(methodcaller("join", SCOPE, room, user))
         self.world.run_for(0.3)
@@ -225,7 +225,7 @@ def changes_stay_in_the_ledger(patch):
 
 
 def removal_returns_before_its_owner_has_it(patch):
-    patch.setattr(Removal, "_is_confirmed", lambda _: True)
+    patch.setattr(RemovalCall, "_is_confirmed", lambda _: True)
 
 
 def remote_join_needs_to_see_the_member(patch):

@@ -13,7 +13,7 @@ import pytest
 from crdtpubsub.config import Config
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.sim import CutMode
-from crdtpubsub.sim.process import CLUSTER, Link
+from crdtpubsub.sim.process import CLUSTER, SimulatedLink
 from crdtpubsub.wire.decode import Decoder, frame_of
 from crdtpubsub.wire.messages import Addressed, Batch, Frame
 from tests.conftest import NIGHTLY, scaled
@@ -85,7 +85,7 @@ class TappedWorld(ReleaseWorld):
         self.frames: list[bytes] = []
         super().__init__(release, 1, nodes, config=config)
 
-    def send(self, link: Link, data: bytes) -> None:
+    def send(self, link: SimulatedLink, data: bytes) -> None:
         if link.owner.index == 0:
             self.frames.append(data)
         super().send(link, data)

@@ -13,7 +13,7 @@ from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim import Weather, World
 from crdtpubsub.sim.checks import Violation
-from crdtpubsub.sim.process import CLUSTER, Link
+from crdtpubsub.sim.process import CLUSTER, SimulatedLink
 from crdtpubsub.wire.decode import Decoder
 from crdtpubsub.wire.encode import Encoder, frame
 from crdtpubsub.wire.messages import Deltas, Header, Hello, Message, NodeInfo, NodeInfos
@@ -201,7 +201,7 @@ def test_replayed_frames_change_nothing() -> None:
     kept: list[tuple[int, bytes]] = []
     plain = world.send
 
-    def send(link: Link, data: bytes) -> None:
+    def send(link: SimulatedLink, data: bytes) -> None:
         assert link.peer is not None
         kept.append((link.peer.index, data))
         plain(link, data)
@@ -260,7 +260,7 @@ def test_damaged_frames_are_dropped_and_counted() -> None:
     kept: list[bytes] = []
     plain = world.send
 
-    def send(link: Link, data: bytes) -> None:
+    def send(link: SimulatedLink, data: bytes) -> None:
         kept.append(data)
         plain(link, data)
 

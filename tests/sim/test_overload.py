@@ -9,7 +9,7 @@ from crdtpubsub.engine.membership import clock, liveness
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.detector import Detector
 from crdtpubsub.engine.membership.liveness import Liveness
-from crdtpubsub.engine.membership.peers import Peer, PeerEvent, PeerState
+from crdtpubsub.engine.membership.peers import KnownPeer, PeerEvent, PeerState
 from crdtpubsub.engine.membership.rumours import opinion_of
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.sim import Violation, Weather, World
@@ -54,7 +54,7 @@ def plant_the_old_detector(patch: pytest.MonkeyPatch) -> None:
         for node_id in self._cluster.up() if paused_s > 2.5 else ():
             move(self._cluster, self._cluster.peers[node_id], PeerEvent.REFUSED_TWICE, now)
 
-    def broadcast(self: Cluster, peer: Peer, sign: PeerEvent, now: float) -> None:
+    def broadcast(self: Cluster, peer: KnownPeer, sign: PeerEvent, now: float) -> None:
         before = peer.state
         move(self, peer, sign, now)
         if peer.state is not before and peer.state in (PeerState.SUSPECT, PeerState.DOWN):
@@ -73,7 +73,7 @@ def plant_the_old_detector(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Liveness, "_raise_incarnation", lambda self: self._cluster.raise_incarnation())
     patch.setattr(Cluster, "transition", broadcast)
     patch.setattr(Engine, "_heard", lambda *_: None)
-    patch.setattr(Peer, "may_probe", lambda self, *_: self.linked)
+    patch.setattr(KnownPeer, "may_probe", lambda self, *_: self.linked)
     patch.setattr(Detector, "is_late", lambda *_: False)
     patch.setattr(Detector, "answered", lambda s, *a: s.in_flight(a[1]) and answered(s, *a))
     patch.setattr("crdtpubsub.sim.checks.Suspicions.changed", lambda *_: None)  # fails first

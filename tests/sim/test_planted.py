@@ -14,14 +14,14 @@ import pytest
 
 from crdtpubsub.config import Config
 from crdtpubsub.crdt import admission, memberset
-from crdtpubsub.crdt.delta import Change, Delta
+from crdtpubsub.crdt.delta import Delta, OwnerChange
 from crdtpubsub.crdt.intervals import Ranges, top, union
 from crdtpubsub.crdt.memberset import MemberSet, Owner
 from crdtpubsub.engine.membership import admission as admitting
 from crdtpubsub.engine.membership import unverified
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.liveness import Liveness
-from crdtpubsub.engine.membership.peers import Peer, PeerEvent
+from crdtpubsub.engine.membership.peers import KnownPeer, PeerEvent
 from crdtpubsub.engine.replication import pushes
 from crdtpubsub.engine.replication.antientropy import AntiEntropy
 from crdtpubsub.engine.replication.repairs import Repairs
@@ -75,7 +75,7 @@ def seen_before_the_entries_are_in(patch: pytest.MonkeyPatch) -> None:
 def unobserved_dots_removed(patch: pytest.MonkeyPatch) -> None:
     plain = MemberSet.remove
 
-    def remove(self: MemberSet, owner: NodeId, ranges: Ranges) -> tuple[Change, Ranges]:
+    def remove(self: MemberSet, owner: NodeId, ranges: Ranges) -> tuple[OwnerChange, Ranges]:
         change, ended = plain(self, owner, ranges)
         if ended and owner != self.me:
             beyond = (top(self.seen(owner)), top(self.seen(owner)) + 1)
@@ -101,7 +101,7 @@ def live_without_exit(patch: pytest.MonkeyPatch) -> None:
 
     def on_live(
         self: AntiEntropy, live: Live, sender: NodeId, now: float
-    ) -> tuple[Change, list[Message]]:
+    ) -> tuple[OwnerChange, list[Message]]:
         change, messages = plain(self, live, sender, now)
         return replace(change, removed=[]), messages
 
@@ -129,7 +129,9 @@ def hidden_owner_still_listed(patch: pytest.MonkeyPatch) -> None:
 def update_as_a_new_birth(patch: pytest.MonkeyPatch) -> None:
     plain = MemberSet.join
 
-    def join(self: MemberSet, channel: str, client: str, **kwargs: Any) -> tuple[Change, Ranges]:
+    def join(
+        self: MemberSet, channel: str, client: str, **kwargs: Any
+    ) -> tuple[OwnerChange, Ranges]:
         seq = self.clients(self.me, channel).get(client)
         if seq is not None:
             self.remove(self.me, (seq, seq + 1))
@@ -141,7 +143,7 @@ def update_as_a_new_birth(patch: pytest.MonkeyPatch) -> None:
 def birth_reused(patch: pytest.MonkeyPatch) -> None:
     plain = MemberSet.remove
 
-    def remove(self: MemberSet, owner: NodeId, ranges: Ranges) -> tuple[Change, Ranges]:
+    def remove(self: MemberSet, owner: NodeId, ranges: Ranges) -> tuple[OwnerChange, Ranges]:
         answer = plain(self, owner, ranges)
         if owner == self.me and answer[1] and top(answer[1]) == self._next:
             self._next -= 1
@@ -217,7 +219,7 @@ def accusation_adopted(patch: pytest.MonkeyPatch) -> None:
 def foreign_process_is_final(patch: pytest.MonkeyPatch) -> None:
     plain = Cluster.transition
 
-    def transition(self: Cluster, peer: Peer, event: PeerEvent, now: float) -> None:
+    def transition(self: Cluster, peer: KnownPeer, event: PeerEvent, now: float) -> None:
         plain(self, peer, event, now)
         if event is PeerEvent.REPLACED:
             self.left[peer.node] = float("inf")
@@ -226,12 +228,12 @@ def foreign_process_is_final(patch: pytest.MonkeyPatch) -> None:
 
 
 def one_refusal_kills(patch: pytest.MonkeyPatch) -> None:
-    plain = Peer.apply
+    plain = KnownPeer.apply
 
-    def apply(self: Peer, event: PeerEvent) -> bool:
+    def apply(self: KnownPeer, event: PeerEvent) -> bool:
         return plain(self, PeerEvent.REFUSED_TWICE if event is PeerEvent.REFUSED else event)
 
-    patch.setattr(Peer, "apply", apply)
+    patch.setattr(KnownPeer, "apply", apply)
 
 
 def _without_flush(patch: pytest.MonkeyPatch, cls: type, method: str) -> None:

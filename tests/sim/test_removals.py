@@ -16,7 +16,7 @@ from crdtpubsub.engine.replication.tokens import SeenTokens
 from crdtpubsub.engine.sharding.state import ShardedState
 from crdtpubsub.sim import CutMode, World
 from crdtpubsub.waits import removal
-from crdtpubsub.waits.removal import Removal
+from crdtpubsub.waits.removal import RemovalCall
 from tests.conftest import NIGHTLY, scaled
 from tests.sim.helpers import first_seeds
 from tests.sim.pinned import cases
@@ -78,13 +78,13 @@ def test_silent_owner_costs_half_a_second_once_and_causes_a_warning():
     world.pause(OWNER)
     world.checks.deleting(remover, "default", "room")
     first = remover.call(
-        Removal(remover.dispatcher, "default", [(owner, "room", "banned")]).steps()
+        RemovalCall(remover.dispatcher, "default", [(owner, "room", "banned")]).steps()
     )
     world.run_for(0.45)
     assert (first.is_done, warnings(world)) == (False, [])
     world.run_for(0.1)
     assert (first.is_done, first.error, warnings(world)) == (True, None, ["removal_unconfirmed"])
-    assert remover.call(Removal(remover.dispatcher, "default", "room").steps()).is_done
+    assert remover.call(RemovalCall(remover.dispatcher, "default", "room").steps()).is_done
     world.resume(OWNER)
     world.run_for(0.1)
     assert not remover.engine.replication.join_acks.hung
@@ -340,7 +340,7 @@ def removal_overtakes_in_silence(patch):
 
 
 def new_node_does_not_learn_the_members(patch):
-    patch.setattr(Removal, "_awaited", lambda *_: set())
+    patch.setattr(RemovalCall, "_awaited", lambda *_: set())
     patch.setattr(removal, "warn_of_unknown_members", lambda *_: None)
 
 

@@ -12,7 +12,7 @@ from crdtpubsub.engine.membership.discovery import (
     SEED_START_S,
     Discovery,
 )
-from crdtpubsub.engine.membership.peers import Admitted, Peer
+from crdtpubsub.engine.membership.peers import Admitted, KnownPeer
 from crdtpubsub.sim import World, medium
 from crdtpubsub.transport.options import SEED_OPTIONS
 from crdtpubsub.wire.messages import (
@@ -87,7 +87,7 @@ def test_only_nodes_that_clearly_started_later_get_no_replay(host, endpoint, lat
     discovery.refused("seed")
     clock.monotonic = 30
     process = ProcessInfo(host, 2, "app", "1", 10**6 + round(1000 * later_s))
-    peer = Peer("id", NodeInfo("id", "name", endpoint, 0, ()), Admitted(1), process=process)
+    peer = KnownPeer("id", NodeInfo("id", "name", endpoint, 0, ()), Admitted(1), process=process)
     assert (discovery.replay_since(peer) > 0) is newer
 
 

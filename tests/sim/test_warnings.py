@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from crdtpubsub.sim import World
-from crdtpubsub.sim.process import Link
+from crdtpubsub.sim.process import SimulatedLink
 from tests.sim.helpers import slow
 
 PACKET_BYTES = 1400
@@ -24,7 +24,7 @@ def test_path_that_drops_large_packets_is_reported(
     world.run_until_quiet()
     send, stalled = world.send, []
 
-    def send_small(link: Link, data: bytes) -> None:
+    def send_small(link: SimulatedLink, data: bytes) -> None:
         """TCP delivers nothing behind a lost packet."""
         connection = link.owner, link.owner.sender.links[link.endpoint].outbox.link
         if len(data) > PACKET_BYTES and link.peer is world.slots[1]:

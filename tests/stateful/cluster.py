@@ -19,7 +19,7 @@ from crdtpubsub import (
     Snapshot,
     Token,
 )
-from crdtpubsub.cli.demo.proxy import Network, Proxy
+from crdtpubsub.cli.demo.proxy import Proxy, ProxyNetwork
 from tests.api.adapters import create_node
 from tests.stateful.model import Client, Ended, Listing, Model, Place, Sent
 from tests.support.nodes import WAIT_S
@@ -85,7 +85,7 @@ class Cluster:
     unsynced: dict[Place, None] = field(default_factory=dict)
     """The scopes with changes that other nodes may not know yet."""
     cut_off: int | None = None
-    _network: Network = field(default_factory=Network)
+    _network: ProxyNetwork = field(default_factory=ProxyNetwork)
     _proxies: dict[int, Proxy] = field(default_factory=dict)
     _numbers: dict[str, int] = field(default_factory=dict)
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from crdtpubsub import DrainError
 from crdtpubsub.streams import StreamError, Streams, Writer, directory, handover, reader, store
-from crdtpubsub.streams.service import Service
+from crdtpubsub.streams.service import StreamService
 from tests.streams.helpers import WAIT_S, held, new_node
 from tests.streams.planted import plant
 from tests.support.forking import python
@@ -124,11 +124,11 @@ class Commands:
 async def main(seed: int, keeps: bool, bug: str, options: dict[str, Any]) -> None:
     if bug:
         plant(bug)
-    rng, publish = random.Random(seed), Service._publish
+    rng, publish = random.Random(seed), StreamService._publish
     # Small pages and lost live messages make the rare paths common.
     store.PAGE_BYTES, reader.QUIET_S = 4096, 0.5
     handover.PATIENCE_S = 5 if bug else WAIT_S  # for a busy machine
-    Service._publish = lambda *arguments: rng.random() < 0.1 or publish(*arguments)
+    StreamService._publish = lambda *arguments: rng.random() < 0.1 or publish(*arguments)
     node = new_node(**options)
     print(node.id, flush=True)
     line = await asyncio.to_thread(sys.stdin.readline)

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 import threading
 
-from crdtpubsub.cli.demo.proxy import Network
+from crdtpubsub.cli.demo.proxy import ProxyNetwork
 from tests.streams.child import Child
 from tests.support.ports import free_port
 
 
 class Proxies:
     def __init__(self):
-        self._network, self._loop = Network(), asyncio.new_event_loop()
+        self._network, self._loop = ProxyNetwork(), asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever)
         self._proxies = {}  # by child
         self._count = 0

@@ -12,7 +12,7 @@ import pytest
 from crdtpubsub import ClosedError, SyncNode
 from crdtpubsub.streams import StreamError, Streams, SyncStreams, copies, handover, service
 from crdtpubsub.streams.copies import Copies, Due
-from crdtpubsub.streams.store import Log
+from crdtpubsub.streams.store import StreamLog
 from tests.streams.helpers import WAIT_S, cluster, held, meet, new_node, outcome, write
 from tests.streams.test_api import _patient, until  # noqa: F401  (an automatic fixture)
 from tests.support.coroutines import async_test
@@ -124,7 +124,9 @@ async def test_hand_over_goes_on_while_it_progresses_and_sends_whole_streams(mon
 
 
 def test_keeper_gets_open_streams_in_turn_and_then_the_sole_copies():
-    logs = {name: Log(name, "", None, 1, None) for name in ("copied", "x", "y", "open", "live")}
+    logs = {
+        name: StreamLog(name, "", None, 1, None) for name in ("copied", "x", "y", "open", "live")
+    }
     logs["copied"].has_copy = logs["open"].has_writer = logs["live"].has_writer = True
     due, order = Due(), []
     for log in logs.values():

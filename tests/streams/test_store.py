@@ -1,12 +1,12 @@
-"""A `Log`, compared with a dict."""
+"""A `StreamLog`, compared with a dict."""
 
 import random
 
-from crdtpubsub.streams.store import LOG_BYTES, Block, Log, size_of
+from crdtpubsub.streams.store import LOG_BYTES, Block, StreamLog, size_of
 
 
 def test_appends_trims_and_pages() -> None:
-    rng, log, model = random.Random(1), Log("", "", None, 1, Block(0, False)), {}
+    rng, log, model = random.Random(1), StreamLog("", "", None, 1, Block(0, False)), {}
     first = count = 0
     for _ in range(2000):
         step = rng.choice([0, 1, 2]) if rng.random() < 0.98 else rng.randrange(200)

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 from typing import Self
 
-from crdtpubsub.cli.demo.proxy import Link, Network, Proxy
+from crdtpubsub.cli.demo.proxy import ProxiedConnection, Proxy, ProxyNetwork
 
 
 class Line(Proxy):
     """Forwards to `port`, at most `bytes_per_s` in each direction of a connection."""
 
     def __init__(self, port: int, bytes_per_s: int | None = None) -> None:
-        super().__init__(Network(), "")
+        super().__init__(ProxyNetwork(), "")
         self.target_port = port
         self.late_s = 0.0  # the longest stall of a slow line, on a busy machine
         self._bytes_per_s = bytes_per_s
@@ -35,7 +35,7 @@ class Line(Proxy):
     def mend(self) -> None:
         self._open.set()
 
-    async def pass_on(self, link: Link, data: bytes, *, inward: bool) -> bytes:
+    async def pass_on(self, link: ProxiedConnection, data: bytes, *, inward: bool) -> bytes:
         if inward:
             await self._open.wait()
         if self._bytes_per_s:

@@ -210,4 +210,4 @@ def test_node_with_a_full_backlog_is_dead_only_once_its_lock_is_free() -> None:
         listener.close()
         lock.close()  # as the kernel does for a killed process
         judge()
-    """) == ["[] True", "['Refused'] False"]
+    """) == ["[] True", "['DialRefused'] False"]

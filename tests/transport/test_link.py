@@ -13,8 +13,8 @@ from crdtpubsub.transport.link import (
     LATE_S,
     SILENT,
     WAIT_S,
+    DialledSocket,
     EarlyDials,
-    Link,
     Retries,
     why_outbound,
 )
@@ -88,7 +88,7 @@ def test_single_disconnect_is_no_wrong_secret() -> None:
 
 
 def test_handshake_that_either_side_may_have_timed_out_is_no_rejection() -> None:
-    link, auth, counts = Link(HERE, HERE), int(zmq.EVENT_HANDSHAKE_FAILED_AUTH), []
+    link, auth, counts = DialledSocket(HERE, HERE), int(zmq.EVENT_HANDSHAKE_FAILED_AUTH), []
     for event, value, after_s in [
         (SILENT, CUT_SHORT, 0.1),
         (SILENT, errno.EAGAIN, HANDSHAKE_S - 0.001),
@@ -105,7 +105,7 @@ def test_handshake_that_either_side_may_have_timed_out_is_no_rejection() -> None
 # ---------------------------------------------------------------- nobody listens yet
 
 
-class Dialled(Link):
+class Dialled(DialledSocket):
     """A link without sockets."""
 
     def __init__(self) -> None:

@@ -28,10 +28,10 @@ from crdtpubsub.errors import (
 from crdtpubsub.transport import (
     FRAME_BYTES_MAX,
     Connected,
+    DialRefused,
     Disconnected,
     FrameIn,
     HandshakeFailed,
-    Refused,
     Transport,
     TransportEvent,
     Writable,
@@ -142,7 +142,7 @@ def test_late_listener_is_found_before_zeromq_dials_again(
     a, b = make(), make()
     there = f"tcp://127.0.0.1:{free_port()}"
     a.connect(there)
-    until(a, Refused(there))
+    until(a, DialRefused(there))
     b.bind(there)
     until(a, Connected(there))
 
@@ -256,7 +256,7 @@ def test_ipc(make: Make, tmp_path: Path) -> None:
     assert a.try_send(there, b"hello")
     until(b, FrameIn(b"hello"))
     b.close()
-    until(a, Disconnected(there), Refused(there))
+    until(a, Disconnected(there), DialRefused(there))
     assert thief.bind(there) == there
     until(a, Connected(there))
     thief.close()
@@ -271,7 +271,7 @@ def test_ipc_path_of_a_killed_peer_can_be_bound_again(make: Make, tmp_path: Path
         a.connect(there)
         until(a, Connected(there))
         process.kill()
-        until(a, Disconnected(there), Refused(there), wait_s=2.0)
+        until(a, Disconnected(there), DialRefused(there), wait_s=2.0)
     b.bind(there)
     until(a, Connected(there))
 
@@ -320,7 +320,7 @@ def test_peer_that_restarts_at_its_port_is_connected_again(make: Make) -> None:
     until(a, Connected(there))
     for _ in range(5):
         b.close()
-        until(a, Disconnected(there), Refused(there))
+        until(a, Disconnected(there), DialRefused(there))
         assert not a.try_send(there, b"lost")
         b = make()
         b.bind(there)
@@ -340,9 +340,9 @@ def test_sigkill_is_noticed_and_refused_at_once(make: Make) -> None:
             until(a, Connected(there))
             start_s = time.monotonic()
             process.kill()
-            until(a, Disconnected(there), Refused(there))
+            until(a, Disconnected(there), DialRefused(there))
             took_s = time.monotonic() - start_s
-        assert quiet(a, 0.5) == [], "one Refused is enough"
+        assert quiet(a, 0.5) == [], "one DialRefused is enough"
         return took_s
 
     assert_fast(kill, 0.5)
@@ -352,7 +352,7 @@ def test_first_dial_of_a_closed_port_is_refused_once(make: Make) -> None:
     a = make()
     there = f"tcp://127.0.0.1:{free_port()}"
     a.connect(there)
-    until(a, Refused(there))
+    until(a, DialRefused(there))
     assert quiet(a, 1.0) == []
 
 
@@ -386,7 +386,7 @@ def test_the_refusal_check_does_no_harm_to_a_living_peer(make: Make) -> None:
             with contextlib.suppress(OSError):  # cutting one end may have cut the other
                 end.shutdown(socket.SHUT_RDWR)
         seen = until(a, Disconnected(via), Connected(via))
-        assert Refused(via) not in seen
+        assert DialRefused(via) not in seen
         assert c.try_send(there, b"undisturbed")
         until(b, FrameIn(b"undisturbed"))
         assert quiet(c, 0.1) == []
@@ -422,7 +422,7 @@ def test_a_check_that_is_reset_at_once_does_not_end_the_poll(make: Make) -> None
         client, _address = listener.accept()
         client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         client.close()  # a reset
-    assert Refused("tcp://127.0.0.1:1") in until(a, Refused("tcp://127.0.0.1:1"))
+    assert DialRefused("tcp://127.0.0.1:1") in until(a, DialRefused("tcp://127.0.0.1:1"))
 
 
 def test_death_is_reported_although_the_first_check_gets_no_reset(make: Make) -> None:
@@ -435,7 +435,7 @@ def test_death_is_reported_although_the_first_check_gets_no_reset(make: Make) ->
         until(a, Disconnected(there))
         silent, _address = dying.accept()
     with silent:
-        until(a, Refused(there))
+        until(a, DialRefused(there))
 
 
 # ---------------------------------------------------------------- bounds
@@ -784,7 +784,7 @@ def test_ipv6(make: Make) -> None:
     a.connect(there)
     until(a, Connected(there))
     b.close()
-    until(a, Disconnected(there), Refused(there))
+    until(a, Disconnected(there), DialRefused(there))
 
 
 def test_too_many_links_are_refused_by_name(make: Make) -> None:

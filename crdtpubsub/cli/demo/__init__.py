@@ -38,14 +38,14 @@ def run(args: argparse.Namespace) -> int:
 
 async def _run_story(*, as_json: bool) -> bool:
     from crdtpubsub.cli.demo.narrator import JsonNarrator, StoryNarrator
-    from crdtpubsub.cli.demo.process import Cluster
+    from crdtpubsub.cli.demo.process import DemoCluster
     from crdtpubsub.cli.demo.stage import NODES, PATIENCE_S
     from crdtpubsub.cli.demo.story import Story
 
     narrator = JsonNarrator() if as_json else StoryNarrator(NODES)
     # Avoid the slow-callback warnings of `-X dev` on a busy machine.
     asyncio.get_running_loop().slow_callback_duration = PATIENCE_S
-    cluster = Cluster()
+    cluster = DemoCluster()
     try:
         return await Story(cluster, narrator).tell()
     finally:

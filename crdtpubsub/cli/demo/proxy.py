@@ -18,7 +18,7 @@ SNIFFED_BYTES_MAX: Final = 16_384
 """ZeroMQ's handshake and our first frame fit in it many times."""
 
 
-class Network:
+class ProxyNetwork:
     """All proxies, the names of node ids, and the current partition."""
 
     def __init__(self) -> None:
@@ -67,7 +67,7 @@ class Network:
 
 
 @dataclass
-class Link:
+class ProxiedConnection:
     """One connection through a proxy."""
 
     writers: list[asyncio.StreamWriter]
@@ -81,14 +81,14 @@ class Proxy:
 
     chunk_bytes = 65_536
 
-    def __init__(self, network: Network, name: str) -> None:
+    def __init__(self, network: ProxyNetwork, name: str) -> None:
         self.name = name
         self.port = 0
         self.target_port = 0
         """Where the node itself listens."""
         self._network = network
         self._server: asyncio.Server | None = None
-        self._links: dict[asyncio.Task[None], Link] = {}
+        self._links: dict[asyncio.Task[None], ProxiedConnection] = {}
 
     @property
     def endpoint(self) -> str:
@@ -128,18 +128,18 @@ class Proxy:
             self.refuse()
         await _cancel_all(list(self._links))
 
-    async def pass_on(self, link: Link, data: bytes, *, inward: bool) -> bytes | None:
+    async def pass_on(self, link: ProxiedConnection, data: bytes, *, inward: bool) -> bytes | None:
         """Return the bytes to forward, or None to end the link. `inward` means to the node."""
         return None if inward and self._network.divided(link.dialler, self.name) else data
 
     def _accepted(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        link = Link([writer])
+        link = ProxiedConnection([writer])
         task = asyncio.get_running_loop().create_task(self._serve(link, reader))
         self._links[task] = link
         task.add_done_callback(self._links.pop)
         task.add_done_callback(lambda _: writer.transport.abort())  # if cancelled before it began
 
-    async def _serve(self, link: Link, reader: asyncio.StreamReader) -> None:
+    async def _serve(self, link: ProxiedConnection, reader: asyncio.StreamReader) -> None:
         try:
             answers, inner = await asyncio.open_connection(HOST, self.target_port)
             link.writers.append(inner)
@@ -154,7 +154,9 @@ class Proxy:
         finally:
             await _abort(link.writers)
 
-    async def _pump(self, link: Link, reader: asyncio.StreamReader, *, inward: bool) -> None:
+    async def _pump(
+        self, link: ProxiedConnection, reader: asyncio.StreamReader, *, inward: bool
+    ) -> None:
         writer, sniffed = link.writers[inward], bytearray()
         writer.transport.set_write_buffer_limits(0)  # the end of the link would discard a buffer
         with contextlib.suppress(OSError):

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from typing import Final
 
 from crdtpubsub.cli.demo.narrator import Narrator
-from crdtpubsub.cli.demo.process import Cluster
+from crdtpubsub.cli.demo.process import DemoCluster
 from crdtpubsub.system import monotonic
 
 NODES: Final = ("athens", "berlin", "cairo", "delhi", "essen")
@@ -28,7 +28,7 @@ CONFIG: Final = {"probe_interval_s": 0.25, "probe_timeout_max_s": 0.2, "redial_i
 """A silent cut is found by unanswered probes: half the usual interval, half the wait."""
 
 
-class NotSeenError(Exception):
+class StepError(Exception):
     """Something did not come about in time, or something else did."""
 
     def __init__(self, what: str, expected: object, seen: object) -> None:
@@ -40,7 +40,7 @@ class NotSeenError(Exception):
 class Stage:
     """The cluster and its expected state."""
 
-    def __init__(self, cluster: Cluster, narrator: Narrator) -> None:
+    def __init__(self, cluster: DemoCluster, narrator: Narrator) -> None:
         self.cluster = cluster
         self.narrator = narrator
         self.members: dict[str, set[str]] = {}
@@ -91,7 +91,7 @@ class Stage:
         count: int = await self.cluster.nodes[name].ask("del_channel", channel=channel)
         self.narrator.say(f"{name} removes {count} members: {_clients(ended)}")
         if count != len(ended):
-            raise NotSeenError("the number of removed members", len(ended), count)
+            raise StepError("the number of removed members", len(ended), count)
         return count
 
     async def publishes(
@@ -196,7 +196,7 @@ class Stage:
         try:
             await self.cluster.until(holds, within_s=PATIENCE_S)
         except TimeoutError:
-            raise NotSeenError(what, expected, seen()) from None
+            raise StepError(what, expected, seen()) from None
 
     def views(self, names: Collection[str]) -> dict[str, dict[str, list[str]]]:
         return {name: _printable(self.cluster.view(name)) for name in names}

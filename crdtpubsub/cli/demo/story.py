@@ -12,12 +12,12 @@ from statistics import median
 from typing import Final
 
 from crdtpubsub.cli.demo.narrator import Narrator
-from crdtpubsub.cli.demo.process import Cluster, ProcessFailedError
+from crdtpubsub.cli.demo.process import DemoCluster, ProcessFailedError
 from crdtpubsub.cli.demo.stage import (
     NODES,
     PATIENCE_S,
-    NotSeenError,
     Stage,
+    StepError,
     all_of,
     client_of,
     ms_since,
@@ -35,7 +35,7 @@ BURST: Final = 100
 class Story:
     """Runs the steps of the demo, once."""
 
-    def __init__(self, cluster: Cluster, narrator: Narrator) -> None:
+    def __init__(self, cluster: DemoCluster, narrator: Narrator) -> None:
         self._stage = Stage(cluster, narrator)
         self._nodes = cluster.nodes
         self._network = cluster.network
@@ -51,7 +51,7 @@ class Story:
                 self._restart, self._cut, self._heal, self._agree, self._leave,
             ):  # fmt: skip
                 await chapter()
-        except (NotSeenError, ProcessFailedError) as error:
+        except (StepError, ProcessFailedError) as error:
             self._stage.problems.append(str(error))
         return self._sum_up()
 
@@ -193,7 +193,7 @@ class Story:
                     for name in NODES:
                         codes[name] = await self._nodes[name].leave()
             except TimeoutError:
-                raise NotSeenError("the end of all processes", list(NODES), codes) from None
+                raise StepError("the end of all processes", list(NODES), codes) from None
             record["exit_codes"] = codes
             for node in self._nodes.values():
                 if codes[node.name] or node.complaints:
@@ -243,10 +243,10 @@ class Story:
         failure: Exception | None = None
         try:
             yield record
-        except (NotSeenError, ProcessFailedError) as error:
+        except (StepError, ProcessFailedError) as error:
             failure = error
             record |= {"ok": False, "error": str(error)}
-            if isinstance(error, NotSeenError):
+            if isinstance(error, StepError):
                 record |= {"expected": error.expected, "seen": error.seen}
         record["took_ms"] = round(ms_since(began_at))
         self._stage.narrator.end(record)

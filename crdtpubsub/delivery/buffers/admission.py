@@ -12,7 +12,7 @@ from functools import partial
 from math import inf
 from typing import Final
 
-from crdtpubsub.delivery.buffers.entry import Entry
+from crdtpubsub.delivery.buffers.entry import QueueEntry
 from crdtpubsub.delivery.buffers.outbox import GAP_ENTRY
 from crdtpubsub.delivery.buffers.queues import Queues, Turn
 from crdtpubsub.delivery.driver import Driver
@@ -34,7 +34,7 @@ _REPORTS: Final = {
 
 class Admission:
     def __init__(self, engine: Engine, queues: Queues, driver: Driver) -> None:
-        self.on_held: Callable[[NodeId, Entry], object] = lambda _node_id, _entry: None
+        self.on_held: Callable[[NodeId, QueueEntry], object] = lambda _node_id, _entry: None
         """Called when an entry moves from a line to the held messages of its node."""
         self._engine = engine
         self._queues = queues
@@ -44,7 +44,7 @@ class Admission:
     def put(
         self,
         node_id: NodeId,
-        entry: Entry,
+        entry: QueueEntry,
         waits: Waits | None,
         *,
         members: int = 1,
@@ -68,7 +68,7 @@ class Admission:
         self._engine.counters["waited_in_line"] += 1
         return True
 
-    def put_unlimited(self, node_id: NodeId, entry: Entry) -> None:
+    def put_unlimited(self, node_id: NodeId, entry: QueueEntry) -> None:
         """Queue an entry behind all earlier ones. It is never refused."""
         queues = self._queues
         queues.seal()
@@ -126,7 +126,7 @@ class Admission:
         for turn in [*self._lines.get(node_id, ())]:
             self.refuse(turn)
 
-    def withdraw(self, node_id: NodeId, entry: Entry, *, gap: bool = False) -> bool:
+    def withdraw(self, node_id: NodeId, entry: QueueEntry, *, gap: bool = False) -> bool:
         """Take back a message that waits in line or is held; False if it may have been sent.
 
         With `gap`, the node learns of the loss before its next message.

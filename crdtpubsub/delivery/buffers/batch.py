@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from crdtpubsub.crdt.delta import Delta
-from crdtpubsub.delivery.buffers.entry import MESSAGES, Audience, Entry
+from crdtpubsub.delivery.buffers.entry import MESSAGES, Audience, QueueEntry
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.batch import BATCH_PREFIX
 from crdtpubsub.wire.decode import ONE_RECORD, Decoder
@@ -61,7 +61,7 @@ class OpenBatch:
         self.counted = 0  # items that were added under the lock, and counted by their callers
         self.since = 0.0  # when the first message with an age limit was added
         self.closed = False
-        self.entries: list[tuple[NodeId | None, Entry]] | None = None
+        self.entries: list[tuple[NodeId | None, QueueEntry]] | None = None
         """What is left to queue, last first, with its node; None for the replay log."""
 
     def by_link(self, count: int) -> Iterator[tuple[list[NodeId], list[Row]]]:
@@ -93,7 +93,7 @@ def headers_bytes(headers: dict[str, str]) -> int:
     return size_bytes
 
 
-def entry_of(encoder: Encoder, row: Row, since: float, after: tuple[Delta, ...] = ()) -> Entry:
+def entry_of(encoder: Encoder, row: Row, since: float, after: tuple[Delta, ...] = ()) -> QueueEntry:
     """Encode one message. A request expires only at its receiver, which notifies the caller."""
     envelope, payload, headers, number, _ = row
     if after:
@@ -101,17 +101,17 @@ def entry_of(encoder: Encoder, row: Row, since: float, after: tuple[Delta, ...] 
     else:
         record = encoder.row(row)
     if (kind := envelope.kind) == MESSAGE:
-        return Entry(record, MESSAGES, since, envelope.max_age_ms, 1, 1)
+        return QueueEntry(record, MESSAGES, since, envelope.max_age_ms, 1, 1)
     if kind == CONFIRMED:
-        return Entry(record, MESSAGES, since, envelope.max_age_ms, 1, 0, (number,))
-    return Entry(record, MESSAGES, since, 0, 1, int(kind == REPLY), (), kind >= REPLY)
+        return QueueEntry(record, MESSAGES, since, envelope.max_age_ms, 1, 0, (number,))
+    return QueueEntry(record, MESSAGES, since, 0, 1, int(kind == REPLY), (), kind >= REPLY)
 
 
-def entries_of(encoder: Encoder, rows: Sequence[Row], since: float) -> list[Entry]:
+def entries_of(encoder: Encoder, rows: Sequence[Row], since: float) -> list[QueueEntry]:
     """Encode messages together, which takes a quarter of the time. An entry expires whole."""
     if len(rows) == 1:
         return [entry_of(encoder, rows[0], since)]
-    entries: list[Entry] = []
+    entries: list[QueueEntry] = []
     for at in range(0, len(rows), CHUNK):
         part = rows[at : at + CHUNK]  # by column; unpacking each row would take twice as long
         envelopes, payloads = [row[0] for row in part], [row[1] for row in part]
@@ -129,7 +129,9 @@ def entries_of(encoder: Encoder, rows: Sequence[Row], since: float) -> list[Entr
             Batch(envelopes, payloads, headers if any(headers) else (), *calls)
         )
         publications = sum(map(kinds.count, PUBLISHED)) * count // len(kinds)
-        entry = Entry(record, MESSAGES, since, limit_ms, count, publications, (), highest >= REPLY)
+        entry = QueueEntry(
+            record, MESSAGES, since, limit_ms, count, publications, (), highest >= REPLY
+        )
         if CONFIRMED in kinds:
             entry.confirmed = [number for to, _, _, number, _ in part if to.kind == CONFIRMED]
         entries.append(entry)
@@ -141,7 +143,7 @@ def discard(number: int, *, read: bool) -> Row:
     return DISCARD_ENVELOPE, b"", NO_HEADERS, number, int(read)
 
 
-def batch_in(entry: Entry) -> Batch | None:
+def batch_in(entry: QueueEntry) -> Batch | None:
     """Decode an entry, if it is a batch. Keeping its messages would double a queue's memory."""
     if not entry.record.startswith(BATCH_PREFIX):
         return None

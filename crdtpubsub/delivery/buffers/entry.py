@@ -19,7 +19,7 @@ message that `engine/legacy` resends. The frames from a `GAP` on tell the receiv
 _NONE: Final = frozenset[NodeId]()
 
 
-class Entry:
+class QueueEntry:
     """An encoded record, and what its queue needs to know of it. Entries compare by identity."""
 
     __slots__ = (
@@ -66,19 +66,19 @@ class Audience(NamedTuple):
     owner: NodeId | None = None  # for a message to one client, its node
 
 
-class Unrouted(Entry):
+class Unrouted(QueueEntry):
     """Broadcasts to one channel that may have unknown receivers. See `LateRouting`."""
 
     __slots__ = ("audience", "served")
 
-    def __init__(self, plain: Entry, audience: Audience) -> None:
+    def __init__(self, plain: QueueEntry, audience: Audience) -> None:
         super().__init__(*_fields(plain))
         self.audience = audience
         self.served = audience.served  # grows as queue groups are found
 
-    def plain(self) -> Entry:
+    def plain(self) -> QueueEntry:
         """Return the entry that a node gets for its ungrouped members."""
-        return Entry(*_fields(self))
+        return QueueEntry(*_fields(self))
 
     def is_owed(self, node_id: NodeId) -> bool:
         """Return False if the node could only have been one more worker for a finished job."""
@@ -92,14 +92,14 @@ class Barrier(Unrouted):
     __slots__ = ()
 
     def __init__(self, scope: str, since: float) -> None:
-        super().__init__(Entry(b"barrier", MESSAGES, since), Audience(scope, ""))
+        super().__init__(QueueEntry(b"barrier", MESSAGES, since), Audience(scope, ""))
 
     def is_owed(self, node_id: NodeId) -> bool:
         del node_id
         return False
 
 
-class RemovalEntry(Entry):
+class RemovalEntry(QueueEntry):
     """A `Removal` record. No queue drops it to make room: see `Stream.removals`."""
 
     __slots__ = ("follows_messages", "ranges", "scope")
@@ -111,14 +111,14 @@ class RemovalEntry(Entry):
         self.follows_messages = False  # some were unacknowledged when it was queued
 
 
-def _fields(entry: Entry) -> tuple[bytes, int, float, int, int, int]:
+def _fields(entry: QueueEntry) -> tuple[bytes, int, float, int, int, int]:
     return entry.record, MESSAGES, entry.since, entry.max_age_ms, entry.messages, entry.publications
 
 
-def stand_in(publications: int, since: float) -> Entry:
+def stand_in(publications: int, since: float) -> QueueEntry:
     """Return an entry for publications whose records are gone, to count them as lost."""
-    return Entry(b"", MESSAGES, since, 0, publications, publications)
+    return QueueEntry(b"", MESSAGES, since, 0, publications, publications)
 
 
-def publications_in(entries: Iterable[Entry]) -> int:
+def publications_in(entries: Iterable[QueueEntry]) -> int:
     return sum([entry.publications for entry in entries])

@@ -8,7 +8,7 @@ from itertools import islice
 
 from crdtpubsub.delivery.buffers.batch import batch_in
 from crdtpubsub.delivery.buffers.budget import Budget
-from crdtpubsub.delivery.buffers.entry import GAP, Barrier, Entry, RemovalEntry, Unrouted
+from crdtpubsub.delivery.buffers.entry import GAP, Barrier, QueueEntry, RemovalEntry, Unrouted
 from crdtpubsub.delivery.buffers.streams import SendCounters, Stream
 from crdtpubsub.wire.messages import MESSAGE
 
@@ -35,7 +35,7 @@ class Held:
 
     def __init__(self, stream: Stream, sent: SendCounters, budget: Budget) -> None:
         self.stream = stream
-        self.entries: deque[Entry] = deque()
+        self.entries: deque[QueueEntry] = deque()
         self.unrouted: deque[Unrouted] = deque()  # those among the entries
         self.linked = False
         self.bytes = 0
@@ -45,7 +45,7 @@ class Held:
         self._sent = sent
         self._budget = budget
 
-    def add(self, entry: Entry) -> None:
+    def add(self, entry: QueueEntry) -> None:
         """Append an entry. Repeating the last call has no effect, so gaps in a row are one."""
         if not self.entries or self.entries[-1] is not entry:
             self.entries.append(entry)
@@ -53,16 +53,16 @@ class Held:
             if isinstance(entry, Unrouted):
                 self.unrouted.append(entry)
 
-    def extend(self, entries: Iterable[Entry]) -> None:
+    def extend(self, entries: Iterable[QueueEntry]) -> None:
         for entry in entries:
             self.add(entry)
 
-    def _count(self, entry: Entry) -> None:
+    def _count(self, entry: QueueEntry) -> None:
         self.bytes += len(entry.record)
         self.publications += entry.publications
         self._budget.charge(entry.record)
 
-    def _uncount(self, entry: Entry) -> None:
+    def _uncount(self, entry: QueueEntry) -> None:
         self.bytes -= len(entry.record)
         self.publications -= entry.publications
         self._budget.release(entry.record)
@@ -79,11 +79,11 @@ class Held:
             sent -= entry.messages
         return len(self.entries)
 
-    def unsent(self) -> list[Entry]:
+    def unsent(self) -> list[QueueEntry]:
         """Return the entries that have no numbers yet, and so may still change."""
         return [*islice(self.entries, self._first_unsent(), None)]
 
-    def replace(self, successors: Mapping[Entry, Sequence[Entry]]) -> None:
+    def replace(self, successors: Mapping[QueueEntry, Sequence[QueueEntry]]) -> None:
         """Put other entries, or none, in the place of unsent ones."""
         self.entries = deque([new for old in self.entries for new in successors.get(old, (old,))])
         self.unrouted = deque([entry for entry in self.unrouted if entry not in successors])
@@ -92,7 +92,7 @@ class Held:
             for entry in entries:
                 self._count(entry)
 
-    def withdraw(self, entry: Entry, successor: Entry | None = None) -> bool:
+    def withdraw(self, entry: QueueEntry, successor: QueueEntry | None = None) -> bool:
         """Remove an entry, or replace it; return False if it is not among the unsent ones."""
         try:
             index = self.entries.index(entry, self._first_unsent())
@@ -106,7 +106,7 @@ class Held:
         self._uncount(entry)
         return True
 
-    def take(self) -> deque[Entry]:
+    def take(self) -> deque[QueueEntry]:
         """Remove and return all entries."""
         entries, self.entries, self.unrouted = self.entries, deque(), deque()
         for entry in entries:
@@ -114,11 +114,11 @@ class Held:
         self.bytes = self.publications = 0
         return entries
 
-    def take_routed(self) -> deque[Entry]:
+    def take_routed(self) -> deque[QueueEntry]:
         """Remove and return the entries before the first `Unrouted` one."""
         if not self.unrouted:
             return self.take()
-        entries: deque[Entry] = deque()
+        entries: deque[QueueEntry] = deque()
         while self.entries[0] is not self.unrouted[0]:
             entries.append(self.entries.popleft())
             self._uncount(entries[-1])
@@ -132,7 +132,7 @@ class Held:
         Expired ones are no loss, and neither are the replies for a node that has `left`.
         """
         stream, position = self.stream, self._first_number()
-        lost: list[Entry] = []
+        lost: list[QueueEntry] = []
         barriers: dict[str, Unrouted] = {}
         while self.entries and self.bytes > bytes_max:
             entry = self.entries.popleft()
@@ -173,7 +173,7 @@ class Held:
             self._count(entry)
 
 
-def _is_addressed(entry: Entry) -> bool:
+def _is_addressed(entry: QueueEntry) -> bool:
     """Return whether an entry has a direct message or a job, which is never sent on a guess."""
     if isinstance(entry, Unrouted):
         return not entry.audience.promised <= entry.served
@@ -181,7 +181,7 @@ def _is_addressed(entry: Entry) -> bool:
     return batch is not None and any(to.kind == MESSAGE and to.client for to in batch.envelopes)
 
 
-def _is_reply(entry: Entry) -> bool:
+def _is_reply(entry: QueueEntry) -> bool:
     """Return whether the only publications of an entry are replies."""
     batch = batch_in(entry)
     return batch is not None and all(to.kind != MESSAGE for to in batch.envelopes)

@@ -24,7 +24,7 @@ from crdtpubsub.delivery.buffers.entry import (
     GOSSIP,
     LEGACY,
     MESSAGES,
-    Entry,
+    QueueEntry,
     RemovalEntry,
     publications_in,
 )
@@ -64,10 +64,10 @@ URGENT: Final = (
 CONFIRMED: Final = (Addressed, Reply, Invite, Terms)
 """`engine/legacy` resends these until they are answered, so a drop is not a loss."""
 
-ACK_REQUEST_ENTRY: Final = Entry(Encoder().message(ACK_REQUEST))
+ACK_REQUEST_ENTRY: Final = QueueEntry(Encoder().message(ACK_REQUEST))
 """A peer acknowledges everything before this probe at once, instead of within 250 ms."""
 
-GAP_ENTRY: Final = Entry(ACK_REQUEST_ENTRY.record, GAP)
+GAP_ENTRY: Final = QueueEntry(ACK_REQUEST_ENTRY.record, GAP)
 """Its record only makes sure that a frame carries the new count of gaps."""
 
 STAMP_EVERY_S: Final = 0.01
@@ -150,7 +150,9 @@ class Outbox:
         self.budget = budget
         self._terms = terms
         self._encode_age = age
-        self.translate: Callable[[Entry], list[Entry]] | None = None  # for an earlier release
+        self.translate: Callable[[QueueEntry], list[QueueEntry]] | None = (
+            None  # for an earlier release
+        )
         self._resends = 0  # without progress
         self._rewound_seq = 0  # a request to resend earlier frames has been served
         self.bytes_max = bytes_max
@@ -162,14 +164,14 @@ class Outbox:
         self.lagging = False
         self.queued_bytes = 0
         self.window = SendWindow(credit_bytes)
-        self._drawing: Sequence[Entry] = ()  # taken from the queue for an unfinished frame
+        self._drawing: Sequence[QueueEntry] = ()  # taken from the queue for an unfinished frame
         self._chunk_offset = 0  # bytes of the first record already sent as chunks
         self._chunk_id = 0
         self._greetings: deque[tuple[NodeId, bytes]] = deque(maxlen=16)
         self._urgent: deque[bytes] = deque()
-        self._records: deque[Entry] = deque()
+        self._records: deque[QueueEntry] = deque()
         # (seq, bytes, its numbered entries, their messages, time drawn) of each frame in flight
-        self._unacked: deque[tuple[int, int, Sequence[Entry], int, float]] = deque()
+        self._unacked: deque[tuple[int, int, Sequence[QueueEntry], int, float]] = deque()
 
     def __bool__(self) -> bool:
         """Whether a frame may be drawn now."""
@@ -193,7 +195,7 @@ class Outbox:
             self.node_id, self.stream = node_id, self.sent.stream(node_id)
             self.stream.in_use = True
 
-    def suspend(self) -> list[Entry]:
+    def suspend(self) -> list[QueueEntry]:
         """Unbind the node; return its unacknowledged publications, and the gaps between them."""
         self._rewind()
         kept = [entry for entry in self._records if entry.kind in (MESSAGES, GAP)]
@@ -239,7 +241,7 @@ class Outbox:
             self.sent.dropped_urgent += 1
             self.sent.report(Report("dropped_urgent", self.node_id, 1))
 
-    def put(self, entry: Entry, *, overdraw: bool = False) -> bool:
+    def put(self, entry: QueueEntry, *, overdraw: bool = False) -> bool:
         """Queue an entry. Return False if the outbox is full or not bound to a node.
 
         One publication may exceed `bytes_max` and, with `overdraw`, the share of the budget.
@@ -265,24 +267,24 @@ class Outbox:
             self.sent.report(Report("dropped_gossip", self.node_id, dropped))
         return False
 
-    def count_refusal(self, entry: Entry) -> None:
+    def count_refusal(self, entry: QueueEntry) -> None:
         """Count an entry that does not fit."""
         self.sent.dropped_publications += entry.publications
         if self._fits_alone(entry):
             self.budget.refused += 1
             self.sent.report(Report("outboxes_full", self.stream.node_id, 1))
 
-    def fits(self, entry: Entry, *, overdraw: bool) -> bool:
+    def fits(self, entry: QueueEntry, *, overdraw: bool) -> bool:
         return self._fits_alone(entry) and self.budget.fits(
             entry.record, self.queued_bytes, overdraw=overdraw
         )
 
-    def _fits_alone(self, entry: Entry) -> bool:
+    def _fits_alone(self, entry: QueueEntry) -> bool:
         # An empty outbox has no limit, since the longest record exceeds `bytes_max` on its own.
         limit_bytes = self.bytes_max if entry.messages else self.bytes_max - len(entry.record)
         return self.queued_bytes <= max(limit_bytes, 0)
 
-    def _append(self, entry: Entry) -> None:
+    def _append(self, entry: QueueEntry) -> None:
         self._records.append(entry)
         self.queued_bytes += len(entry.record)
         self.budget.charge(entry.record)
@@ -295,12 +297,12 @@ class Outbox:
     def _batch_frame_bytes(self) -> int:
         return min(BATCH_BYTES_MAX, self.window.bytes // 4)
 
-    def add(self, entry: Entry) -> None:
+    def add(self, entry: QueueEntry) -> None:
         """Queue an entry regardless of the limits. Repeating the last call has no effect."""
         if not self._records or self._records[-1] is not entry:
             self._append(entry)
 
-    def extend(self, entries: Iterable[Entry]) -> None:
+    def extend(self, entries: Iterable[QueueEntry]) -> None:
         for entry in entries:
             self._append(entry)
 
@@ -352,7 +354,7 @@ class Outbox:
     ) -> tuple[int, int, int]:
         """Move queued records into a frame; return their bytes, messages and publications."""
         size = messages = publications = 0
-        retained: list[Entry] = []
+        retained: list[QueueEntry] = []
         self._drawing = retained
         queue, budget, needs_terms = self._records, self.budget, False
         announced_age = age = (0, 0)
@@ -397,12 +399,12 @@ class Outbox:
             self._prepend_terms(records)
         return size, messages, publications
 
-    def _may_expire(self, entry: Entry, messages_ahead: int) -> bool:
+    def _may_expire(self, entry: QueueEntry, messages_ahead: int) -> bool:
         """Publications that were sent before keep their numbers; the receiver drops them."""
         is_new = self.stream.published + messages_ahead >= self.stream.sent_max
         return not self._chunk_offset and (entry.kind == LEGACY or is_new)
 
-    def _may_exceed_frame(self, entry: Entry) -> bool:
+    def _may_exceed_frame(self, entry: QueueEntry) -> bool:
         is_batch = entry.messages > 1 and len(entry.record) <= self._batch_frame_bytes
         return is_batch and not self._chunk_offset
 
@@ -410,7 +412,7 @@ class Outbox:
         if (terms := self._terms(self.stream.node_id)) is not None:
             records.insert(0, terms)
 
-    def _replace_first(self, entries: list[Entry]) -> None:
+    def _replace_first(self, entries: list[QueueEntry]) -> None:
         record, last_first = self._records[0].record, entries[::-1]
         del self._records[0]  # no calls until the others are in
         self._records.extendleft(last_first)
@@ -443,7 +445,7 @@ class Outbox:
             return False
         return self.in_flight_bytes < self.window.bytes
 
-    def record_direct_send(self, entry: Entry, now: float) -> tuple[int, int, int]:
+    def record_direct_send(self, entry: QueueEntry, now: float) -> tuple[int, int, int]:
         """Account for one message that bypasses the queue of an `idle` outbox.
 
         Equivalent to `put`, `next_frame` and `next_seq`. Return the frame's sequence number,
@@ -493,7 +495,7 @@ class Outbox:
         if resend_from is not None and seq >= self._rewound_seq:
             self._resend(resend_from)
         released_bytes, messages, drawn_at = 0, 0, None
-        entries: list[Entry] = []
+        entries: list[QueueEntry] = []
         while self._unacked and self._unacked[0][0] <= seq:
             _, size, retained, count, drawn_at = self._unacked.popleft()
             released_bytes += size
@@ -528,13 +530,13 @@ class Outbox:
             self._resends = 0
         self.repeat_gap()
 
-    def _remove_first(self) -> Entry:
+    def _remove_first(self) -> QueueEntry:
         entry = self._records.popleft()
         self.queued_bytes -= len(entry.record)
         self.budget.release(entry.record)
         return entry
 
-    def _in_flight(self) -> list[Entry]:
+    def _in_flight(self) -> list[QueueEntry]:
         return [entry for _, _, retained, _, _ in self._unacked for entry in retained]
 
     def _rewind(self) -> None:
@@ -569,12 +571,12 @@ class Outbox:
             return True
         return any(entry.messages for entry in reversed(self._records))
 
-    def newest_first(self) -> Iterator[Entry]:
+    def newest_first(self) -> Iterator[QueueEntry]:
         """Return the entries of `unacknowledged` in reverse."""
         frames = map(_RETAINED, reversed(self._unacked))
         return chain(reversed(self._records), chain.from_iterable(map(reversed, frames)))
 
-    def unacknowledged(self) -> Iterator[Entry]:
+    def unacknowledged(self) -> Iterator[QueueEntry]:
         """Return the entries that are in flight or queued, oldest first."""
         return chain(chain.from_iterable(map(_RETAINED, self._unacked)), self._records)
 
@@ -601,8 +603,8 @@ class Outbox:
         """Give up `size_bytes` of the newest publications, and flag a gap in their place."""
         queue, stream = self._records, self.stream
         unsent = sum([entry.messages for entry in queue]) - (stream.sent_max - stream.published)
-        kept: list[Entry] = []
-        lost: list[Entry] = []
+        kept: list[QueueEntry] = []
+        lost: list[QueueEntry] = []
         while queue and size_bytes > 0 and unsent > 0:
             if not (entry := queue.pop()).messages or isinstance(entry, RemovalEntry):
                 kept.append(entry)
@@ -658,7 +660,7 @@ class Outbox:
         self.queued_bytes = 0
 
 
-def _resent_in(entries: Sequence[Entry], stream: Stream) -> int:
+def _resent_in(entries: Sequence[QueueEntry], stream: Stream) -> int:
     """Count the publications of the stream's next entries that were sent before."""
     number, resent = stream.published, 0
     for entry in entries:

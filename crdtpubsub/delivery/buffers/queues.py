@@ -28,7 +28,7 @@ from crdtpubsub.delivery.buffers.entry import (
     LEGACY,
     MESSAGES,
     Audience,
-    Entry,
+    QueueEntry,
     RemovalEntry,
     Unrouted,
     stand_in,
@@ -81,7 +81,7 @@ class Turn(Waiter):
     def __init__(  # noqa: PLR0917
         self,
         node_id: NodeId,
-        entry: Entry,
+        entry: QueueEntry,
         since: float,
         deadline: float,
         members: int,
@@ -146,14 +146,14 @@ class Queues:
         terms = self._engine.legacy.sender.terms(node_id)
         return None if terms is None else self.encoder.message(terms)
 
-    def _translate(self, node_id: NodeId, entry: Entry) -> list[Entry]:
+    def _translate(self, node_id: NodeId, entry: QueueEntry) -> list[QueueEntry]:
         batch = batch_in(entry)
         assert batch is not None
-        entries: list[Entry] = []
+        entries: list[QueueEntry] = []
         for record, limit_ms in self._engine.legacy.records(batch, node_id):
             count, encoded = numbered(record), self.encoder.message(record)
             kind = MESSAGES if count else GOSSIP
-            entries.append(Entry(encoded, kind, entry.since, limit_ms, count, count))
+            entries.append(QueueEntry(encoded, kind, entry.since, limit_ms, count, count))
         return entries
 
     def _age(self, node_id: NodeId, waited_ms: int, max_ms: int) -> bytes | None:
@@ -352,7 +352,7 @@ class Queues:
         self.seal()
         if (link := self.links.get(endpoint)) is None:
             return False
-        if link.outbox.put(Entry(record)):
+        if link.outbox.put(QueueEntry(record)):
             self.to_drain.add(endpoint)
             return False
         return link.outbox.lagging
@@ -363,7 +363,7 @@ class Queues:
         """Queue a message of `engine/legacy`, which resends it if it is lost or does not fit."""
         self.seal()
         link = self.links.get(endpoint)
-        if link is not None and link.outbox.put(Entry(record, LEGACY, since, max_age_ms)):
+        if link is not None and link.outbox.put(QueueEntry(record, LEGACY, since, max_age_ms)):
             self.to_drain.add(endpoint)
 
     def put_urgent(self, endpoint: str, record: bytes) -> None:
@@ -392,7 +392,7 @@ class Queues:
             if link.outbox:
                 self.to_drain.add(endpoint)
 
-    def entry(self, row: Row, after: tuple[Delta, ...] = ()) -> Entry:
+    def entry(self, row: Row, after: tuple[Delta, ...] = ()) -> QueueEntry:
         """Return the entry of one message that is sent now."""
         return entry_of(self.encoder, row, self.clock(), after)
 
@@ -400,7 +400,7 @@ class Queues:
         link, held = self._link_of(node_id), self.held.get(node_id)
         return (0 if link is None else link.outbox.queued_bytes) + (held.bytes if held else 0)
 
-    def has_room(self, node_id: NodeId, entry: Entry, *, first: bool = False) -> bool:
+    def has_room(self, node_id: NodeId, entry: QueueEntry, *, first: bool = False) -> bool:
         """Return whether a node's buffer takes an entry now. `first`: it leads the node's line."""
         self.seal()
         if not first and node_id in self.lines:
@@ -417,7 +417,7 @@ class Queues:
         # budget at once, and other queues can shrink that share, before a publisher has waited.
         return link.outbox.fits(entry, overdraw=not link.awaited or below_mark)
 
-    def publish(self, node_id: NodeId, entry: Entry, full: list[str | Turn]) -> bool:
+    def publish(self, node_id: NodeId, entry: QueueEntry, full: list[str | Turn]) -> bool:
         """Queue or hold an entry; count a refusal, and return False, if there is no room."""
         if self.has_room(node_id, entry):
             self.enqueue(node_id, entry, full)
@@ -429,7 +429,7 @@ class Queues:
             self.sent.dropped_publications += entry.publications
         return False
 
-    def enqueue(self, node_id: NodeId, entry: Entry, full: list[str | Turn]) -> None:
+    def enqueue(self, node_id: NodeId, entry: QueueEntry, full: list[str | Turn]) -> None:
         """Queue or hold an entry that has room; add its queue to `full` if callers should wait."""
         self.add_unlimited(node_id, entry)
         if self.spare.bytes:
@@ -439,7 +439,7 @@ class Queues:
             if (link := self._link_of(node_id)) is not None:
                 link.awaited = True
 
-    def add_unlimited(self, node_id: NodeId, entry: Entry) -> None:
+    def add_unlimited(self, node_id: NodeId, entry: QueueEntry) -> None:
         """Queue or hold a publication, even if the node's queue is full."""
         if (held := self.held.get(node_id)) is not None:
             self._add_held(held, entry)
@@ -454,7 +454,7 @@ class Queues:
             link.outbox.add(entry)
             self.to_drain.add(link.endpoint)
 
-    def _add_held(self, held: Held, entry: Entry) -> None:
+    def _add_held(self, held: Held, entry: QueueEntry) -> None:
         held.add(entry)
         if held.bytes > self.outbox_bytes_max and not self._engine.is_visible(held.stream.node_id):
             held.shrink(max(self.outbox_bytes_max, len(entry.record)), self.clock())
@@ -570,9 +570,9 @@ class Queues:
         if self.spare.bytes:
             self._trim()
 
-    def _encode(self, batch: OpenBatch, count: int) -> list[tuple[NodeId | None, Entry]]:
+    def _encode(self, batch: OpenBatch, count: int) -> list[tuple[NodeId | None, QueueEntry]]:
         since = batch.since or self.clock()
-        entries: list[tuple[NodeId | None, Entry]] = []
+        entries: list[tuple[NodeId | None, QueueEntry]] = []
         for nodes, rows in batch.by_link(count):
             for entry in entries_of(self.encoder, rows, since) if nodes else ():
                 entries += [(node_id, entry) for node_id in nodes]
@@ -687,7 +687,7 @@ class Queues:
         """Whether the I/O thread has something to drain."""
         return self.open is not None or bool(self.to_drain)
 
-    def unacknowledged(self) -> Iterator[tuple[Stream, Iterable[Entry]]]:
+    def unacknowledged(self) -> Iterator[tuple[Stream, Iterable[QueueEntry]]]:
         """Yield each queue of each node: its outbox, its held messages and its line."""
         self.seal()
         for link in self.links.values():
@@ -699,7 +699,7 @@ class Queues:
         for node_id, line in self.lines.items():
             yield self.sent.stream(node_id), [turn.entry for turn in line]
 
-    def entries_for(self, node_id: NodeId, *, newest_first: bool = False) -> Iterator[Entry]:
+    def entries_for(self, node_id: NodeId, *, newest_first: bool = False) -> Iterator[QueueEntry]:
         """Return the unacknowledged entries for one node, in the order of their sending."""
         self.seal()
         link, held = self._link_of(node_id), self.held.get(node_id)

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Container
 from math import inf
 
-from crdtpubsub.delivery.buffers.entry import Entry, Unrouted, publications_in, stand_in
+from crdtpubsub.delivery.buffers.entry import QueueEntry, Unrouted, publications_in, stand_in
 from crdtpubsub.names import NodeId
 
 
@@ -52,13 +52,13 @@ class ReplayLog:
 
     def replay(
         self, node_id: NodeId, scopes: Container[str], since: float
-    ) -> tuple[list[Entry], list[Entry]]:
+    ) -> tuple[list[QueueEntry], list[QueueEntry]]:
         """Return what is lost and what is left for a node that started at `since`."""
         if node_id in self._replayed:
             return [], []
         self._replayed.add(node_id)
         self.addressed.discard(node_id)
-        kept: list[Entry] = []
+        kept: list[QueueEntry] = []
         for entry in self.entries:
             to = entry.audience
             if to.owner == node_id:
@@ -68,9 +68,9 @@ class ReplayLog:
         has_lost = self.dropped and self._dropped_until >= since
         return [stand_in(self.dropped, self._dropped_until)] if has_lost else [], kept
 
-    def undeliverable(self) -> dict[NodeId, list[Entry]]:
+    def undeliverable(self) -> dict[NodeId, list[QueueEntry]]:
         """Return the direct messages for the nodes that were not found."""
-        found: dict[NodeId, list[Entry]] = {}
+        found: dict[NodeId, list[QueueEntry]] = {}
         for entry in self.entries if self.addressed else ():
             if (owner := entry.audience.owner) in self.addressed:
                 found.setdefault(owner, []).append(entry)

@@ -7,7 +7,7 @@ from dataclasses import field
 from typing import Final, Protocol
 
 from crdtpubsub.delivery.buffers.batch import batch_in, discard
-from crdtpubsub.delivery.buffers.entry import Entry, publications_in
+from crdtpubsub.delivery.buffers.entry import QueueEntry, publications_in
 from crdtpubsub.engine.effects import Report
 from crdtpubsub.names import NodeId
 from crdtpubsub.support.dataclass import mutable_dataclass
@@ -33,7 +33,7 @@ class Stream:
     gap_due: bool = False  # flag a gap on the next link
     in_use: bool = False  # an outbox is bound to the node, or publications are held for it
     responses: list[Row] = field(default_factory=list)  # see `keep_responses`
-    removals: list[Entry] = field(default_factory=list)
+    removals: list[QueueEntry] = field(default_factory=list)
     """The removals that remain after the messages around them were dropped. They are sent first on
     the next link. Each keeps its number, or takes that of a dropped message behind it."""
 
@@ -44,7 +44,7 @@ class Stream:
         self.gaps, self.gap_due = self.gaps + 1, False
         self.set_resumes(bool(self.flags))
 
-    def take_removals(self) -> list[Entry]:
+    def take_removals(self) -> list[QueueEntry]:
         removals, self.removals = self.removals, []
         return removals
 
@@ -62,7 +62,7 @@ class Stream:
 class LossObserver(Protocol):
     """A caller that waits for messages to be acknowledged."""
 
-    def on_loss(self, stream: Stream, entries: Iterable[Entry]) -> None: ...
+    def on_loss(self, stream: Stream, entries: Iterable[QueueEntry]) -> None: ...
 
 
 class SendCounters:
@@ -103,8 +103,8 @@ class SendCounters:
         self,
         stream: Stream,
         *,
-        unsent: Sequence[Entry] = (),
-        unknown: Sequence[Entry] = (),
+        unsent: Sequence[QueueEntry] = (),
+        unknown: Sequence[QueueEntry] = (),
         harmless: bool = False,
     ) -> None:
         """Count the entries that are given up, and report them unless that is `harmless`."""
@@ -124,15 +124,17 @@ class SendCounters:
             if count:
                 self.report(Report(kind, stream.node_id, count))
 
-    def refuse(self, node_id: NodeId, entry: Entry) -> None:
+    def refuse(self, node_id: NodeId, entry: QueueEntry) -> None:
         """Count a publication that has waited in vain for room."""
         self.dropped_publications += 1
         for backlog in self.backlogs:
             backlog.on_loss(self.stream(node_id), (entry,))
 
-    def skip(self, stream: Stream, entries: Iterable[Entry], *, harmless: bool = False) -> None:
+    def skip(
+        self, stream: Stream, entries: Iterable[QueueEntry], *, harmless: bool = False
+    ) -> None:
         """Give up the next entries of a stream. Its receiver can count them in any frame."""
-        position, unsent, unknown = stream.published, list[Entry](), list[Entry]()
+        position, unsent, unknown = stream.published, list[QueueEntry](), list[QueueEntry]()
         for entry in entries:
             (unknown if position < stream.sent_max else unsent).append(entry)
             position += entry.messages

@@ -18,7 +18,7 @@ from crdtpubsub.crdt.delta import Delta, MemberRow
 from crdtpubsub.crdt.intervals import Ranges, from_seqs
 from crdtpubsub.delivery.buffers.admission import Admission
 from crdtpubsub.delivery.buffers.batch import batch_in
-from crdtpubsub.delivery.buffers.entry import GOSSIP, Entry, RemovalEntry
+from crdtpubsub.delivery.buffers.entry import GOSSIP, QueueEntry, RemovalEntry
 from crdtpubsub.delivery.buffers.outbox import ACK_REQUEST_ENTRY
 from crdtpubsub.delivery.buffers.queues import Queues
 from crdtpubsub.delivery.driver import Driver
@@ -51,7 +51,7 @@ class _Addressees:
         self._found: set[tuple[str, str, str]] = set()  # scope, channel and client
         self._is_partial = False  # records for an earlier release are not decoded
 
-    def extend(self, newest_first: Iterable[Entry], until: float) -> None:
+    def extend(self, newest_first: Iterable[QueueEntry], until: float) -> None:
         for entry in newest_first:
             if entry.since < self._decoded_until:
                 break
@@ -129,12 +129,12 @@ class Removals:
     def _send(self, scope: str, owner: NodeId, ranges: Ranges, *, follows_messages: bool) -> None:
         """Queue a removal for its owner. For an earlier release it is gossip, which may be lost."""
         encode, now = self._queues.encoder.message, self._queues.clock()
-        entry: Entry
+        entry: QueueEntry
         if self._engine.knows(owner, KNOWS_REMOVAL):
             entry = RemovalEntry(encode(Removal(scope, ranges)), now, scope, ranges)
             entry.follows_messages = follows_messages
         else:
-            entry = Entry(encode(Deltas(scope, (Delta(owner, ranges, {}),))), GOSSIP, now)
+            entry = QueueEntry(encode(Deltas(scope, (Delta(owner, ranges, {}),))), GOSSIP, now)
         self._admission.put_unlimited(owner, entry)
 
     def _follows_messages(self, owner: NodeId) -> bool:

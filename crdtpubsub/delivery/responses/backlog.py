@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable
 from math import inf
 
-from crdtpubsub.delivery.buffers.entry import Entry, RemovalEntry, Unrouted
+from crdtpubsub.delivery.buffers.entry import QueueEntry, RemovalEntry, Unrouted
 from crdtpubsub.delivery.buffers.queues import Queues
 from crdtpubsub.delivery.buffers.streams import Stream
 from crdtpubsub.delivery.responses.questions import Questions
@@ -14,14 +14,14 @@ from crdtpubsub.engine.engine import Engine
 from crdtpubsub.names import NodeId
 
 
-def is_unacknowledged(stream: Stream, entry: Entry) -> bool:
+def is_unacknowledged(stream: Stream, entry: QueueEntry) -> bool:
     """Return whether a queued entry has a message, of any kind, that its node may lack."""
     if isinstance(entry, RemovalEntry):
         return False
     return entry.messages > len(entry.confirmed) or _unanswered_in(stream, entry) > 0
 
 
-def _unanswered_in(stream: Stream, entry: Entry) -> int:
+def _unanswered_in(stream: Stream, entry: QueueEntry) -> int:
     """An answer proves delivery, and may precede the acknowledgement by 250 ms."""
     return sum([number > stream.answered for number in entry.confirmed])
 
@@ -54,11 +54,11 @@ class Backlog:
         if self in self._queues.sent.backlogs:
             self._queues.sent.backlogs.remove(self)
 
-    def on_loss(self, stream: Stream, entries: Iterable[Entry]) -> None:
+    def on_loss(self, stream: Stream, entries: Iterable[QueueEntry]) -> None:
         if count := sum([self._count(stream, entry) for entry in entries]):
             self._lost[stream.node_id] += count
 
-    def _count(self, stream: Stream, entry: Entry) -> int:
+    def _count(self, stream: Stream, entry: QueueEntry) -> int:
         return (
             0 if entry.since > self._until else entry.publications + _unanswered_in(stream, entry)
         )

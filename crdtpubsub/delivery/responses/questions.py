@@ -16,7 +16,7 @@ from typing import Final
 
 from crdtpubsub.delivery.buffers.admission import Admission
 from crdtpubsub.delivery.buffers.batch import batch_in
-from crdtpubsub.delivery.buffers.entry import Entry
+from crdtpubsub.delivery.buffers.entry import QueueEntry
 from crdtpubsub.delivery.buffers.sender import Sender
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.messaging.outcome import Outcome
@@ -44,7 +44,7 @@ class Question:
     owner = NodeId("")
     number = 0
     deadline = inf
-    entry: Entry | None = None  # set while the message may be unsent
+    entry: QueueEntry | None = None  # set while the message may be unsent
     legacy = False  # `Engine.legacy` sends and settles it
 
     @abstractmethod
@@ -116,7 +116,7 @@ class Questions:
             self.check_at(deadline)
         self.open[question.owner, number] = question
 
-    def _send_alone(self, entry: Entry, questions: Sequence[Question]) -> None:
+    def _send_alone(self, entry: QueueEntry, questions: Sequence[Question]) -> None:
         refused: list[Question] = []
         for question in questions:
             if question.legacy:

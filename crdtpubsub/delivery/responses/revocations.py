@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from crdtpubsub.delivery.buffers.admission import Admission
-from crdtpubsub.delivery.buffers.entry import MESSAGES, Entry
+from crdtpubsub.delivery.buffers.entry import MESSAGES, QueueEntry
 from crdtpubsub.delivery.buffers.queues import Queues
 from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.engine.engine import Engine
@@ -85,7 +85,9 @@ class Revocations:
                 record = self._queues.encoder.row(
                     (envelope, b"", NO_HEADERS, self._next_number(), REVOKE)
                 )
-                entry = Entry(record, MESSAGES, self._queues.clock(), 0, 1, 1)  # a loss is reported
+                entry = QueueEntry(
+                    record, MESSAGES, self._queues.clock(), 0, 1, 1
+                )  # a loss is reported
                 self._admission.put_unlimited(owner, entry)
 
     def of_channel(self, scope: str, channel: str) -> list[tuple[NodeId, str, str]]:

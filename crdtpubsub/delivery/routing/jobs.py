@@ -12,7 +12,7 @@ from typing import Final
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.delivery.buffers.admission import Admission, Waits
 from crdtpubsub.delivery.buffers.batch import batch_in, entries_of, entry_of
-from crdtpubsub.delivery.buffers.entry import Entry, Unrouted, stand_in
+from crdtpubsub.delivery.buffers.entry import QueueEntry, Unrouted, stand_in
 from crdtpubsub.delivery.buffers.sender import Sender
 from crdtpubsub.delivery.driver import Driver
 from crdtpubsub.delivery.outgoing import Outgoing
@@ -170,12 +170,12 @@ class Jobs:
             for entry in held.unsent():
                 self._note_all(node_id, entry)
 
-    def _note_all(self, node_id: NodeId, entry: Entry) -> None:
+    def _note_all(self, node_id: NodeId, entry: QueueEntry) -> None:
         if not isinstance(entry, Unrouted) and (batch := batch_in(entry)) is not None:
             for envelope in dict.fromkeys(batch.envelopes):
                 self._note(node_id, envelope)
 
-    def on_admitted(self, node_id: NodeId, entry: Entry) -> None:
+    def on_admitted(self, node_id: NodeId, entry: QueueEntry) -> None:
         """Move a job on at once, or the next ones of its line could push it out of the buffer."""
         if self._sender.is_away(node_id):
             self._note_all(node_id, entry)
@@ -202,7 +202,7 @@ class Jobs:
         sender = self._sender
         sender.seal()
         held = sender.held[node_id]
-        staying: dict[Entry, list[Entry]] = {}
+        staying: dict[QueueEntry, list[QueueEntry]] = {}
         moving: list[tuple[Row, str, float, tuple[Delta, ...]]] = []
         for entry in held.unsent():
             batch = batch_in(entry)

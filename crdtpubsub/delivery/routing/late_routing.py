@@ -16,7 +16,7 @@ from math import inf
 from typing import Final
 
 from crdtpubsub.delivery.buffers.batch import batch_in, entries_of, entry_of
-from crdtpubsub.delivery.buffers.entry import Barrier, Entry, Unrouted, stand_in
+from crdtpubsub.delivery.buffers.entry import Barrier, QueueEntry, Unrouted, stand_in
 from crdtpubsub.delivery.buffers.held import Held
 from crdtpubsub.delivery.buffers.outbox import GAP_ENTRY
 from crdtpubsub.delivery.buffers.sender import Sender
@@ -163,7 +163,7 @@ class LateRouting:
         for node_id, entries in routable.items():
             for entry in entries:
                 receivers.setdefault(entry, []).append(node_id)
-        successors: dict[NodeId, dict[Entry, list[Entry]]] = {x: {} for x in routable}
+        successors: dict[NodeId, dict[QueueEntry, list[QueueEntry]]] = {x: {} for x in routable}
         blocked = self._blocked(routable)
         for entry in sorted(receivers, key=lambda entry: entry.since):
             for node_id, routed in self._successors(
@@ -189,7 +189,7 @@ class LateRouting:
 
     def _successors(
         self, entry: Unrouted, node_ids: list[NodeId], blocked: Sequence[NodeId]
-    ) -> Iterator[tuple[NodeId, list[Entry]]]:
+    ) -> Iterator[tuple[NodeId, list[QueueEntry]]]:
         # A job that went to a blocked worker now would join the end of its queue, out of order.
         later = self._groups_of(entry, blocked) - self._groups_of(entry, node_ids)
         groups = [group for group in self._groups_due(entry, node_ids) if group not in later]
@@ -207,7 +207,7 @@ class LateRouting:
 
     def _with_jobs(
         self, entry: Unrouted, node_ids: list[NodeId], groups: list[str]
-    ) -> Iterator[tuple[NodeId, list[Entry]]]:
+    ) -> Iterator[tuple[NodeId, list[QueueEntry]]]:
         audience, encoder, jobs = entry.audience, self._sender.encoder, self._jobs
         batch = batch_in(entry)
         assert batch is not None
@@ -234,5 +234,5 @@ class LateRouting:
                 yield node_id, entries_of(encoder, theirs, entry.since)
 
 
-def _broadcast(entry: Unrouted, node_id: NodeId) -> list[Entry]:
+def _broadcast(entry: Unrouted, node_id: NodeId) -> list[QueueEntry]:
     return [entry.plain()] if entry.messages and node_id not in entry.audience.groups_only else []

@@ -14,7 +14,7 @@ from itertools import groupby
 
 from crdtpubsub.engine.effects import Cause
 from crdtpubsub.engine.membership.cluster import Cluster
-from crdtpubsub.engine.membership.peers import Peer
+from crdtpubsub.engine.membership.peers import KnownPeer
 from crdtpubsub.engine.rng import Rng
 from crdtpubsub.names import NodeId
 from crdtpubsub.support.dataclass import mutable_dataclass
@@ -130,7 +130,7 @@ class ConfirmedReceiver:
 
     # ---------------------------------------------------------------- as a `LinkObserver`
 
-    def link_changed(self, peer: Peer, now: float) -> None:
+    def link_changed(self, peer: KnownPeer, now: float) -> None:
         """Resend the table id and all answers, which may be lost with the old link."""
         del now
         if peer.linked and self._serves(peer.node):

@@ -17,7 +17,7 @@ from typing import Final
 
 from crdtpubsub.engine.effects import Cause, FlagGap, Send, Settled
 from crdtpubsub.engine.membership.cluster import Cluster
-from crdtpubsub.engine.membership.peers import Peer
+from crdtpubsub.engine.membership.peers import KnownPeer
 from crdtpubsub.engine.messaging.outcome import Outcome, read_answer
 from crdtpubsub.errors import QueueFullError
 from crdtpubsub.names import NodeId
@@ -48,7 +48,7 @@ class _Open:
 
 
 @mutable_dataclass
-class _Owner:
+class _OwnerWindow:
     """The send window of one owner."""
 
     table: int = 0  # 0: not known yet
@@ -70,7 +70,7 @@ class ConfirmedSender:
         self._all_bytes_max = all_bytes_max
         self._bytes = 0  # a payload for several owners counts once
         self._asked: dict[int, int] = {}  # counter -> number of owners yet to answer
-        self._owners: dict[NodeId, _Owner] = {}
+        self._owners: dict[NodeId, _OwnerWindow] = {}
         self._next = 1
         self._deadline = NEVER  # a lower bound of all open deadlines
         self._poll_at = NEVER
@@ -111,7 +111,7 @@ class ConfirmedSender:
             self._bytes += len(message.payload)
         endpoints: list[str] = []
         for node_id in owners:
-            owner = self._owners.setdefault(node_id, _Owner())
+            owner = self._owners.setdefault(node_id, _OwnerWindow())
             if not owner.open and self._may_be_forgotten(owner):
                 owner.table = 0  # ask first: what is sent under an old table is not delivered
             question = _Open(message, deadline, number)
@@ -131,7 +131,7 @@ class ConfirmedSender:
             self._cluster.out.append(Send(tuple(sorted(endpoints)), message))
         self._deadline = min(self._deadline, deadline)
 
-    def _may_be_forgotten(self, owner: _Owner) -> bool:
+    def _may_be_forgotten(self, owner: _OwnerWindow) -> bool:
         """Return whether this node was paused for so long that the owner may have purged it."""
         paused_s = self._cluster.clock.behind_s - owner.behind_s
         return paused_s > self._cluster.config.forget_after_s / 2
@@ -143,10 +143,12 @@ class ConfirmedSender:
             return None
         return Terms(owner.table, self._lowest(owner))
 
-    def _lowest(self, owner: _Owner) -> int:
+    def _lowest(self, owner: _OwnerWindow) -> int:
         return owner.asked[0] if owner.asked else self._next
 
-    def _send(self, node_id: NodeId, owner: _Owner, questions: Iterable[_Open], now: float) -> None:
+    def _send(
+        self, node_id: NodeId, owner: _OwnerWindow, questions: Iterable[_Open], now: float
+    ) -> None:
         endpoint = self._cluster.link_of(node_id)
         if endpoint is None or not owner.table:
             return
@@ -156,11 +158,11 @@ class ConfirmedSender:
             self._cluster.out.append(Send((endpoint,), question.message))
         self._poll_in(owner, now)
 
-    def _poll(self, node_id: NodeId, owner: _Owner) -> None:
+    def _poll(self, node_id: NodeId, owner: _OwnerWindow) -> None:
         owner.stamp += 1
         self._cluster.send([node_id], Terms(owner.table, self._lowest(owner), owner.stamp))
 
-    def _poll_in(self, owner: _Owner, now: float) -> None:
+    def _poll_in(self, owner: _OwnerWindow, now: float) -> None:
         if owner.poll_at == NEVER:
             owner.poll_at = now + owner.poll_s
             self._poll_at = min(self._poll_at, owner.poll_at)
@@ -171,7 +173,7 @@ class ConfirmedSender:
         """Settle the answered messages and resend the lost ones."""
         owner = self._owners.get(sender)
         if owner is None:
-            owner = self._owners[sender] = _Owner()
+            owner = self._owners[sender] = _OwnerWindow()
         changed = answers.table != owner.table
         if changed:
             if late or not answers.table:
@@ -192,7 +194,7 @@ class ConfirmedSender:
             self._send(sender, owner, again, now)
 
     def _settle(
-        self, node_id: NodeId, owner: _Owner, counter: int, outcome: Outcome, clients: int = 0
+        self, node_id: NodeId, owner: _OwnerWindow, counter: int, outcome: Outcome, clients: int = 0
     ) -> None:
         question = owner.open.pop(counter)
         size_bytes = len(question.message.payload)
@@ -235,7 +237,7 @@ class ConfirmedSender:
             for node_id, owner in sorted(self._owners.items()):
                 self._poll_if_due(node_id, owner, now)
 
-    def _expire(self, node_id: NodeId, owner: _Owner, now: float) -> None:
+    def _expire(self, node_id: NodeId, owner: _OwnerWindow, now: float) -> None:
         # A linked owner may be paused, and nothing is sent until its answer table is known.
         linked = self._cluster.link_of(node_id) is not None
         unsent = Outcome.REFUSED_SILENT if linked else Outcome.REFUSED_NO_LINK
@@ -246,7 +248,7 @@ class ConfirmedSender:
             else:
                 self._deadline = min(self._deadline, question.deadline)
 
-    def _poll_if_due(self, node_id: NodeId, owner: _Owner, now: float) -> None:
+    def _poll_if_due(self, node_id: NodeId, owner: _OwnerWindow, now: float) -> None:
         if now >= owner.poll_at:
             owner.poll_at = NEVER
             oldest = owner.open[owner.asked[0]] if owner.asked else None
@@ -284,7 +286,7 @@ class ConfirmedSender:
 
     # ---------------------------------------------------------------- as a `LinkObserver`
 
-    def link_changed(self, peer: Peer, now: float) -> None:
+    def link_changed(self, peer: KnownPeer, now: float) -> None:
         """On a new link, send all open messages again, in order. The receiver drops repeats."""
         owner = self._owners.get(peer.node)
         if owner is None or not owner.open or not peer.linked:

@@ -10,7 +10,7 @@ from crdtpubsub.engine.membership import departures, unverified
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.peers import (
     Admitted,
-    Peer,
+    KnownPeer,
     PeerEvent,
     PeerState,
     PeerView,
@@ -81,9 +81,11 @@ def verified(
         unverified.dial_candidates(cluster, now)
 
 
-def _add_peer(cluster: Cluster, info: NodeInfo, now: float, welcome: Welcome | None = None) -> Peer:
+def _add_peer(
+    cluster: Cluster, info: NodeInfo, now: float, welcome: Welcome | None = None
+) -> KnownPeer:
     cluster.met += 1
-    peer = cluster.peers[info.node] = Peer(info.node, info, Admitted(cluster.met))
+    peer = cluster.peers[info.node] = KnownPeer(info.node, info, Admitted(cluster.met))
     if welcome is not None:
         peer.process = welcome.process
         if welcome.capabilities & KNOWS_VIEW:
@@ -97,7 +99,7 @@ def _add_peer(cluster: Cluster, info: NodeInfo, now: float, welcome: Welcome | N
     return peer
 
 
-def restore(cluster: Cluster, node_id: NodeId, now: float) -> Peer | None:
+def restore(cluster: Cluster, node_id: NodeId, now: float) -> KnownPeer | None:
     """Return a purged node to the table, as down, because a frame from it has arrived.
 
     A process that was paused for longer than `Config.forget_after_s` does not know that it was
@@ -113,7 +115,7 @@ def restore(cluster: Cluster, node_id: NodeId, now: float) -> Peer | None:
     return peer
 
 
-def _compare_names(cluster: Cluster, new: Peer) -> None:
+def _compare_names(cluster: Cluster, new: KnownPeer) -> None:
     """Report a duplicate node name, which is harmless but may confuse operators.
 
     A restarted process is no duplicate, because the link to its predecessor broke earlier.
@@ -149,7 +151,9 @@ def _room_for(cluster: Cluster, info: NodeInfo) -> bool:
     return False
 
 
-def _reconcile(cluster: Cluster, peer: Peer, info: NodeInfo, now: float, *, relayed: bool) -> None:
+def _reconcile(
+    cluster: Cluster, peer: KnownPeer, info: NodeInfo, now: float, *, relayed: bool
+) -> None:
     """Update the stored node info from an ack, which is fresh and authoritative.
 
     Repeated acks with a lower incarnation mean that the stored info was forged. For a linked
@@ -173,7 +177,7 @@ def _reconcile(cluster: Cluster, peer: Peer, info: NodeInfo, now: float, *, rela
         _adopt(cluster, peer, info, now)
 
 
-def learn(cluster: Cluster, peer: Peer, info: NodeInfo, now: float) -> None:
+def learn(cluster: Cluster, peer: KnownPeer, info: NodeInfo, now: float) -> None:
     """Adopt a peer's own node info if the incarnation is higher and plausible."""
     ahead = info.incarnation - peer.info.incarnation
     if ahead > INCARNATION_JUMP_MAX:
@@ -182,7 +186,7 @@ def learn(cluster: Cluster, peer: Peer, info: NodeInfo, now: float) -> None:
         _adopt(cluster, peer, info, now)
 
 
-def _adopt(cluster: Cluster, peer: Peer, info: NodeInfo, now: float) -> None:
+def _adopt(cluster: Cluster, peer: KnownPeer, info: NodeInfo, now: float) -> None:
     old = peer.info
     if info.endpoint != old.endpoint and not cluster.may_dial(info.endpoint):
         return

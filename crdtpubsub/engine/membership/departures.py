@@ -11,7 +11,7 @@ from crdtpubsub.engine.effects import (
 )
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.peers import (
-    Peer,
+    KnownPeer,
     PeerEvent,
     PeerState,
 )
@@ -47,7 +47,7 @@ def goodbye(cluster: Cluster, node_id: NodeId, now: float) -> None:
         cluster.disconnect_if_idle(candidate.info.endpoint)
 
 
-def relay_goodbyes(cluster: Cluster, peer: Peer) -> None:
+def relay_goodbyes(cluster: Cluster, peer: KnownPeer) -> None:
     """Send `peer` the goodbyes received since shortly before its link broke."""
     since = peer.unlinked_at - cluster.config.goodbye_kept_s
     gone = [node_id for node_id, at in cluster.departed.items() if at >= since]
@@ -79,7 +79,7 @@ def forget_expired(cluster: Cluster, now: float) -> None:
             purge(cluster, peer, remember=True)
 
 
-def purge(cluster: Cluster, peer: Peer, *, remember: bool) -> None:
+def purge(cluster: Cluster, peer: KnownPeer, *, remember: bool) -> None:
     """Forget a peer on this node. With `remember`, keep its endpoint in the address book."""
     cluster.counters["purged"] += 1
     if remember and not (peer.replaced or cluster.has_refused(peer.node)):

@@ -16,7 +16,7 @@ from typing import Final
 
 from crdtpubsub.engine.membership.allowance import PROBE_FOR_COST
 from crdtpubsub.engine.membership.cluster import Cluster
-from crdtpubsub.engine.membership.peers import Peer
+from crdtpubsub.engine.membership.peers import KnownPeer
 from crdtpubsub.names import NodeId
 from crdtpubsub.support.dataclass import mutable_dataclass
 from crdtpubsub.wire.limits import RELAYS_MAX
@@ -79,14 +79,14 @@ class Relays:
             through = (*request.through, sender)
             cluster.send([helper], ProbeFor(nonce, request.target, through))
 
-    def _may_probe(self, peer: Peer, now: float) -> bool:
+    def _may_probe(self, peer: KnownPeer, now: float) -> bool:
         cluster = self._cluster
         late = cluster.detector.is_late(peer.node)
         if late and cluster.rng.random() * len(cluster.up()) > LATE_PEER_HELPERS:
             return False
         return peer.may_probe(now, cluster.config.probe_interval_s)
 
-    def _next_hop(self, peer: Peer, request: ProbeFor, sender: NodeId) -> NodeId | None:
+    def _next_hop(self, peer: KnownPeer, request: ProbeFor, sender: NodeId) -> NodeId | None:
         """Return the next hop for a probe request: the helper that relayed the last ack.
 
         Return None if the peer is linked and its last ack was direct: that link works or will

@@ -18,7 +18,7 @@ from math import ceil, log10
 from typing import Final
 
 from crdtpubsub.engine.membership.cluster import Cluster
-from crdtpubsub.engine.membership.peers import Peer, PeerState
+from crdtpubsub.engine.membership.peers import KnownPeer, PeerState
 from crdtpubsub.names import NodeId
 from crdtpubsub.support.dataclass import mutable_dataclass
 from crdtpubsub.wire.messages import Accuse, NodeInfos, Opinion
@@ -37,7 +37,7 @@ class _Rumour:
     frames_left: int
 
 
-def opinion_of(peer: Peer) -> Accuse | NodeInfos:
+def opinion_of(peer: KnownPeer) -> Accuse | NodeInfos:
     """Return an accusation of a peer that is suspect or down, or else a refutation."""
     if peer.state is PeerState.ALIVE:
         return NodeInfos((replace(peer.info, incarnation=peer.incarnation),))
@@ -52,7 +52,7 @@ class Rumours:
         self._riding: dict[NodeId, _Rumour] = {}  # by subject; next in turn first
         self.new: dict[NodeId, Accuse | NodeInfos] = {}  # for the next `fan_out`
 
-    def spread(self, subject: Peer, *, at_once: bool) -> None:
+    def spread(self, subject: KnownPeer, *, at_once: bool) -> None:
         """Spread this node's present opinion of `subject`, in place of an earlier one."""
         self.drop(subject.node)
         message, nodes = opinion_of(subject), len(self._cluster.up()) + 2

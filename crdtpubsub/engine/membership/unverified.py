@@ -10,8 +10,8 @@ from math import inf
 
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.peers import (
-    Candidate,
     PeerState,
+    UnverifiedPeer,
 )
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import (
@@ -36,7 +36,7 @@ def learn_indirectly(
         since = max(peer.down_since, peer.last.probed_for.get(reported_by, -inf))
         if peer.state is PeerState.DOWN and now - since > 1.0:
             peer.last.probed_for[reported_by] = now
-            cluster.candidates[node] = Candidate(node, peer.info, reported_by, now)
+            cluster.candidates[node] = UnverifiedPeer(node, peer.info, reported_by, now)
         return
     if (known := cluster.candidates.get(node)) is not None:
         if known.info is None and info is not None and cluster.may_dial(info.endpoint):
@@ -50,7 +50,7 @@ def learn_indirectly(
     if info is not None and not cluster.may_dial(info.endpoint):
         info = None
     # Dial first. If the dial stays unanswered, ask the reporting peer to probe.
-    cluster.candidates[node] = Candidate(node, info, reported_by, now if info is None else inf)
+    cluster.candidates[node] = UnverifiedPeer(node, info, reported_by, now if info is None else inf)
     if info is not None:
         dial_candidates(cluster, now)
 

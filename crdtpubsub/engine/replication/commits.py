@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import inf
 
-from crdtpubsub.crdt.delta import Change
+from crdtpubsub.crdt.delta import OwnerChange
 from crdtpubsub.crdt.intervals import Ranges
 from crdtpubsub.engine.effects import Answered, Cause, Changed, Exited
 from crdtpubsub.engine.membership.cluster import Cluster
@@ -46,7 +46,7 @@ class Commits:
             ended += len(change.removed)
         return ended
 
-    def written(self, state: ScopeState, change: Change, seqs: Ranges, now: float) -> None:
+    def written(self, state: ScopeState, change: OwnerChange, seqs: Ranges, now: float) -> None:
         """Apply a local write, and push it now or soon."""
         self.apply(state, change)
         state.gossip.push(change.owner, seqs)
@@ -54,7 +54,7 @@ class Commits:
         if now >= state.flush_at:
             self._pushes.flush(state, now)
 
-    def emit_exits(self, state: ScopeState, change: Change, *, replaced: bool = False) -> None:
+    def emit_exits(self, state: ScopeState, change: OwnerChange, *, replaced: bool = False) -> None:
         """Emit an `Exited` for each removed local member. One that has a rival was replaced."""
         for channel, client, _, (_, _, meta) in change.removed if change.owner == self._me else ():
             rivals = client in self.replacing and state.replacements.rivals(
@@ -63,7 +63,7 @@ class Commits:
             exited = Exited(state.scope, channel, client, Cause.OP, replaced or bool(rivals))
             self._cluster.out.append(exited)
 
-    def apply(self, state: ScopeState, change: Change) -> None:
+    def apply(self, state: ScopeState, change: OwnerChange) -> None:
         """Invalidate routes and emit the effects of a local write or a merge."""
         if not change.touched:
             return

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from crdtpubsub.engine.membership.peers import Peer
+from crdtpubsub.engine.membership.peers import KnownPeer
 from crdtpubsub.names import NodeId
 
 GAP_DIGEST_S: Final = 0.25
@@ -20,13 +20,15 @@ class Gaps:
     """Schedules a call of `send_digest` for each peer whose frames were lost."""
 
     def __init__(
-        self, peer_of: Callable[[NodeId], Peer | None], send_digest: Callable[[Peer], None]
+        self,
+        peer_of: Callable[[NodeId], KnownPeer | None],
+        send_digest: Callable[[KnownPeer], None],
     ) -> None:
         self._peer_of = peer_of
         self.send_digest = send_digest
         self._waiting: set[NodeId] = set()
 
-    def record(self, peer: Peer, now: float) -> None:
+    def record(self, peer: KnownPeer, now: float) -> None:
         self._waiting.add(peer.node)
         self.tick(now)
 

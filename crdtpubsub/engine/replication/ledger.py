@@ -21,7 +21,7 @@ from crdtpubsub.crdt.intervals import EMPTY, Ranges, count, difference, from_seq
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.crdt.token import TOKEN_NUMBERS_MAX, Token, Writes, combined, numbers
 from crdtpubsub.engine.membership.cluster import Cluster
-from crdtpubsub.engine.membership.peers import Peer
+from crdtpubsub.engine.membership.peers import KnownPeer
 from crdtpubsub.engine.replication.queries import Queries, Query
 from crdtpubsub.names import NodeId
 
@@ -132,7 +132,7 @@ class Ledger:
         scope: str,
         members: MemberSet,
         cluster: Cluster,
-        shares: Callable[[Peer], bool],
+        shares: Callable[[KnownPeer], bool],
         record_deferred: Callable[[], None],
     ) -> None:
         """`shares` tells whether a peer replicates all members of this node."""
@@ -199,7 +199,7 @@ class Ledger:
         if returned or is_old or now >= self.due_at:
             self._seal(queries, returned, now)
 
-    def _peers(self, node_ids: Iterable[NodeId]) -> list[Peer]:
+    def _peers(self, node_ids: Iterable[NodeId]) -> list[KnownPeer]:
         peers = map(self._cluster.peers.get, sorted(node_ids))
         return [peer for peer in peers if peer is not None and self._shares(peer)]
 

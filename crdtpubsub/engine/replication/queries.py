@@ -14,7 +14,7 @@ from typing import Final, Protocol
 from crdtpubsub.crdt.token import Token, Writes, split
 from crdtpubsub.engine.effects import Answered
 from crdtpubsub.engine.membership.cluster import Cluster
-from crdtpubsub.engine.membership.peers import Peer
+from crdtpubsub.engine.membership.peers import KnownPeer
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import ROUND_IDS, Ask, Seen
 
@@ -62,7 +62,7 @@ class Query:
         """Whether an answer is still of use. One that all have confirmed needs no `close`."""
         return not self._is_closed and (self._includes_new_peers or bool(self.pending))
 
-    def lacking(self) -> list[Peer]:
+    def lacking(self) -> list[KnownPeer]:
         """Return the live peers of the scope that have not confirmed, linked or not."""
         cluster = self._cluster
         for node_id in cluster.up() if self._includes_new_peers else ():
@@ -120,7 +120,7 @@ class Queries:
             asked = [x for x in node_ids if query.pending[x] == index]
             self._cluster.send(asked, Ask(scope, query.ids[index], query.parts[index]))
 
-    def ask_again(self, peer: Peer) -> None:
+    def ask_again(self, peer: KnownPeer) -> None:
         """Repeat the open questions to a peer whose link is new, or has dropped records."""
         for query in self.still_open() if peer.linked else ():
             if peer.node in query.pending:

@@ -11,7 +11,7 @@ from collections.abc import Collection
 from crdtpubsub.engine.membership import unverified
 from crdtpubsub.engine.membership.allowance import cost
 from crdtpubsub.engine.membership.cluster import Cluster
-from crdtpubsub.engine.membership.peers import Peer
+from crdtpubsub.engine.membership.peers import KnownPeer
 from crdtpubsub.engine.replication.antientropy import PARTIAL
 from crdtpubsub.engine.replication.pushes import Pushes
 from crdtpubsub.engine.replication.scopes import OpenScopes, ScopeState
@@ -31,7 +31,7 @@ class Repairs:
         self._pushes = pushes
         self._last_stamp = 0
 
-    def send_digest(self, state: ScopeState, peer: Peer) -> None:
+    def send_digest(self, state: ScopeState, peer: KnownPeer) -> None:
         """Send the peer a digest, after the pending deltas that the digest counts."""
         if not state.shares(peer):
             state.send_digest(peer.node)
@@ -99,7 +99,7 @@ class Repairs:
         is_sharded = isinstance(state, ShardedState) or state.needs_removal_query(node_id)
         return not (is_sharded or state.gossip.is_dirty_for(node_id))
 
-    def repair_link(self, state: ScopeState, peer: Peer) -> None:
+    def repair_link(self, state: ScopeState, peer: KnownPeer) -> None:
         """Send a digest because frames may be missing between this node and the peer.
 
         All links may need that at once, and a row for each node would make the cost cubic. So in a
@@ -110,12 +110,12 @@ class Repairs:
         else:
             self.send_digest(state, peer)
 
-    def repair_all_scopes(self, peer: Peer) -> None:
+    def repair_all_scopes(self, peer: KnownPeer) -> None:
         for _, state in sorted(self._scopes.items()):
             if state.scope in peer.info.scopes:
                 self.repair_link(state, peer)
 
-    def send_own_rows(self, state: ScopeState, peer: Peer) -> None:
+    def send_own_rows(self, state: ScopeState, peer: KnownPeer) -> None:
         """Compare only the members of both ends, if the peer can."""
         if peer.knows(KNOWS_BATCH) and state.shares(peer):
             self._pushes.push_ahead(state, [peer.node])
@@ -123,13 +123,13 @@ class Repairs:
         else:
             self.send_digest(state, peer)
 
-    def send_summarised(self, peer: Peer, *, once: bool) -> None:
+    def send_summarised(self, peer: KnownPeer, *, once: bool) -> None:
         """Send the changes that tokens do not name, ahead of those that they do."""
         for _, state in sorted(self._scopes.items()):
             if state.shares(peer):
                 state.send_changes(peer.node, state.ledger.summarised(peer.node, once=once))
 
-    def introduce(self, state: ScopeState, peer: Peer) -> None:
+    def introduce(self, state: ScopeState, peer: KnownPeer) -> None:
         """Send a new peer only this node's own members.
 
         Full digests would cost N x N entries per node while a cluster forms. If the members do not
@@ -143,7 +143,7 @@ class Repairs:
         if many or (peer.node in state.unsynced.peers and not peer.knows(KNOWS_RESUME)):
             self.repair_link(state, peer)
 
-    def send_summary(self, state: ScopeState, peer: Peer) -> None:
+    def send_summary(self, state: ScopeState, peer: KnownPeer) -> None:
         for message in state.introduction(peer) if peer.knows(KNOWS_RESUME) else ():
             self._cluster.send([peer.node], message)
 

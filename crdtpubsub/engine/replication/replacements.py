@@ -17,7 +17,7 @@ from dataclasses import field
 from math import inf
 from typing import Final
 
-from crdtpubsub.crdt.delta import PATTERN, Change
+from crdtpubsub.crdt.delta import PATTERN, OwnerChange
 from crdtpubsub.crdt.intervals import Ranges, from_seqs
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.engine.membership.cluster import Cluster
@@ -69,7 +69,7 @@ class Replacements:
                     found.setdefault(owner, []).append(clients[client])
         return [(owner, from_seqs(seqs)) for owner, seqs in sorted(found.items())]
 
-    def on_merge(self, change: Change, opened_at: OpenedAt, now: float) -> Losers:
+    def on_merge(self, change: OwnerChange, opened_at: OpenedAt, now: float) -> Losers:
         """Start to resolve the conflicts that a peer's joins have caused."""
         members, owner = self._members, change.owner
         rows = [row[:2] for row in change.joined if row[1] in opened_at]

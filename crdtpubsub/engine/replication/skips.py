@@ -10,7 +10,7 @@ _RUNS_MAX: Final = 64
 
 
 @mutable_dataclass
-class _Run:
+class _SkippedRun:
     since: int  # the first sequence number of its joins; those of the next run follow
     number: int  # of the round whose answer covers them
 
@@ -19,7 +19,7 @@ class Skips:
     """The rounds of one scope that have skipped one peer."""
 
     def __init__(self, since: int, number: int) -> None:
-        self._runs = [_Run(since, number)]
+        self._runs = [_SkippedRun(since, number)]
         self.is_gone = False  # the broker has lost the peer, so it publishes nothing more
 
     def add(self, since: int, number: int, *, is_asked: bool) -> bool:
@@ -29,7 +29,7 @@ class Skips:
             later.since = min(later.since, since)
             return False
         if is_asked and len(runs) < _RUNS_MAX:
-            runs.append(_Run(since, number))
+            runs.append(_SkippedRun(since, number))
         else:
             runs[-1].number = number
         return True

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from math import inf
 from typing import Final
 
-from crdtpubsub.crdt.delta import PLAIN, UNLISTED, Change
+from crdtpubsub.crdt.delta import PLAIN, UNLISTED, OwnerChange
 from crdtpubsub.crdt.intervals import Ranges, count, from_seqs, intersection
 from crdtpubsub.engine.effects import Cause, Changed, Exited, Learned
 from crdtpubsub.engine.replication.replication import Replication
@@ -239,7 +239,7 @@ class LocalWriter:
                 state, now
             )  # the join tells them why, and a quick leave would erase it
 
-    def remove_seqs(self, scope: str, owner: NodeId, ranges: Ranges) -> Change:
+    def remove_seqs(self, scope: str, owner: NodeId, ranges: Ranges) -> OwnerChange:
         """End observed memberships and declarations of any node. See `Removals`.
 
         The removal is pushed and enters tokens even if the owner has reported it here already.

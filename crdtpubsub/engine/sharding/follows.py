@@ -9,7 +9,7 @@ from dataclasses import field
 from heapq import heapify, heappop, heappush
 from typing import Final, NamedTuple
 
-from crdtpubsub.crdt.delta import Change, Delta
+from crdtpubsub.crdt.delta import Delta, OwnerChange
 from crdtpubsub.crdt.followed import Followed, narrowed, parts_of, tally_of
 from crdtpubsub.crdt.intervals import EMPTY, Ranges, top, union
 from crdtpubsub.crdt.memberset import MemberSet
@@ -30,7 +30,7 @@ _NEVER: Final = float("inf")
 
 
 @mutable_dataclass
-class _Follow:
+class _FollowedChannel:
     """One followed channel."""
 
     until: float
@@ -54,7 +54,7 @@ class Follows:
         self._members = members
         self._owners_of = owners_of
         self._send = send
-        self._follows: dict[str, _Follow] = {}
+        self._follows: dict[str, _FollowedChannel] = {}
         self._outdated: dict[NodeId, dict[str, int]] = {}  # see `expect`: channel -> version
         self._due: dict[str, float] = {}
         self._heap: list[tuple[float, str]] = []  # an item that differs from `_due` is stale
@@ -74,7 +74,7 @@ class Follows:
             follow.until = now + FOLLOWED_S
             return
         self._members.sweep_ended()
-        self._follows[channel] = _Follow(now + FOLLOWED_S)
+        self._follows[channel] = _FollowedChannel(now + FOLLOWED_S)
         self._ask(channel, now)
 
     def complete(self, channel: str, *, discovered: bool = True) -> bool:
@@ -144,7 +144,7 @@ class Follows:
         follow.answered.discard(owner)
         follow.ask_at.pop(owner, None)
 
-    def take(self, message: Members, sender: NodeId, now: float) -> Change | None:
+    def take(self, message: Members, sender: NodeId, now: float) -> OwnerChange | None:
         """Merge an owner's members and return the change, or None if the record is ignored."""
         follow, delta = self._follows.get(message.channel), message.delta
         if follow is None or delta.owner != sender:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from crdtpubsub.crdt.delta import Change
+from crdtpubsub.crdt.delta import OwnerChange
 from crdtpubsub.crdt.marks import GROUPS, PATTERNS, mark_of
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.engine.membership.cluster import Cluster
@@ -40,7 +40,7 @@ class ShardedRouter(Router):
         self.touched[channel] = None
         super().forget(channel)
 
-    def changed(self, change: Change) -> None:
+    def changed(self, change: OwnerChange) -> None:
         super().changed(change)
         if change.owner == self.members.me:
             ended = [*change.removed, *change.undeclared]

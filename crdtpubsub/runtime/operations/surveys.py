@@ -8,7 +8,7 @@ from operator import attrgetter
 from typing import Final
 
 from crdtpubsub.engine.effects import Surveyed
-from crdtpubsub.engine.membership.peers import Peer, PeerState
+from crdtpubsub.engine.membership.peers import KnownPeer, PeerState
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.runtime.core import Core
 from crdtpubsub.runtime.reports.traffic import TrafficMeter
@@ -96,7 +96,7 @@ class Surveys:
     def forget(self, survey: Survey) -> None:
         self._open.pop(survey.request.id, None)
 
-    def _peers(self) -> list[Peer]:
+    def _peers(self) -> list[KnownPeer]:
         engine = self._core.engine
         since = engine.cluster.clock.now - ENDED_SHOWN_S
         return [peer for peer in engine.peers() if not (peer.ended and peer.down_since <= since)]
@@ -109,7 +109,7 @@ class Surveys:
         assert mine is not None
         return not survey.same_host or (process is not None and process.host == mine.host)
 
-    def _is_earlier(self, peer: Peer) -> bool:
+    def _is_earlier(self, peer: KnownPeer) -> bool:
         return peer.linked and not self._core.engine.knows(peer.node, KNOWS_STATS)
 
     def reports(self, survey: Survey) -> list[NodeReport]:

@@ -43,7 +43,7 @@ class Subjects(Protocol):
 
 
 @mutable_dataclass
-class _Loss:
+class _LossCount:
     who: str  # as it was described at the first loss: a client may be closed by now
     count: int = 0
     due_at: float = inf
@@ -55,7 +55,9 @@ class Losses:
     def __init__(self, subjects: Subjects) -> None:
         self._subjects = subjects
         self._throttle = Throttle(SUBJECTS_MAX + 1)
-        self._unlogged: dict[str, dict[str, _Loss]] = {}  # by kind and subject; "" is all others
+        self._unlogged: dict[
+            str, dict[str, _LossCount]
+        ] = {}  # by kind and subject; "" is all others
 
     def __bool__(self) -> bool:
         return bool(self._unlogged)
@@ -66,11 +68,13 @@ class Losses:
             if self._is_expected(kind, subject):
                 return
             if len(losses) >= SUBJECTS_MAX:
-                loss = losses.setdefault("", _Loss(f"another {'client' if is_client else 'node'}"))
+                loss = losses.setdefault(
+                    "", _LossCount(f"another {'client' if is_client else 'node'}")
+                )
             elif is_client:
-                loss = losses[subject] = _Loss(self._subjects.describe_client(subject))
+                loss = losses[subject] = _LossCount(self._subjects.describe_client(subject))
             else:
-                loss = losses[subject] = _Loss(self._subjects.describe_peer(subject))
+                loss = losses[subject] = _LossCount(self._subjects.describe_peer(subject))
         loss.count += count
 
     def due(self, now: float, *, final: bool = False) -> list[str]:

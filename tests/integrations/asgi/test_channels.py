@@ -14,7 +14,7 @@ from websockets.exceptions import InvalidStatus
 
 from crdtpubsub import ConfigError, Node
 from crdtpubsub.asgi import Channels, Join, Presence, Push, PushError, TestClient, rooms
-from crdtpubsub.asgi.outbox import Outbox
+from crdtpubsub.asgi.outbox import BrowserOutbox
 from crdtpubsub.testing import private_cluster
 from tests.integrations.asgi.client import Browser, browser, served
 from tests.integrations.asgi.direct import site
@@ -669,15 +669,15 @@ async def test_a_burst_to_a_small_room_lets_other_tasks_run(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(rooms, "SENDS_MAX", 4)
-    sends, put = [0], Outbox.put  # for each loop iteration
+    sends, put = [0], BrowserOutbox.put  # for each loop iteration
 
-    def count(outbox: Outbox, frame: Any) -> None:
+    def count(outbox: BrowserOutbox, frame: Any) -> None:
         sends[-1] += 1
         put(outbox, frame)
 
     async with site() as (sockets, node), TestClient(sockets, token="ann") as ann:
         await ann.join("room:1")
-        monkeypatch.setattr(Outbox, "put", count)
+        monkeypatch.setattr(BrowserOutbox, "put", count)
         for number in range(40):
             await node.publish("web:room:1", {"number": number})
         while sum(sends) < 40:

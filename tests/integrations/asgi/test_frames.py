@@ -22,7 +22,7 @@ plain = st.recursive(
 )
 
 
-def text_of(frame: frames.Outgoing) -> Any:
+def text_of(frame: frames.BrowserFrame) -> Any:
     """The text of a frame, whose size must be right."""
     assert frame.size_bytes == len(frame.event["text"].encode())
     return frame.event["text"]

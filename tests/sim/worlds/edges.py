@@ -13,7 +13,7 @@ from typing import Any, Final
 from crdtpubsub.config import Config
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim.faults import CutMode, Weather
-from crdtpubsub.sim.process import Link, Process
+from crdtpubsub.sim.process import Process, SimulatedLink
 from crdtpubsub.sim.world import World, with_release
 from tests.sim.worlds.broker import BrokerWorld
 from tests.sim.worlds.programs import Programs
@@ -41,7 +41,7 @@ class _Mesh(World):
             engine.cluster.discovery.start(*known, fixed_address=True)
         return process
 
-    def dial_later(self, link: Link, seconds: float) -> None:
+    def dial_later(self, link: SimulatedLink, seconds: float) -> None:
         is_seed = link.endpoint in link.owner.engine.cluster.seeds
         super().dial_later(link, min(seconds, _SEED_REDIAL_MAX_S) if is_seed else seconds)
 

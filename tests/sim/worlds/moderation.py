@@ -17,7 +17,7 @@ from crdtpubsub.errors import NotSeenError
 from crdtpubsub.sim.process import GUEST, Process
 from crdtpubsub.sim.world import World
 from crdtpubsub.waits.changes import ahead_of_messages, seen_here
-from crdtpubsub.waits.removal import Removal
+from crdtpubsub.waits.removal import RemovalCall
 from tests.sim.worlds.programs import MAIN, Program, Programs
 
 _ROOMS: Final = 8
@@ -103,7 +103,7 @@ class Moderation(Programs):
         room = self._rng.choice(rooms)
         room.remover, room.since = process, self._world.now
         room.earlier = self._publish_in(room, self._rng.choice((1, 6)))
-        removal, notes = Removal(process.dispatcher, MAIN, room.channel), len(process.notes)
+        removal, notes = RemovalCall(process.dispatcher, MAIN, room.channel), len(process.notes)
         yield from self._await(process, removal.steps())
         has_warned = any(x.kind == "removal_incomplete" for x in process.notes[notes:])
         room.is_incomplete, room.is_removed = (
