@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Generator, Iterable
+from collections.abc import Collection, Generator, Iterable
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
@@ -207,12 +207,7 @@ class WatchReader:
                 break
             change = yield from self._change(changes.popleft())
         yield
-        joined = [member for before, now, member in state.values() if now and not before]
-        left = [member for before, now, member in state.values() if before and not now]
-        updated = [member for before, now, member in state.values() if before and now]
-        if not (joined or left or updated):
-            return None
-        return Change(tuple(joined), tuple(left), tuple(updated), cause)
+        return _net_change(state.values(), cause)
 
     def _members(
         self, owner: NodeId, rows: Iterable[MemberRow], members: list[Member], *, down: bool = False
@@ -321,3 +316,13 @@ class Events:
     def close(self) -> None:
         """Accept no more notices. Those in the queue can still be read. Idempotent."""
         self._feed.close()
+
+
+def _net_change(members: Collection[tuple[bool, bool, Member]], cause: Cause) -> Change | None:
+    """Each row has whether a member was visible before, whether it is now, and its latest value."""
+    joined = [member for before, now, member in members if now and not before]
+    left = [member for before, now, member in members if before and not now]
+    updated = [member for before, now, member in members if before and now]
+    if not (joined or left or updated):
+        return None
+    return Change(tuple(joined), tuple(left), tuple(updated), cause)

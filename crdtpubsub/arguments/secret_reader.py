@@ -131,7 +131,10 @@ class _ParsedSecrets:
         # A variable that begins with a single word holds a password, which may begin with `#`.
         lone = variable and len(lines) == 1 and not _GAPS.search(trim(lines[0].partition(",")[0]))
         self._comments = [] if lone else [line for line in lines if _COMMENT.match(line)]
-        lines = [line for line in lines if line not in self._comments]
+        self._read([line for line in lines if line not in self._comments])
+
+    def _read(self, lines: list[str]) -> None:
+        """Find the secrets in the lines that are no comments."""
         # Pretty-printed JSON, and the lines into which `base64` cuts what it prints.
         whole = self._json(" ".join(lines)) or self._base64("".join(lines))
         named = [(found[0], line) for line in lines if (found := _named(line))]

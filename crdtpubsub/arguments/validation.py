@@ -162,6 +162,14 @@ def check_interval(interval: float, name: str = "interval") -> None:
         )
 
 
+def check_wait(wait: object) -> None:
+    """Raise `ConfigError` unless `wait` is valid for `join`."""
+    if wait is not None and wait != "all" and (wait is True or not is_whole(wait)):
+        raise ConfigError(
+            f"wait must be 'all', a positive number of peers or None, got {short_repr(wait)}"
+        )
+
+
 def check_token(token: object) -> None:
     """Raise `ConfigError` unless `token` is a `Token`, and not, for example, its text."""
     writes = token.writes if isinstance(token, Token) else None

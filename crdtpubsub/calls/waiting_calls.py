@@ -7,15 +7,17 @@ from collections.abc import Container, Hashable
 from contextlib import suppress
 from typing import Final
 
-from crdtpubsub.calls.waits import seconds_left, wait_for_nodes
+from crdtpubsub.calls.waits import run_steps, seconds_left, wait_for_nodes
 from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.concurrency.waits import loop_here, wait_until
+from crdtpubsub.crdt.token import Token
 from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.errors import QueueFullError, WouldBlockError
 from crdtpubsub.names import NodeId
 from crdtpubsub.runtime.operations.sharding import Shard
 from crdtpubsub.runtime.runtime import Runtime
 from crdtpubsub.system import monotonic
+from crdtpubsub.waits.changes import ahead_of_messages, seen_here
 from crdtpubsub.waits.members import CLIENT, GROUPS, KEY, RECEIPT, REQUEST, MemberWait, Rule
 
 KEY_WAIT_MAX_S: Final = 10.0
@@ -124,6 +126,21 @@ class WaitingCalls:
             self._runtime.status.check_can_wait()
             raise TimeoutError(f"after {timeout_s:g} s, {_describe(channel, names)}")
         return seconds_left(until)
+
+    async def for_token(
+        self, token: Token, confirm_s: float | None, *, has_key: bool
+    ) -> Token | None:
+        """Wait until this node has seen a token; return it if the message can carry its changes.
+
+        Otherwise also wait for the peers: see `ahead_of_messages`.
+        """
+        runtime = self._runtime
+        await run_steps(runtime, seen_here(runtime.dispatcher, token, confirm_s))
+        fits = runtime.consistency.fits_into_message(token, self._scope)
+        if fits and confirm_s is None and not has_key:
+            return token
+        await run_steps(runtime, ahead_of_messages(runtime.dispatcher, token, confirm_s))
+        return None
 
     async def for_groups(self, channel: str) -> None:
         """Wait a moment for the queue groups, so that the receipt has them. Others get it later."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Container, Mapping
 from contextlib import AsyncExitStack
 from typing import Final
 
@@ -127,26 +127,44 @@ async def _run(args: argparse.Namespace) -> int:
         await _check_peers(findings, node, answered, own)
         await asyncio.gather(*(_check_path(findings, node, p, patience_s(args)) for p in linked))
         _check_incoming(findings, node)
-        silent = [address for address in candidates if address not in answered]
-        causes = [_diagnose_silent(args, node, x, unanswered.get(x, "")) for x in silent]
-        for address, cause in zip(silent, await asyncio.gather(*causes), strict=True):
-            findings.report(candidates[address], *cause)
+        await _check_silent(findings, args, node, candidates, answered, unanswered)
         if not linked and not endpoints and args.bind is None and broker is None:
             _check_directory(findings, cluster_of(args))
-    if has_seeds and own and own == linked:
+    is_alone = has_seeds and bool(own) and own == linked
+    _report_reach(findings, args, has_peers=bool(linked), is_alone=is_alone)
+    return 1 if findings.wrong else 0
+
+
+async def _check_silent(
+    findings: _Findings,
+    args: argparse.Namespace,
+    node: Node,
+    candidates: Mapping[str, str],
+    answered: Container[str],
+    unanswered: Mapping[str, str],
+) -> None:
+    silent = [address for address in candidates if address not in answered]
+    causes = [_diagnose_silent(args, node, x, unanswered.get(x, "")) for x in silent]
+    for address, cause in zip(silent, await asyncio.gather(*causes), strict=True):
+        findings.report(candidates[address], *cause)
+
+
+def _report_reach(
+    findings: _Findings, args: argparse.Namespace, *, has_peers: bool, is_alone: bool
+) -> None:
+    if is_alone:
         findings.report(
             "cluster", "alone",
             "only the nodes of this container or host were reached. That is expected only if no "
             "other one is running; otherwise check that the seeds lead to the others",
         )  # fmt: skip
-    if not linked and not findings.wrong:
+    if not has_peers and not findings.wrong:
         findings.report(
             "cluster", "nobody",
             f"no other node of cluster {cluster_of(args)!r} was discovered within "
             f"{patience_s(args):g} s. Start one on this host, as the same user and with the same "
             f"cluster name and {system.RUNTIME_VARIABLE}, or name a node with --seed",
         )  # fmt: skip
-    return 1 if findings.wrong else 0
 
 
 async def _check_seeds(findings: _Findings, seeds: list[str], *, secret: bool) -> dict[str, str]:

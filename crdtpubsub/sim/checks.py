@@ -321,20 +321,27 @@ class Checks:
         for scope in sorted({s for p in running for s in self.scopes[p.node]}):
             inside = [p for p in running if scope in self.scopes[p.node]]
             for process in inside:
-                far = self.world.network.hops(process.index, [p.index for p in running])
-                # News travels only through nodes that take part in the scope.
-                in_scope = self.world.network.hops(process.index, [p.index for p in inside])
-                if len(in_scope) < len(inside):
-                    continue  # the node that knows a removal may be unreachable (seed 192)
-                for owner in inside:
-                    if owner.index not in far:
-                        continue
-                    if (wrong := self._wrong(process, owner, scope)) is not None:
-                        return wrong
-                up = {p.node for p in inside}
-                for owner_node, members in self.listed[scope, process.node].items():
-                    for channel, client in members if owner_node not in up else ():
-                        return f"node {process.index} lists {client} in {channel} of a dead node"
+                if (wrong := self._wrong_in_scope(process, scope, inside, running)) is not None:
+                    return wrong
+        return None
+
+    def _wrong_in_scope(
+        self, process: Process, scope: str, inside: list[Process], running: list[Process]
+    ) -> str | None:
+        far = self.world.network.hops(process.index, [p.index for p in running])
+        # News travels only through nodes that take part in the scope.
+        in_scope = self.world.network.hops(process.index, [p.index for p in inside])
+        if len(in_scope) < len(inside):
+            return None  # the node that knows a removal may be unreachable
+        for owner in inside:
+            if owner.index not in far:
+                continue
+            if (wrong := self._wrong(process, owner, scope)) is not None:
+                return wrong
+        up = {p.node for p in inside}
+        for owner_node, members in self.listed[scope, process.node].items():
+            for channel, client in members if owner_node not in up else ():
+                return f"node {process.index} lists {client} in {channel} of a dead node"
         return None
 
     def _wrong(self, process: Process, owner: Process, scope: str) -> str | None:

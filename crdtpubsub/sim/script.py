@@ -189,15 +189,8 @@ def run_world(  # noqa: PLR0913  (what `crdtpubsub sim` can choose)
     ops = rng.randint(_OPS_MIN, _OPS_MIN + 40)
     faults = rng.randint(_FAULTS_MIN, 9)
     summary = Summary(seed, nodes or drawn)
-    options = [
-        f"--nodes {nodes}" if nodes else "",
-        f"--loss {loss}" if loss is not None else "",
-        "--partition" if partition else "",
-        "--work" if work else "",
-        "--sharded" if sharded else "",
-        f"--until {until:g}" if until is not None else "",
-    ]
-    summary.replay = " ".join(["crdtpubsub sim --seed", str(seed), *filter(None, options)])
+    switches = {"--partition": partition, "--work": work, "--sharded": sharded}
+    summary.replay = _replay_command(seed, nodes, loss, until, switches)
     world: World | None = None
     try:
         earlier = 0.4 if seed % _EARLIER_IN == 3 else 0.0
@@ -224,19 +217,7 @@ def run_world(  # noqa: PLR0913  (what `crdtpubsub sim` can choose)
             world.run_for(config.suspicion_max_s(summary.nodes))
         if until is not None:
             world.run_for(max(0.0, until - world.now))
-        if script.any_active():
-            script.isolate_until_purged(listeners)
-        if shared is not None:
-            shared.pause_until_hidden()
-        script.stop_faults()
-        summary.converged_after_s = world.run_until_quiet(_QUIET_MAX_S)
-        listeners.last_round()
-        if shared is not None:
-            shared.last_round()
-        if shards is not None:
-            shards.last_round()
-        world.run_until_idle()
-        world.checks.final()
+        _settle(world, script, summary, listeners, shared, shards)
         summary.converged = True
     except Violation as violation:
         summary.failure = f"{violation}\nreplay: {summary.replay}"
@@ -245,3 +226,39 @@ def run_world(  # noqa: PLR0913  (what `crdtpubsub sim` can choose)
         summary.counters, summary.digest = world.counters(), world.digest
         summary.trace = world.trace or []
     return summary
+
+
+def _replay_command(
+    seed: int, nodes: int | None, loss: float | None, until: float | None, switches: dict[str, bool]
+) -> str:
+    options = [
+        f"--nodes {nodes}" if nodes else "",
+        f"--loss {loss}" if loss is not None else "",
+        *[name for name, is_set in switches.items() if is_set],
+        f"--until {until:g}" if until is not None else "",
+    ]
+    return " ".join(["crdtpubsub sim --seed", str(seed), *filter(None, options)])
+
+
+def _settle(
+    world: World,
+    script: _Script,
+    summary: Summary,
+    listeners: Listeners,
+    shared: Work | None,
+    shards: Shards | None,
+) -> None:
+    """Run the last faults, end all of them, and check the converged cluster."""
+    if script.any_active():
+        script.isolate_until_purged(listeners)
+    if shared is not None:
+        shared.pause_until_hidden()
+    script.stop_faults()
+    summary.converged_after_s = world.run_until_quiet(_QUIET_MAX_S)
+    listeners.last_round()
+    if shared is not None:
+        shared.last_round()
+    if shards is not None:
+        shards.last_round()
+    world.run_until_idle()
+    world.checks.final()

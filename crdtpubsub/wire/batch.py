@@ -27,6 +27,16 @@ CACHE_BYTES_MAX: Final = 16 * 1024 * 1024
 """The memory for decoded envelopes: about 30,000 with names of the usual length."""
 
 
+def _has_right_names(kind: int, scope: str, channel: str, client: str, group: str) -> bool:
+    if kind >= REPLY:
+        return not (scope or channel or client or group)
+    if kind == REQUEST:
+        return bool(scope and client) and not group
+    if group or kind == INVITE:
+        return bool(scope and channel and client)
+    return bool(scope and (channel or client))
+
+
 def _read_envelope(packed: object) -> Envelope:
     if type(packed) is not bytes or len(packed) > ENVELOPE_BYTES_MAX:
         bad("envelope", packed)
@@ -39,13 +49,7 @@ def _read_envelope(packed: object) -> Envelope:
     max_age_ms, key = fields.number("age limit", items[6], U32_MAX), items[7]
     if key is not None and (type(key) is not bytes or len(key) > KEY_BYTES_MAX):
         bad("key", key)
-    if kind >= REPLY:
-        complete = not (scope or channel or client or group)
-    elif kind == REQUEST:
-        complete = bool(scope and client) and not group
-    else:
-        complete = bool(scope) and (all if group or kind == INVITE else any)((channel, client))
-    if not complete:
+    if not _has_right_names(kind, scope, channel, client, group):
         refuse(f"an envelope of kind {kind} has the wrong names")
     return Envelope(packed, kind, scope, channel, client, group, exclude, max_age_ms, key)
 
