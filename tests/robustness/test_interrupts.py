@@ -9,6 +9,8 @@ import signal
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import closing
+from functools import partial
+from itertools import count, takewhile
 from types import FrameType
 from typing import Any, Final
 
@@ -655,3 +657,9 @@ def test_interrupt_while_taking_or_releasing_the_lock_frees_it() -> None:
         assert free(lock), at
         at += 1
     assert at >= 3
+
+
+def test_closing_an_unfinished_generator_is_no_lost_interrupt(monkeypatch) -> None:
+    monkeypatch.setattr("tests.support.interrupts.NIGHTLY", True)  # every place
+    places = takewhile(partial(interrupted, act=lambda: any(x for x in (0, 1, 2))), count())
+    assert len([*places]) > 4

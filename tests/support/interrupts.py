@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import dis
 import gc
+import inspect
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -35,7 +36,7 @@ def interrupted(
     Functions named in `spared` (recovery code) are never interrupted. Only nightly runs try every
     point; other runs skip some after the first ones.
     """
-    left, within, broken = at, 0, False
+    left, within, broken, enters_generator = at, 0, False, False
     if not NIGHTLY and at > DENSE:
         left = DENSE + SPARSE * (at - DENSE)
 
@@ -50,13 +51,20 @@ def interrupted(
             raise KeyboardInterrupt
 
     def on_call(frame: FrameType, event: str, _arg: object) -> None:
-        nonlocal within
+        nonlocal within, enters_generator
+        enters_generator = event == "call" and bool(frame.f_code.co_flags & inspect.CO_GENERATOR)
         if frame.f_code.co_name in spared and event in ("call", "return"):
             within += 1 if event == "call" else -1
         elif event in ("call", "c_return") and frame.f_code is not here:
             strike()
 
+    def on_unraisable(unraisable: Any) -> None:
+        # Closing an unfinished generator looks like a call, but CPython checks for no signal there.
+        if not (enters_generator and unraisable.exc_type is KeyboardInterrupt):
+            report_unraisable(unraisable)
+
     here = sys._getframe().f_code
+    report_unraisable, sys.unraisablehook = sys.unraisablehook, on_unraisable
     collecting = gc.isenabled()
     gc.disable()  # or an unrelated `__del__` could be interrupted
     try:
@@ -70,6 +78,7 @@ def interrupted(
         if not broken:
             raise
     finally:
+        sys.unraisablehook = report_unraisable
         if collecting:
             gc.enable()
     return broken
