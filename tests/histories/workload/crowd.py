@@ -9,6 +9,8 @@ from tests.histories.settings import ALL, CROWD, SHARDED_CROWD
 USERS: Final = 300
 CHANGES_PER_S: Final = 30
 WAIT_S: Final = 3.0
+WAVE_CHANNELS: Final = 2600
+"""Leaving every second one makes more ranges than a token can name."""
 
 
 async def keep_changing(actor):
@@ -29,6 +31,20 @@ async def keep_changing(actor):
             await result(client.close())
             users[at] = await new_user(channel)
         await actor.style.sleep(rng.expovariate(CHANGES_PER_S))
+
+
+async def make_waves(actor):
+    """Now and then change many members at once, and take a token before the peers can confirm."""
+    rng, result, node = actor.rng("waves"), actor.style.result, actor.node
+    await actor.style.sleep(rng.uniform(1, 20))
+    while actor.is_working:
+        client = node.client(max_pending=0)
+        rows = [(f"{CROWD}.{number}", client) for number in range(WAVE_CHANNELS)]
+        await result(node.join_many(rows))
+        await result(node.leave_many(rows[::2]))
+        await actor.call("token", 0, lambda _: _in_style(actor, node.token))
+        await result(client.close())
+        await actor.style.sleep(rng.uniform(20, 40))
 
 
 async def keep_waiting(actor):

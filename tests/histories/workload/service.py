@@ -37,6 +37,7 @@ class Service:
             receiver.visit_rooms(settings.ROOMS),
             receiver.visit_rooms(settings.ROOMS + settings.SHARDED_ROOMS),
             crowd.keep_changing(actor),
+            crowd.make_waves(actor),
             crowd.keep_waiting(actor),
             membership.change_users(actor),
             membership.watch_users(actor),
