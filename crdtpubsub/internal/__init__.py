@@ -61,6 +61,7 @@ from crdtpubsub.internal.starting import (
     is_discovering,
     is_loading_members,
     publish_and_flush,
+    wait_for_all_members,
     wait_for_links,
     wait_until_known,
 )
@@ -136,6 +137,7 @@ __all__ = [
     "skip_peers",
     "survey_nodes",
     "unpack",
+    "wait_for_all_members",
     "wait_for_changes",
     "wait_for_joins",
     "wait_for_links",

@@ -15,7 +15,7 @@ from functools import partial
 from crdtpubsub.api.addressing import addressed
 from crdtpubsub.api.scope_base import ScopeBase
 from crdtpubsub.api.types import Address
-from crdtpubsub.calls.waits import run_steps, wait_for_members
+from crdtpubsub.calls.waits import run_steps, wait_for_members, wait_for_nodes
 from crdtpubsub.delivery.receipt import Receipt
 from crdtpubsub.errors import ConfigError, DrainError, QueueFullError, short_repr
 from crdtpubsub.names import NodeId, check_channel
@@ -23,7 +23,7 @@ from crdtpubsub.runtime.operations.publisher import wait_until_ready
 from crdtpubsub.runtime.operations.requests import Outcome
 from crdtpubsub.system import monotonic
 from crdtpubsub.waits.digests import CatchUp
-from crdtpubsub.waits.members import GROUPS
+from crdtpubsub.waits.members import ALL_MEMBERS, GROUPS, MemberWait
 from crdtpubsub.wire.payload import check_headers
 
 
@@ -48,6 +48,12 @@ async def wait_until_known(
 ) -> list[str]:
     """Wait for the members of all nodes, or for `enough`; return the nodes that are missing."""
     return await wait_for_members(scope._runtime, scope._scope_name, timeout_s, enough)
+
+
+async def wait_for_all_members(scope: ScopeBase, timeout_s: float) -> None:
+    """Like `wait_until_known`, but also wait for the nodes that have stopped answering."""
+    wait = MemberWait(scope._runtime.dispatcher, ALL_MEMBERS, scope._scope_name)
+    await wait_for_nodes(scope._runtime, wait, timeout_s)
 
 
 def is_loading_members(scope: ScopeBase) -> bool:

@@ -27,7 +27,7 @@ from crdtpubsub import (
 from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.concurrency.native import thread
 from crdtpubsub.concurrency.waits import next_signal, wait_until
-from crdtpubsub.internal import open_client, runtime_of
+from crdtpubsub.internal import open_client, runtime_of, wait_for_all_members
 from crdtpubsub.names import STREAMS_SCOPE
 from crdtpubsub.streams import directory
 from crdtpubsub.streams.copies import Copies, logger
@@ -98,8 +98,7 @@ class StreamService:
                 await self._join_keepers()
             if block.keeps_copies or not self._knows_members:
                 # This waits for the members of this scope only, and `met` for those of all.
-                with suppress(QueueFullError):  # raised after that wait, if a peer has stalled
-                    await self.scope.publish("nobody", None, confirm=DISCOVERY_S)
+                await wait_for_all_members(self.scope, DISCOVERY_S)
                 with suppress(TimeoutError):
                     await self.scope.synced(timeout=0.5)
                 self._knows_members = True

@@ -13,6 +13,7 @@ from typing import Final
 
 from crdtpubsub.crdt.token import Token
 from crdtpubsub.delivery.dispatcher import Dispatcher
+from crdtpubsub.engine.replication.backoff import Backoff
 from crdtpubsub.errors import ClosedError
 from crdtpubsub.names import NodeId
 from crdtpubsub.waits.changes import seen_by_linked
@@ -80,18 +81,18 @@ class CatchUp:
         count = len(engine.cluster.peers)
         pause_max_s = max(PAUSE_MAX_S, PAUSE_MAX_PER_PEER_S * count)
         pause_s = min(max(PAUSE_FIRST_S, PAUSE_PER_DIGEST_S * count**2), pause_max_s / 5)
-        ask_at = clock() + pause_s
+        backoff = Backoff(clock(), pause_s, pause_max_s, engine.queries.has_backlog)
         while True:
             awaited = self._awaited()
             self.differing = set[NodeId]().union(*awaited.values())
             if not self.differing or clock() >= until:
                 return
-            if clock() >= ask_at:  # each digest also starts a repair
+            if clock() >= backoff.due_at:  # each digest also starts a repair
+                due = backoff.repeat(sorted(self.differing), clock())
                 for scope, peers in awaited.items():
-                    engine.replication.repairs.request_digests(scope, peers, again=True)
-                pause_s = min(2 * pause_s, pause_max_s)
-                ask_at = clock() + pause_s
-            yield min(ask_at, until)
+                    if peers := [x for x in peers if x in due]:
+                        engine.replication.repairs.request_digests(scope, peers, again=True)
+            yield min(backoff.due_at, until)
 
     def met(self, count: int, timeout_s: float | None) -> Steps:
         """First wait for so many links, and for the dials; without those links, return at that."""

@@ -135,6 +135,8 @@ NODES: Final         = Rule(Need.NODES,                  _always,            _ne
 """`synced` and `join(wait="all")`, before they ask the peers."""
 MEMBERS: Final       = Rule(Need.MEMBERS,                _always,            _never)
 """A join with `replace=True`, and the integrations."""
+ALL_MEMBERS: Final   = Rule(Need.MEMBERS,                _never,             _never)
+"""Opening `Streams`: a silent node may have the only copy of a stream."""
 CLIENT: Final        = Rule(Need.MEMBERS,                _never,             _reaches_owner)
 """A confirmed message, a request or a `join` for one client of another node."""
 RECEIPT: Final       = Rule(Need.MEMBERS | Need.GROUPS,  _has_receivers,     _never)

@@ -293,6 +293,7 @@ class Victim:
                 gossip._pulls,
                 gossip._differences,
                 gossip._unequal_rounds,
+                gossip._common_compared_at,
                 state.unsynced.peers,
             ):
                 assert everybody.issuperset(table), "a table remembers somebody forgotten"

@@ -7,13 +7,16 @@ from __future__ import annotations
 
 from functools import partial
 from itertools import count, permutations
+from math import inf
 from operator import methodcaller
 from random import Random
 
 import pytest
 
 from crdtpubsub.crdt.token import numbers
+from crdtpubsub.delivery.buffers.sender import BACKLOG_S, Sender
 from crdtpubsub.delivery.outgoing import Outgoing
+from crdtpubsub.engine.replication import antientropy
 from crdtpubsub.engine.replication.join_acks import JoinAcks
 from crdtpubsub.engine.replication.ledger import Ledger
 from crdtpubsub.engine.replication.scopes import ScopeState
@@ -206,6 +209,65 @@ def run_site(seed, *, partition=True):
 @pytest.mark.parametrize("seed", first_seeds(scaled(60) if NIGHTLY else 4, quick=1))
 def test_calls_end_and_hold_while_members_keep_changing(seed):
     run_site(seed, partition=NIGHTLY or seed in (1, 2))
+
+
+# ---------------------------------------------------------------- the cost of waiting
+
+
+def questions_behind_a_backlog(seed=0):
+    """Ten callers of `met` and ten of `synced` wait for a paused peer that has unread messages."""
+    site, callers = Site(seed), 10
+    world, (caller, paused) = site.world, site.pair()
+    world.pause(paused.index)
+    caller.publish(Outgoing(SCOPE, USERS, b"unread"))
+    world.run_for(BACKLOG_S + 0.1)
+    calls = []
+    for _ in range(callers):
+        token = caller.engine.seen_tokens.all_changes(SCOPE)
+        calls.append(caller.call(seen_by_all(caller.dispatcher, token, None)))
+        calls.append(caller.call(CatchUp(caller.dispatcher).steps(inf, [SCOPE])))
+    world.run_for(0.3)  # the other peer has answered by now
+    before = caller.sent.copy()
+    world.run_for(2.0)
+    repeats = caller.sent - before
+    assert not any(call.is_done for call in calls)
+    assert repeats["Ask"] + repeats["Digest"] < 2 * callers, f"repeats pile up: {repeats}"
+    world.resume(paused.index)
+    world.run_until(lambda: all(call.is_done for call in calls), within=BOUND_S, what="answered")
+
+
+def comparisons_beside_many_callers(seed=0):
+    """While members change, all digests are unequal. Each comparison lists all of an owner's."""
+    site = Site(seed)
+    world, began_at, before = site.world, site.world.now, site.world.counters().get("stubborn", 0)
+    for _ in range(200):
+        caller, _ = site.pair()
+        caller.call(CatchUp(caller.dispatcher).steps(inf, [SCOPE]))
+        world.run_for(0.01)
+    pairs, seconds = len(world.running()) ** 2, world.now - began_at
+    assert world.counters()["stubborn"] - before <= pairs * (seconds + 1), "too many comparisons"
+
+
+def test_questions_are_not_repeated_into_a_backlog():
+    questions_behind_a_backlog()
+
+
+def test_callers_of_met_do_not_multiply_the_comparisons_of_members():
+    comparisons_beside_many_callers()
+
+
+@pytest.mark.slow
+def test_repeats_into_a_backlog_would_be_noticed(monkeypatch):
+    monkeypatch.setattr(Sender, "has_backlog", lambda *_: False)
+    with pytest.raises(AssertionError, match="pile up"):
+        questions_behind_a_backlog()
+
+
+@pytest.mark.slow
+def test_comparisons_without_an_interval_would_be_noticed(monkeypatch):
+    monkeypatch.setattr(antientropy, "UNEQUAL_INTERVAL_S", 0.0)
+    with pytest.raises(AssertionError, match="too many"):
+        comparisons_beside_many_callers()
 
 
 # ---------------------------------------------------------------- planted bugs

@@ -562,6 +562,11 @@ class Outbox:
         owed = self.stream.in_flight or self.in_flight_bytes >= self.window.bytes
         return self._oldest_drawn_at() if owed else inf
 
+    def backlog_s(self, now: float) -> float:
+        """Estimate how long a new record would wait: one round trip for each window ahead of it."""
+        round_trip_s = max(now - self.unacknowledged_since, 0.0)
+        return round_trip_s * (1 + self.queued_bytes / self.window.bytes)
+
     def _oldest_drawn_at(self) -> float:
         return next((drawn_at for *_, drawn_at in self._unacked), inf)
 

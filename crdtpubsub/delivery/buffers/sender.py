@@ -24,6 +24,9 @@ FRAMES_PER_TURN = 8
 OVERDUE_S = 1.0
 """A link whose publications stay unacknowledged for this long is probed: its path may be dead."""
 
+BACKLOG_S: Final = 0.5
+"""A link has a backlog if a new record would wait this long: twice the latest acknowledgement."""
+
 DIRECT_INTERVAL_S = 0.0003
 """The shortest mean interval between sends from callers' threads (GCRA, ITU-T I.371). The I/O
 thread batches faster traffic."""
@@ -60,6 +63,7 @@ class Sender(Queues):
         sent: SendCounters,
     ) -> None:
         super().__init__(engine, cluster, encoder, clock, sent)
+        engine.queries.has_backlog = self.has_backlog
         self.lock = lock
         self.direct: Callable[[], FrameSink | None] = lambda: None
         """Set by the driver: return the transport if the calling thread should send frames."""
@@ -118,6 +122,10 @@ class Sender(Queues):
             for endpoint, link in self.links.items()
             if max(link.outbox.unacknowledged_since, link.progress_at) <= now - OVERDUE_S
         ]
+
+    def has_backlog(self, node_id: NodeId) -> bool:
+        link = self._link_of(node_id)
+        return link is not None and link.outbox.backlog_s(self.clock()) > BACKLOG_S
 
     # ---------------------------------------------------------------- direct sends
     # Waking the I/O thread takes longer than sending a frame, so callers send occasional frames

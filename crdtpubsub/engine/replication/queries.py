@@ -15,6 +15,7 @@ from crdtpubsub.crdt.token import Token, Writes, split
 from crdtpubsub.engine.effects import Answered
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.peers import KnownPeer
+from crdtpubsub.engine.replication.backoff import Backoff
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import ROUND_IDS, Ask, Seen
 
@@ -39,7 +40,12 @@ class Query:
     """The question whether some peers have seen a token. Whoever opens it must close it."""
 
     def __init__(
-        self, cluster: Cluster, token: Token, peers: Iterable[NodeId] | None, first_id: int
+        self,
+        cluster: Cluster,
+        token: Token,
+        peers: Iterable[NodeId] | None,
+        first_id: int,
+        backoff: Backoff,
     ) -> None:
         self.token = token
         self.parts = split(token.writes)  # each fits into one ASK; a peer gets one after the other
@@ -48,8 +54,8 @@ class Query:
         self.confirmed: set[NodeId] = set()
         self.denied: set[NodeId] = set()  # the peers that have answered no
         self._is_closed = self.skips_hung = False
-        self.since = self.ask_at = cluster.clock.monotonic
-        self.pause_s = 0.0
+        self.since = cluster.clock.monotonic
+        self.backoff = backoff
         self._cluster = cluster
         self._includes_new_peers = peers is None
 
@@ -78,6 +84,7 @@ class Queries:
     def __init__(self, cluster: Cluster, push: Callable[[str], None], patience: Patience) -> None:
         """`push` sends the pending changes of a scope."""
         self.due_at = inf
+        self.has_backlog: Callable[[NodeId], bool] = lambda _: False  # set by the send buffers
         self._cluster = cluster
         self._push = push
         self._patience = patience
@@ -91,12 +98,14 @@ class Queries:
 
         With `skips_hung`, a peer that stays silent becomes hung, as it does for subscribers.
         """
-        query = Query(self._cluster, token, peers, self._next_id)
+        pause_s = self._patience.patience_s() / REPEATS_IN_PATIENCE
+        backoff = Backoff(self._cluster.clock.monotonic, pause_s, PAUSE_MAX_S, self.has_backlog)
+        query = Query(self._cluster, token, peers, self._next_id, backoff)
         self._next_id = query.ids.stop if query.ids.stop < ROUND_IDS // 2 else 1
         query.skips_hung = skips_hung
-        query.pause_s = self._patience.patience_s() / REPEATS_IN_PATIENCE
         if query.is_open:
-            self._ask_all(query)
+            self.ask(query, [peer.node for peer in query.lacking()])
+            self.due_at = min(self.due_at, backoff.due_at)
             self._by_id.update(dict.fromkeys(query.ids, query))
         return query
 
@@ -104,12 +113,6 @@ class Queries:
         return [query for query in dict.fromkeys(self._by_id.values()) if query.is_open]
 
     # ---------------------------------------------------------------- asking
-
-    def _ask_all(self, query: Query) -> None:
-        self.ask(query, [peer.node for peer in query.lacking()])
-        query.ask_at = self._cluster.clock.monotonic + query.pause_s
-        query.pause_s = max(query.pause_s, min(2 * query.pause_s, PAUSE_MAX_S))
-        self.due_at = min(self.due_at, query.ask_at)
 
     def ask(self, query: Query, node_ids: Collection[NodeId]) -> None:
         """Send these pending peers the first part that each has not confirmed."""
@@ -132,9 +135,9 @@ class Queries:
         self.due_at = inf
         self._by_id = {x: query for x, query in self._by_id.items() if query.is_open}
         for query in self.still_open():
-            if now >= query.ask_at:
-                self._ask_all(query)
-            self.due_at = min(self.due_at, query.ask_at)
+            if now >= query.backoff.due_at:
+                self.ask(query, query.backoff.repeat([x.node for x in query.lacking()], now))
+            self.due_at = min(self.due_at, query.backoff.due_at)
             if query.skips_hung:
                 silent = [peer.node for peer in query.lacking()]
                 self.due_at = min(self.due_at, self._patience.skip(silent, query.since))
