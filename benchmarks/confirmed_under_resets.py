@@ -8,7 +8,7 @@ Measures  Confirmed messages that were reported delivered but never received (`l
           twice by one client (`duplicated`), or received though refused (`unexpected`): all must be
           0. `unknown` is counted separately. Each unconfirmed message must be received, or reported
           as lost. A refused connection ends the hold, so some are lost.
-Excludes  Restarts of processes: tests/sim/test_confirmed.py has them.
+Excludes  Restarts of processes: tests/sim/delivery/test_confirmed.py has them.
 Compares  Nothing: no alternative gives such reports.
 Run       python -m benchmarks.confirmed_under_resets --messages 200000
 Prints    One JSON line. Exit code 1 if a report was not true.

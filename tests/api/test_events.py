@@ -9,21 +9,15 @@ import pytest
 
 from crdtpubsub import (
     BindError,
-    Events,
     Node,
-    Notice,
     PeerLeft,
     PeerUp,
     SlowConsumer,
     Snapshot,
 )
+from tests.api.helpers import next_notice
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, nodes
-
-
-async def next_notice(events: Events) -> Notice:
-    async with asyncio.timeout(WAIT_S):
-        return await anext(events)
 
 
 @async_test

@@ -10,11 +10,10 @@ from typing import Any
 import pytest
 
 from crdtpubsub import BindError, Config, ConfigError, InvalidNameError, Node, SyncNode
+from tests.api.helpers import ENV_SECRET
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, until
 from tests.support.ports import free_port
-
-SECRET = "s" * 32
 
 
 @pytest.mark.parametrize(
@@ -46,7 +45,7 @@ def test_missing_options_name_the_variables_that_require_them(
         SyncNode.shared(secret=None)
     with pytest.raises(ConfigError, match=r"^bind=.* add secret= "):
         Node("tcp://0.0.0.0:7400")
-    monkeypatch.setenv("CRDTPUBSUB_SECRET", SECRET)
+    monkeypatch.setenv("CRDTPUBSUB_SECRET", ENV_SECRET)
     with pytest.raises(ConfigError, match=r"add CRDTPUBSUB_ADVERTISE=.* add CRDTPUBSUB_SEEDS,"):
         Node.from_env()
 
@@ -112,7 +111,7 @@ def test_workers_with_the_same_variables_share_a_host(
             "ADVERTISE": advertise,
             "SEEDS": f"dns://localhost:{first}",
             "NAME": "web-0",
-            "SECRET": SECRET,
+            "SECRET": ENV_SECRET,
         }.items():
             monkeypatch.setenv(f"CRDTPUBSUB_{name}", text)
         async with contextlib.AsyncExitStack() as workers:
@@ -141,7 +140,7 @@ def test_pod_may_have_an_ipv6_address_only(monkeypatch: pytest.MonkeyPatch) -> N
     async def scenario() -> None:
         monkeypatch.setenv("CRDTPUBSUB_BIND", "tcp://*:*")
         monkeypatch.setenv("CRDTPUBSUB_ADVERTISE", "tcp://::1:*")
-        monkeypatch.setenv("CRDTPUBSUB_SECRET", SECRET)
+        monkeypatch.setenv("CRDTPUBSUB_SECRET", ENV_SECRET)
         async with Node.from_env() as one, Node.from_env(seeds=[one.endpoint]) as two:
             assert one.endpoint.startswith("tcp://[::1]:")
             await until(lambda: [p.linked for p in (*one.peers(), *two.peers())] == [True, True])
@@ -154,12 +153,12 @@ def test_nodes_from_the_environment_connect(monkeypatch: pytest.MonkeyPatch) -> 
     @async_test
     async def scenario() -> None:
         monkeypatch.setenv("CRDTPUBSUB_BIND", "tcp://127.0.0.1:*")
-        monkeypatch.setenv("CRDTPUBSUB_SECRET", f"{SECRET}, {'t' * 32}")
+        monkeypatch.setenv("CRDTPUBSUB_SECRET", f"{ENV_SECRET}, {'t' * 32}")
         monkeypatch.setenv("CRDTPUBSUB_NAME", "first")
         async with Node.from_env() as first:
             assert first.name == "first"
             monkeypatch.setenv("CRDTPUBSUB_SEEDS", f"{first.endpoint}, dns://localhost:1")
-            async with Node.from_env(name="second", secret=SECRET) as second:
+            async with Node.from_env(name="second", secret=ENV_SECRET) as second:
                 await until(lambda: [p.name for p in second.peers() if p.linked] == ["first"])
 
     scenario()
@@ -221,7 +220,7 @@ async def test_successor_on_the_seed_port_reaches_the_other_workers(bind: str) -
         ("ADVERTISE", "tcp://127.0.0.1:*", {"advertise": "tcp://127.0.0.1:*"}),
         ("NAME", "web", {"name": "other"}),
         ("CLUSTER", "shop", {"cluster": "other"}),
-        ("SECRET", SECRET, {"secret": SECRET}),
+        ("SECRET", ENV_SECRET, {"secret": ENV_SECRET}),
     ],
 )
 def test_constructor_warns_once_of_a_variable_that_it_ignores(

@@ -9,7 +9,7 @@ import pytest
 
 from crdtpubsub import Cause, Change, ConfigError, Node
 from tests.api.adapters import KINDS, scopes
-from tests.api.test_watch import change, ids, read
+from tests.api.watching import change, ids, read
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S
 

@@ -11,37 +11,16 @@ from crdtpubsub import (
     Client,
     ConfigError,
     InvalidNameError,
-    Message,
-    Node,
     NodeId,
     Outcome,
 )
+from tests.api.workers import jobs_of, workers
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, at_once, message, nodes, until
+from tests.support.nodes import WAIT_S, message, nodes, until
 
 pytestmark = pytest.mark.net
 
 JOBS = 900
-
-
-async def workers(*homes: Node, each: int = 1, group: str = "workers") -> list[Client]:
-    """Create `each` members of a queue group on each of these nodes."""
-    made = [home.client(f"{group}-{n}") for home in homes for n in range(each)]
-    for client in made:
-        await client.join("jobs", queue=group)
-    return made
-
-
-def jobs_of(clients: list[Client]) -> dict[tuple[NodeId, str], list[object]]:
-    """Return the jobs that each worker has queued, without waiting."""
-    found: dict[tuple[NodeId, str], list[object]] = {}
-    for client in clients:
-        mine = found[client.node.id, client.id] = []
-        while client.pending:
-            item = at_once(client.get())
-            assert isinstance(item, Message)
-            mine.append(item.data)
-    return found
 
 
 async def all_there(clients: list[Client], count: int) -> dict[tuple[NodeId, str], list[object]]:

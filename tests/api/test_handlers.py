@@ -10,14 +10,11 @@ from typing import Any
 import pytest
 
 from crdtpubsub import Exit, Message, Node, SyncNode
+from tests.api.helpers import data_of
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, nodes, until, wait_until
 
 pytestmark = pytest.mark.net
-
-
-def data_of(messages: list[Message]) -> list[Any]:
-    return [message.data for message in messages]
 
 
 @async_test

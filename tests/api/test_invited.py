@@ -8,27 +8,18 @@ import pytest
 
 from crdtpubsub import (
     Address,
-    Client,
     ClosedError,
     ConfigError,
     Exit,
     Member,
-    Node,
     NodeId,
     UnreachableError,
 )
+from tests.api.helpers import ann_of
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, exits, message, nodes, until
 
 pytestmark = pytest.mark.net
-
-
-async def ann_of(there: Node, here: Node) -> tuple[Client, Member]:
-    """A client of one node, in the lobby; and the member that another node sees."""
-    ann = there.client("ann")
-    await ann.join("lobby")
-    (member,) = await here.wait_for("lobby", 1, timeout=WAIT_S)
-    return ann, member
 
 
 @async_test

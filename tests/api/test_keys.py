@@ -21,6 +21,7 @@ from crdtpubsub import (
 )
 from crdtpubsub.coordination import owner
 from tests.api.adapters import KINDS, create_node, scope_of, scopes
+from tests.api.workers import hire, key_of, owner_id, read
 from tests.conftest import NIGHTLY
 from tests.support.coroutines import async_test
 from tests.support.nodes import PATIENT, WAIT_S, joined, message, nodes, nothing_before, until
@@ -35,39 +36,12 @@ def combinations(kinds: Sequence[str], cases: Sequence[Any]) -> list[tuple[str, 
     return [*product(kinds, cases)] if NIGHTLY else [*zip(kinds, cycle(cases))]
 
 
-async def hire(homes: Iterable[Any], queue: str | None, **options: Any) -> dict[str, Any]:
-    """Return two workers for each home by id, once all nodes know them."""
-    workers = {}
-    for number, home in enumerate(homes):
-        for name in (f"{queue}-{number}a", f"{queue}-{number}b"):
-            workers[name] = home.client(name, **options)
-            await workers[name].join("jobs", queue=queue, wait="all", timeout=WAIT_S)
-    return workers
-
-
-async def read(workers: dict[str, Any], count: int) -> dict[str, list[Any]]:
-    await until(lambda: sum(worker.pending for worker in workers.values()) >= count)
-    return {
-        name: [item.data for item in await worker.get_many()]
-        for name, worker in workers.items()
-        if worker.pending
-    }
-
-
-def owner_id(scope: Any, key: Any) -> str:
-    return owner(getattr(scope, "blocking", scope), "jobs", key).id
-
-
 def by_owner(scope: Any, jobs: Iterable[list[Any]]) -> dict[str, list[Any]]:
     """Group jobs, which begin with their key, by its owner."""
     found: dict[str, list[Any]] = {}
     for job in jobs:
         found.setdefault(owner_id(scope, job[0]), []).append(job)
     return found
-
-
-def key_of(scope: Any, name: str) -> int:
-    return next(key for key in range(1000) if owner_id(scope, key) == name)
 
 
 async def answer(worker: Any) -> None:

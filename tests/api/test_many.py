@@ -12,7 +12,6 @@ from crdtpubsub import (
     Change,
     Client,
     ClosedError,
-    Config,
     ConfigError,
     CrdtPubSubError,
     Exit,
@@ -21,14 +20,11 @@ from crdtpubsub import (
     PayloadError,
     Snapshot,
 )
+from tests.api.helpers import BITE, MANY, SMALL
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, exits, nodes
 
 pytestmark = pytest.mark.net
-
-MANY: Final = 2000
-BITE: Final = 3
-SMALL: Final = Config(transfer_births=BITE)
 
 
 @async_test

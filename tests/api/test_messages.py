@@ -21,10 +21,10 @@ from crdtpubsub import (
     Exit,
     Message,
     Node,
-    NodeId,
     PayloadError,
     PayloadTooLargeError,
 )
+from tests.api.helpers import SENDER
 from tests.support.coroutines import async_test
 from tests.support.nodes import PATIENT, WAIT_S, message, nodes, until
 
@@ -333,8 +333,6 @@ async def test_id_of_a_client_closed_by_its_full_queue_is_free_at_once() -> None
 
 
 # ---------------------------------------------------------------- a message by itself
-
-SENDER = NodeId("7" * 32)
 
 
 def pickled(thing: Any) -> Any:

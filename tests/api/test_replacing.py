@@ -5,28 +5,16 @@ from __future__ import annotations
 import pytest
 
 from crdtpubsub import (
-    Client,
     ClosedError,
     ConfigError,
     Exit,
-    Node,
     SyncNode,
 )
+from tests.api.helpers import only
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, exits, message, nodes, until
+from tests.support.nodes import WAIT_S, exits, message, nodes
 
 pytestmark = pytest.mark.net
-
-
-async def only(client: Client, *channels: str, seen_by: list[Node]) -> None:
-    """Every node lists that client alone in these channels."""
-    for node in seen_by:
-        for channel in channels:
-            await until(
-                lambda node=node, channel=channel: (  # type: ignore[misc]
-                    [(m.node, m.id) for m in node.members(channel)] == [(client.node.id, client.id)]
-                )
-            )
 
 
 @async_test

@@ -10,12 +10,10 @@ import pytest
 
 from crdtpubsub import (
     Address,
-    Client,
     ClosedError,
     ConfigError,
     ForkedError,
     Member,
-    Message,
     Node,
     NodeId,
     NoMembersError,
@@ -23,17 +21,11 @@ from crdtpubsub import (
     PayloadTooLargeError,
     UnreachableError,
 )
+from tests.api.helpers import answering
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, at_once, in_a_child, message, nodes, until
 
 pytestmark = pytest.mark.net
-
-
-async def answering(client: Client) -> None:
-    """Reply to each request with its data and the responder's identity."""
-    async for item in client:
-        if isinstance(item, Message) and item.wants_reply:
-            await item.reply([item.data, client.id], headers={"by": client.id})
 
 
 @async_test

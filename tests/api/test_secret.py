@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import logging
 import traceback
-from typing import Any, Final
+from typing import Any
 
 import pytest
 import zmq
 
 from crdtpubsub import ConfigError, Node, Unanswered
+from tests.api.helpers import OTHER, SECRET
 from tests.support.coroutines import async_test
 from tests.support.nodes import nodes, until
-
-SECRET: Final = "tr0ub4dor&3 is not a good one"
-OTHER: Final = "correct horse battery staple"
 
 # ---------------------------------------------------------------- accepted values
 

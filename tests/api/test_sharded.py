@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
@@ -17,30 +16,10 @@ from crdtpubsub import (
     Member,
     NoMembersError,
     Outcome,
-    Scope,
 )
+from tests.api.helpers import CHAT, same, sharded
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, message, nodes, until
-
-CHAT = "chat"
-
-
-@asynccontextmanager
-async def sharded(count: int, full: int = 0) -> AsyncIterator[list[Scope]]:
-    """Open one scope on `count` nodes; the last `full` of them hold all members."""
-    async with nodes(count) as some:
-        scopes = [
-            node.scope(CHAT, sharded=True if number < count - full else None)
-            for number, node in enumerate(some)
-        ]
-        await some[0].converged(timeout=WAIT_S)
-        yield scopes
-
-
-async def same(scope: Scope) -> None:
-    """Wait until all nodes know the marks of all others."""
-    for node in (scope, scope.node):
-        await node.converged(timeout=WAIT_S)
 
 
 @async_test

@@ -5,13 +5,9 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import subprocess
-import sys
-import textwrap
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from functools import partial
 
 import pytest
@@ -20,9 +16,7 @@ from crdtpubsub import (
     Change,
     ClosedError,
     ConfigError,
-    Exit,
     ForkedError,
-    Message,
     Node,
     Outcome,
     PeerUp,
@@ -32,6 +26,7 @@ from crdtpubsub import (
     SyncNode,
     SyncWatch,
 )
+from tests.api.helpers import data, of, pair, python
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, forked, in_a_child, wait_until
 from tests.support.systems import WINDOWS
@@ -40,21 +35,6 @@ pytestmark = pytest.mark.net
 
 THREADS = 20
 EACH = 50
-
-
-@contextmanager
-def pair() -> Iterator[tuple[SyncNode, SyncNode]]:
-    with (
-        SyncNode(name="one", seeds=["tcp://127.0.0.1:1"]) as one,
-        SyncNode(name="two", seeds=[one.endpoint]) as two,
-    ):
-        wait_until(lambda: all(sum(p.linked for p in n.peers()) == 1 for n in (one, two)))
-        yield one, two
-
-
-def data(item: Message | Exit) -> object:
-    assert isinstance(item, Message)
-    return item.data
 
 
 def test_from_env_of_a_subclass(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -276,23 +256,6 @@ def test_forked_workers_discover_each_other() -> None:
         codes = [os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) for pid in pids]
         assert codes == [0, 0, 0, 0]
         wait_until(lambda: seed.count("workers") == 0)
-
-
-def python(script: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-W", "error", "-X", "dev", "-c", textwrap.dedent(script)],
-        check=False,
-        capture_output=True,
-        text=True,
-        timeout=60,
-    )
-
-
-def of(script: str) -> list[str]:
-    """Run the program and return its output; it must succeed with nothing on stderr."""
-    ran = python(script)
-    assert (ran.returncode, ran.stderr) == (0, "")
-    return ran.stdout.splitlines()
 
 
 def test_blocking_objects_have_their_own_repr_and_node() -> None:

@@ -20,21 +20,11 @@ from crdtpubsub import (
     SyncNode,
     Watch,
 )
+from tests.api.watching import change, ids, read
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, joined, nodes, until
 
 Mirror = dict[tuple[str, str, str], object]
-
-
-async def read(watch: Watch) -> Snapshot | Change:
-    async with asyncio.timeout(WAIT_S):
-        return await anext(watch)
-
-
-async def change(watch: Watch) -> Change:
-    item = await read(watch)
-    assert isinstance(item, Change), item
-    return item
 
 
 def key(member: Member) -> tuple[str, str, str]:
@@ -55,10 +45,6 @@ def replay(mirror: Mirror, item: Snapshot | Change) -> None:
     for member in item.updated:
         assert key(member) in mirror
         mirror[key(member)] = member.meta
-
-
-def ids(members: tuple[Member, ...]) -> list[str]:
-    return [member.id for member in members]
 
 
 @async_test

@@ -4,12 +4,24 @@ import base64
 import json
 import os
 import subprocess
+import sys
 import time
+import traceback
+from contextlib import contextmanager
 
 import pytest
 
+from crdtpubsub import ConfigError, Node
+from tests.cluster.cluster import ROOT
 from tests.support import tools
-from tests.support.brokers import KINDS, Broker
+from tests.support.brokers import KINDS, Broker, brokered
+from tests.support.nodes import WAIT_S, Resources, until
+
+PASSWORD = "s3cr/et#p@ss,w?rd"
+LOGINS = {
+    "redis": f'requirepass "{PASSWORD}"',
+    "nats": f'authorization {{user: default, password: "{PASSWORD}"}}',
+}
 
 
 def daily(kind):
@@ -76,3 +88,32 @@ def in_operator_mode(credentials):
     settings = f"operator: {sign(operator, operator, type='operator')}\nresolver: MEMORY\n"
     settings += f"resolver_preload: {{{account.public_key.decode()}: {trusted}}}"
     return Broker("nats", settings)
+
+
+@contextmanager
+def program(text):
+    command = [sys.executable, "-Walways::ResourceWarning", "-Wignore:Monkey-patching", "-c", text]
+    pipes = {"stdin": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with subprocess.Popen(command, cwd=ROOT, text=True, **pipes) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+            errors = process.communicate(timeout=3 * WAIT_S)[1]  # also waits for the child
+            sys.stderr.write(errors)
+    assert not [word for word in ("Traceback", "Warning") if word in errors]
+
+
+async def exchange(url, **options):
+    async with brokered(url, url, **options) as (one, other), other.subscribe("room") as messages:
+        await one.publish("room", "hello")
+        assert (await messages.get(timeout=WAIT_S)).data == "hello"
+
+
+async def rejection(url):
+    resources = Resources()
+    with pytest.raises(ConfigError) as caught:
+        await Node(broker=url).start()
+    await until(resources.nothing_new)
+    assert "s3cr" not in "".join(traceback.format_exception(caught.value))
+    return str(caught.value)

@@ -9,8 +9,7 @@ from functools import partial
 import pytest
 
 from crdtpubsub import Node, SyncNode, system
-from tests.broker.helpers import daily
-from tests.broker.test_settings import LOGINS, PASSWORD
+from tests.broker.helpers import LOGINS, PASSWORD, daily
 from tests.chaos import netns
 from tests.cli.helpers import COMMAND, WITHIN_S, records, run, running
 from tests.support.brokers import KINDS, Broker

@@ -16,8 +16,15 @@ from crdtpubsub.broker.roster import CHECK_S, CONFIRM_S
 from crdtpubsub.broker.tls import tls_context
 from crdtpubsub.broker.urls import read_broker
 from crdtpubsub.system import SHORT_TMP
-from tests.broker.helpers import daily, in_operator_mode, with_mutual_tls, write_certificate
-from tests.broker.test_settings import PASSWORD, exchange, rejection
+from tests.broker.helpers import (
+    PASSWORD,
+    daily,
+    exchange,
+    in_operator_mode,
+    rejection,
+    with_mutual_tls,
+    write_certificate,
+)
 from tests.cluster.cluster import ROOT
 from tests.support.brokers import KINDS, Broker
 from tests.support.coroutines import async_test

@@ -10,11 +10,10 @@ import pytest
 
 from crdtpubsub import SyncNode
 from crdtpubsub.broker.connection import BrokerConnection
-from tests.broker.helpers import daily, with_mutual_tls
-from tests.broker.test_processes import program
-from tests.robustness.test_interrupts import SPARED
-from tests.runtime.test_gaps import GAP, Log
-from tests.runtime.test_loop_receiver import lend_to_loop
+from tests.broker.helpers import daily, program, with_mutual_tls
+from tests.robustness.interrupting import SPARED
+from tests.runtime.gaps import GAP, Log
+from tests.runtime.helpers import lend_to_loop
 from tests.support.brokers import KINDS, brokered, linked
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of, engine_of, runtime_of

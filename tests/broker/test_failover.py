@@ -8,8 +8,7 @@ import pytest
 
 from crdtpubsub import Node
 from crdtpubsub.coordination import Election
-from tests.broker.helpers import daily, redis_tls, write_certificate
-from tests.broker.test_settings import exchange, rejection
+from tests.broker.helpers import daily, exchange, redis_tls, rejection, write_certificate
 from tests.support.brokers import Broker, brokered
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, serving, until

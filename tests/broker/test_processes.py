@@ -1,15 +1,10 @@
 """A broker in processes that fork, or that gevent has patched."""
 
-import subprocess
-import sys
-from contextlib import contextmanager
-
 import pytest
 
 from crdtpubsub import SyncNode
-from tests.broker.helpers import daily, with_mutual_tls
-from tests.cluster.cluster import ROOT
-from tests.robustness.test_gevent import PATCHED_FIRST, PATCHED_LATE
+from tests.broker.helpers import daily, program, with_mutual_tls
+from tests.robustness.patching import PATCHED_FIRST, PATCHED_LATE
 from tests.support.internals import engine_of
 from tests.support.nodes import WAIT_S, wait_until
 from tests.support.systems import needs_unix
@@ -40,20 +35,6 @@ node.publish("room", [role, node.id])
 sys.stdin.read()
 node.publish("room", "last")
 """
-
-
-@contextmanager
-def program(text):
-    command = [sys.executable, "-Walways::ResourceWarning", "-Wignore:Monkey-patching", "-c", text]
-    pipes = {"stdin": subprocess.PIPE, "stderr": subprocess.PIPE}
-    with subprocess.Popen(command, cwd=ROOT, text=True, **pipes) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
-            errors = process.communicate(timeout=3 * WAIT_S)[1]  # also waits for the child
-            sys.stderr.write(errors)
-    assert not [word for word in ("Traceback", "Warning") if word in errors]
 
 
 def check_forks(url, patch, monkeypatch):

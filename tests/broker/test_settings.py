@@ -5,12 +5,12 @@ import logging
 import re
 import subprocess
 import sys
-import traceback
 
 import pytest
 
 from crdtpubsub import BrokerChanged, ConfigError, Node
 from crdtpubsub.broker.urls import read_broker
+from tests.broker.helpers import LOGINS, PASSWORD, exchange, rejection
 from tests.support import tools
 from tests.support.brokers import KINDS, Broker, brokered, linked
 from tests.support.coroutines import async_test
@@ -18,27 +18,6 @@ from tests.support.nodes import WAIT_S, Resources, until
 from tests.support.systems import count_files
 
 pytestmark = pytest.mark.net
-
-PASSWORD = "s3cr/et#p@ss,w?rd"
-LOGINS = {
-    "redis": f'requirepass "{PASSWORD}"',
-    "nats": f'authorization {{user: default, password: "{PASSWORD}"}}',
-}
-
-
-async def exchange(url, **options):
-    async with brokered(url, url, **options) as (one, other), other.subscribe("room") as messages:
-        await one.publish("room", "hello")
-        assert (await messages.get(timeout=WAIT_S)).data == "hello"
-
-
-async def rejection(url):
-    resources = Resources()
-    with pytest.raises(ConfigError) as caught:
-        await Node(broker=url).start()
-    await until(resources.nothing_new)
-    assert "s3cr" not in "".join(traceback.format_exception(caught.value))
-    return str(caught.value)
 
 
 @pytest.mark.parametrize(

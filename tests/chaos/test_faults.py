@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.chaos.helpers import listed, visibility_changes
 from tests.chaos.netns import Namespaces, missing
 from tests.chaos.schedule import Rules, Shape, between
 from tests.cluster.cluster import Process, equals, until
@@ -29,28 +30,11 @@ pytestmark = [
 ]
 
 
-async def visibility_changes(processes: Sequence[Process]) -> list[str]:
-    """Who was shown or hidden at whom since the last time."""
-    cluster = processes[0].cluster
-    names = {process.id: process.name for process in cluster.processes.values()}
-    return [
-        f"{process.name} has {names.get(node_id, node_id)} {what}"
-        for process in processes
-        for _, node_id, what in await process.ask("moves")
-    ]
-
-
 async def stable_for(seconds: float, processes: Sequence[Process]) -> bool:
     """Whether nobody was shown or hidden at anybody for so long."""
     await visibility_changes(processes)
     await asyncio.sleep(seconds)
     return not await visibility_changes(processes)
-
-
-async def listed(process: Process) -> set[int]:
-    """The numbers of the memberships that it lists."""
-    said = await process.ask("look", channels=["room"])
-    return {number for _, _, _, number in said["listed"]}
 
 
 @pytest.mark.nightly

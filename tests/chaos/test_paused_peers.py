@@ -8,9 +8,9 @@ from functools import partial
 import pytest
 
 from crdtpubsub.transport.options import HANDSHAKE_S
+from tests.chaos.helpers import QUICK, streaming_arena
 from tests.chaos.netns import missing
 from tests.chaos.schedule import Rules, between
-from tests.chaos.test_resume import QUICK, streaming_arena
 from tests.cluster.cluster import equals, suspend, without_slowness
 from tests.support.coroutines import async_test
 

@@ -5,57 +5,28 @@ from __future__ import annotations
 import asyncio
 import signal
 import time
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
-from functools import partial
 from itertools import combinations
-from typing import Any, Final
+from typing import Final
 
 import pytest
 
 from tests.chaos.arena import Arena
-from tests.chaos.mesh import Mesh
-from tests.chaos.netns import Namespaces, missing
+from tests.chaos.helpers import QUICK, assert_read_all, heard, streaming_arena, subscribed
 from tests.chaos.schedule import Rules, between
-from tests.chaos.streaming import MODULE
-from tests.cluster.cluster import Process, equals, suspend, until, until_down
+from tests.cluster.cluster import Process, suspend, until, until_down
 from tests.support.coroutines import async_test
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(240), pytest.mark.slow]
 
 RATE_HZ: Final = 500
-QUICK: Final = {"suspicion_mult": 1.0, "suspicion_max_mult": 1.0}
-"""A silent peer is hidden after about a second, and `close` gives it up sooner."""
 
 SHORT_AND_FULL: Final = pytest.mark.parametrize(
     ("seconds", "config"),
     [pytest.param(0, QUICK, id="short"), pytest.param(30, {}, marks=pytest.mark.nightly, id="30s")],
 )
 """Either way the fault lasts until the peer is hidden."""
-
-
-def streaming_arena(names: Sequence[str]) -> Arena:
-    """Return an arena of these children: in network namespaces, or else behind proxies."""
-    arena = Mesh(names) if missing() else Namespaces(names, wiring="veth")
-    arena.module = MODULE
-    return arena
-
-
-async def subscribed(processes: Sequence[Process]) -> None:
-    for process in processes:
-        await process.ask("listen", channels=["room"])
-    for process in processes:
-        await process.ask("wait_for", channel="room", count=len(processes), timeout=20)
-
-
-async def heard(process: Process, what: str) -> Any:
-    return (await process.ask("heard"))[what]
-
-
-async def assert_read_all(process: Process, published: Mapping[str, int]) -> None:
-    """Assert that the process reads each of these messages once and in order."""
-    await equals(partial(heard, process, "next"), published, timeout=60.0)
-    assert await heard(process, "jumps") == []
 
 
 async def until_reads_more(reader: Process, publisher: Process) -> None:

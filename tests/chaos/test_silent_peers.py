@@ -11,9 +11,9 @@ import pytest
 from crdtpubsub import Config
 from crdtpubsub.delivery.buffers.window import WINDOW_MIN_BYTES
 from crdtpubsub.support.speedups import FREE_THREADED
+from tests.chaos.helpers import QUICK, assert_read_all, heard, streaming_arena, subscribed
 from tests.chaos.schedule import Rules, between
 from tests.chaos.streaming import MODULE
-from tests.chaos.test_resume import QUICK, assert_read_all, heard, streaming_arena, subscribed
 from tests.cluster.cluster import Cluster, Process, equals, rss_bytes, suspend, until, until_down
 from tests.support.coroutines import async_test
 

@@ -8,9 +8,9 @@ from functools import partial
 
 import pytest
 
+from tests.chaos.helpers import listed, visibility_changes
 from tests.chaos.mesh import Mesh
 from tests.chaos.starving import CpuLimit, missing
-from tests.chaos.test_faults import listed, visibility_changes
 from tests.cluster.cluster import Process, equals, until
 from tests.conftest import NIGHTLY, scaled
 from tests.support.coroutines import async_test

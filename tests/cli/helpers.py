@@ -17,13 +17,16 @@ from unittest.mock import patch
 from crdtpubsub import system
 from crdtpubsub.cli.__main__ import main
 from tests.support.forking import python
-from tests.support.systems import WINDOWS
+from tests.support.nodes import wait_until
+from tests.support.systems import WINDOWS, runs
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 COMMAND: Final = (*python("-W", "error"), "-m", "crdtpubsub.cli")
 WITHIN_S: Final = 60.0
 ALONE: Final = re.compile(r"crdtpubsub: no other node has answered .*\n")
 """A command prints this whenever the test is slow to start the second node."""
+
+GONE_WITHIN_S: Final = 10.0
 
 
 def _environment(world: str, env: dict[str, str]) -> dict[str, str]:
@@ -117,3 +120,11 @@ def running(world: str, *arguments: str, **env: str) -> Iterator[Running]:
             yield Running(process, signal_file)
         finally:
             process.kill()
+
+
+def wait_gone(pids: list[int]) -> None:
+    wait_until(
+        lambda: not any(map(runs, pids)),
+        timeout=GONE_WITHIN_S,
+        why=lambda: f"{[pid for pid in pids if runs(pid)]} of {pids} still run",
+    )

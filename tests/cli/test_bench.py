@@ -10,8 +10,7 @@ import pytest
 
 from crdtpubsub import system
 from crdtpubsub.cli.__main__ import main
-from tests.cli.helpers import run_process, running
-from tests.cli.test_demo import wait_gone
+from tests.cli.helpers import run_process, running, wait_gone
 from tests.support.nodes import wait_until
 from tests.support.systems import needs_linux, short_directory
 

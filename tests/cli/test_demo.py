@@ -17,8 +17,8 @@ import pytest
 
 from crdtpubsub.cli.__main__ import main
 from crdtpubsub.cli.demo import narrator as demo_narrator
+from tests.cli.helpers import GONE_WITHIN_S, wait_gone
 from tests.cluster.cluster import ROOT, assert_fast
-from tests.support.nodes import wait_until
 from tests.support.systems import WINDOWS, needs_unix, runs
 
 DEMO: Final = ("-W", "error", "-m", "crdtpubsub.cli", "demo")
@@ -29,7 +29,6 @@ STEPS: Final = [
     "start", "discover", "join", "publish", "delete", "kill", "restart", "cut", "heal", "agree",
     "leave", "summary",
 ]  # fmt: skip
-GONE_WITHIN_S: Final = 10.0
 
 net = pytest.mark.net
 nightly = partial(pytest.param, marks=pytest.mark.nightly)
@@ -63,14 +62,6 @@ def demo_after(step: str) -> Iterator[tuple[subprocess.Popen[str], list[int]]]:
             yield demo, pids
         finally:
             demo.kill()
-
-
-def wait_gone(pids: list[int]) -> None:
-    wait_until(
-        lambda: not any(map(runs, pids)),
-        timeout=GONE_WITHIN_S,
-        why=lambda: f"{[pid for pid in pids if runs(pid)]} of {pids} still run",
-    )
 
 
 # -------------------------------------------------------------------- the whole of it

@@ -11,7 +11,7 @@ from typing import Any, Final, Self
 import pytest
 
 from tests.cluster.cluster import ROOT, suspend
-from tests.cluster.test_upgrade import Worker
+from tests.cluster.workers import Worker
 from tests.support.brokers import KINDS, Broker
 from tests.support.ports import free_port
 

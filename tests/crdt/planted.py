@@ -312,3 +312,20 @@ def _no_place_kept() -> Patches:
 @planted("an interrupted commit is left as it is")
 def _no_rebuild() -> Patches:
     return [(MemberSet, "_rebuild", lambda self, state: None)]
+
+
+NOT_BY_TEXTBOOK = {
+    "the sum is linear": "sums",
+    "the sum does not move with the version": "sums",
+    "the limit on ranges is ignored": "many gaps",
+    "no place is kept for the first part of a repair": "repair in parts",
+    "the sweep drops the members of a readmitted owner": "return before the sweep",
+    "an interrupted commit is left as it is": "interrupts",
+}
+"""These bugs are caught by the check of this name, beside which a test plants them."""
+
+
+def caught_by(check: str) -> list[str]:
+    bugs = [bug for bug, name in NOT_BY_TEXTBOOK.items() if name == check]
+    assert bugs, check
+    return bugs

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from crdtpubsub.crdt.intervals import contains, difference
 from crdtpubsub.crdt.memberset import RANGES_MAX, MemberSet
+from tests.crdt.planted import PLANTED, caught_by
 from tests.crdt.strategies import (
     A,
     B,
@@ -41,3 +44,15 @@ def test_repair_in_parts_makes_progress_despite_many_gaps() -> None:
         part = owner.prefix(A, missing, 3)
         assert late.merge(owner.delta(A, part)).touched, "no progress"
     assert canonical(late)[A] == canonical(owner)[A]
+
+
+@pytest.mark.parametrize("bug", caught_by("many gaps"))
+def test_planted_bug_in_the_limit_is_caught(bug: str) -> None:
+    with PLANTED[bug](), pytest.raises(AssertionError):
+        test_set_with_too_many_gaps_stays_bounded()
+
+
+@pytest.mark.parametrize("bug", caught_by("repair in parts"))
+def test_planted_bug_in_the_repair_is_caught(bug: str) -> None:
+    with PLANTED[bug](), pytest.raises(AssertionError):
+        test_repair_in_parts_makes_progress_despite_many_gaps()

@@ -10,6 +10,7 @@ import pytest
 from crdtpubsub.crdt.intervals import contains
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.names import DECLARATION
+from tests.crdt.planted import PLANTED, caught_by
 from tests.crdt.strategies import (
     A,
     B,
@@ -138,3 +139,9 @@ def test_interrupt_anywhere_in_a_removal() -> None:
         if not broken:
             return
         at += 1
+
+
+@pytest.mark.parametrize("bug", caught_by("interrupts"))
+def test_planted_bug_in_the_recovery_is_caught(bug: str) -> None:
+    with PLANTED[bug](), pytest.raises(AssertionError):
+        test_interrupt_anywhere_in_a_merge()

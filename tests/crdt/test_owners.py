@@ -7,6 +7,7 @@ import pytest
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.crdt.memberset import MemberSet, SeqsClaimed
 from crdtpubsub.names import DECLARATION
+from tests.crdt.planted import PLANTED, caught_by
 from tests.crdt.strategies import (
     A,
     B,
@@ -87,3 +88,9 @@ def test_removed_declaration_counts_as_a_change() -> None:
     change = sets[B].merge(remove(sets[A], A, declared))
     assert change.touched
     assert not change
+
+
+@pytest.mark.parametrize("bug", caught_by("return before the sweep"))
+def test_planted_bug_in_the_return_is_caught(bug: str) -> None:
+    with PLANTED[bug](), pytest.raises(AssertionError):
+        test_returned_owner_has_no_old_members()

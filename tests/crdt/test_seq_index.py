@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from crdtpubsub.crdt import seq_index as module
 from crdtpubsub.crdt.delta import Extra
 from crdtpubsub.crdt.seq_index import PAGE_SEQS, SeqIndex
+from tests.crdt.planted import PLANTED, caught_by
 from tests.crdt.strategies import expand, flatten
 
 M64 = (1 << 64) - 1
@@ -169,3 +170,9 @@ def test_garbage_collector_skips_full_pages(
         seqs.remove(seq, 0)
         del live[seq]
     compare(seqs, live, set(live))
+
+
+@pytest.mark.parametrize("bug", caught_by("sums"))
+def test_planted_bug_in_the_sum_is_caught(bug: str) -> None:
+    with PLANTED[bug](), pytest.raises(AssertionError):
+        check_the_sum_is_not_linear()

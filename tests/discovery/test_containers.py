@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import pytest
 
-from tests.project.test_deployments import compose_recipe
+from tests.project.pages import compose_recipe
 from tests.support import tools
 from tests.support.nodes import WAIT_S
 from tests.support.releases import RELEASES, ROOT, unpack_release

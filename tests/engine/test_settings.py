@@ -15,8 +15,8 @@ from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.sim import World
 from crdtpubsub.wire import messages as msg
+from tests.engine.crowd import at, engine, frame_from, meet, node_id
 from tests.engine.helpers import run
-from tests.engine.test_bounds import at, engine, frame_from, meet, node_id
 from tests.support.internals import replication_of
 
 

@@ -18,7 +18,7 @@ from crdtpubsub import ConfigError, Node
 from crdtpubsub.broadcaster import Backend
 from crdtpubsub.engine.replication import join_acks
 from tests.integrations.gaps import signal_gap
-from tests.project.test_docs import programs
+from tests.project.pages import programs
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S
 from tests.support.private_parts import renamed

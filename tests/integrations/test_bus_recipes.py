@@ -13,7 +13,7 @@ import pytest
 from websockets.asyncio.client import connect
 
 from tests.integrations.asgi.workers import WAIT_S, workers
-from tests.project.test_docs import save_programs
+from tests.project.pages import save_programs
 from tests.support.coroutines import async_test
 
 pytestmark = [pytest.mark.net, pytest.mark.nightly]

@@ -5,19 +5,13 @@ from __future__ import annotations
 import subprocess
 import sys
 import threading
-import urllib.request
-from collections.abc import Iterator
-from contextlib import contextmanager
-from importlib import import_module
-from typing import Any
 
 import pytest
 
 from crdtpubsub import Config, Node, Stats, SyncNode
+from tests.integrations.scraping import collectors, scraped
 from tests.support.coroutines import async_test
 from tests.support.nodes import message, nodes
-
-Samples = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 
 WITHOUT = """
 import sys
@@ -27,44 +21,6 @@ try:
 except ImportError as error:
     print(error)
 """
-
-
-def collectors() -> Any:
-    """The module, where its extra is installed: in CI it is."""
-    pytest.importorskip("prometheus_client")
-    return import_module("crdtpubsub.metrics")
-
-
-@contextmanager
-def scraped(*collectors: object) -> Iterator[Any]:
-    """Serve a registry over HTTP; scrapes give (name, labels) -> value."""
-    exposition = pytest.importorskip("prometheus_client.exposition")
-    from prometheus_client.parser import text_string_to_metric_families  # noqa: PLC0415
-    from prometheus_client.registry import CollectorRegistry  # noqa: PLC0415
-
-    registry = CollectorRegistry()
-    for collector in collectors:
-        registry.register(collector)
-    server, thread = exposition.start_http_server(0, addr="127.0.0.1", registry=registry)
-
-    def scrape() -> Samples:
-        url = f"http://127.0.0.1:{server.server_port}/metrics"
-        with urllib.request.urlopen(url, timeout=20) as answer:
-            text = answer.read().decode()
-        families = list(text_string_to_metric_families(text))
-        assert all(family.documentation.endswith(".") for family in families)
-        return {
-            (sample.name, tuple(sorted(sample.labels.items()))): sample.value
-            for family in families
-            for sample in family.samples
-        }
-
-    try:
-        yield scrape
-    finally:
-        server.shutdown()
-        server.server_close()
-        thread.join()
 
 
 @async_test

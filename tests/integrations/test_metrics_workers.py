@@ -14,7 +14,7 @@ import pytest
 import yaml
 
 from crdtpubsub import ConfigError, Node, SyncNode
-from tests.integrations.test_metrics import Samples, collectors, scraped
+from tests.integrations.scraping import Samples, collectors, scraped
 from tests.support import tools
 from tests.support.coroutines import async_test
 from tests.support.internals import engine_of, silence

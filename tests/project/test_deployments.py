@@ -26,12 +26,12 @@ import pytest
 from crdtpubsub import Node
 from examples import app
 from tests.chaos import netns
+from tests.project.pages import ROOT, compose_recipe, page
 from tests.support.coroutines import async_test
 from tests.support.nodes import until
 
 yaml = pytest.importorskip("yaml", reason="pyyaml is not installed: pip install -e '.[dev]'")
 
-ROOT: Final = Path(__file__).resolve().parents[2]
 EXAMPLES: Final = ROOT / "examples"
 SECRET: Final = "long-enough-to-be-a-secret"
 WAIT_S: Final = 60.0
@@ -41,18 +41,9 @@ def example(path: str) -> str:
     return (EXAMPLES / path).read_text("utf-8")
 
 
-def page(name: str) -> str:
-    return (ROOT / "docs/deployment" / f"{name}.md").read_text("utf-8")
-
-
 def find(pattern: str, text: str) -> str:
     (found,) = re.findall(pattern, text, re.MULTILINE)
     return found
-
-
-def compose_recipe() -> str:
-    """Return the first recipe of the page, which `tests/discovery/test_containers.py` runs."""
-    return page("compose").partition("```yaml\n")[2].partition("```")[0]
 
 
 def image_command() -> list[str]:

@@ -18,61 +18,22 @@ from typing import Final
 
 import pytest
 
+from tests.project.pages import PAGES, ROOT, blocks, programs
 from tests.support.forking import python
-from tests.support.ports import free_port
 
-ROOT: Final = Path(__file__).resolve().parents[2]
-PAGES: Final = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
 LINK: Final = re.compile(r"\]\(([^)#\s]*)(?:#([^)\s]*))?\)")
 HEADING: Final = re.compile(r"^#+ (.+)$", re.MULTILINE)
 FENCED: Final = re.compile(r"^```.*?^```[ \t]*$", re.DOTALL | re.MULTILINE)
-BLOCK: Final = re.compile(r"^```python([^\n]*)\n(.*?)^```[ \t]*$", re.DOTALL | re.MULTILINE)
 OUTPUT: Final = re.compile(r"```\n\n```text\n(.*?)^```", re.DOTALL | re.MULTILINE)
 FENCE: Final = re.compile(r"^( *`{3,}\s*py.*)$", re.IGNORECASE | re.MULTILINE)
 TIMEOUT_S: Final = 60
 
 
 @cache
-def blocks() -> dict[str, tuple[str, str]]:
-    """Info string and text of each Python block, by page and line."""
-    found: dict[str, tuple[str, str]] = {}
-    for page in PAGES:
-        text = page.read_text("utf-8")
-        for block in BLOCK.finditer(text):
-            line = text.count("\n", 0, block.start()) + 1
-            found[f"{page.relative_to(ROOT).as_posix()}:{line}"] = (block[1], block[2])
-    return found
-
-
-def programs(page: str) -> dict[str, str]:
-    """The programs that a page shows, by the file names that it gives them."""
-    named = [
-        (info.strip(), text)
-        for place, (info, text) in blocks().items()
-        if place.startswith(f"{page}:") and info.strip()
-    ]
-    assert len({name for name, _ in named}) == len(named)
-    return dict(named)
-
-
-def save_programs(page: str, directory: Path) -> None:
-    for name, text in programs(page).items():
-        (directory / name).write_text(text, "utf-8")
-
-
-def several_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Set the variables of docs/deployment.md. A program that ignores them meets no other."""
-    port = free_port(16)
-    monkeypatch.setenv("CRDTPUBSUB_BIND", f"tcp://127.0.0.1:{port}-{port + 15}")
-    monkeypatch.setenv("CRDTPUBSUB_SEEDS", f"tcp://127.0.0.1:{port}")
-    monkeypatch.setenv("CRDTPUBSUB_SECRET", "a secret of the recipes in the docs")
-    monkeypatch.setenv("CRDTPUBSUB_CLUSTER", "shop")
-
-
-@cache
 def strings_of_tests() -> list[set[str]]:
     """The string literals of each other test file that reads the programs of a page."""
-    texts = [path.read_text("utf-8") for path in (ROOT / "tests").rglob("test_*.py")]
+    paths = {*(ROOT / "tests").rglob("*.py")} - {Path(__file__).resolve()}
+    texts = [path.read_text("utf-8") for path in paths]
     return [
         {
             node.value
@@ -80,7 +41,7 @@ def strings_of_tests() -> list[set[str]]:
             if isinstance(node, ast.Constant) and isinstance(node.value, str)
         }
         for text in texts
-        if re.search(r"^from tests.project.test_docs import", text, re.MULTILINE)
+        if re.search(r"^from tests.project.pages import", text, re.MULTILINE)
     ]
 
 

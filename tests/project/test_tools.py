@@ -137,7 +137,7 @@ def test_each_nightly_part_has_its_own_result(options, code, lines, monkeypatch,
         ([], True, "not slow", "-m tests --slow"),
         (["--slow"], False, "slow", " s"),
         (["--ignore", "tests/sim"], True, "not slow", "-m tests --slow"),
-        (["tests/cluster/test_deaths.py"], True, None, " s"),
+        (["tests/cluster/failures/test_deaths.py"], True, None, " s"),
     ],
 )
 def test_quick_and_slow_runs_complement_each_other(

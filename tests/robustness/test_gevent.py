@@ -8,12 +8,10 @@ import sys
 import pytest
 
 from tests.cluster.cluster import ROOT
+from tests.robustness.patching import PATCHED_FIRST, PATCHED_LATE
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 
-PATCHED_FIRST = "from gevent import monkey; monkey.patch_all()\n"
-PATCHED_LATE = "import crdtpubsub\nfrom gevent import monkey; monkey.patch_all()\n"
-"""As a server does that loads the application before it starts its workers."""
 
 WORK = """
 import gevent

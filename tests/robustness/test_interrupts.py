@@ -7,12 +7,11 @@ import gc
 import random
 import signal
 import threading
-from collections.abc import Callable, Coroutine
 from contextlib import closing
 from functools import partial
 from itertools import count, takewhile
 from types import FrameType
-from typing import Any, Final
+from typing import Final
 
 import pytest
 
@@ -20,74 +19,26 @@ from crdtpubsub import Client, Config, Exit, Member, Message, Node, Snapshot, Sy
 from crdtpubsub.concurrency.fair_lock import FairLock
 from crdtpubsub.concurrency.threads import _ThreadEvent, run
 from crdtpubsub.names import DEFAULT_SCOPE
-from crdtpubsub.runtime.clients.mailbox import Mailbox
 from crdtpubsub.runtime.clients.member_cache import MemberCaches
-from crdtpubsub.runtime.core import Core
 from crdtpubsub.waits.removal import RemovalCall
+from tests.robustness.interrupting import (
+    PLACES_MIN,
+    SPARED,
+    breaks,
+    check,
+    everywhere,
+    free,
+)
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, engine_of, mailbox_of, replication_of, views_of
+from tests.support.internals import core_of, engine_of, mailbox_of
 from tests.support.interrupts import interrupted
 from tests.support.nodes import WAIT_S, at_once, nodes, until
 
 pytestmark = pytest.mark.net
 
-SPARED: Final = frozenset({"recover", "wake_all", "_rebuild"})
-PLACES_MIN: Final = 5
 STRIKES: Final = 200
 AFAR_EVERY: Final = 5  # a member on another node takes 20 ms more
 SCOPE_AFAR_EVERY: Final = 20  # and a scope more than that
-
-
-def free(lock: FairLock) -> bool:
-    """Whether another thread can take it."""
-    took: list[bool] = []
-
-    def take() -> None:
-        took.append(lock._turnstile.acquire(timeout=WAIT_S) and lock.mutex.acquire(timeout=WAIT_S))
-        if took[0]:
-            lock.mutex.release()
-            lock._turnstile.release()
-
-    thread = threading.Thread(target=take)
-    thread.start()
-    thread.join()
-    return took[0]
-
-
-def channels_of(core: Core, scope: str, client: str) -> set[str]:
-    """Find a client's channels by scanning all channels."""
-    me, scopes = core.engine.me, replication_of(core.engine).scopes
-    if scope not in scopes:
-        return set()
-    members = scopes[scope].members
-    return {name for name in members.channels_of(me) if client in members.clients(me, name)}
-
-
-def check(node: Node) -> None:
-    """Check that all derived state equals its recomputation."""
-    core = core_of(node)
-    assert free(core.lock), "the lock is held"
-    with core.lock:
-        members = core.engine.member_set(DEFAULT_SCOPE)
-        members.check()
-        router = replication_of(core.engine).scopes[DEFAULT_SCOPE].router
-        for channel, route in router.routes.items():
-            assert route == router._build(channel), channel
-        for channel, seen in views_of(node).listed.items():
-            assert seen == views_of(node)._build(channel), channel
-        for line in core.sender.links.values():
-            queued = sum(len(entry.record) for entry in line.outbox._records)
-            assert line.outbox.queued_bytes == queued
-        for held in core.sender.held.values():
-            assert held.bytes == sum(len(entry.record) for entry in held.entries)
-            assert held.publications == sum(entry.publications for entry in held.entries)
-        replay = core.sender.replay
-        assert replay.bytes == sum(len(entry.record) for entry in replay.entries)
-        mailboxes = [box for box in core.mailboxes.values() if isinstance(box, Mailbox)]
-        assert core.fan_out.queued_bytes == sum(box.queued_bytes for box in mailboxes)
-        for client, mailbox in core.mailboxes.items():
-            assert {*mailbox.channels} == channels_of(core, mailbox.scope, client), client
-            assert mailbox._exits + mailbox._gaps == sum(type(x) is Exit for x in mailbox._items)
 
 
 class Stage:
@@ -109,29 +60,12 @@ class Stage:
         check(self.node)
 
 
-def breaks(place: int, call: Coroutine[Any, Any, object]) -> bool:
-    """Interrupt `call`, which must not suspend."""
-    try:
-        return interrupted(place, lambda: at_once(call), spared=SPARED)
-    finally:
-        call.close()
-
-
 async def exits(client: Client) -> int:
     """Empty the queue and count the exits in it."""
     found = 0
     while client.pending:
         found += isinstance(await client.get(), Exit)
     return found
-
-
-async def everywhere(break_in: Callable[[int], Any]) -> int:
-    """Interrupt at successive points until the call completes; return the number of points."""
-    at = 0
-    while await break_in(at):
-        at += 1
-    assert at > PLACES_MIN
-    return at
 
 
 @async_test

@@ -20,7 +20,7 @@ from crdtpubsub.concurrency.threads import run
 from crdtpubsub.delivery.driver import Waiter
 from crdtpubsub.runtime.core import Core
 from crdtpubsub.transport.zmq import ZmqTransport
-from tests.robustness.test_interrupts import PLACES_MIN, SPARED, check
+from tests.robustness.interrupting import PLACES_MIN, SPARED, check, started
 from tests.support.coroutines import async_test
 from tests.support.internals import (
     confirmed_receiver_of,
@@ -39,15 +39,6 @@ pytestmark = [
 ]
 
 Ask = Callable[[int], Coroutine[Any, Any, Receipt]]
-
-
-def started(call: Coroutine[Any, Any, Receipt]) -> asyncio.Future[None] | None:
-    """Run the call until it suspends; return the awaited future, or None if it finished."""
-    try:
-        waits_for: asyncio.Future[None] = call.send(None)
-    except StopIteration:
-        return None
-    return waits_for
 
 
 def left_open(core: Core) -> dict[str, object]:

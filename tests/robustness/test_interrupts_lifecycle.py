@@ -11,7 +11,7 @@ import pytest
 
 from crdtpubsub import ClosedError, SyncNode
 from crdtpubsub.concurrency.threads import run
-from tests.robustness.test_interrupts import SPARED
+from tests.robustness.interrupting import SPARED
 from tests.support.internals import node_of
 from tests.support.interrupts import interrupted
 from tests.support.nodes import WAIT_S, held, wait_until

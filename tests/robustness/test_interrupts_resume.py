@@ -9,10 +9,9 @@ from typing import Any
 import pytest
 
 from crdtpubsub import Client, Node
-from tests.robustness.test_interrupts import breaks, check, everywhere
-from tests.runtime.test_first_message import existing, newcomer
-from tests.runtime.test_gaps import GAP, Log
-from tests.runtime.test_resume import pair_of
+from tests.robustness.interrupting import breaks, check, everywhere
+from tests.runtime.gaps import GAP, Log
+from tests.runtime.pairs import existing, newcomer, pair_of
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of, mailbox_of
 from tests.support.nodes import PATIENT, WAIT_S, joined, nodes

@@ -15,12 +15,11 @@ import pytest
 from crdtpubsub import SyncNode, WouldBlockError
 from crdtpubsub.runtime.reports import logs
 from tests.cluster.cluster import ROOT
-from tests.support.internals import core_of, runtime_of
+from tests.robustness.logged import BIND, cause_warning
+from tests.support.internals import runtime_of
 from tests.support.nodes import WAIT_S, wait_until
 
 pytestmark = pytest.mark.net
-
-BIND = "tcp://127.0.0.1:*"
 
 
 @contextmanager
@@ -35,15 +34,6 @@ def handled_by(emit: Callable[[str], object]) -> Iterator[None]:
         yield
     finally:
         logging.root.removeHandler(handler)
-
-
-def cause_warning(node: SyncNode) -> None:
-    """Return once the I/O thread has begun to log "something_new"."""
-    core = core_of(node)
-    with core.lock:
-        core.report("something_new", "somebody", text="a note")
-    core.transport.wake()
-    wait_until(lambda: not core.soon)
 
 
 def test_handler_waits_for_a_confirmation_while_the_node_logs() -> None:
@@ -170,7 +160,7 @@ SLOW_AT_THE_EXIT = """
 import gc, logging, multiprocessing, sys, time
 from crdtpubsub import SyncNode
 from crdtpubsub.runtime.reports import logs
-from tests.robustness.test_log_handlers import BIND, cause_warning
+from tests.robustness.logged import BIND, cause_warning
 
 class Slow(logging.Handler):
     def handle(self, record):  # without the lock, for which `logging.shutdown` would wait
@@ -202,7 +192,7 @@ FORK_BESIDE_A_HANDLER = """
 import logging, os, threading, time, warnings
 from crdtpubsub import SyncNode
 from crdtpubsub.runtime.reports import logs
-from tests.robustness.test_log_handlers import BIND, cause_warning
+from tests.robustness.logged import BIND, cause_warning
 
 warnings.simplefilter("ignore", DeprecationWarning)  # about forking with threads
 logs.FORK_MAX_S = 60
@@ -249,7 +239,7 @@ logging.setLoggerClass(Logger)
 logging.basicConfig(format="%(service)s", stream=sys.stdout)
 
 from crdtpubsub import SyncNode
-from tests.robustness.test_log_handlers import BIND, cause_warning
+from tests.robustness.logged import BIND, cause_warning
 
 with SyncNode(BIND) as node:
     cause_warning(node)

@@ -18,7 +18,7 @@ from crdtpubsub.api import grace
 from crdtpubsub.api.watch import SLICE
 from crdtpubsub.runtime.clients.watchers import CHANGES_MAX
 from crdtpubsub.testing import private_cluster
-from tests.api.test_watch import change, ids, read
+from tests.api.watching import change, ids, read
 from tests.conftest import NIGHTLY, scaled
 from tests.support.cancelling import cancelled_everywhere
 from tests.support.coroutines import async_test

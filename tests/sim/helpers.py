@@ -9,9 +9,10 @@ import pytest
 from crdtpubsub.config import Config
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim import World
-from crdtpubsub.sim.process import CLUSTER
+from crdtpubsub.sim.process import CLUSTER, Process
 from crdtpubsub.wire.encode import Encoder, frame
 from crdtpubsub.wire.messages import Header, Message
+from tests.sim.worlds.edges import _PREVIOUS_IN
 from tests.support.frames import header_bytes
 
 SHORT: Final = Config(forget_after_s=300.0)
@@ -21,6 +22,8 @@ QUICK: Final = Config(suspicion_mult=1.0, suspicion_max_mult=2.0, forget_after_s
 """Dead nodes are detected and forgotten within seconds."""
 
 Changes = list[tuple[str, str, str]]
+
+WITHOUT_0_3 = [seed for seed in range(300) if seed % _PREVIOUS_IN != 2]
 
 
 def slow(*values: object) -> list[Any]:
@@ -107,3 +110,14 @@ def sent_messages(monkeypatch: pytest.MonkeyPatch) -> list[Message]:
 
     monkeypatch.setattr(Encoder, "message", message)
     return sent
+
+
+def roomy(process: Process) -> None:
+    """Give a new process the outboxes of a real node, in place of the simulator's tiny ones."""
+    process.sender.outbox_bytes_max = process.config.outbox_bytes_max
+    for link in process.sender.links.values():
+        link.outbox.bytes_max = process.config.outbox_bytes_max
+
+
+def numbers(process: Process) -> list[int]:
+    return [int(payload) for _, _, payload in process.delivered]

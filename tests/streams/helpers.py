@@ -6,9 +6,12 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, Final
 
+import pytest
+
 from crdtpubsub import Node
 from crdtpubsub.streams import Entry, StreamError, Streams
 from crdtpubsub.streams.directory import KEEPERS, PREFIX
+from tests.support import nodes
 
 WAIT_S: Final = 60.0
 
@@ -55,3 +58,19 @@ async def outcome(entries: AsyncIterator[Entry]) -> tuple[list[Any], str]:
     except StreamError as error:
         return data, error.reason
     return data, "finished"
+
+
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("crdtpubsub.streams.handover.PATIENCE_S", WAIT_S)
+
+
+async def until(holds: Any) -> None:
+    await nodes.until(holds, timeout=WAIT_S)
+
+
+async def task(node, name, items, keepers=0, **options):
+    async with Streams(node, keep_copies=False, **options) as streams:
+        await meet(streams, keepers)
+        await write(streams, name, items)
+    return streams

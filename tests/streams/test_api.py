@@ -7,7 +7,6 @@ import pickle
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from decimal import Decimal
-from typing import Any
 
 import pytest
 
@@ -24,20 +23,21 @@ from crdtpubsub import (
     SyncNode,
 )
 from crdtpubsub.streams import StreamError, Streams, SyncStreams, Writer, directory
-from tests.streams.helpers import WAIT_S, cluster, held, meet, new_node, outcome, write
+from tests.streams.helpers import (
+    WAIT_S,
+    _patient,  # noqa: F401  (an automatic fixture)
+    cluster,
+    held,
+    meet,
+    new_node,
+    outcome,
+    until,
+    write,
+)
 from tests.support import nodes
 from tests.support.coroutines import async_test
 
 pytestmark = pytest.mark.net
-
-
-@pytest.fixture(autouse=True)
-def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("crdtpubsub.streams.handover.PATIENCE_S", WAIT_S)
-
-
-async def until(holds: Any) -> None:
-    await nodes.until(holds, timeout=WAIT_S)
 
 
 async def settled(*all_streams: Streams) -> None:

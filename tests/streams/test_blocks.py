@@ -13,18 +13,21 @@ from crdtpubsub import ClosedError, SyncNode
 from crdtpubsub.streams import StreamError, Streams, SyncStreams, copies, handover, service
 from crdtpubsub.streams.copies import Copies, Due
 from crdtpubsub.streams.store import StreamLog
-from tests.streams.helpers import WAIT_S, cluster, held, meet, new_node, outcome, write
-from tests.streams.test_api import _patient, until  # noqa: F401  (an automatic fixture)
+from tests.streams.helpers import (
+    WAIT_S,
+    _patient,  # noqa: F401  (an automatic fixture)
+    cluster,
+    held,
+    meet,
+    new_node,
+    outcome,
+    task,
+    until,
+    write,
+)
 from tests.support.coroutines import async_test
 
 pytestmark = pytest.mark.net
-
-
-async def task(node, name, items, keepers=0, **options):
-    async with Streams(node, keep_copies=False, **options) as streams:
-        await meet(streams, keepers)
-        await write(streams, name, items)
-    return streams
 
 
 @async_test

@@ -15,9 +15,9 @@ from tests.cluster.cluster import ROOT
 from tests.integrations.asgi.workers import answers
 from tests.project.examples.browser import browser
 from tests.project.examples.page import evaluates, needs_chromium, reload
-from tests.project.test_docs import save_programs
+from tests.project.pages import save_programs
+from tests.streams.guide import PAGE, PROJECT
 from tests.streams.helpers import WAIT_S
-from tests.streams.test_guide import PAGE, PROJECT
 from tests.support import tools
 from tests.support.coroutines import async_test
 from tests.support.nodes import until

@@ -15,27 +15,14 @@ from tests.cluster.cluster import ROOT, until
 from tests.integrations.asgi.workers import workers
 from tests.project.examples.browser import browser
 from tests.project.examples.page import evaluates, needs_chromium, reload
-from tests.project.test_docs import save_programs
+from tests.project.pages import save_programs
+from tests.streams.guide import PAGE, PROJECT, SETTINGS
 from tests.streams.helpers import WAIT_S, cluster, meet, write
 from tests.support.coroutines import async_test
 
 pytestmark = pytest.mark.net
 
-SETTINGS = 'SECRET_KEY, ROOT_URLCONF, ALLOWED_HOSTS = "test", "urls", ["*"]'
-PROJECT = f"""
-from celery import Celery
-import tasks
-{SETTINGS}
-app = Celery(broker="filesystem://")
-app.conf.worker_enable_remote_control = False
-app.conf.broker_transport_options = dict(data_folder_in="queue", data_folder_out="queue")
-"""
 
-
-PAGE = """<!doctype html>
-<script>var logged = []; console.log = console.error = (value) => logged.push(value)</script>
-<script type="module">{}</script>
-"""
 WITH_PAGE = """
 from fastapi.staticfiles import StaticFiles
 from events import app

@@ -11,9 +11,17 @@ from crdtpubsub import QueueFullError, SyncNode
 from crdtpubsub.runtime.reports import throttle
 from crdtpubsub.streams import Streams, SyncStreams
 from crdtpubsub.system import monotonic
-from tests.streams.helpers import cluster, held, meet, new_node, outcome, write
-from tests.streams.test_api import _patient, until  # noqa: F401  (an automatic fixture)
-from tests.streams.test_blocks import task
+from tests.streams.helpers import (
+    _patient,  # noqa: F401  (an automatic fixture)
+    cluster,
+    held,
+    meet,
+    new_node,
+    outcome,
+    task,
+    until,
+    write,
+)
 from tests.support.coroutines import async_test
 
 pytestmark = pytest.mark.net

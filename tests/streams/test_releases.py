@@ -13,8 +13,7 @@ import pytest
 from crdtpubsub.streams import service
 from crdtpubsub.streams.placement import Keepers
 from crdtpubsub.streams.store import Store
-from tests.streams.helpers import cluster, held, meet, outcome, write
-from tests.streams.test_api import until
+from tests.streams.helpers import cluster, held, meet, outcome, until, write
 from tests.support.coroutines import async_test
 from tests.support.forking import python
 from tests.support.releases import EACH_RELEASE, RELEASES_WITH_BROKERS, unpack_release

@@ -34,9 +34,9 @@ from crdtpubsub.transport.link import (
 )
 from crdtpubsub.transport.security import ZapRequest
 from tests.conftest import scaled
-from tests.support.nodes import wait_until
+from tests.support.nodes import WAIT_S, wait_until
 from tests.support.ports import free_port
-from tests.transport.test_zmq import ANY, STRANGE, WAIT_S, port_of, pump, quiet, until
+from tests.transport.helpers import ANY, STRANGE, port_of, pump, quiet, until
 
 pytestmark = pytest.mark.net
 

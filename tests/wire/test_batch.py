@@ -7,7 +7,7 @@ from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.encode import Encoder, frame
 from crdtpubsub.wire.envelope import REPLY_ENVELOPE, envelope_of
 from tests.support.frames import header_bytes
-from tests.wire.test_codec import HEADER, INVITATION, PRICES, raw, refused
+from tests.wire.samples import HEADER, INVITATION, PRICES, raw, refused
 
 BAD_ENVELOPES = [
     envelope_of(7),

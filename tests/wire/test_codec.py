@@ -18,7 +18,6 @@ from hypothesis import strategies as st
 from crdtpubsub.crdt.delta import HIDDEN, PATTERN, Delta
 from crdtpubsub.crdt.token import Writes
 from crdtpubsub.errors import WireError
-from crdtpubsub.names import NodeId
 from crdtpubsub.wire.decode import Decoder, decode
 from crdtpubsub.wire.encode import Encoder, chunk, frame
 from crdtpubsub.wire.envelope import ANSWER_ENVELOPE, DISCARD_ENVELOPE, REPLY_ENVELOPE, envelope_of
@@ -37,7 +36,6 @@ from crdtpubsub.wire.messages import (
     ANYBODY,
     CONFIRMED,
     GAP_STEP,
-    INVITE,
     MESSAGE,
     REFUSALS,
     REQUEST,
@@ -76,7 +74,6 @@ from crdtpubsub.wire.messages import (
     Opinion,
     Probe,
     ProbeFor,
-    ProcessInfo,
     Publication,
     Publications,
     Pull,
@@ -100,15 +97,25 @@ from crdtpubsub.wire.payload import pack as pack_payload
 from crdtpubsub.wire.payload import unpack as unpack_payload
 from tests.support.frames import header_bytes
 from tests.support.strategies import frames, headers, messages, messages_by_kind
+from tests.wire.samples import (
+    CLUSTER,
+    HEADER,
+    INVITATION,
+    PRICES,
+    PROCESS,
+    A,
+    B,
+    body,
+    encode,
+    outcome,
+    raw,
+    refused,
+)
 
 GOLDEN = Path(__file__).with_name("golden.json")
-CLUSTER = cluster_tag("test")
-A, B = NodeId("0a" * 16), NodeId("0b" * 16)
-HEADER = Header(CLUSTER, A, B, 7, 2**40, 2**33)
 FLAGS = RESUMES | RESENT | RETAINED | 5 * GAP_STEP
 FLAGGED = Header(CLUSTER, A, B, 7, 2**39 + 1, 2**33, FLAGS, 0xABCDEF)
 INFO = NodeInfo(A, "web-1", "tcp://10.0.0.1:5555", 3, ("default", "jobs"))
-PROCESS = ProcessInfo("web-1", 4121, "gunicorn", "0.1.0", 1_700_000_000_000)
 DELTA = Delta(
     A, (1, 4, 6, 9), {"prices": {"": 1, "ann": 2}, "größe": {"bob": 7}}, {7: (2, "g", b"\xc0")}
 )
@@ -177,8 +184,6 @@ EXAMPLES: tuple[Message, ...] = (
         (DELTA,),
     ),
 )
-PRICES = envelope_of(MESSAGE, "default", "prices")
-INVITATION = envelope_of(INVITE, "default", "jobs", "ann", "workers")
 GOLDEN_FRAMES = {type(m).__name__: Frame(HEADER, (m,)) for m in EXAMPLES} | {
     "a header with flags": Frame(FLAGGED, (Echo(9),)),
     "a welcome with a process": Frame(HEADER, (Welcome(1, 2, INFO, (), PROCESS),)),
@@ -190,36 +195,6 @@ GOLDEN_FRAMES = {type(m).__name__: Frame(HEADER, (m,)) for m in EXAMPLES} | {
         HEADER, (Batch((INVITATION,), (b"\x01",), (), (7,), (1,)),)
     ),
 }
-
-
-def encode(frame_: Frame) -> bytes:
-    encoder = Encoder()
-    return frame(header_bytes(frame_.header), [encoder.message(m) for m in frame_.messages])
-
-
-def raw(*records: object) -> bytes:
-    """A frame of whatever, packed by msgpack alone."""
-    return header_bytes(HEADER) + body(list(records))
-
-
-def body(records: object) -> bytes:
-    packed: bytes = msgpack.packb(records)
-    return packed
-
-
-def outcome(data: bytes) -> Frame | None:
-    """What `decode` makes of it; anything but `FrameError` fails the test."""
-    try:
-        return decode(data, CLUSTER)
-    except FrameError as error:
-        complaint = str(error)
-    assert len(complaint) < 250
-    assert complaint.isprintable()
-    return None
-
-
-def refused(data: bytes) -> bool:
-    return outcome(data) is None
 
 
 # ---------------------------------------------------------------- what is said is heard

@@ -24,10 +24,10 @@ for needed in ("starlette", "uvicorn", "websockets"):
 from crdtpubsub import Node  # noqa: E402
 from tests.cluster.cluster import suspend  # noqa: E402
 from tests.integrations.asgi.app import PHOENIX, ROOT  # noqa: E402
-from tests.integrations.asgi.test_servers import SERVERS, rss_bytes  # noqa: E402
+from tests.integrations.asgi.helpers import SERVERS, rss_bytes  # noqa: E402
 from tests.integrations.asgi.workers import UVICORN, Balancer, Worker, balancer, workers  # noqa: E402
 from tests.project.examples.browser import HIDE, Browser, Tab, browser, installed  # noqa: E402
-from tests.project.test_docs import save_programs  # noqa: E402
+from tests.project.pages import save_programs  # noqa: E402
 from tests.support.coroutines import async_test  # noqa: E402
 
 pytestmark = [

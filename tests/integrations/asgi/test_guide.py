@@ -11,19 +11,19 @@ import sys
 import time
 from base64 import b64encode
 from collections.abc import Callable
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 from urllib.error import HTTPError
-from urllib.request import Request, urlopen
 
 import pytest
 from websockets.asyncio.client import connect
 
 from crdtpubsub import Node
 from tests.integrations.asgi.client import browser
+from tests.integrations.asgi.helpers import ask, shared_by
 from tests.integrations.asgi.workers import workers
-from tests.project.test_docs import ROOT, save_programs
+from tests.project.pages import ROOT, save_programs
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of
 
@@ -72,31 +72,6 @@ async def app(scope, receive, send):
     await send(dict(type="http.response.start", status=204))
     await send(dict(type="http.response.body"))
 """
-
-
-def ask(port: int, path: str, method: str = "GET") -> tuple[Any, str]:
-    """Return the answer and the cookie of a request."""
-    request = Request(f"http://127.0.0.1:{port}{path}", method=method)
-    with urlopen(request, timeout=30) as answer:
-        return answer.read(), (answer.headers["set-cookie"] or "").partition(";")[0]
-
-
-async def shared_by(port: int, cookie: str, key: str, name: str, message: object = None) -> None:
-    """Check that the user of this cookie is let in, and nobody else; `message` if not relayed."""
-    async with AsyncExitStack() as stack:
-
-        async def tab(**headers: str) -> Any:
-            path = "/socket/websocket"
-            return await stack.enter_async_context(browser(port, path, additional_headers=headers))
-
-        ann, other, nobody = await tab(Cookie=cookie), await tab(Cookie=cookie), await tab()
-        await ann.join("room:1")
-        await other.join("room:1")
-        refused = ("error", {"reason": "unauthorized"})
-        assert await nobody.push("room:1", "phx_join") == refused
-        await ann.until(lambda: ann.people == {key: [{"name": name}] * 2})
-        assert await ann.push("room:1", "message", {"text": "hi"}) == ("ok", {})
-        assert await other.event("message") == (message or {"text": "hi", "from": key})
 
 
 async def check_cookies(port: int, fresh: str, expired: str, forged: str, foreign: str) -> None:

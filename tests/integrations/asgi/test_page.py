@@ -18,7 +18,7 @@ from crdtpubsub.asgi import PushError, TestClient
 from crdtpubsub.testing import private_cluster
 from tests.integrations.asgi.client import browser
 from tests.integrations.asgi.workers import workers
-from tests.project.test_docs import ROOT, programs
+from tests.project.pages import ROOT, programs
 from tests.support.coroutines import async_test
 
 pytestmark = pytest.mark.net

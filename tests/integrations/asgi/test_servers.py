@@ -3,35 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import resource
 import signal
 from contextlib import AsyncExitStack
-from pathlib import Path
-from typing import Final
 
 import pytest
 
 from tests.integrations.asgi.client import Browser, browser
+from tests.integrations.asgi.helpers import SERVERS, rss_bytes
 from tests.integrations.asgi.workers import workers
 from tests.support.coroutines import async_test
 
 pytestmark = [pytest.mark.net, pytest.mark.nightly]
-
-APP: Final = "tests.integrations.asgi.app:app"
-GUNICORN: Final = (
-    *("gunicorn", "--preload", "--workers=2", "--bind", "127.0.0.1:{port}"),
-    *("--graceful-timeout", "2", APP),  # its own worker waits so long for open connections
-)
-SERVERS: Final = {
-    "uvicorn": ("uvicorn", "--workers=2", "--port", "{port}", APP),
-    "uvicorn with uvloop": ("uvicorn", "--loop", "uvloop", "--port", "{port}", APP),
-    "uvicorn with wsproto": ("uvicorn", "--ws", "wsproto", "--port", "{port}", APP),
-    "gunicorn": (*GUNICORN, "-k", "asgi"),
-    "gunicorn with uvicorn": (*GUNICORN, "-k", "uvicorn.workers.UvicornWorker"),
-    "hypercorn": ("hypercorn", "--workers=2", "--bind", "127.0.0.1:{port}", APP),
-    "daphne": ("daphne", "-p", "{port}", APP),
-    "granian": ("granian", "--interface", "asgi", "--workers=2", "--port", "{port}", APP),
-}
 
 
 @pytest.mark.parametrize("name", SERVERS)
@@ -67,11 +49,6 @@ async def test_browsers_of_two_servers_share_a_room(name: str) -> None:
         for user in browsers[::2]:
             await user.until(lambda user=user: user.people.keys() == {"u0", "u2", "u4", "u6"})
         await ended
-
-
-def rss_bytes(pid: int) -> int:
-    """The memory of a process."""
-    return int(Path(f"/proc/{pid}/statm").read_text("utf-8").split()[1]) * resource.getpagesize()
 
 
 @pytest.mark.parametrize("name", ["uvicorn", "hypercorn"])

@@ -14,6 +14,8 @@ HELLO: Final = {"type": "chat.message", "text": "hello"}
 _SAME: Final[tuple[dict[str, Any], ...]] = ({}, {"cluster": "default"}, {"insecure": False})
 """Options that say the same: a process has a node for each of them."""
 
+DAY_S: Final = 86_400.0
+
 
 def server(number: int = 0, **config: Any) -> ChannelLayer:
     """The layer of another process, as far as others can tell."""
@@ -45,3 +47,9 @@ async def wait_until_empty(layer: ChannelLayer, group: str) -> bool:
         return not await layer.group_channels(group)
 
     return await until(empty, timeout=WAIT_S) < WAIT_S
+
+
+async def swept(layer: ChannelLayer) -> None:
+    """Look for consumers that have ended, as the thread of the layer does."""
+    assert layer._local is not None
+    layer._local._sweep()

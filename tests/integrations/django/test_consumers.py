@@ -25,11 +25,13 @@ from crdtpubsub.django import ChannelLayer, inbox, inboxes, local
 from crdtpubsub.runtime.reports.throttle import SUBJECTS_MAX
 from tests.cluster.cluster import until
 from tests.integrations.django.helpers import (
+    DAY_S,
     HELLO,
     assert_queue_empty,
     got,
     joined,
     server,
+    swept,
     wait_until_empty,
 )
 from tests.support.coroutines import async_test
@@ -39,7 +41,6 @@ from tests.support.private_parts import renamed, task_without
 pytestmark = pytest.mark.net
 
 EXPIRY_S: Final = 60.0
-DAY_S: Final = 86_400.0
 
 
 @pytest.fixture(autouse=True)
@@ -82,12 +83,6 @@ async def connected() -> WebsocketCommunicator:
 async def said(socket: WebsocketCommunicator, text: str) -> bool:
     """Return whether `text` is the next message to the browser."""
     return bool(await socket.receive_json_from(timeout=WAIT_S) == text)
-
-
-async def swept(layer: ChannelLayer) -> None:
-    """Look for consumers that have ended, as the thread of the layer does."""
-    assert layer._local is not None
-    layer._local._sweep()
 
 
 @pytest.mark.parametrize("setting", ["capacity", "expiry"])

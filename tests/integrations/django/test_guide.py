@@ -21,7 +21,7 @@ from django.test import override_settings
 from crdtpubsub import Node
 from crdtpubsub.discovery import RUNTIME_DIR
 from tests.cluster.cluster import STRICT, without_slowness
-from tests.project.test_docs import ROOT, programs
+from tests.project.pages import ROOT, programs
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S
 

@@ -17,10 +17,9 @@ from channels.exceptions import ChannelFull
 from crdtpubsub import Node
 from crdtpubsub.django import ChannelLayer, channel_layer, forwarder, local
 from crdtpubsub.django.addressing import GROUP_OF_DIRECT, READERS
-from tests.integrations.django.helpers import HELLO, assert_queue_empty, got, server
+from tests.integrations.django.helpers import DAY_S, HELLO, assert_queue_empty, got, server, swept
+from tests.integrations.django.processes import SETUP
 from tests.integrations.django.running import DJANGO, WAIT_S
-from tests.integrations.django.test_consumers import DAY_S, swept
-from tests.integrations.django.test_processes import SETUP
 from tests.integrations.pauses import paused, run_during_pause
 from tests.support.coroutines import async_test
 from tests.support.forking import python

@@ -20,8 +20,8 @@ from crdtpubsub.waits import remote_join
 from tests.cluster.cluster import suspend
 from tests.integrations.asgi.direct import await_in_thread
 from tests.integrations.django.helpers import HELLO, got, joined, server, wait_until_empty
+from tests.integrations.django.processes import SETUP, receive_until_text, uvicorn
 from tests.integrations.django.running import WAIT_S, browser, next_text, running
-from tests.integrations.django.test_processes import SETUP, receive_until_text, uvicorn
 from tests.integrations.gaps import signal_gap
 from tests.integrations.pauses import paused, run_during_pause
 from tests.support.coroutines import async_test

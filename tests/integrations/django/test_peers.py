@@ -8,9 +8,9 @@ import pytest
 
 from crdtpubsub.django.peers import Peers
 from crdtpubsub.internal.joining import hung_peers, skip_peers
-from tests.robustness.test_full_buffer import staged
-from tests.runtime.test_gaps import GAP
-from tests.runtime.test_resume import pair_of
+from tests.robustness.staging import staged
+from tests.runtime.gaps import GAP
+from tests.runtime.pairs import pair_of
 from tests.support.coroutines import async_test
 from tests.support.internals import io_thread_busy, silence
 from tests.support.nodes import WAIT_S, nodes, until

@@ -9,7 +9,6 @@ import signal
 import time
 from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
-from typing import Any, Final
 
 import pytest
 from channels.exceptions import ChannelFull
@@ -20,6 +19,7 @@ from crdtpubsub.engine.replication.join_acks import HUNG_S
 from tests.cluster.cluster import ROOT, suspend
 from tests.integrations.asgi.workers import answers
 from tests.integrations.django.helpers import HELLO, joined, server
+from tests.integrations.django.processes import APPLICATION, SETUP, receive_until_text, uvicorn
 from tests.integrations.django.running import WAIT_S, browser, fetched, next_text, running
 from tests.support.coroutines import async_test
 from tests.support.nodes import until
@@ -28,36 +28,12 @@ from tests.support.systems import WINDOWS, needs_unix, suspends
 
 pytestmark = pytest.mark.net
 
-APPLICATION: Final = "tests.integrations.django.server:application"
-SETUP: Final = """
-import django
-django.setup()
-from asgiref.sync import async_to_sync
-from channels.layers import get_channel_layer
-layer = get_channel_layer()
-def say(text):
-    async_to_sync(layer.group_send)("room", {"type": "said", "text": text})
-"""
-
-
-def uvicorn(port: int, *options: str) -> tuple[str, ...]:
-    """Return the arguments that start uvicorn."""
-    return ("-m", "uvicorn", "--log-level", "error", "--port", str(port), *options, APPLICATION)
-
 
 async def command(text: str, *, strict: bool = True, lossy: bool = False, code: int = 0) -> None:
     """Run that after the project was set up, as a management command, and wait for its end."""
     async with running("-c", SETUP + text, strict=strict, lossy=lossy) as process:
         async with asyncio.timeout(WAIT_S):
             assert await process.wait() == code
-
-
-async def receive_until_text(socket: ClientConnection, last: object) -> list[Any]:
-    """Return the messages to the browser, up to and including `last`."""
-    told = [await next_text(socket)]
-    while told[-1] != last:
-        told.append(await next_text(socket))
-    return told
 
 
 @async_test

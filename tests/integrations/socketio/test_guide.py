@@ -19,7 +19,7 @@ for needed in ("flask_socketio", "gunicorn", "uvicorn"):
 
 from tests.integrations.asgi.workers import answers  # noqa: E402
 from tests.integrations.socketio.servers import WAIT_S, visits  # noqa: E402
-from tests.project.test_docs import programs  # noqa: E402
+from tests.project.pages import programs  # noqa: E402
 from tests.support.coroutines import async_test  # noqa: E402
 from tests.support.nodes import until  # noqa: E402
 from tests.support.ports import free_port  # noqa: E402

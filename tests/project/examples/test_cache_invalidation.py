@@ -20,7 +20,7 @@ from examples.cache_invalidation import Cache
 from tests.chaos.netns import Namespaces, missing
 from tests.chaos.schedule import Rules, between
 from tests.cluster.cluster import ROOT, STRICT, WAIT_S, equals, suspend
-from tests.project.test_docs import save_programs, several_hosts
+from tests.project.pages import save_programs, several_hosts
 from tests.support import tools
 from tests.support.coroutines import async_test
 

@@ -7,8 +7,6 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from itertools import product
 from pathlib import Path
 from typing import Any, Final
@@ -19,7 +17,7 @@ import pytest
 
 from crdtpubsub import Node
 from tests.integrations.asgi.workers import answers
-from tests.project.test_docs import save_programs, several_hosts
+from tests.project.pages import save_programs, several_hosts
 from tests.support.coroutines import async_test
 from tests.support.nodes import until
 from tests.support.ports import free_port
@@ -30,12 +28,12 @@ for needed in ("fastapi", "flask", "gunicorn", "uvicorn", "websockets"):
 from websockets.asyncio.client import ClientConnection, connect  # noqa: E402
 from websockets.exceptions import ConnectionClosed, ConnectionClosedOK  # noqa: E402
 
-from tests.integrations.asgi.test_guide import ask, shared_by  # noqa: E402
+from tests.integrations.asgi.helpers import ask, shared_by  # noqa: E402
+from tests.project.examples.serving import WAIT_S, served  # noqa: E402
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 
 PAGE: Final = "docs/guide/frameworks.md"
-WAIT_S: Final = 60.0
 DATABASE: Final = """
 prices = {"apple": 1}
 
@@ -50,16 +48,6 @@ async def delete_expired():
         print("run", file=runs)
     raise OSError("the database is down")
 """
-
-
-@contextmanager
-def served(directory: Path, *command: str) -> Iterator[None]:
-    with subprocess.Popen([sys.executable, "-m", *command], cwd=directory) as server:
-        try:
-            yield
-        finally:
-            server.terminate()
-            assert server.wait(WAIT_S) in {0, -15}
 
 
 def fetch(port: int, path: str, body: object = None, method: str | None = None) -> Any:

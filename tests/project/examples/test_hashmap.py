@@ -12,7 +12,7 @@ from typing import Final
 
 import pytest
 
-from tests.project.test_docs import ROOT, programs
+from tests.project.pages import ROOT, programs
 
 PAGE: Final = "docs/from-a-hashmap.md"
 PROGRAMS: Final = programs(PAGE)

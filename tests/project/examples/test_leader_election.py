@@ -18,8 +18,8 @@ import pytest
 
 from crdtpubsub.coordination import Election
 from tests.integrations.asgi.workers import answers
-from tests.project.examples.test_frameworks import WAIT_S, served
-from tests.project.test_docs import save_programs
+from tests.project.examples.serving import WAIT_S, served
+from tests.project.pages import save_programs
 from tests.support.coroutines import async_test
 from tests.support.nodes import PATIENT, nodes, until
 from tests.support.ports import free_port

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from crdtpubsub import Node, NoMembersError, SyncNode
-from tests.project.test_docs import save_programs, several_hosts
+from tests.project.pages import save_programs, several_hosts
 from tests.support.coroutines import async_test
 from tests.support.forking import python
 from tests.support.nodes import until

@@ -10,7 +10,7 @@ from typing import Final
 
 import pytest
 
-from tests.project.test_docs import save_programs, several_hosts
+from tests.project.pages import save_programs, several_hosts
 from tests.support.forking import python
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]

@@ -1,0 +1,57 @@
+"""Members that share jobs: in queue groups, and by key."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from crdtpubsub import Client, Message, Node, NodeId
+from crdtpubsub.coordination import owner
+from tests.support.nodes import WAIT_S, at_once, until
+
+
+async def workers(*homes: Node, each: int = 1, group: str = "workers") -> list[Client]:
+    """Create `each` members of a queue group on each of these nodes."""
+    made = [home.client(f"{group}-{n}") for home in homes for n in range(each)]
+    for client in made:
+        await client.join("jobs", queue=group)
+    return made
+
+
+def jobs_of(clients: list[Client]) -> dict[tuple[NodeId, str], list[object]]:
+    """Return the jobs that each worker has queued, without waiting."""
+    found: dict[tuple[NodeId, str], list[object]] = {}
+    for client in clients:
+        mine = found[client.node.id, client.id] = []
+        while client.pending:
+            item = at_once(client.get())
+            assert isinstance(item, Message)
+            mine.append(item.data)
+    return found
+
+
+async def hire(homes: Iterable[Any], queue: str | None, **options: Any) -> dict[str, Any]:
+    """Return two workers for each home by id, once all nodes know them."""
+    workers = {}
+    for number, home in enumerate(homes):
+        for name in (f"{queue}-{number}a", f"{queue}-{number}b"):
+            workers[name] = home.client(name, **options)
+            await workers[name].join("jobs", queue=queue, wait="all", timeout=WAIT_S)
+    return workers
+
+
+async def read(workers: dict[str, Any], count: int) -> dict[str, list[Any]]:
+    await until(lambda: sum(worker.pending for worker in workers.values()) >= count)
+    return {
+        name: [item.data for item in await worker.get_many()]
+        for name, worker in workers.items()
+        if worker.pending
+    }
+
+
+def owner_id(scope: Any, key: Any) -> str:
+    return owner(getattr(scope, "blocking", scope), "jobs", key).id
+
+
+def key_of(scope: Any, name: str) -> int:
+    return next(key for key in range(1000) if owner_id(scope, key) == name)

@@ -1,0 +1,1 @@
+"""Messages arrive in order, or their loss is reported."""

@@ -1,0 +1,329 @@
+"""Every kind of message against every fault, on real processes, in a full and a sharded scope.
+
+Each test is one fault, and carries all `KINDS`. Messages arrive once and in call order across
+kinds. A test names the kinds that may fail; then the caller or the subscriber must be notified.
+"""
+
+import asyncio
+import signal
+from contextlib import asynccontextmanager
+from functools import partial
+from itertools import dropwhile
+
+import pytest
+
+from tests.chaos.brokered import Brokered
+from tests.chaos.mesh import Mesh
+from tests.chaos.netns import Namespaces, missing
+from tests.chaos.schedule import Rules, between
+from tests.cluster.cluster import equals, suspend, until, until_down
+from tests.cluster.traffic import GAP, KINDS, TIMEOUT_S
+from tests.cluster.workers import QUICK
+from tests.conftest import NIGHTLY
+from tests.support.coroutines import async_test
+
+pytestmark = [pytest.mark.net, pytest.mark.timeout(150)]
+
+
+OUTAGES = pytest.mark.parametrize(
+    ("hidden_s", "config"),
+    [pytest.param(0, QUICK, id="short"), pytest.param(15, {}, marks=pytest.mark.nightly, id="15s")],
+)
+BROKERS = {kind: partial(Brokered, kind=kind) for kind in ("redis", "nats")}
+NIGHTLY_BROKERS = [
+    pytest.param(x, id=kind, marks=pytest.mark.nightly) for kind, x in BROKERS.items()
+]
+EACH_BROKER = pytest.mark.parametrize("network", BROKERS.values(), ids=BROKERS)
+TRANSPORTS = pytest.mark.parametrize("network", [pytest.param(Mesh, id="mesh"), *NIGHTLY_BROKERS])
+NETWORKS = pytest.mark.parametrize(
+    "network",
+    [
+        pytest.param(Mesh, id="proxies"),
+        pytest.param(
+            partial(Namespaces, wiring="veth"),
+            marks=pytest.mark.skipif(bool(missing()), reason=str(missing())),
+            id="namespaces",
+        ),
+        *NIGHTLY_BROKERS,
+    ],
+)
+"""A proxy accepts connections during a partition, as the host of a paused process does."""
+
+NEED_A_VISIBLE_NODE = {"confirmed direct"}
+NEED_A_HOST = {kind for kind in KINDS if "request" in kind}
+NEED_QUEUE_GROUPS = {kind for kind, (_, channel, _) in KINDS.items() if channel == "jobs"}
+"""A sharded scope asks a node for its groups again when that returns."""
+PARTITION = Rules(drop=between(["sender"], ["receiver"]))
+
+
+async def start(arena, name, config):
+    """The only place that chooses the options of the nodes."""
+    return await arena.start(name, config=config)
+
+
+@asynccontextmanager
+async def receiving(network=Mesh, **config):
+    async with network(["receiver", "sender"], flags=("-W", "error")) as arena:
+        arena.module = "tests.cluster.traffic"
+        receiver = await start(arena, "receiver", config)
+        await receiver.ask("receive")
+        yield arena, receiver
+
+
+@asynccontextmanager
+async def streaming(network=Mesh, **config):
+    async with receiving(network, **config) as (arena, receiver):
+        sender = await start(arena, "sender", config)
+        await sender.ask("stream", to=receiver.id)
+        await more_rounds(sender)
+        yield arena, sender, receiver
+
+
+async def more_rounds(sender):
+    goal = await sender.ask("count_rounds") + 3
+
+    async def reached():
+        return await sender.ask("count_rounds") >= goal
+
+    await until(reached, poll_s=0.02)
+
+
+async def finish(sender):
+    return await sender.ask("finish", patience_s=TIMEOUT_S + 10)
+
+
+async def recover(arena, sender, receiver):
+    """Stream on until both are connected again; return the calls."""
+    await arena.meshed(sender, receiver)
+    await more_rounds(sender)
+    return await finish(sender)
+
+
+def violations(calls, logs, *, may_fail=(), may_lose=False, may_wait=()):
+    """Compare what the callers were told with what arrived. `may_lose`: with `on_gap` in place.
+
+    In a sharded scope, concurrent calls can overtake the kinds that `may_wait` for a member list.
+    """
+    found = {}
+    for lane, told in calls.items():
+        scope = lane.partition(" ")[0]
+        log = [x if x == GAP else x[1] for x in logs[scope] if x == GAP or x[0] == lane]
+        covered, last, gap = set(), -1, False
+        for number in [*log, len(told)]:
+            if number == GAP:
+                gap = True
+                continue
+            has_waited = number < last and scope == "sharded" and told[number][0] in may_wait
+            if number <= last and not (has_waited and log.count(number) == 1):
+                found.setdefault(f"{scope} {told[number][0]}: late or repeated", number)
+            covered.update(range(last + 1, number) if gap and may_lose else ())
+            last, gap = max(last, number), False
+        arrived = {*log}
+        for number, (kind, verdict) in enumerate(told):
+            if verdict in ("refused", "unknown") and kind not in may_fail:
+                found.setdefault(f"{scope} {kind}: {verdict}", number)
+            elif number in arrived:
+                if verdict == "refused":
+                    found.setdefault(f"{scope} {kind}: refused, but arrived", number)
+            elif verdict == "delivered" or (
+                number not in covered and (verdict == "queued" or kind not in may_fail)
+            ):
+                found.setdefault(f"{scope} {kind}: {verdict}, but missing", number)
+    return found
+
+
+async def check(calls, receiver, *, gaps=True, **allowed):
+    async def look():
+        return violations(calls, await receiver.ask("logs"), **allowed)
+
+    assert calls
+    assert all({kind for kind, _ in told} == {*KINDS} for told in calls.values())
+    await equals(look, {}, timeout=10)
+    assert gaps or not any(GAP in log for log in (await receiver.ask("logs")).values())
+
+
+@pytest.mark.parametrize(
+    ("verdict", "log", "violation"),
+    [
+        ("queued", [0, 2, 1], "late or repeated"),
+        ("queued", [0, 1, 1, 2], "late or repeated"),
+        ("queued", [0, 2, GAP], "queued, but missing"),
+        ("delivered", [0, GAP, 2], "delivered, but missing"),
+        ("refused", [0, 1, 2], "refused, but arrived"),
+    ],
+)
+def test_checker_finds_each_violation(verdict, log, violation):
+    calls = {"full": [["job", "queued"], ["job", verdict], ["job", "queued"]]}
+    logs = {"full": [x if x == GAP else ["full", x] for x in log]}
+    assert violations(calls, logs, may_fail=KINDS, may_lose=True) == {f"full job: {violation}": 1}
+
+
+@OUTAGES
+@TRANSPORTS
+@async_test
+async def test_paused_receiver(network, hidden_s, config):
+    async with streaming(network, **config) as (arena, sender, receiver):
+        suspend(receiver.pid)
+        await until_down(sender, receiver.id)
+        await asyncio.gather(more_rounds(sender), asyncio.sleep(hidden_s))
+        receiver.signal(signal.SIGCONT)
+        await check(await recover(arena, sender, receiver), receiver, may_fail=NEED_A_VISIBLE_NODE)
+
+
+@pytest.mark.slow
+@OUTAGES
+@TRANSPORTS
+@async_test
+async def test_paused_sender(network, hidden_s, config):
+    async with streaming(network, **config) as (arena, sender, receiver):
+        suspend(receiver.pid)  # so that calls of each kind are open
+        await more_rounds(sender)
+        suspend(sender.pid)
+        receiver.signal(signal.SIGCONT)
+        await until_down(receiver, sender.id)
+        await asyncio.sleep(hidden_s)
+        sender.signal(signal.SIGCONT)
+        await check(await recover(arena, sender, receiver), receiver)
+
+
+@pytest.mark.slow
+@NETWORKS
+@async_test
+async def test_resets(network):
+    async with streaming(network) as (arena, sender, receiver):
+        for _ in range(6 if NIGHTLY else 2):
+            await arena.impose(PARTITION)  # so that messages of each kind are in flight
+            await asyncio.sleep(0.1)
+            await arena.reset("sender", "receiver")
+            await arena.calm()
+            await more_rounds(sender)
+            await arena.meshed(sender, receiver)
+        calls = await recover(arena, sender, receiver)
+        await check(calls, receiver, gaps=isinstance(arena, Brokered))
+        assert (await sender.ask("stats"))["publications_resent"]
+
+
+@pytest.mark.slow
+@NETWORKS
+@OUTAGES
+@async_test
+async def test_partition(network, hidden_s, config):
+    async with streaming(network, **config) as (arena, sender, receiver):
+        await arena.impose(PARTITION)
+        await until_down(sender, receiver.id)
+        await asyncio.gather(more_rounds(sender), asyncio.sleep(hidden_s))
+        await arena.calm()
+        calls = await recover(arena, sender, receiver)
+        await check(calls, receiver, may_fail=NEED_A_VISIBLE_NODE | NEED_A_HOST)
+        if isinstance(arena, Namespaces):  # a request does not wait for a lost host
+            assert ["request", "unknown"] in calls["full stream"]
+
+
+@pytest.mark.slow
+@NETWORKS
+@async_test
+async def test_partition_beyond_resume_s(network):
+    async with streaming(network, resume_s=0.5, **QUICK) as (arena, sender, receiver):
+
+        async def given_up():
+            return (await sender.ask("stats")).get("publications_unacknowledged")
+
+        await arena.impose(PARTITION)
+        await until(given_up, poll_s=0.05)
+        await more_rounds(sender)
+        await arena.calm()
+        calls = await recover(arena, sender, receiver)
+        await check(calls, receiver, may_fail=KINDS, may_lose=True)
+        assert violations(calls, await receiver.ask("logs"), may_fail=KINDS), "nothing was lost"
+        logs = await receiver.ask("logs")
+        for lane, told in calls.items():
+            log, last = logs[lane.partition(" ")[0]], [*enumerate(told)][-len(KINDS) :]
+            assert not [(lane, call) for number, call in last if [lane, number] not in log]
+
+
+@pytest.mark.slow
+@TRANSPORTS
+@async_test
+async def test_fresh_process(network):
+    """Each kind is the first message of one process, and the last of another."""
+    kinds, calls = [*KINDS], {}
+    async with receiving(network) as (arena, receiver):
+        for first in range(len(kinds)):
+            sender = await start(arena, "sender", {})
+            await sender.ask("send_in_turn", to=receiver.id, kinds=kinds[first:] + kinds[:first])
+            calls |= await finish(sender)
+            await sender.close()
+        await check(calls, receiver, gaps=False)
+
+
+@pytest.mark.slow
+@TRANSPORTS
+@async_test
+async def test_concurrent_senders(network):
+    small = {
+        "outbox_bytes_max": 2**17,
+        "outbox_high_water_bytes": 2**16,
+        "link_credit_bytes": 2**18,
+    }
+    async with receiving(network) as (arena, receiver):
+        sender = await start(arena, "sender", {**small, "publish_stall_s": 10})
+        await arena.meshed(sender, receiver)
+        await arena.impose(PARTITION)  # until the buffer is full
+        await sender.ask("send_concurrently", to=receiver.id, tasks=40, threads=4, rounds=3)
+        await arena.calm()
+        await check(await finish(sender), receiver, gaps=False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("who", ["sender", "receiver"])
+@TRANSPORTS
+@async_test
+async def test_drain(network, who):
+    async with streaming(network) as (arena, sender, receiver):
+        await arena.impose(PARTITION)  # so that messages of each kind are in flight
+        await more_rounds(sender)
+        before = len(KINDS) * await sender.ask("count_rounds")
+        draining = asyncio.create_task(arena.processes[who].ask("drain"))
+        await asyncio.sleep(0.1)
+        await arena.calm()
+        await draining
+        calls = await finish(sender)
+        for told in calls.values() if who == "receiver" else ():
+            # Once the sender knows of the leave, the receiver is owed nothing more.
+            for call in dropwhile(lambda call: call[1] != "no members", told):
+                call[1] = "no members" if call[1] == "queued" else call[1]
+        await check(calls, receiver, may_fail=KINDS)
+        for scope, log in (await receiver.ask("logs")).items():
+            lane = f"{scope} stream"
+            absent = {
+                told for n, (_, told) in enumerate(calls[lane][:before]) if [lane, n] not in log
+            }
+            assert absent <= ({"refused"} if who == "receiver" else set())
+
+
+@pytest.mark.slow
+@EACH_BROKER
+@pytest.mark.parametrize("outage_s", [0, pytest.param(20, marks=pytest.mark.nightly)])
+@async_test
+async def test_restart_of_the_broker(network, outage_s):
+    async with streaming(network) as (arena, sender, receiver):
+        arena.broker.kill()
+        await asyncio.gather(more_rounds(sender), asyncio.sleep(outage_s))
+        arena.broker.start()
+        await check(await recover(arena, sender, receiver), receiver)
+
+
+@pytest.mark.parametrize("network", NIGHTLY_BROKERS)
+@pytest.mark.parametrize("who", ["sender", "receiver"])
+@async_test
+async def test_half_open_connection_to_the_broker(network, who):
+    async with streaming(network) as (arena, sender, receiver):
+
+        async def reconnected():
+            return (await arena.processes[who].ask("stats"))["transport_broker_connects"] > 1
+
+        arena.processes[who].proxy.forget_connections()
+        await until(reconnected, poll_s=0.1)
+        calls = await recover(arena, sender, receiver)
+        allowed = {"may_fail": NEED_A_VISIBLE_NODE, "may_wait": NEED_QUEUE_GROUPS}
+        await check(calls, receiver, gaps=who == "receiver", **allowed)

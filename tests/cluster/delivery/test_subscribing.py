@@ -1,0 +1,159 @@
+"""Subscribe, then start the job: its first message arrives."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import time
+from contextlib import contextmanager
+
+import pytest
+
+from crdtpubsub import ConfigError, Node, SyncNode
+from crdtpubsub.engine.replication import join_acks
+from tests.cluster.cluster import ROOT
+from tests.cluster.workers import Worker
+from tests.support.coroutines import async_test
+from tests.support.internals import core_of
+from tests.support.nodes import PATIENT, WAIT_S, at_once, nodes, until
+from tests.support.releases import RELEASES, unpack_release
+from tests.support.systems import WINDOWS
+
+pytestmark = pytest.mark.net
+
+BIND = "tcp://127.0.0.1:*"
+
+PUBLISHER = """
+import json, os, sys
+from crdtpubsub import SyncNode
+
+with SyncNode("tcp://127.0.0.1:*", seeds=[]) as node:
+    print(json.dumps([node.endpoint, os.getpid()]), flush=True)
+    for line in sys.stdin:
+        node.publish(*json.loads(line))
+"""
+
+
+@pytest.fixture
+def patient(monkeypatch):
+    """On a busy machine, a healthy peer must not count as hung."""
+    monkeypatch.setattr(join_acks, "HUNG_S", 1000.0)
+
+
+@contextmanager
+def publisher(package=ROOT):
+    worker = Worker(package, 0, "publisher", [], PUBLISHER)
+    try:
+        yield worker, *worker.answer()
+    finally:
+        worker.kill()
+
+
+def pause(pid):
+    if WINDOWS:
+        pytest.skip("Windows has no SIGSTOP")
+    os.kill(pid, signal.SIGSTOP)
+    os.waitpid(pid, os.WUNTRACED)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("patient")
+@pytest.mark.parametrize("kind", ["channel", "pattern", "queue"])
+@pytest.mark.parametrize("sharded", [(False, False), (True, True), (True, False), (False, True)])
+@async_test
+async def test_first_message_arrives_on_a_new_node_in_a_new_scope(kind, sharded):
+    async def user(name):
+        for job in range(5):
+            channel = f"job.{name}.{job}"
+            names = () if kind == "pattern" else (channel,)
+            options = {} if kind == "channel" else {kind: f"{channel}*"}
+            async with here.subscribe(*names, **options) as messages:
+                await there.publish(channel, job)
+                assert (await messages.get(timeout=WAIT_S)).data == job
+
+    async with nodes(2) as (seed, other), Node(BIND, seeds=[seed.endpoint]) as new:
+        here, there = new.scope("s", sharded=sharded[0]), other.scope("s", sharded=sharded[1])
+        await asyncio.gather(*map(user, range(4)))
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("patient")
+@pytest.mark.parametrize("commit", [*RELEASES, None])
+def test_first_message_of_any_release_reaches_a_blocking_subscriber(commit, tmp_path_factory):
+    package = unpack_release(commit, tmp_path_factory) if commit else ROOT
+    with publisher(package) as (worker, endpoint, _), SyncNode(BIND, seeds=[endpoint]) as node:
+        for job in range(50):
+            with node.subscribe(f"job.{job}") as messages:
+                worker.send_command(f"job.{job}", job)
+                assert messages.get(timeout=WAIT_S).data == job
+
+
+@async_test
+async def test_hung_peer_is_skipped_and_only_later_subscribers_get_a_gap(monkeypatch):
+    gaps = []
+    with publisher() as (worker, endpoint, pid):
+        async with Node(BIND, seeds=[endpoint], config=PATIENT) as node:
+            with monkeypatch.context() as patch:
+                patch.setattr(join_acks, "HUNG_S", WAIT_S)
+                old = await node.subscribe("old", on_gap=lambda: gaps.append("old"))
+            pause(pid)
+            began_at = time.monotonic()
+            first = await node.subscribe("first", on_gap=lambda: gaps.append("first"))
+            assert time.monotonic() - began_at >= join_acks.HUNG_S
+            second = node.subscribe("second", on_gap=lambda: gaps.append("second"))
+            at_once(second.__aenter__())
+            worker.signal(signal.SIGCONT)
+            await until(lambda: node.stats().counters["gaps_signalled"])
+            for name, messages in {"old": old, "first": first, "second": second}.items():
+                worker.send_command(name, name)
+                assert (await messages.get(timeout=WAIT_S)).data == name
+    assert {*gaps} == {"first", "second"}
+
+
+@pytest.mark.usefixtures("patient")
+@async_test
+async def test_wait_can_be_declined_or_cancelled_and_ends_with_scope_and_node():
+    with publisher() as (_, endpoint, pid):
+        async with Node(BIND, seeds=[endpoint], config=PATIENT) as node, asyncio.timeout(WAIT_S):
+            await node.met(1)
+            pause(pid)
+            with pytest.raises(ConfigError, match="wait must be"):
+                node.subscribe("a", wait="all")
+            declined = at_once(node.subscribe("a", wait=False).__aenter__())
+            unentered = node.subscribe("a")
+            with pytest.raises(TimeoutError, match="no message"):
+                await unentered.get(timeout=0)
+            assert declined.client.channels == unentered.client.channels == ("a",)
+
+            scope = node.scope("s")
+            cancelled, of_node, of_scope = [
+                asyncio.ensure_future(x.subscribe("b")) for x in (node, node, scope)
+            ]
+            await until(lambda: node.count("b") + scope.count("b") == 3)
+            cancelled.cancel()
+            await asyncio.wait([cancelled])
+            assert node.count("b") == 1
+            assert not of_scope.done()
+            await scope.close()
+            assert (await of_scope).client.channels == ()
+            assert not of_node.done()
+            await node.close()
+            assert (await of_node).client.closed
+
+
+@pytest.mark.usefixtures("patient")
+def test_signal_handler_inside_another_call_does_not_wait():
+    made = []
+    with publisher() as (worker, endpoint, _), SyncNode(BIND, seeds=[endpoint]) as node:
+        node.met(1, timeout=WAIT_S)
+        before = signal.signal(signal.SIGINT, lambda *_: made.append(node.subscribe("a")))
+        try:
+            with core_of(node).lock:
+                signal.raise_signal(signal.SIGINT)
+                assert made
+        finally:
+            signal.signal(signal.SIGINT, before)
+        node.synced(timeout=WAIT_S)
+        worker.send_command("a", "later")
+        assert made[0].get(timeout=WAIT_S).data == "later"

@@ -1,0 +1,1 @@
+"""A cluster detects failed nodes and links, and heals."""

@@ -1,0 +1,1 @@
+"""All nodes list the same members, and removals keep their place among the messages."""

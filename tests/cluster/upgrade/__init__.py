@@ -1,0 +1,1 @@
+"""Nodes of all releases work in one cluster."""

@@ -1,0 +1,62 @@
+"""The pages of the manual, and the programs in them."""
+
+from __future__ import annotations
+
+import re
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from tests.support.ports import free_port
+
+ROOT: Final = Path(__file__).resolve().parents[2]
+PAGES: Final = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
+BLOCK: Final = re.compile(r"^```python([^\n]*)\n(.*?)^```[ \t]*$", re.DOTALL | re.MULTILINE)
+
+
+@cache
+def blocks() -> dict[str, tuple[str, str]]:
+    """Info string and text of each Python block, by page and line."""
+    found: dict[str, tuple[str, str]] = {}
+    for page in PAGES:
+        text = page.read_text("utf-8")
+        for block in BLOCK.finditer(text):
+            line = text.count("\n", 0, block.start()) + 1
+            found[f"{page.relative_to(ROOT).as_posix()}:{line}"] = (block[1], block[2])
+    return found
+
+
+def programs(page: str) -> dict[str, str]:
+    """The programs that a page shows, by the file names that it gives them."""
+    named = [
+        (info.strip(), text)
+        for place, (info, text) in blocks().items()
+        if place.startswith(f"{page}:") and info.strip()
+    ]
+    assert len({name for name, _ in named}) == len(named)
+    return dict(named)
+
+
+def save_programs(page: str, directory: Path) -> None:
+    for name, text in programs(page).items():
+        (directory / name).write_text(text, "utf-8")
+
+
+def several_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Set the variables of docs/deployment.md. A program that ignores them meets no other."""
+    port = free_port(16)
+    monkeypatch.setenv("CRDTPUBSUB_BIND", f"tcp://127.0.0.1:{port}-{port + 15}")
+    monkeypatch.setenv("CRDTPUBSUB_SEEDS", f"tcp://127.0.0.1:{port}")
+    monkeypatch.setenv("CRDTPUBSUB_SECRET", "a secret of the recipes in the docs")
+    monkeypatch.setenv("CRDTPUBSUB_CLUSTER", "shop")
+
+
+def page(name: str) -> str:
+    return (ROOT / "docs/deployment" / f"{name}.md").read_text("utf-8")
+
+
+def compose_recipe() -> str:
+    """Return the first recipe of the page, which `tests/discovery/test_containers.py` runs."""
+    return page("compose").partition("```yaml\n")[2].partition("```")[0]

@@ -1,0 +1,85 @@
+"""One damaged number in a frame blocks no link for good."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from crdtpubsub.delivery.buffers import sender
+from crdtpubsub.wire.encode import Encoder
+from crdtpubsub.wire.header import pack_ends
+from crdtpubsub.wire.messages import GAP_STEP, RESENT, RETAINED, Message, Terms
+from tests.runtime.gaps import GAP, Log
+from tests.support.coroutines import async_test
+from tests.support.internals import core_of, use_legacy_protocol
+from tests.support.nodes import PATIENT, WAIT_S, joined, message, nodes
+
+pytestmark = pytest.mark.net
+
+
+@pytest.mark.parametrize(
+    ("field", "bit"),
+    [
+        *[("published", 1 << bit) for bit in (0, 1, 20, 63)],
+        *[("flags", flag) for flag in (RESENT, RETAINED, GAP_STEP)],
+    ],
+)
+@async_test
+async def test_publications_go_on_after_a_damaged_header(
+    field: str, bit: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with nodes(2, config=PATIENT) as (here, there):
+        log, encode, damaged = Log(), sender.pack_header, list[dict[str, int]]()
+        ann = there.client(on_gap=log.gap)
+        await ann.join("room", wait="all", timeout=WAIT_S)
+
+        ends = pack_ends(core_of(here).cluster_tag, here.id, there.id)
+
+        def damage(own_ends: bytes, *numbers: int) -> bytes:
+            header = dict(zip(("flags", "link", "seq", "published", "now"), numbers, strict=True))
+            if own_ends == ends and header["published"] == 2 and not damaged:
+                damaged.append(header)
+                header[field] ^= bit
+            return encode(own_ends, *header.values())
+
+        monkeypatch.setattr(sender, "pack_header", damage)
+        for number in range(6):
+            await here.publish("room", number)
+            await here.flush(timeout=WAIT_S)
+        log.add(await ann.get_many())
+        while ann.pending:
+            log.add(await ann.get_many())
+        assert damaged
+        if log[2:5] == [2, GAP, 2]:  # it took a lower number, so its own seemed to be missing
+            del log[2]
+        assert [x for x in log if x != GAP] == [*range(6)]
+        assert log[-2:] == [4, 5]
+
+
+@pytest.mark.parametrize("bit", [1 << 3, 1 << 62])
+@async_test
+async def test_confirmed_messages_go_on_after_a_damaged_lowest(
+    bit: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with nodes(2, config=PATIENT) as (here, there):
+        use_legacy_protocol(here, there)
+        ann = await joined(there, "ann", "room")
+        (await here.publish("room", 0, confirm=WAIT_S)).check()
+        encode, damaged = Encoder.message, list[Terms]()
+
+        def damage(encoder: Encoder, record: Message) -> bytes:
+            if isinstance(record, Terms) and not damaged:
+                damaged.append(record)
+                record = replace(record, lowest=record.lowest ^ bit)
+            return encode(encoder, record)
+
+        monkeypatch.setattr(Encoder, "message", damage)
+        # The message in that frame, and the one that reveals the damage, may stay unanswered.
+        numbers = iter(range(1, 100))
+        while not (await here.publish("room", last := next(numbers), confirm=0.1)).complete:
+            assert last < 90
+        (await here.publish("room", 100, confirm=WAIT_S)).check()
+        got = [(await message(ann)).data for _ in range(ann.pending)]
+        assert damaged
+        assert got == sorted({0, last, 100, *got})

@@ -1,0 +1,155 @@
+"""Seeds and peers that stay out of reach cause one warning, with the cause."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+import pytest
+
+from crdtpubsub import Node
+from crdtpubsub.discovery import names
+from crdtpubsub.runtime.io import isolation
+from crdtpubsub.runtime.reports import throttle
+from tests.runtime.helpers import loop_of, ours
+from tests.support.coroutines import async_test
+from tests.support.internals import core_of, stalled
+from tests.support.nodes import WAIT_S, nodes, until
+from tests.support.ports import free_port
+
+pytestmark = pytest.mark.net
+
+BIND = "tcp://127.0.0.1:*"
+SECRET = "the secret of this cluster"
+
+
+@pytest.fixture(autouse=True)
+def _only_when_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make only `warnings_after` end the patience, however slowly the test runs."""
+    monkeypatch.setattr(isolation, "PATIENCE_S", 1000)
+    monkeypatch.setattr(isolation, "SPARE_SEED_PATIENCE_S", 4000)
+    monkeypatch.setattr(throttle, "REPEAT_S", 0)
+
+    def resolve(host: str) -> tuple[str, ...]:
+        if host == "nowhere":
+            raise OSError("no such name")
+        return {"twice": ("127.0.0.1", "127.0.0.2")}.get(host, (host,))
+
+    monkeypatch.setattr(names, "resolve", resolve)
+
+
+def warnings_after(node: Node, caplog: pytest.LogCaptureFixture, *times_s: float) -> list[str]:
+    """Return the warnings if the node's present state lasts until each of these times."""
+    watch = isolation.Isolation(core_of(node), loop_of(node).addresses.seeds, 0)
+    caplog.clear()
+    for now in (0, *times_s):
+        watch.check(now)
+    lines = ours(caplog, logging.WARNING)
+    return [x for x in lines if x.startswith(node.name) and "handshake_failed" not in x]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fault", "cause"),
+    [
+        ("port", "refuses connections: the port is wrong"),
+        ("name", "cannot be resolved: no such name"),
+        ("secret", "the secret differs"),
+        ("cluster", "it has another cluster name"),
+    ],
+)
+@async_test
+async def test_seed_that_never_answers(fault: str, cause: str, caplog) -> None:
+    async with Node(BIND, secret=SECRET) as seed:
+        wrong: dict[str, Any] = {
+            "port": {"seeds": [f"tcp://127.0.0.1:{free_port()}"]},
+            "name": {"seeds": ["tcp://nowhere:7400"]},
+            "secret": {"secret": "another secret of a cluster"},
+            "cluster": {"cluster": "shop"},
+        }[fault]
+        options = {"seeds": [seed.endpoint], "secret": SECRET, **wrong}
+        async with Node(BIND, name="apart", **options) as node:
+            await until(lambda: cause in "".join(warnings_after(node, caplog, 1000)))
+            assert warnings_after(node, caplog, 999) == []
+            [warning] = warnings_after(node, caplog, 1000, 9000)
+    assert "this node is isolated" in warning
+    assert options["seeds"][0] in warning
+
+
+@async_test
+async def test_running_node_warns_by_itself(caplog, monkeypatch) -> None:
+    monkeypatch.setattr(isolation, "PATIENCE_S", 0)
+    node = Node(BIND, seeds=[seed := f"tcp://127.0.0.1:{free_port()}"])
+    events = node.events()
+    async with node:
+        await until(lambda: "no seed answers" in caplog.text)
+        assert (await anext(events)).endpoint == seed
+
+
+@async_test
+async def test_listener_warns_of_a_wrong_secret_once_it_has_started(caplog, monkeypatch) -> None:
+    async with (
+        Node(BIND, secret=SECRET, name="seed") as seed,
+        Node(BIND, secret="another secret of a cluster", seeds=[seed.endpoint]),
+    ):
+        await until(lambda: seed.stats().counters["noted_key_refused"])
+        assert "seed: " not in caplog.text
+        monkeypatch.setattr(isolation, "PATIENCE_S", 0)
+        await until(lambda: "wrong secret; give all nodes" in caplog.text, timeout=3 * WAIT_S)
+
+
+@async_test
+async def test_seed_whose_name_resolves_late_is_no_warning(caplog) -> None:
+    async with Node(BIND, seeds=["tcp://nowhere:7400"]) as node:
+        await until(lambda: node.stats().counters["noted_unresolved"])
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "twice"])
+@async_test
+async def test_only_seed_is_not_isolated(host: str, caplog) -> None:
+    port = free_port()
+    async with Node(f"tcp://127.0.0.1:{port}", seeds=[f"tcp://{host}:{port}"]) as node:
+        await until(lambda: all(loop_of(node).addresses.seeds.by_seed().values()))
+        assert warnings_after(node, caplog, 9000) == []
+
+
+@pytest.mark.parametrize("other", ["itself", "running"])
+@async_test
+async def test_spare_seed_is_reported_later(other: str, caplog) -> None:
+    own, dead = (f"tcp://127.0.0.1:{free_port()}" for _ in range(2))
+    async with (
+        Node(BIND) as seed,
+        Node(own, seeds=[own if other == "itself" else seed.endpoint, dead]) as node,
+    ):
+        await until(lambda: other == "itself" or any(peer.linked for peer in node.peers()))
+        assert warnings_after(node, caplog, 3999) == []
+        [warning] = warnings_after(node, caplog, 4000)
+    assert f"a seed has never answered, so the cluster may be split: {dead}" in warning
+
+
+@async_test
+async def test_peer_that_is_listed_but_cannot_be_reached(caplog) -> None:
+    """A node with a routable address dials no loopback address except its seeds."""
+    async with (
+        nodes(2) as (hub, far),
+        Node(BIND, seeds=[hub.endpoint], advertise="tcp://twice:*") as node,
+    ):
+        await until(lambda: [x.state for x in node.peers() if x.node == far.id] == ["alive"])
+        [warning] = warnings_after(node, caplog, 1000)
+        assert "a peer is running, but this node cannot connect to it" in warning
+        assert f"n1 at {far.endpoint}" in warning
+
+
+@pytest.mark.slow
+@async_test
+async def test_peer_that_hangs_is_reported_and_one_that_closed_is_not(caplog) -> None:
+    async with nodes(3) as (node, hangs, closes):
+        await closes.close()
+        async with stalled(hangs):
+            await until(lambda: [x.state for x in node.peers()] == ["down"], timeout=6 * WAIT_S)
+            [warning] = warnings_after(node, caplog, 1000)
+        assert (
+            f"a peer does not answer, so its members are hidden: n1 at {hangs.endpoint}." in warning
+        )
+        await until(lambda: warnings_after(node, caplog, 1000) == [])

@@ -1,0 +1,157 @@
+"""The `crdtpubsub` logger is silent in normal operation, and logs little under many failures."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from dataclasses import replace
+
+import pytest
+import zmq
+
+from crdtpubsub import Node
+from crdtpubsub.runtime.reports.logs import child_log, log
+from tests.runtime.helpers import ours
+from tests.support.coroutines import async_test
+from tests.support.internals import end_holds, silence, stalled
+from tests.support.nodes import PATIENT, WAIT_S, joined, message, nodes, until
+
+
+def test_healthy_cluster_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
+    @async_test
+    async def scenario() -> None:
+        async with nodes(3) as (a, b, _):
+            ann = a.client("ann")
+            await ann.join("room", wait="all", timeout=WAIT_S)
+            for n in range(100):
+                await b.publish("room", n)
+            for n in range(100):
+                assert (await message(ann)).data == n
+            await b.del_channel("room")
+
+    with caplog.at_level(logging.DEBUG, "crdtpubsub"):
+        scenario()
+    assert any("is alive" in line for line in ours(caplog, logging.DEBUG))
+    # On a machine so crowded that a probe comes late a node may be suspect for a moment.
+    lines = [line for line in ours(caplog, logging.INFO) if "suspect" not in line]
+    assert [line for line in lines if "is alive" not in line] == []
+
+
+class _ToAClosedLoop(logging.Handler):
+    """Passes each record to a closed event loop, a common and easily missed mistake."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.raised = 0
+        self.loop = asyncio.new_event_loop()
+        self.loop.close()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.raised += 1
+        self.loop.call_soon_threadsafe(record.getMessage)
+
+
+def test_handler_that_raises_ends_no_node(capsys: pytest.CaptureFixture[str]) -> None:
+    """The I/O thread must not treat a handler's exception as an internal error."""
+    handler, logger = _ToAClosedLoop(), logging.getLogger("crdtpubsub")
+
+    @async_test
+    async def scenario() -> None:
+        async with nodes(2) as (a, b):
+            await a.client("ann").join("room", wait="all", timeout=WAIT_S)
+            assert [member.id for member in b.members("room")] == ["ann"]
+
+    level = logger.level
+    logger.addHandler(handler)
+    logger.setLevel(logging.DEBUG)
+    try:
+        scenario()
+    finally:
+        logger.removeHandler(handler)
+        logger.setLevel(level)
+    assert handler.raised
+    assert "Event loop is closed" in capsys.readouterr().err, "as `logging` shows it"
+
+
+def test_malformed_frame_logs_are_throttled(caplog: pytest.LogCaptureFixture) -> None:
+    frames = 2_000
+
+    @async_test
+    async def flood() -> None:
+        async with Node("tcp://127.0.0.1:*") as node:
+            with zmq.Context() as context, context.socket(zmq.DEALER) as stranger:
+                stranger.linger = 0
+                stranger.connect(node.endpoint)
+                for n in range(frames):
+                    stranger.send(b"garbage %d" % n)
+                await until(
+                    lambda: node.stats().counters.get("frames_malformed", 0) >= frames,
+                    timeout=2 * WAIT_S,
+                )
+
+    with caplog.at_level(logging.INFO, "crdtpubsub"):
+        flood()
+    lines = ours(caplog, logging.INFO)
+    assert len([line for line in lines if "dropped a frame" in line]) == 1
+    assert len(lines) < 20
+
+
+@async_test
+async def test_losses_of_each_client_are_logged_unless_it_has_on_gap(caplog) -> None:
+    async with nodes(1) as [node]:
+        clients = [node.client(name, max_pending=2) for name in ("ann", "bob")]
+        clients.append(node.client("cat", max_pending=2, on_gap=lambda: None))
+        for client in clients:
+            await client.join("room")
+        for n in range(100):
+            await node.publish("room", n)
+        await until(lambda: len(caplog.messages) == 2)
+        for n in range(100):
+            await node.publish("room", n)
+        assert clients[0].dropped == 198
+    await until(lambda: lost(caplog, "'ann' of channel 'room'") == lost(caplog, "'bob'") == 198)
+    assert len(ours(caplog, logging.WARNING)) == len(caplog.messages) == 4
+
+
+def lost(caplog: pytest.LogCaptureFixture, words: str) -> int:
+    """Return the sum of the messages in the warnings that contain `words`."""
+    lines = [line for line in ours(caplog, logging.WARNING) if words in line]
+    return sum(int(count) for line in lines for count in re.findall(r"(\d+) message", line))
+
+
+@async_test
+async def test_publisher_warns_of_refused_messages(caplog) -> None:
+    config = replace(PATIENT, outbox_bytes_max=2**20, outbox_high_water_bytes=2**18)
+    async with nodes(2, config=config) as (a, b):
+        _client = await joined(b, "ann", "room")
+        async with stalled(b):
+            receipts = [await a.publish("room", bytes(100_000)) for _ in range(80)]
+    refused = sum(receipt.owners[b.id].refused for receipt in receipts)
+    assert refused
+    await until(lambda: lost(caplog, "n0: refused") == refused)
+    assert "for n1 at tcp://127.0.0.1:" in caplog.text
+
+
+@pytest.mark.slow
+@async_test
+async def test_both_sides_warn_of_messages_that_an_outage_has_cost(caplog) -> None:
+    async with nodes(2, config=PATIENT) as (a, b):
+        ann = await joined(b, "ann", "room")
+        async with stalled(b):
+            silence(a, b.id)
+            for n in range(7):
+                await a.publish("room", n)
+            end_holds(a)
+            await until(lambda: lost(caplog, "n0: dropped") == 7)
+        await until(lambda: a.peers()[0].linked)
+        await a.publish("room", "next")
+        assert (await message(ann)).data == "next"
+        await until(lambda: lost(caplog, "from n0 at") == 7)
+
+
+@pytest.mark.parametrize("name", ["", "asgi", "django"])
+def test_names_are_escaped(name: str, caplog: pytest.LogCaptureFixture) -> None:
+    hostile = "é\u202e\u2028\x85\u200b100%"
+    (child_log(name) if name else log).warning("%s and %r: %d%%", hostile, hostile, 5)
+    assert caplog.messages == [r"é\u202e\u2028\x85\u200b100% and 'é\u202e\u2028\x85\u200b100%': 5%"]

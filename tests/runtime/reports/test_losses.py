@@ -1,0 +1,48 @@
+"""Warnings of loss are rate-limited, and their numbers add up."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from crdtpubsub.runtime.reports import throttle
+from crdtpubsub.runtime.reports.losses import LOSSES, SETTLE_S, Losses
+from crdtpubsub.runtime.reports.notices import TALLIED
+from crdtpubsub.runtime.reports.throttle import REPEAT_S, SUBJECTS_MAX
+from tests.runtime.helpers import Subjects
+
+
+def counts(warnings: list[str]) -> list[int]:
+    return [int(re.search(r"(\d+) message", warning)[1]) for warning in warnings]
+
+
+@pytest.mark.parametrize("kind", LOSSES)
+def test_steady_loss_is_one_line_a_minute(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert kind in TALLIED
+    losses, warnings, now = Losses(Subjects()), [], 0
+    monkeypatch.setattr(throttle, "monotonic", lambda: now)
+    for now in range(int(2.5 * REPEAT_S)):
+        losses.add(kind, "ann", 1)
+        warnings += losses.due(now)
+    assert counts(warnings) == [2, 60, 60]
+    assert counts(losses.due(now, final=True)) == [28]
+    assert not losses
+
+
+def test_many_slow_clients_are_a_few_lines() -> None:
+    losses = Losses(Subjects())
+    for client in range(1000):
+        losses.add("slow_consumer", f"c{client}", 2)
+    found = counts(losses.due(0) + losses.due(SETTLE_S))
+    assert (len(found), sum(found)) == (SUBJECTS_MAX + 1, 2000)
+
+
+@pytest.mark.parametrize("kind", sorted(LOSSES.keys() - {"slow_consumer"}))
+def test_goodbye_that_arrives_after_the_loss_cancels_the_senders_warning(kind: str) -> None:
+    losses = Losses(subjects := Subjects())
+    losses.add(kind, "peer", 1)
+    assert losses.due(0) == []
+    subjects.left = True
+    assert counts(losses.due(SETTLE_S)) == [1] * (kind == "gap")
+    assert not losses

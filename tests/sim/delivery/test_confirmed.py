@@ -1,0 +1,507 @@
+"""Confirmed publications: never twice to one client, none missing that was reported delivered.
+
+Each scenario runs on the current protocol, on that of release 0.2, and between the two.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+
+import pytest
+
+from crdtpubsub.config import Config
+from crdtpubsub.engine.messaging.outcome import Outcome
+from crdtpubsub.sim import CutMode
+from crdtpubsub.sim.process import CLUSTER, SimulatedLink
+from crdtpubsub.wire.decode import Decoder, frame_of
+from crdtpubsub.wire.messages import Addressed, Batch, Frame
+from tests.conftest import NIGHTLY, scaled
+from tests.sim.confirmed import Confirmed, ReleaseWorld, storm
+from tests.sim.confirmed_bugs import (
+    answers_dropped_with_the_hold,
+    counter_reused_after_re_admission,
+    done_ones_delivered,
+    duplicates_not_recognised,
+    late_frames_delivered,
+    messages_in_flight_dropped_with_the_link,
+    new_link_reported_as_delivery,
+    question_number_reused_after_a_timeout,
+    received_count_forgotten_at_a_purge,
+    received_count_forgotten_with_the_link,
+    resend_request_ignored,
+    resent_flag_ignored,
+    sent_message_withdrawn,
+    sequence_reused_after_re_admission,
+    table_id_ignored,
+    unanswered_message_called_refused,
+)
+from tests.sim.pinned import Plant
+
+QUICK = Config(suspicion_mult=1.0, suspicion_max_mult=1.0, forget_after_s=6.0)
+
+_COMMON = ("confirmed_delivered", "confirmed_refused", "confirmed_unknown", "purged")
+_CURRENT = ("late_frame", "received_in_order", "resent")
+_EARLIER = ("confirmed_done", "confirmed_repeated", "confirmed_said_again", "terms_of_no_table")
+RARE = {
+    "current": _COMMON + _CURRENT,
+    "earlier": _COMMON + _EARLIER,
+    "earlier_node_1": _COMMON + _CURRENT + _EARLIER,
+}
+"""The counters of the paths that the storms of each release must reach."""
+
+
+@pytest.fixture(
+    params=[
+        "current",
+        "earlier",
+        pytest.param("earlier_node_0", marks=pytest.mark.slow),
+        pytest.param("earlier_node_1", marks=pytest.mark.slow),
+    ]
+)
+def release(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
+def storms(release: str, seeds: range) -> None:
+    seen: Counter[str] = Counter()
+    acknowledged = 0
+    for seed in seeds:
+        confirmed = storm(seed, release)
+        assert not confirmed.failure(), f"storm({seed}, {release!r})"
+        # In total: an early partition can keep every message of one world from arriving.
+        acknowledged += confirmed.verdict().acknowledged
+        seen.update(confirmed.world.counters())
+    assert acknowledged > 100 * len(seeds)
+    for path in RARE[release]:
+        assert seen[path], f"{path} never happened in these worlds: {seen}"
+
+
+@pytest.mark.parametrize(
+    ("release", "first", "count"),
+    [
+        ("current", 0, 2),
+        pytest.param("current", 2, 4, marks=pytest.mark.slow),
+        pytest.param("earlier", 0, 4, marks=pytest.mark.slow),
+        pytest.param("earlier_node_1", 0, 4, marks=pytest.mark.slow),
+    ],
+)
+def test_confirmations_are_true_during_random_faults(release: str, first: int, count: int) -> None:
+    storms(release, range(first, first + count * (5 if NIGHTLY else 1)))
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("block", range(scaled(1)))
+@pytest.mark.parametrize("release", RARE)
+def test_reports_are_true_in_many_worlds(release: str, block: int) -> None:
+    storms(release, range(1000 + 50 * block, 1050 + 50 * block))
+
+
+class TappedWorld(ReleaseWorld):
+    """Keeps the frames that node 0 sends."""
+
+    def __init__(self, release: str, nodes: int, config: Config) -> None:
+        self.frames: list[bytes] = []
+        super().__init__(release, 1, nodes, config=config)
+
+    def send(self, link: SimulatedLink, data: bytes) -> None:
+        if link.owner.index == 0:
+            self.frames.append(data)
+        super().send(link, data)
+
+
+def room(release: str = "current", nodes: int = 2, config: Config = QUICK) -> Confirmed:
+    """Node 1 owns the one member of the room, and has confirmed one message of node 0."""
+    confirmed = Confirmed(TappedWorld(release, nodes, config))
+    confirmed.join(1)
+    confirmed.ask(0, confirm_s=5.0)
+    confirmed.world.run_for(1.0)
+    assert outcomes(confirmed) == [Outcome.DELIVERED]
+    used_legacy = bool(confirmed.world.slots[0].sent["Addressed"])
+    assert used_legacy == (release != "current")
+    return confirmed
+
+
+def outcomes(confirmed: Confirmed) -> list[Outcome | None]:
+    """Return the outcome so far of each publication at its single owner."""
+    world = confirmed.world
+    told = [world.processes[asker].settled[counter] for asker, counter, _ in confirmed.open]
+    return [next((outcome for outcome, _ in owners.values()), None) for owners in told]
+
+
+def settle(confirmed: Confirmed, within: float = 10.0) -> Outcome | None:
+    """Run until each publication has an outcome, and return that of the last."""
+    confirmed.world.run_until(
+        lambda: None not in outcomes(confirmed), within=within, what="all outcomes"
+    )
+    return outcomes(confirmed)[-1]
+
+
+def received(confirmed: Confirmed) -> list[int]:
+    """Return the numbers of the messages that node 1 has delivered."""
+    return [int(payload[1:]) for _, _, payload in confirmed.world.slots[1].delivered]
+
+
+def resent(confirmed: Confirmed) -> int:
+    """Return how often node 0 has sent a message again, in either protocol."""
+    payloads = []
+    for read in map(Decoder(CLUSTER).read, confirmed.world.frames):
+        for record in (read if isinstance(read, Frame) else frame_of(read)).messages:
+            if isinstance(record, Batch):
+                payloads += record.payloads
+            elif isinstance(record, Addressed):
+                payloads.append(record.payload)
+    return len(payloads) - len(set(payloads))
+
+
+# ---------------------------------------------------------------- pauses
+
+
+@pytest.mark.parametrize("clock_stands", [True, False])
+@pytest.mark.parametrize("frames_first", [True, False])
+def test_suspended_publisher_delivers_nothing_twice(
+    release: str, *, clock_stands: bool, frames_first: bool
+) -> None:
+    """It sent a message and got no acknowledgement; the owner has forgotten it meanwhile."""
+    confirmed = room(release)
+    world = confirmed.world
+    world.cut(1, 0, one_way=True)  # the owner's answers are lost
+    confirmed.ask(0, confirm_s=40.0)
+    world.run_for(0.1)
+    assert received(confirmed) == [0, 1]
+    world.pause(0, clock_stands=clock_stands)
+    world.run_for(20.0)  # forgotten after 6
+    assert world.counters()["purged"]
+    world.heal()
+    world.reset(0, 1)  # the publisher sends the message again on its next link
+    world.resume(0, frames_first=frames_first)
+    world.run_until_quiet()
+    world.run_for(10.0)
+    assert received(confirmed) == [0, 1]
+    if release == "current":  # the answer was dropped at the purge, so only the deadline is left
+        assert (resent(confirmed), outcomes(confirmed)[-1]) == (1, None)
+    else:  # the owner's new table ends the wait
+        assert world.counters()["answers_forgotten"] == 1
+        assert outcomes(confirmed)[-1] is Outcome.UNKNOWN
+    assert settle(confirmed, within=30.0) is Outcome.UNKNOWN
+    confirmed.ask(0, confirm_s=5.0)
+    assert settle(confirmed) is Outcome.DELIVERED
+    assert received(confirmed) == [0, 1, 2]
+    assert not confirmed.failure()
+
+
+def test_owner_that_was_forgotten_receives_new_messages(release: str) -> None:
+    confirmed = room(release)
+    world = confirmed.world
+    for _ in range(3):
+        confirmed.ask(0, confirm_s=5.0)
+    world.run_for(1.0)
+    world.pause(1, clock_stands=True)
+    world.run_for(20.0)
+    assert world.slots[0].engine.counters["purged"]
+    world.resume(1)
+    world.run_until_quiet()
+    with world.slots[0].burst():  # through the outbox, which flags reused numbers as resent
+        confirmed.ask(0, confirm_s=5.0)
+    settle(confirmed)
+    assert outcomes(confirmed) == [Outcome.DELIVERED] * 5
+    assert received(confirmed) == [*range(5)]
+
+
+def test_late_answer_does_not_settle_the_next_message(release: str) -> None:
+    confirmed = room(release)
+    world = confirmed.world
+    world.lag(1, 0)
+    confirmed.ask(0, confirm_s=0.1)
+    assert settle(confirmed) is Outcome.UNKNOWN
+    world.slots[1].full = {"c0"}
+    confirmed.ask(0, confirm_s=5.0)
+    world.unlag()
+    assert settle(confirmed) is Outcome.REFUSED_FULL
+    assert received(confirmed) == [0, 1]
+
+
+# ---------------------------------------------------------------- broken links
+
+
+def test_acknowledgement_lost_with_its_link_is_repeated(release: str) -> None:
+    confirmed = room(release)
+    world = confirmed.world
+    world.cut(1, 0, one_way=True)
+    for _ in range(20):
+        confirmed.ask(0, confirm_s=60.0)
+    world.run_for(0.2)
+    assert outcomes(confirmed)[1:] == [None] * 20
+    world.heal()
+    world.reset(1, 0)
+    settle(confirmed)
+    assert outcomes(confirmed) == [Outcome.DELIVERED] * 21
+    assert (resent(confirmed), received(confirmed)) == (0, [*range(21)])
+
+
+def test_acknowledgement_outlasts_the_hold_for_its_publisher(release: str) -> None:
+    confirmed = room(release, config=replace(QUICK, resume_s=2.0, forget_after_s=600.0))
+    world = confirmed.world
+    world.cut(1, 0, one_way=True)
+    confirmed.ask(0, confirm_s=60.0)
+    world.run_for(0.1)
+    world.pause(0, clock_stands=True)
+    world.run_for(20.0)
+    assert not world.slots[1].sender.reaches(world.slots[0].node)
+    world.heal()
+    world.resume(0)
+    assert settle(confirmed) is Outcome.DELIVERED
+    assert received(confirmed) == [0, 1]
+
+
+def test_message_lost_with_its_link_is_repeated_on_the_next_one(release: str) -> None:
+    confirmed = room(release)
+    world = confirmed.world
+    world.cut(0, 1, one_way=True)
+    for _ in range(20):
+        confirmed.ask(0, confirm_s=60.0)
+    world.run_for(0.01)
+    world.heal()
+    world.reset(0, 1)
+    settle(confirmed)
+    assert outcomes(confirmed) == [Outcome.DELIVERED] * 21
+    assert (resent(confirmed), received(confirmed)) == (20, [*range(21)])
+
+
+def test_message_lost_on_a_working_link_is_repeated(release: str) -> None:
+    """No later message reveals the loss."""
+    confirmed = room(release)
+    world = confirmed.world
+    confirmed.ask(0, confirm_s=60.0)
+    world.cut(0, 1, one_way=True)
+    world.heal()
+    assert settle(confirmed, within=3.0) is Outcome.DELIVERED
+    assert (resent(confirmed), received(confirmed)) == (1, [0, 1])
+
+
+def test_message_that_is_repeated_after_its_delivery_is_dropped(release: str) -> None:
+    confirmed = room(release)
+    world = confirmed.world
+    world.cut(1, 0, one_way=True)
+    confirmed.ask(0, confirm_s=60.0)
+    world.run_for(0.05)
+    world.heal()
+    world.reset(0, 1)
+    assert settle(confirmed) is Outcome.DELIVERED
+    world.run_for(1.0)
+    assert (resent(confirmed), received(confirmed)) == (1, [0, 1])
+
+
+def test_late_copy_of_a_delivered_message_is_dropped(release: str) -> None:
+    """The copy arrives after the publisher has settled the message and sent the next."""
+    confirmed = room(release)
+    world = confirmed.world
+    confirmed.ask(0, confirm_s=5.0)
+    frame = world.frames[-1]
+    settle(confirmed)
+    confirmed.ask(0, confirm_s=5.0)
+    settle(confirmed)
+    world.slots[1].receive(frame)
+    assert received(confirmed) == [0, 1, 2]
+    assert world.counters()["late_frame"] == 1
+
+
+def test_timed_out_message_is_repeated_only_by_the_current_protocol(release: str) -> None:
+    confirmed = room(release)
+    world = confirmed.world
+    confirmed.ask(0, confirm_s=0.1)
+    world.cut(0, 1, mode=CutMode.BREAK)
+    assert settle(confirmed) is Outcome.UNKNOWN
+    world.heal()
+    confirmed.ask(0, confirm_s=5.0)
+    assert settle(confirmed) is Outcome.DELIVERED
+    if release == "current":
+        assert (received(confirmed), world.slots[1].gaps_at) == ([0, 1, 2], [])
+    else:
+        assert (received(confirmed), world.slots[1].gaps_at) == ([0, 2], [1])
+
+
+def test_held_message_that_was_sent_meanwhile_is_not_refused(release: str) -> None:
+    """At its deadline, the message is held for the second time."""
+    confirmed = room(release, config=Config())
+    world = confirmed.world
+    world.reset(0, 1)
+    world.run_for(0.01)
+    confirmed.ask(0, confirm_s=1.0)
+    while received(confirmed) == [0] and outcomes(confirmed)[-1] is None:
+        world.run_for(0.0001)
+    world.cut(0, 1, mode=CutMode.BREAK)  # the answer is in flight
+    assert received(confirmed) == [0, 1]
+    assert settle(confirmed) is Outcome.UNKNOWN
+
+
+def test_owner_without_a_link_is_refused_at_the_deadline(release: str) -> None:
+    """Node 2 reaches both. Nodes 0 and 1 know each other, and have no link."""
+    confirmed = room(release, nodes=3)
+    world = confirmed.world
+    world.partition(0, 1)
+    peers = world.slots[0].engine.peers  # that nobody answers there is noticed after some seconds
+    world.run_until(lambda: sum(peer.linked for peer in peers()) == 1, within=10.0)
+    world.run_until(lambda: set(world.states(0).values()) == {"alive"}, within=60.0)
+    confirmed.ask(0, confirm_s=3.0)
+    world.run_for(2.5)
+    assert outcomes(confirmed)[-1] is None
+    world.run_for(1.0)
+    assert outcomes(confirmed)[-1] is Outcome.REFUSED_NO_LINK
+    confirmed.ask(0, confirm_s=30.0)
+    world.heal()
+    assert settle(confirmed, within=25.0) is Outcome.DELIVERED
+    assert received(confirmed) == [0, 2]
+    assert world.slots[1].gaps_at[-1] == 1
+
+
+# ---------------------------------------------------------------- owners that end
+
+
+def test_restart_of_an_owner_settles_open_messages(release: str) -> None:
+    confirmed = room(release)
+    world = confirmed.world
+    confirmed.ask(0, confirm_s=60.0)
+    world.restart(1)  # the message is in flight
+    assert settle(confirmed) is Outcome.UNKNOWN
+    assert received(confirmed) == []
+
+
+def test_message_never_sent_to_a_restarted_owner_is_refused(release: str) -> None:
+    confirmed = room(release)
+    world = confirmed.world
+    world.cut(0, 1, mode=CutMode.BREAK)
+    world.run_for(0.1)
+    confirmed.ask(0, confirm_s=60.0)
+    world.restart(1)
+    world.heal()
+    assert settle(confirmed) is Outcome.REFUSED_RESTARTED
+    assert received(confirmed) == []
+
+
+def test_message_never_sent_to_a_closed_owner_is_refused(release: str) -> None:
+    confirmed = room(release)
+    world = confirmed.world
+    world.reset(0, 1)
+    world.run_for(0.01)
+    confirmed.ask(0, confirm_s=60.0)
+    world.goodbye(1)
+    assert settle(confirmed) is Outcome.REFUSED_LEFT
+    assert received(confirmed) == [0]
+
+
+def test_delivery_whose_acknowledgement_is_lost_at_a_goodbye_is_not_refused(release: str) -> None:
+    confirmed = room(release)
+    world = confirmed.world
+    confirmed.ask(0, confirm_s=60.0)
+    world.cut(1, 0, one_way=True)  # no answer comes back
+    world.run_for(0.2)
+    assert received(confirmed) == [0, 1]
+    world.heal()
+    world.goodbye(1)
+    assert settle(confirmed) is Outcome.UNKNOWN
+
+
+def test_acknowledgement_just_before_a_goodbye_counts(release: str) -> None:
+    confirmed = room(release)
+    world = confirmed.world
+    world.pause(1)
+    confirmed.ask(0, confirm_s=60.0)
+    world.run_for(0.1)
+    world.resume(1, frames_first=False)
+    world.goodbye(1)
+    assert settle(confirmed) is Outcome.DELIVERED
+    assert received(confirmed) == [0, 1]
+
+
+# ---------------------------------------------------------------- limits
+
+
+def test_full_queue_is_refused_and_counted(release: str) -> None:
+    confirmed = Confirmed(ReleaseWorld(release, 3, 2, config=QUICK))
+    confirmed.join(1, clients=2)
+    for full in ({"c1"}, {"c0", "c1"}):
+        confirmed.world.slots[1].full = full
+        confirmed.ask(0, confirm_s=5.0)
+        settle(confirmed)
+    told = [list(owners.values()) for owners in confirmed.world.slots[0].settled.values()]
+    assert told == [[(Outcome.DELIVERED, 1)], [(Outcome.REFUSED_FULL, 0)]]
+    assert not confirmed.failure()
+
+
+def test_full_queue_is_refused_on_a_new_link(release: str) -> None:
+    confirmed = room(release)
+    world = confirmed.world
+    world.slots[1].full = {"c0"}
+    confirmed.ask(0, confirm_s=5.0)
+    world.cut(0, 1, mode=CutMode.BREAK)
+    world.heal()
+    assert settle(confirmed) is Outcome.REFUSED_FULL
+    assert (resent(confirmed), received(confirmed)) == (1, [0])
+
+
+def test_acknowledgements_are_forgotten_once_received(release: str) -> None:
+    confirmed = room(release)
+    world = confirmed.world
+    for _ in range(100):
+        confirmed.ask(0, confirm_s=5.0)
+        world.run_for(0.002)
+    world.run_for(1.0)
+    publisher, owner = world.slots
+    assert not publisher.dispatcher.questions.open
+    assert not [*publisher.sender.unacknowledged(), *owner.sender.unacknowledged()]
+    tables = [len(table.answers) for table in owner.engine.legacy.receiver._tables.values()]
+    assert len(tables) == (release != "current")
+    assert sum(tables) < 20
+    assert confirmed.verdict().acknowledged == 101
+
+
+# ---------------------------------------------------------------- planted bugs
+
+_suspended_publisher = partial(
+    test_suspended_publisher_delivers_nothing_twice, clock_stands=True, frames_first=True
+)
+
+SCENARIOS: dict[str, dict[Plant, Callable[[str], None]]] = {
+    "current": {
+        received_count_forgotten_with_the_link: (
+            test_message_that_is_repeated_after_its_delivery_is_dropped
+        ),
+        received_count_forgotten_at_a_purge: _suspended_publisher,
+        resent_flag_ignored: test_message_that_is_repeated_after_its_delivery_is_dropped,
+        late_frames_delivered: test_late_copy_of_a_delivered_message_is_dropped,
+        new_link_reported_as_delivery: test_full_queue_is_refused_on_a_new_link,
+        sequence_reused_after_re_admission: (test_owner_that_was_forgotten_receives_new_messages),
+        question_number_reused_after_a_timeout: (test_late_answer_does_not_settle_the_next_message),
+        unanswered_message_called_refused: (
+            test_delivery_whose_acknowledgement_is_lost_at_a_goodbye_is_not_refused
+        ),
+        sent_message_withdrawn: test_held_message_that_was_sent_meanwhile_is_not_refused,
+        messages_in_flight_dropped_with_the_link: (
+            test_message_lost_with_its_link_is_repeated_on_the_next_one
+        ),
+        resend_request_ignored: test_message_lost_on_a_working_link_is_repeated,
+        answers_dropped_with_the_hold: (test_acknowledgement_outlasts_the_hold_for_its_publisher),
+    },
+    "earlier": {
+        duplicates_not_recognised: (test_message_that_is_repeated_after_its_delivery_is_dropped),
+        counter_reused_after_re_admission: (test_owner_that_was_forgotten_receives_new_messages),
+        done_ones_delivered: test_late_copy_of_a_delivered_message_is_dropped,
+        table_id_ignored: _suspended_publisher,
+    },
+}
+"""For each release, the scenario that detects each bug."""
+
+
+@pytest.mark.parametrize(
+    ("release", "plant"),
+    [(release, plant) for release in SCENARIOS for plant in SCENARIOS[release]],
+)
+def test_planted_bug_is_noticed_by_a_scenario(
+    release: str, plant: Plant, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plant(monkeypatch)
+    with pytest.raises(AssertionError):
+        SCENARIOS[release][plant](release)

@@ -1,0 +1,163 @@
+"""What is published after a subscriber's wait arrives, or the subscriber is told."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from crdtpubsub.crdt.delta import PATTERN
+from crdtpubsub.engine.membership.discovery import RETURN_S
+from crdtpubsub.engine.replication.join_acks import CHURN_S, HUNG_S, JoinAcks
+from crdtpubsub.sim import World
+from crdtpubsub.wire.messages import Ask, Deltas, Seen
+from tests.sim.helpers import first_seeds, sent_messages, slow
+from tests.sim.subscribers import begin, received, subscribe
+
+
+def subscribe_and_publish_at_random(seed):
+    """Return the messages that were lost without a gap."""
+    rng = Random(seed)
+    faulty = seed % 2
+    world = World(seed, 4, 0.05 * faulty, settle=True, earlier_share=0.0 if faulty else 0.3)
+    sharded_share, owed = rng.choice((0.0, 0.5, 1.0)), []
+    for i in range(4):
+        world.open_scope(i, "s", sharded=rng.random() < sharded_share)
+    for n in range(15):
+        reader, writer = rng.sample(range(len(world.slots)), 2)
+        if n == 8:
+            reader = world.add_node()
+            world.open_scope(reader, "s", sharded=rng.random() < sharded_share)
+        if paused := faulty and n and rng.random() < 0.2:
+            world.pause(writer)
+        name, meta = rng.choice([(f"job.{n}.x", None), (f"job.{n}.*", PATTERN)])
+        waited_s = subscribe(world, reader, name, f"c{n}", scope="s", meta=meta, limit_s=10.0)
+        assert faulty or waited_s < HUNG_S  # lost frames look like load, which adds patience
+        if paused:
+            world.run_for(rng.choice((0.0, 1.0, 10.0)))
+        owed.append((reader, b"%d" % n, world.now))
+        if paused:
+            world.resume(writer, frames_first=False)
+        world.publish(writer, f"job.{n}.x", b"%d" % n, scope="s")
+        world.run_for(rng.choice((0.0, 0.001, 0.3)))
+    world.run_for(20.0)
+    return [
+        payload
+        for i, payload, at in owed
+        if payload not in received(world, i)
+        and not (faulty and any(gap_at >= at for gap_at in world.slots[i].gap_times))
+    ]
+
+
+@pytest.mark.parametrize("seed", [*first_seeds(24), *slow(55, 57)])  # these two lose a node info
+def test_later_messages_arrive_or_leave_a_gap(seed):
+    assert subscribe_and_publish_at_random(seed) == []
+
+
+def test_random_worlds_notice_a_subscriber_that_does_not_wait(pinned):
+    def run(seed):
+        assert not subscribe_and_publish_at_random(seed), "lost without a gap"
+
+    pinned(lambda patch: patch.setattr(JoinAcks, "request", lambda *_: None), run, "without a gap")
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "waits"),
+    [
+        ({}, {}, False),
+        ({"group": "g"}, {"group": "g"}, False),
+        ({"meta": PATTERN}, {"meta": PATTERN}, False),
+        ({"meta": PATTERN}, {"channel": "ab"}, False),
+        ({}, {"channel": "ab"}, True),
+        ({}, {"meta": PATTERN}, True),
+        ({}, {"group": "g"}, True),
+        ({"group": "g"}, {}, True),
+        ({"group": "g"}, {"group": "h"}, True),
+        ({"meta": PATTERN}, {"channel": "ab", "group": "g"}, True),
+    ],
+)
+def test_subscriber_waits_only_for_messages_that_peers_do_not_send_yet(first, second, waits):
+    world = World(1, 3, settle=True)
+    assert subscribe(world, 0, "a*", "first", **first) > 0
+    assert bool(subscribe(world, 0, **{"channel": "a*", **second})) is waits
+
+
+def test_concurrent_subscribers_share_a_round(monkeypatch):
+    world = World(1, 3, settle=True)
+    world.run_for(RETURN_S)
+    sent = sent_messages(monkeypatch)
+    rounds = [begin(world, 0, f"job.{n}") for n in range(100)]
+    assert begin(world, 0, "job.0", "second") is rounds[0]
+    world.run_for(0.05)
+    assert all(x.done for x in rounds)
+    assert [*map(type, sent)].count(Seen) == 2 * 2
+
+
+@pytest.mark.parametrize("end", ["resume", "crash"])
+@pytest.mark.parametrize("pause_s", [0.0, 20.0])
+def test_hung_peer_delays_once_and_leaves_a_gap(end, pause_s):
+    world = World(1, 3, settle=True)
+    world.pause(2)
+    assert subscribe(world, 0, "a") >= HUNG_S - 0.001
+    world.run_for(pause_s)
+    assert 0 < subscribe(world, 0, "b") < 0.05
+    assert not world.slots[0].gap_times
+    getattr(world, end)(2)
+    world.run_for(10.0)
+    assert world.slots[0].gap_times
+    if end == "resume":
+        world.pause(2)
+        assert subscribe(world, 0, "c") >= HUNG_S - 0.001
+
+
+def test_new_node_waits_once_for_a_hung_seed():
+    world = World(1, 3, settle=True)
+    world.run_for(3.0)  # a seed that is new itself would replay its messages
+    world.pause(0)
+    new = world.add_node()
+    assert subscribe(world, new, "a") >= HUNG_S - 0.001
+    assert subscribe(world, new, "b") < 0.05
+    world.resume(0)
+    world.run_for(3.0)
+    assert world.slots[new].gap_times
+
+
+@pytest.mark.parametrize("end", ["crash", "goodbye"])
+def test_peer_that_ends_is_not_waited_for(end):
+    world = World(1, 3, settle=True)
+    getattr(world, end)(2)
+    assert subscribe(world, 0, "a") < HUNG_S / 2
+    world.run_for(3.0)
+    assert not world.slots[0].gap_times
+
+
+def test_leaves_travel_with_the_next_join_under_churn(monkeypatch):
+    world = World(1, 3, settle=True)
+    sent = sent_messages(monkeypatch)
+    for n in range(20):
+        subscribe(world, 0, f"job.{n}")
+        world.run_for(0.005)
+        world.leave(0, f"job.{n}", "reader")
+    kinds = [*map(type, sent)]
+    assert kinds.count(Ask) == 20
+    assert kinds.count(Deltas) <= 22  # the first leave, and one before a digest
+    world.run_for(2 * CHURN_S)
+    assert not world.members(1, "job.19")
+
+
+@pytest.mark.parametrize("case", ["single", "group", "join", "publish"])
+def test_other_changes_are_not_delayed(case):
+    world = World(1, 3, settle=True)
+    world.join(1, "news")
+    world.run_for(3.0)
+    if case != "single":
+        subscribe(world, 0, "before")
+    subscribe(world, 0, "a", group="g" * (case == "group"))
+    world.run_for(0.005)
+    world.leave(0, "a", "reader")
+    if case == "join":
+        world.join(0, "b")
+    elif case == "publish":
+        world.publish(0, "news", b"")
+    gossip = world.slots[0].engine.replication.scopes["default"].gossip
+    assert [gossip.is_behind(x.node) for x in world.slots[1:]] == [False, case == "publish"]

@@ -1,0 +1,187 @@
+"""A node starts and publishes while its only seed is down, or that seed restarts."""
+
+import pytest
+import zmq
+
+from crdtpubsub.config import Config
+from crdtpubsub.engine.membership.clock import LocalClock
+from crdtpubsub.engine.membership.discovery import (
+    REJOIN_S,
+    RETURN_S,
+    RETURNING,
+    SEED_START_S,
+    Discovery,
+)
+from crdtpubsub.engine.membership.peers import Admitted, KnownPeer
+from crdtpubsub.sim import World, medium
+from crdtpubsub.transport.options import SEED_OPTIONS
+from crdtpubsub.wire.messages import (
+    KNOWS_VIEW,
+    VIEW_INCOMPLETE,
+    VIEW_RETURNING,
+    NodeInfo,
+    ProcessInfo,
+    Welcome,
+)
+from tests.sim.helpers import first_seeds
+from tests.sim.subscribers import received, subscribe
+
+
+def started(**options):
+    clock = LocalClock(0)
+    discovery = Discovery(Config(), clock, lambda: 0)
+    discovery.start(["seed"], "own", ProcessInfo("here", 1, "app", "1", 10**6), **options)
+    return discovery, clock
+
+
+class OneSeed(World):
+    def _seeds(self):
+        return (self._endpoint(0),)
+
+
+@pytest.mark.parametrize("seed", first_seeds(3))
+@pytest.mark.parametrize("outage_s", [0.3, 1, 7, 23, 50, 70])
+def test_first_message_arrives_or_is_reported(outage_s, seed):
+    world = OneSeed(seed, nodes=2, settle=True)
+    world.join(1, "news")
+    world.goodbye(0)
+    world.run_for(1 + 3 * seed)
+    publisher, subscriber = world.slots[world.add_node()], world.slots[1]
+    world.publish(2, "news", b"first")
+    world.run_for(outage_s)
+    assert not publisher.engine.unknown("default").awaited
+    world.restart(0)
+    world.join(0, "news")
+    world.run_for(REJOIN_S + 6)
+    world.publish(2, "news", b"second")
+    world.run_for(1)
+    expected = ([b"first", b"second"], []) if outage_s < 60 else ([b"second"], [0])
+    assert ([payload for *_, payload in subscriber.delivered], subscriber.gaps_at) == expected
+    assert (len(world.slots[0].delivered), world.slots[0].gaps_at) == (1, [])
+    assert not publisher.sender.replay.entries
+
+
+def test_nothing_is_kept_once_another_seed_has_answered():
+    world = World(1, nodes=3, settle=True)
+    world.run_for(SEED_START_S + 1)
+    world.goodbye(0)
+    publisher = world.slots[world.add_node()]
+    world.run_for(0.2)
+    assert publisher.engine.cluster.discovery.complete
+
+
+@pytest.mark.parametrize(
+    ("host", "endpoint", "later_s", "newer"),
+    [
+        ("here", "other", 0.01, True),
+        ("here", "other", -0.01, False),
+        ("there", "seed", 1, True),
+        ("there", "seed", -100, False),  # a firewall had refused
+        ("there", "other", 1, False),
+        ("there", "other", 20, True),
+        ("there", "other", 3600, False),  # its clock is wrong
+    ],
+)
+def test_only_nodes_that_clearly_started_later_get_no_replay(host, endpoint, later_s, newer):
+    discovery, clock = started()
+    discovery.refused("seed")
+    clock.monotonic = 30
+    process = ProcessInfo(host, 2, "app", "1", 10**6 + round(1000 * later_s))
+    peer = KnownPeer("id", NodeInfo("id", "name", endpoint, 0, ()), Admitted(1), process=process)
+    assert (discovery.replay_since(peer) > 0) is newer
+
+
+@pytest.mark.parametrize("outage_s", [0.3, 7.05, 23.1, 70.15])
+def test_restarted_seed_misses_nothing_after_subscribe_or_publish(outage_s, monkeypatch):
+    monkeypatch.setattr(medium, "_REDIAL_MAX_S", dict(SEED_OPTIONS)[zmq.RECONNECT_IVL_MAX] / 1000)
+    world = OneSeed(1, nodes=3, settle=True)
+    world.join(2, "jobs")
+    world.goodbye(0)
+    world.run_for(outage_s)
+    world.restart(0)
+    world.publish(0, "jobs", b"question")
+    subscribe(world, 0, "answers")
+    world.publish(1, "answers", b"answer")
+    world.run_for(1)
+    assert (received(world, 2), received(world, 0)) == ([b"question"], [b"answer"])
+    assert [slot.gaps_at for slot in world.slots] == [[], [], []]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("alone", [True, False])
+@pytest.mark.parametrize("cut_s", [4, 30])
+def test_first_message_of_a_seed_that_restarts_behind_a_partition(cut_s, alone):
+    world = OneSeed(1, nodes=2, settle=True)
+    world.join(1, "news")
+    world.run_for(5)
+    world.goodbye(0)
+    world.run_for(1)
+    world.restart(0)
+    world.partition([0] if alone else [0, world.add_node()])
+    world.run_for(3)
+    world.publish(0, "news", b"first")
+    world.run_for(cut_s - 3)
+    world.heal()
+    world.run_for(20)
+    seed, subscriber = world.slots[:2]
+    outcome = received(world, 1), subscriber.gaps_at, seed.losses
+    assert outcome == (([b"first"], [], []) if alone else ([], [0], [subscriber.engine.me]))
+
+
+@pytest.mark.parametrize("script_s", [0.5, SEED_START_S + 1])
+def test_restarted_seed_flags_a_gap_for_a_script_that_ended_before_its_cluster_returned(script_s):
+    world = OneSeed(1, nodes=3, settle=True)
+    world.join(1, "news")
+    world.run_for(5)
+    world.goodbye(0)
+    world.run_for(1)
+    world.restart(0)
+    world.partition([0, script := world.add_node()])
+    world.publish(script, "news", b"first")
+    world.run_for(script_s)
+    world.goodbye(script)
+    world.run_for(0.1)
+    world.heal()
+    world.run_for(20)
+    assert (received(world, 1), bool(world.slots[1].gaps_at)) == ([], True)
+    newcomer = world.slots[world.add_node()]
+    world.run_for(3)
+    assert not newcomer.gaps_at
+
+
+def test_script_that_ends_after_the_cluster_has_returned_causes_no_gap():
+    world = OneSeed(1, nodes=3, settle=True)
+    world.join(1, "news")
+    world.run_for(5)
+    world.restart(0)
+    world.publish(script := world.add_node(), "news", b"first")
+    world.run_for(1)
+    world.goodbye(script)
+    world.run_for(20)
+    assert (received(world, 1), world.slots[1].gaps_at) == ([b"first"], [])
+
+
+def test_seed_does_not_wait_once_another_seed_has_introduced_it():
+    world = World(1, nodes=3, settle=True)
+    world.goodbye(0)
+    world.run_for(7)
+    world.restart(0)
+    assert subscribe(world, 0, "answers") < RETURN_S / 2
+
+
+@pytest.mark.parametrize(
+    ("siblings", "flags", "later_s", "waits"),
+    [
+        (True, 0, -0.1, True),  # the workers of a web server start together
+        (True, 0, -5, False),
+        (False, 0, -0.1, False),  # an earlier release counts as complete
+        (False, KNOWS_VIEW | VIEW_INCOMPLETE | VIEW_RETURNING, -3600, True),  # whatever its clock
+        (True, KNOWS_VIEW, -0.1, False),
+    ],
+)
+def test_callers_wait_with_a_new_seed(siblings, flags, later_s, waits):
+    discovery, _ = started(has_siblings=siblings)
+    process = ProcessInfo("here", 2, "app", "1", 10**6 + round(1000 * later_s))
+    welcome = Welcome(1, 1, NodeInfo("id", "name", "seed", 0, ()), (), process, flags)
+    discovery.on_welcome(welcome, at_once=True)
+    assert discovery.awaited() == [RETURNING] * waits

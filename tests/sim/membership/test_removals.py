@@ -1,0 +1,402 @@
+"""Removals and tokens keep their place among the messages."""
+
+from __future__ import annotations
+
+from functools import partial
+from operator import methodcaller
+
+import pytest
+
+from crdtpubsub.config import Config
+from crdtpubsub.delivery.ordering import removals, token_barriers
+from crdtpubsub.delivery.ordering.removals import Removals
+from crdtpubsub.delivery.ordering.token_barriers import TokenBarriers
+from crdtpubsub.delivery.outgoing import Outgoing
+from crdtpubsub.engine.replication.tokens import SeenTokens
+from crdtpubsub.engine.sharding.state import ShardedState
+from crdtpubsub.sim import CutMode, World
+from crdtpubsub.waits import removal
+from crdtpubsub.waits.removal import RemovalCall
+from tests.conftest import NIGHTLY, scaled
+from tests.sim.helpers import WITHOUT_0_3, first_seeds
+from tests.sim.pinned import cases
+from tests.sim.worlds.edges import run_edges
+from tests.sim.worlds.moderation import Moderation
+
+REMOVER, OWNER, THIRD = range(3)
+LONG = bytes(20_000)
+
+
+class Roomy(World):
+    outbox_bytes_max = 2**20
+
+
+def room(**options):
+    """Return a world in which the owner has the members "banned" and "guest"."""
+    world = Roomy(1, nodes=3, settle=True, **options)
+    for client in ("banned", "guest"):
+        world.join(OWNER, "room", client)
+    world.run_for(4.0)
+    return world
+
+
+def ban(world, client="banned", owner=OWNER, channel="room"):
+    remover, node = world.slots[REMOVER], world.slots[owner].node
+    world.checks.removing(remover, "default", channel, node, client)
+    return remover.remove("default", [(node, channel, client)])
+
+
+def story(world, client="banned"):
+    """Return the first bytes of the messages of a client, and its exit in its place."""
+    owner = world.slots[OWNER]
+    items = [
+        payload[:6].rstrip(b"\0") if x == client else None for x, _, payload in owner.delivered
+    ]
+    for exited, at in reversed([*zip(owner.exits, owner.exits_at, strict=True)]):
+        if exited.client == client:
+            items.insert(at, "exit")
+    return [*filter(None, items)]
+
+
+def warnings(world):
+    return [note.kind for note in world.slots[REMOVER].notes]
+
+
+def test_removal_without_outstanding_messages_is_immediate_also_behind_other_removals():
+    world = room()
+    world.pause(OWNER)
+    assert (ban(world), ban(world, "guest")) == (1, 1)
+    assert world.members(REMOVER, "room") == set()
+    world.run_for(0.05)
+    assert (world.members(THIRD, "room"), warnings(world)) == (set(), [])
+
+
+def test_silent_owner_costs_half_a_second_once_and_causes_a_warning():
+    world = room()
+    remover, owner = world.slots[REMOVER], world.slots[OWNER].node
+    world.pause(OWNER)
+    world.checks.deleting(remover, "default", "room")
+    first = remover.call(
+        RemovalCall(remover.dispatcher, "default", [(owner, "room", "banned")]).steps()
+    )
+    world.run_for(0.45)
+    assert (first.is_done, warnings(world)) == (False, [])
+    world.run_for(0.1)
+    assert (first.is_done, first.error, warnings(world)) == (True, None, ["removal_unconfirmed"])
+    assert remover.call(RemovalCall(remover.dispatcher, "default", "room").steps()).is_done
+    world.resume(OWNER)
+    world.run_for(0.1)
+    assert not remover.engine.replication.join_acks.hung
+
+
+def test_second_subscriber_gets_a_gap_if_an_unlinked_peer_removes_the_first():
+    world = room()
+    owner = world.slots[OWNER]
+    world.join(OWNER, "hall", "first")
+    world.run_for(3.0)
+    world.partition([REMOVER], mode=CutMode.BREAK)
+    world.join(OWNER, "hall", "second")
+    owner.feed(lambda x: x.join_acks.subscribed(x.scopes["default"], "hall", "second"))
+    world.run_for(2.5)
+    ban(world, "first", channel="hall")
+    world.heal()
+    world.run_for(6.0)
+    assert owner.gap_times
+
+
+def test_removal_waits_one_round_trip_for_an_earlier_message():
+    world = room()
+    world.publish(REMOVER, "room", b"before")
+    assert (ban(world), ban(world)) == (1, 0)
+    assert "banned@1" in world.members(REMOVER, "room")
+    world.run_for(0.02)
+    assert world.views("room") == {frozenset({"guest@1"})}
+    assert (story(world), warnings(world)) == ([b"before", "exit"], [])
+
+
+def test_gossip_of_a_third_node_does_not_overtake_a_backlog():
+    world = room()
+    world.lag(REMOVER, OWNER)
+    for _ in range(5):
+        world.publish(REMOVER, "room", b"before" + LONG)
+    ban(world)
+    world.publish(REMOVER, "room", b"after")
+    world.run_for(6.0)
+    assert story(world) == []
+    world.unlag()
+    world.run_for(6.0)
+    assert story(world) == [b"before"] * 5 + ["exit"]
+    assert story(world, "guest") == [b"before"] * 5 + [b"after"]
+
+
+def test_slow_owner_delays_no_other():
+    world = room()
+    world.join(THIRD, "room", "other")
+    world.run_for(1.0)
+    world.pause(OWNER)
+    world.publish(REMOVER, "room", b"before")
+    world.checks.deleting(world.slots[REMOVER], "default", "room")
+    assert world.slots[REMOVER].remove("default", "room") == 3
+    world.run_for(0.02)
+    assert world.members(REMOVER, "room") == {"banned@1", "guest@1"}
+    assert world.exits("room") == ["other@2"]
+
+
+def test_job_goes_to_another_worker_while_a_removal_waits():
+    world = room()
+    for index in (OWNER, THIRD):
+        world.join(index, "jobs", "worker", group="pack")
+    world.run_for(1.0)
+    world.pause(OWNER)
+    world.publish(REMOVER, "room", b"before")
+    ban(world, "worker", channel="jobs")
+    for number in range(4):
+        world.publish(REMOVER, "jobs", b"%d" % number)
+    world.run_for(0.1)
+    assert len(world.slots[THIRD].worked) == 4
+
+
+def test_removal_goes_ahead_after_its_limit_with_a_warning(monkeypatch):
+    monkeypatch.setattr(removals, "WAIT_MAX_S", 1.0)
+    world = room()
+    world.pause(OWNER)
+    world.publish(REMOVER, "room", b"before")
+    ban(world)
+    world.run_for(0.9)
+    assert (len(world.members(THIRD, "room")), warnings(world)) == (2, [])
+    world.run_for(0.2)
+    assert world.members(THIRD, "room") == {"guest@1"}
+    assert warnings(world) == ["removal_overtakes", "removal_unconfirmed"]
+
+
+def test_owner_that_was_forgotten_with_a_removal_in_flight_gets_the_next_message():
+    world = World(1, 2, config=Config(forget_after_s=40, suspicion_max_mult=1), settle=True)
+    for client in ("banned", "other", "guest"):
+        world.join(OWNER, "room", client)
+    world.run_for(3.0)
+    ban(world)
+    ban(world, "other")
+    world.run_until(lambda: story(world), within=1.0)
+    world.partition([REMOVER], [OWNER])
+    world.run_until(lambda: not world.slots[REMOVER].engine.peers(), within=90.0)
+    world.heal()
+    world.run_for(10.0)
+    stream = world.slots[REMOVER].sender.sent.stream(world.slots[OWNER].node)
+    assert stream.published == stream.sent_max == 2  # or the next would count as a repetition
+    world.publish(REMOVER, "room", b"after")
+    world.run_for(1.0)
+    assert (story(world), story(world, "guest")) == (["exit"], [b"after"])
+
+
+@pytest.mark.parametrize(("channel", "expected"), [("room", ["removal_overtakes"]), ("hall", [])])
+def test_removal_at_a_hidden_owner_warns_only_of_messages_for_the_member(channel, expected):
+    world = room()
+    world.join(OWNER, "hall", "guest")
+    world.run_for(1.0)
+    world.pause(OWNER)
+    world.run_for(10.0)
+    world.publish(REMOVER, channel, b"before")
+    ban(world)
+    assert world.members(REMOVER, "room", include_down=True) == {"guest@1"}
+    assert warnings(world) == expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("was_sent", [True, False])
+@pytest.mark.parametrize("loss", ["none", "overflow", "resume_s"])
+def test_removal_outlives_the_messages_around_it(loss, was_sent):
+    """The third node is cut off too, so that only the sequence can bring the removal in time."""
+    world = room(config=Config(resume_s=5 if loss == "resume_s" else 60))
+    world.partition([OWNER])
+    world.run_for(0.0 if was_sent else 8.0)
+    world.publish(REMOVER, "room", b"before")
+    ban(world)
+    world.run_for(20.0)
+    for number in range(80 if loss == "overflow" else 1):
+        world.publish(REMOVER, "room", b"%d" % number + LONG)
+    world.heal(keep=[(OWNER, THIRD), (THIRD, OWNER)])
+    while not world.slots[REMOVER].engine.link_of(world.slots[OWNER].node):
+        world.run_for(0.001)
+    world.publish(REMOVER, "room", b"last")
+    world.run_for(5.0)
+    assert story(world) == [b"before"] * (loss == "none") + ["exit"]
+    received = story(world, "guest")
+    assert (received[-1], len(received)) == (b"last", len(set(received)))
+    if loss == "overflow":
+        assert received[:-1] == [b"%d" % x for x in range(81 - len(received), 80)]
+
+
+def test_removal_waits_behind_messages_that_wait_for_room():
+    world = room()
+    remover = world.slots[REMOVER]
+    world.lag(REMOVER, OWNER)
+    remover.publish(*[Outgoing("default", "room", b"%d" % x + LONG) for x in range(70)], waits=[])
+    assert remover.sender.lines
+    ban(world)
+    world.unlag()
+    world.run_for(3.0)
+    assert story(world) == [*[b"%d" % x for x in range(70)], "exit"]
+
+
+def test_removal_for_an_earlier_release_waits_and_keeps_its_place():
+    world = room(earlier_share=1.0, earlier_resumes=True)
+    world._earlier_share = 0.0
+    world.restart(REMOVER)
+    world.run_for(4.0)
+    world.pause(OWNER)
+    for _ in range(5):
+        world.publish(REMOVER, "room", b"before" + LONG)
+    ban(world)
+    world.publish(REMOVER, "room", b"after")
+    world.run_for(1.5)
+    world.resume(OWNER)
+    world.run_for(2.0)
+    assert story(world) == [b"before"] * 5 + ["exit"]
+    assert world.views("room") == {frozenset({"guest@1"})}
+
+
+def test_node_that_never_confirms_a_token_gets_its_message_with_a_warning(monkeypatch):
+    monkeypatch.setattr(token_barriers, "WAIT_MAX_S", 1.0)
+    world = room()
+    publisher = world.slots[REMOVER]
+    monkeypatch.setattr(world.slots[OWNER].engine.seen_tokens, "seen", lambda _: False)
+    publisher.dispatcher.barriers.add(publisher.engine.seen_tokens.token("default"), ())
+    world.publish(REMOVER, "room", b"late")
+    world.run_for(0.9)
+    assert (story(world), warnings(world)) == ([], [])
+    world.run_for(0.5)
+    assert (story(world), warnings(world)) == ([b"late"], ["token_unconfirmed"])
+
+
+def test_writer_that_was_hidden_is_listed_when_its_token_arrives():
+    world = room()
+    writer, listed = world.slots[THIRD], []
+    world.slots[OWNER].on_delivery = lambda _: listed.append(world.members(OWNER, "users"))
+    world.pause(THIRD)
+    world.run_for(12.0)
+    writer.paused = False  # a caller's thread runs before the I/O thread
+    world.join(THIRD, "users", "bob")
+    writer.publish(
+        Outgoing("default", "room", b"hi", after=writer.engine.seen_tokens.token("default"))
+    )
+    writer.resume(frames_first=True)
+    world.run_for(1.0)
+    assert listed == [{"bob@2"}]
+
+
+def test_hidden_node_has_one_barrier_that_outlives_dropped_messages():
+    world = room()
+    publisher, owner = world.slots[REMOVER], world.slots[OWNER].node
+    world.pause(OWNER)
+    world.run_for(10.0)
+    for number in range(80):
+        token = publisher.engine.seen_tokens.token("default")
+        publisher.dispatcher.barriers.add(token, [world.slots[THIRD].node])
+        world.publish(REMOVER, "room", b"%d" % number + LONG)
+    held = publisher.sender.held[owner]
+    assert publisher.losses
+    assert [*held.unrouted] == [held.entries[0]]
+    world.resume(OWNER)
+    world.run_for(3.0)
+    assert story(world)[-1] == b"79"
+
+
+def test_message_carries_only_tokens_of_full_nodes_in_its_own_scope():
+    world = room()
+    for index in (REMOVER, OWNER):
+        world.slots[index].feed(methodcaller("open_scope", "chat", sharded=index == OWNER))
+    world.run_for(1.0)
+    here, there = [world.slots[x].engine.seen_tokens for x in (REMOVER, OWNER)]
+    assert here.fits_into_message(here.token("chat"), "chat")
+    assert not here.fits_into_message(here.token("chat"), "default")
+    assert not here.fits_into_message(there.token("chat"), "chat")
+
+
+# ---------------------------------------------------------------- random worlds
+
+
+@pytest.mark.parametrize("seed", first_seeds(scaled(200) if NIGHTLY else 10, quick=2))
+def test_random_worlds_keep_removals_and_tokens_in_place(seed):
+    run_edges(seed, programs=Moderation)
+
+
+def removal_enters_the_set_at_once(patch):
+    patch.setattr(Removals, "_follows_messages", lambda *_: False)
+
+
+def removal_travels_only_by_gossip(patch):
+    plain = Removals._send
+
+    def send(self, scope, owner, ranges, **options):
+        if not self._scopes[scope].members.holds(owner):
+            plain(self, scope, owner, ranges, **options)
+
+    patch.setattr(Removals, "_send", send)
+
+
+def removal_overtakes_in_silence(patch):
+    patch.setattr(Removals, "_warn_if_overtaking", lambda *_: None)
+
+
+def new_node_does_not_learn_the_members(patch):
+    patch.setattr(RemovalCall, "_awaited", lambda *_: set())
+    patch.setattr(removal, "warn_of_unknown_members", lambda *_: None)
+
+
+def no_barrier(patch):
+    patch.setattr(TokenBarriers, "add", lambda *_: None)
+
+
+def no_barrier_in_the_replay_log(patch):
+    patch.setattr(TokenBarriers, "on_replay", lambda *_: None)
+
+
+def every_token_fits_into_its_message(patch):
+    patch.setattr(SeenTokens, "fits_into_message", lambda *_: True)
+
+
+def sharded_token_names_no_leave(patch):
+    plain = ShardedState.token
+
+    def token(self):
+        full, self._full = self._full, set()
+        writes, self._full = plain(self), full
+        return writes
+
+    patch.setattr(ShardedState, "token", token)
+
+
+TOO_EARLY = "before the changes of its token"
+PLANTED = [
+    (removal_enters_the_set_at_once, "overtook a message"),
+    (removal_travels_only_by_gossip, "from after its removal"),
+    (removal_overtakes_in_silence, "overtook a message"),
+    (new_node_does_not_learn_the_members, "has not found|overtook a message"),
+    (no_barrier, TOO_EARLY),
+    (no_barrier_in_the_replay_log, TOO_EARLY),
+    (every_token_fits_into_its_message, TOO_EARLY),
+    (sharded_token_names_no_leave, TOO_EARLY),
+]
+
+
+@pytest.mark.parametrize(("plant", "failure"), cases(PLANTED))
+def test_random_worlds_detect_a_planted_bug(plant, failure, pinned):
+    run = partial(run_edges, programs=Moderation)
+    pinned(plant, run, failure, seeds=WITHOUT_0_3, control=True)
+
+
+def test_confirmations_from_before_a_pause_do_not_release_a_message():
+    world = room()
+    writer, listed = world.slots[THIRD], []
+    world.slots[OWNER].on_delivery = lambda _: listed.append(world.members(OWNER, "users"))
+    world.join(THIRD, "users", "bob")
+    token = writer.engine.seen_tokens.token("default")
+    world.run_for(0.1)
+    world.pause(THIRD)
+    world.run_for(12.0)
+    writer.paused = False  # a caller's thread runs before the I/O thread
+    writer.feed(lambda _: writer.dispatcher.barriers.add(token, [x.node for x in world.slots]))
+    writer.publish(Outgoing("default", "room", b"hi"))
+    writer.resume(frames_first=True)
+    world.run_for(2.0)
+    assert listed == [{"bob@2"}]

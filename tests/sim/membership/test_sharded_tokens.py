@@ -1,0 +1,157 @@
+"""A follower confirms a token of a sharded scope only when its lists show the token's changes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+
+from crdtpubsub.crdt.token import Token
+from crdtpubsub.delivery.outgoing import Outgoing
+from crdtpubsub.delivery.responses.requests import PendingRequest
+from crdtpubsub.sim import World
+from crdtpubsub.waits.changes import seen_by_all
+from crdtpubsub.waits.digests import Convergence
+from tests.sim.sharded import CHAT, follow, join, leave, sharded_world, state
+
+FOLLOWER, OWNER, THIRD = range(3)
+
+
+def synced(world: World, i: int, token: Token | None = None) -> float:
+    """Wait as `synced` does on node `i`; return the seconds that it took."""
+    process, began_at = world.slots[i], world.now
+    token = token or process.engine.seen_tokens.all_changes(CHAT)
+    finish(world, process.call(seen_by_all(process.dispatcher, token, 5.0)))
+    return world.now - began_at
+
+
+def finish(world, operation):
+    """Stop the world as soon as an operation has ended."""
+    while not operation.is_done:
+        world.run_for(0.0005)
+    assert operation.error is None
+
+
+def listed(world: World) -> dict[str, bytes]:
+    """Return the metadata of the owner's members, as the follower has them."""
+    members, owner = state(world.slots[FOLLOWER]).members, world.slots[OWNER].node
+    return {c: members.attributes(owner, n)[2] for c, n in members.clients(owner, "room").items()}
+
+
+def followed_room(*clients: str, full: int = 0) -> World:
+    world = sharded_world(1, nodes=3, full=full)
+    for client in clients:
+        join(world, OWNER, "room", client)
+    for i in (FOLLOWER, THIRD):
+        follow(world, i)
+    world.run_for(1.0)
+    return world
+
+
+def losing_frames(world: World, write: Callable[[], object]) -> None:
+    weather = world.network.weather
+    world.network.weather = replace(weather, loss=1.0)
+    write()
+    world.run_for(0.02)
+    world.network.weather = weather
+
+
+@pytest.mark.parametrize("group", ["", "workers"])
+def test_first_member_of_a_node_is_listed_without_a_retry_interval(group: str) -> None:
+    world = followed_room()
+    world.slots[OWNER].feed(lambda writer: writer.join(CHAT, "room", "ann", group))
+    assert synced(world, OWNER) < 0.1
+    assert listed(world) == {"ann": b""}
+    assert len(world.slots[FOLLOWER].engine.route(CHAT, "room").groups) == bool(group)
+
+
+@pytest.mark.parametrize(
+    ("write", "expected"),
+    [
+        (lambda writer: writer.join(CHAT, "room", "bob"), {"ann": b"", "bob": b""}),
+        (lambda writer: writer.update(CHAT, "room", "ann", b"m"), {"ann": b"m"}),
+        (lambda writer: writer.leave(CHAT, "room", "ann"), {}),
+    ],
+    ids=["join", "update", "leave"],
+)
+def test_lost_change_is_fetched_before_the_token_is_confirmed(write, expected) -> None:
+    world = followed_room("ann")
+    losing_frames(world, lambda: world.slots[OWNER].feed(write))
+    synced(world, OWNER)
+    assert listed(world) == expected
+
+
+def test_repeated_old_list_does_not_confirm_a_token() -> None:
+    world = sharded_world(1, nodes=3)
+    follower, frames = world.slots[FOLLOWER], []
+    join(world, OWNER, "room", "ann")
+    receive = follower.receive
+    follower.receive = lambda item: (frames.append(item), receive(item))
+    follow(world, FOLLOWER)
+    world.run_for(1.0)
+    follower.receive = receive
+    state(follower).follows._send = lambda *_: None  # no newer list comes
+    losing_frames(world, lambda: leave(world, OWNER, "room", "ann"))
+    token = world.slots[OWNER].engine.seen_tokens.token(CHAT)
+    world.run_for(3.0)
+    for frame in frames:
+        receive(frame)
+    assert listed(world) == {"ann": b""}
+    assert not follower.engine.seen_tokens.seen(token)
+
+
+def test_token_of_a_leave_is_not_seen_before_the_leave_arrives() -> None:
+    world = followed_room("ann", "bob")
+    synced(world, OWNER)
+    leave(world, OWNER, "room", "ann")
+    token = world.slots[OWNER].engine.seen_tokens.token(CHAT)
+    assert not world.slots[FOLLOWER].engine.seen_tokens.seen(token)
+
+
+@pytest.mark.parametrize("full", [0, 1], ids=["sharded", "full"])
+@pytest.mark.parametrize("change", ["removal", "invitation"])
+def test_change_by_a_third_node_is_confirmed_after_the_owner_sent_it(
+    change: str, full: int
+) -> None:
+    world = followed_room("ann", full=full)
+    owner, third = world.slots[OWNER], world.slots[THIRD]
+    owner.may_invite = lambda *_: True
+    world.lag(OWNER, FOLLOWER)
+    if change == "invitation":
+        to = Outgoing(CHAT, "room", b"", owner=owner.node, client="bob")
+        with third.burst():
+            third.dispatcher.requests.invite(PendingRequest(), to, "", 0, 5.0)
+    else:
+        third.remove(CHAT, [(owner.node, "room", "ann")])
+    world.run_for(0.1)
+    world.later(0.15, world.unlag)
+    invited = third.engine.seen_tokens.membership(CHAT, "room", owner.node, "bob")
+    synced(world, THIRD, invited if change == "invitation" else None)
+    assert sorted(listed(world)) == (["ann", "bob"] if change == "invitation" else [])
+
+
+@pytest.mark.parametrize("asker", [FOLLOWER, OWNER])
+def test_digests_agree_only_when_the_follower_has_the_members_of_a_new_owner(asker: int) -> None:
+    world = followed_room()
+    process = world.slots[asker]
+    follows = state(world.slots[FOLLOWER]).follows
+    send, follows._send = follows._send, lambda *_: None  # its first request is lost
+    join(world, OWNER, "room", "ann")
+    world.run_for(0.1)
+    follows._send = send
+    convergence = Convergence(process.dispatcher)
+    finish(world, process.call(convergence.converged(1.0)))
+    assert (convergence.differing, listed(world)) == (set(), {"ann": b""})
+
+
+def test_later_joins_do_not_hold_up_a_token() -> None:
+    world = followed_room()
+    join(world, OWNER, "hall", "ann")
+    token = world.slots[OWNER].engine.seen_tokens.token(CHAT)
+    world.run_for(0.1)
+    world.lag(FOLLOWER, OWNER)  # the follower's request for the room does not arrive
+    join(world, OWNER, "room", "ann")
+    world.run_for(0.1)
+    seen = world.slots[FOLLOWER].engine.seen_tokens.seen
+    assert (seen(token), seen(world.slots[OWNER].engine.seen_tokens.token(CHAT))) == (True, False)

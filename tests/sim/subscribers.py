@@ -1,0 +1,32 @@
+"""Simulated subscribers that wait for their peers."""
+
+from __future__ import annotations
+
+from crdtpubsub.engine.replication.join_acks import HUNG_S
+
+
+def begin(world, i, channel, client="reader", *, scope="default", group="", meta=None):
+    """Join and start the wait, as `Memberships.subscribe` does."""
+    rounds = []
+
+    def command(writer):
+        writer.join(scope, channel, client, group, meta)
+        seq = writer.join_acks.subscribed(writer.scopes[scope], channel, client)
+        rounds.append(writer.join_acks.request(scope, seq))
+
+    with world.checks.joining(world.slots[i], scope, channel, client):
+        world.slots[i].feed(command)
+    return rounds[0]
+
+
+def subscribe(world, *arguments, limit_s=HUNG_S + 0.02, **options):
+    """Return how long the subscriber waits."""
+    began_at, awaited = world.now, begin(world, *arguments, **options)
+    while awaited is not None and not awaited.done:
+        assert world.now - began_at < limit_s
+        world.run_for(0.0001)
+    return world.now - began_at
+
+
+def received(world, i):
+    return [payload for _, _, payload in world.slots[i].delivered]

@@ -1,0 +1,1 @@
+"""Each job and request reaches one worker, or its caller learns otherwise."""
