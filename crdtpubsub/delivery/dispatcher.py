@@ -251,7 +251,7 @@ class Dispatcher:
             if not self.admission.put(owner, theirs, waits, members=counts.get(owner, 0)):
                 refused[owner] = Outcome.REFUSED_LAGGING
         if isinstance(late, Unrouted) and not self._discovery.complete:
-            self._sender.keep_for_replay(late, [] if waits is None else waits)
+            self._sender.backpressure.keep_for_replay(late, [] if waits is None else waits)
         if unrouted:
             self.late_routing.schedule()
         return refused
@@ -309,7 +309,7 @@ class Dispatcher:
             outcome = Outcome.REFUSED_LAGGING
         elif self._may_be_found(owner):
             entry = Unrouted(sender.entry(row), Audience(message.scope, "", owner=owner))
-            sender.keep_for_replay(entry, [] if waits is None else waits)
+            sender.backpressure.keep_for_replay(entry, [] if waits is None else waits)
             return queued
         self.admission.report_refusal(owner, outcome)
         return Receipt(0, {owner: outcome})
@@ -418,7 +418,7 @@ class Dispatcher:
     def expire_calls(self) -> None:
         """Run only the timeouts of callers. Unlike the rest of `tick`, these blame no peer."""
         now = self._sender.clock()
-        self.engine.legacy.sender.tick(now)
+        self.engine.legacy.tick(now)
         self.questions.tick(now)
         self._confirmations.tick(now)
 

@@ -136,7 +136,7 @@ class Receiver:
     def _answer(self, peer: NodeId, answers: list[Row], legacy_counter: int) -> None:
         if legacy_counter:
             *_, answer = answers[0]
-            self._engine.legacy.receiver.answered(peer, legacy_counter, answer)
+            self._engine.legacy.answered(peer, legacy_counter, answer)
         else:
             self._sender.put_answers(peer, answers)
         if legacy_counter or self._sender.ready:

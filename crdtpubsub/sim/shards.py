@@ -46,7 +46,7 @@ def sharded_state(process: Process) -> ShardedState | None:
 def _stale_table(publisher: Process, owner: Process) -> bool:
     """Return whether the publisher refers to an answer table that the owner has dropped.
 
-    The owner then discards the next confirmed publication as a possible duplicate (seed 1030).
+    The owner then discards the next confirmed publication as a possible duplicate.
     """
     used = publisher.engine.legacy.sender._owners.get(owner.node)  # noqa: SLF001  (the oracle)
     kept = owner.engine.legacy.receiver._tables.get(publisher.node)  # noqa: SLF001

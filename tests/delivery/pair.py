@@ -37,6 +37,7 @@ class Publisher:
             me=ME,
             counters=Counter(),
             legacy=SimpleNamespace(serves=lambda _: False),
+            queries=SimpleNamespace(),
             knows=lambda *_: True,
             is_visible=lambda node_id: self.peers[node_id].visible,
             cluster=SimpleNamespace(peers={}),
@@ -62,7 +63,7 @@ class Publisher:
         envelope = envelope_of(msg.MESSAGE, "s", "c", max_age_ms=max_age_ms)
         (entry,) = entries_of(sender.encoder, [(envelope, x, {}, 0, 0) for x in payloads], self.now)
         for peer in to:
-            if not sender.publish(peer.id, entry, self.waits):
+            if not sender.backpressure.publish(peer.id, entry, self.waits):
                 peer.refused += numbers
                 sender.flag_gap(peer.id)
         return numbers

@@ -21,12 +21,12 @@ def wait_for_room(publisher: Publisher, reader: Peer) -> None:
     sender = publisher.sender
     while publisher.waits:
         queue = publisher.waits.pop(0)
-        while sender.room_at(queue) is not None:
+        while sender.backpressure.room_at(queue) is not None:
             publisher.drain()
             if publisher.peers[queue] is not reader:
                 publisher.now += sender.config.publish_stall_s
                 reader.exchange()
-                sender.stall(queue)
+                sender.backpressure.stall(queue)
             elif not reader.linked:
                 reader.link()
             else:
@@ -130,7 +130,7 @@ def test_queue_exceeds_its_limit_by_one_message_at_most(size: int) -> None:
             publisher.publish(peer, size=size)
         assert outbox.queued_bytes <= config.outbox_bytes_max + size + 100
         publisher.now += 1
-        publisher.sender.stall(peer.id)
+        publisher.sender.backpressure.stall(peer.id)
         publisher.drain()
         peer.receive(peer.frames.popleft())
         peer.acknowledge()

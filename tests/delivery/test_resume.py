@@ -41,7 +41,7 @@ def run_history(seed: int, *, lossy: bool) -> None:
             sender.give_up(peer.id)
 
     def stall() -> None:
-        sender.stall(peer.id)
+        sender.backpressure.stall(peer.id)
         if lossy and peer.linked and rng.random() < 0.5:
             sender.links[peer.endpoint].outbox.shed(rng.choice((1, 1000, 1 << 30)))
 
@@ -187,7 +187,7 @@ def test_idle_queues_yield_their_memory_to_a_live_peer(stalled: bool, shared: bo
     for peer in idle:
         if stalled:
             publisher.now += 1
-            publisher.sender.stall(peer.id)
+            publisher.sender.backpressure.stall(peer.id)
         else:
             peer.unlink()
     for to in [idle] * 150 if shared else [[peer] for peer in idle] * 30:

@@ -231,7 +231,7 @@ async def test_publication_that_waits_for_room_was_queued() -> None:
         await client.join("room")
         await node.wait_for("room", timeout=WAIT_S)
         line = core_of(node).sender.links[other.endpoint]
-        room_at = core_of(node).sender.room_at
+        room_at = core_of(node).sender.backpressure.room_at
         sent = 0
 
         async def attempt(cancelling: Cancelling) -> None:

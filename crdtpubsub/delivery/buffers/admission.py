@@ -14,7 +14,8 @@ from typing import Final
 
 from crdtpubsub.delivery.buffers.entry import QueueEntry
 from crdtpubsub.delivery.buffers.outbox import GAP_ENTRY
-from crdtpubsub.delivery.buffers.queues import Queues, Turn
+from crdtpubsub.delivery.buffers.queues import Turn
+from crdtpubsub.delivery.buffers.sender import Sender
 from crdtpubsub.delivery.driver import Driver
 from crdtpubsub.engine.effects import Report
 from crdtpubsub.engine.engine import Engine
@@ -33,11 +34,12 @@ _REPORTS: Final = {
 
 
 class Admission:
-    def __init__(self, engine: Engine, queues: Queues, driver: Driver) -> None:
+    def __init__(self, engine: Engine, queues: Sender, driver: Driver) -> None:
         self.on_held: Callable[[NodeId, QueueEntry], object] = lambda _node_id, _entry: None
         """Called when an entry moves from a line to the held messages of its node."""
         self._engine = engine
         self._queues = queues
+        self._backpressure = queues.backpressure
         self._lines = queues.lines
         self._driver = driver
 
@@ -57,8 +59,12 @@ class Admission:
         The other arguments are those of `Turn`.
         """
         queues = self._queues
-        if waits is None or queues.has_room(node_id, entry) or queues.is_stalled(node_id):
-            return queues.publish(node_id, entry, [] if waits is None else waits)
+        if (
+            waits is None
+            or self._backpressure.has_room(node_id, entry)
+            or self._backpressure.is_stalled(node_id)
+        ):
+            return self._backpressure.publish(node_id, entry, [] if waits is None else waits)
         now = queues.clock()
         deadline = min(deadline, now + queues.config.resume_s)
         turn = Turn(node_id, entry, now, deadline, members, group, on_refused)
@@ -82,8 +88,8 @@ class Admission:
         """Queue the messages whose turn has come."""
         queues = self._queues
         for node_id, line in [*self._lines.items()]:
-            while line and queues.has_room(node_id, line[0].entry, first=True):
-                queues.enqueue(node_id, line[0].entry, [])
+            while line and self._backpressure.has_room(node_id, line[0].entry, first=True):
+                self._backpressure.enqueue(node_id, line[0].entry, [])
                 if node_id in queues.held:
                     self.on_held(node_id, line[0].entry)
                 if line[0].gap_follows:
@@ -100,9 +106,9 @@ class Admission:
         for node_id, line in [*self._lines.items()]:
             if not line:  # the stall of another peer has made room
                 continue
-            silent_s = now - max(line[0].since, queues.progress_at(node_id))
+            silent_s = now - max(line[0].since, self._backpressure.progress_at(node_id))
             if stalled := silent_s >= queues.config.publish_stall_s:
-                queues.stall(node_id)
+                self._backpressure.stall(node_id)
                 self.advance()  # a stalled peer has another share of the budget
             for turn in [turn for turn in line if stalled or turn.deadline <= now]:
                 self.refuse(turn)

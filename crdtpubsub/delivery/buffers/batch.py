@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import groupby
+from operator import itemgetter
 from typing import Final
 
 from crdtpubsub.crdt.delta import Delta
-from crdtpubsub.delivery.buffers.entry import MESSAGES, Audience, QueueEntry
+from crdtpubsub.delivery.buffers.entry import MESSAGES, Audience, QueueEntry, Unrouted
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.batch import BATCH_PREFIX
 from crdtpubsub.wire.decode import ONE_RECORD, Decoder
@@ -63,6 +65,19 @@ class OpenBatch:
         self.closed = False
         self.entries: list[tuple[NodeId | None, QueueEntry]] | None = None
         """What is left to queue, last first, with its node; None for the replay log."""
+
+    def encode(
+        self, encoder: Encoder, count: int, since: float
+    ) -> list[tuple[NodeId | None, QueueEntry]]:
+        """Return the value for `entries`: the first `count` items, and those for the replay log."""
+        entries: list[tuple[NodeId | None, QueueEntry]] = []
+        for nodes, rows in self.by_link(count):
+            for entry in entries_of(encoder, rows, since) if nodes else ():
+                entries += [(node_id, entry) for node_id in nodes]
+        for audience, items in groupby(self.logged, itemgetter(0)):
+            encoded = entries_of(encoder, [row for _, row in items], since)
+            entries += [(None, Unrouted(entry, audience)) for entry in encoded]
+        return entries[::-1]
 
     def by_link(self, count: int) -> Iterator[tuple[list[NodeId], list[Row]]]:
         """Split the first `count` items. Nodes that get the same messages share one record."""

@@ -1,47 +1,51 @@
-"""What waits to be sent, by link or by node, and when publishers must wait for room."""
+"""Where the messages for each node wait, from the call until that node has acknowledged them.
+
+The rule: the messages for one node are one sequence, and pass through these places in order:
+
+    newest   open batch   not encoded yet; shared by all nodes (`batch.py`)
+             line         the buffer is full, and the caller waits (`admission.py`)
+             held         the node has no link, or an earlier message is unrouted (`held.py`)
+             queued       in the outbox of the node's link, between gossip records (`outbox.py`)
+    oldest   in flight    sent, and kept by that outbox until the acknowledgement
+
+A message skips the places that it need not wait in. When a link breaks, its messages move back to
+the front of the held ones, and its gossip is dropped; `resume` moves them to the next link. Every
+method that reads or extends a sequence first calls `seal`, or the open batch would be overtaken.
+Messages for nodes that are not discovered yet are in the replay log (`replay.py`).
+"""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from itertools import chain, groupby
+from itertools import chain
 from math import inf
-from operator import itemgetter
 from typing import Final
 
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.delivery.buffers.batch import (
-    BATCH_BYTES_MAX,
-    RECORD_BYTES,
-    ROW_BYTES,
     OpenBatch,
-    Receivers,
-    batch_in,
     entries_of,
     entry_of,
-    headers_bytes,
 )
 from crdtpubsub.delivery.buffers.budget import Budget, SpareBudget
 from crdtpubsub.delivery.buffers.entry import (
-    GOSSIP,
     LEGACY,
-    MESSAGES,
-    Audience,
     QueueEntry,
     RemovalEntry,
     Unrouted,
     stand_in,
 )
 from crdtpubsub.delivery.buffers.held import Held
-from crdtpubsub.delivery.buffers.outbox import ACK_REQUEST_ENTRY, GAP_ENTRY, STAMP_EVERY_S, Outbox
+from crdtpubsub.delivery.buffers.link import LinkSender
+from crdtpubsub.delivery.buffers.old_wire import OldWire
+from crdtpubsub.delivery.buffers.outbox import ACK_REQUEST_ENTRY, GAP_ENTRY, Outbox
 from crdtpubsub.delivery.buffers.replay import ReplayLog
 from crdtpubsub.delivery.buffers.streams import SendCounters, Stream
 from crdtpubsub.delivery.driver import Waiter
 from crdtpubsub.engine.engine import Engine
-from crdtpubsub.engine.messaging.accounting import numbered
 from crdtpubsub.names import NodeId
-from crdtpubsub.support.dataclass import mutable_dataclass
 from crdtpubsub.wire.encode import Encoder
 from crdtpubsub.wire.header import pack_ends
 from crdtpubsub.wire.limits import U32_MAX
@@ -55,24 +59,6 @@ CREDIT_FLOOR_BYTES: Final = 1024 * 1024
 
 STREAM_MESSAGES_MIN: Final = 3
 """So many messages in one batch are a stream. After fewer, waiting for more would only delay."""
-
-REPLAY_LOG: Final = "replay log"
-"""Names the replay log among the queues that publishers wait for. The others are named by their
-node id, so that a wait goes on when a link breaks or comes up."""
-
-
-@mutable_dataclass
-class LinkSender:
-    """The outbox and the send state of one link."""
-
-    endpoint: str
-    outbox: Outbox
-    ends: bytes = b""  # `pack_ends`, for the node to which the outbox is bound
-    parked: bytes | None = None  # a frame the transport did not take yet
-    blocked: bool = False
-    progress_at: float = 0.0  # time of the peer's last acknowledgement, or of a resumption
-    stalled: bool = False  # a publisher timed out on this link; others no longer wait for it
-    awaited: bool = False  # a publisher found the outbox above its mark; until there is space
 
 
 class Turn(Waiter):
@@ -127,9 +113,10 @@ class Queues:
         self.appended = 0  # total of the publications that joined a batch without the lock
         self.streaming = False  # callers send faster than frames can leave; the driver resets this
         self._engine = engine
+        self._old_wire = OldWire(engine.legacy, encoder)
         self._ends_to = partial(pack_ends, cluster, engine.me)
-        self._bound: dict[NodeId, LinkSender] = {}  # the link of each node's outbox
-        self._link_of = self._bound.get
+        self.bound: dict[NodeId, LinkSender] = {}  # the link of each node's outbox
+        self.link_of = self.bound.get
 
     # ---------------------------------------------------------------- links
 
@@ -139,22 +126,8 @@ class Queues:
             # What is in flight returns to the queue when the link breaks, and must fit there.
             credit_bytes = max(self.outbox_bytes_max // 2, CREDIT_FLOOR_BYTES)
             limits = self.outbox_bytes_max, min(credit_bytes, self.credit_bytes_max)
-            outbox = Outbox(*limits, self.sent, self.budget, self._terms, self._age)
-            self.links[endpoint] = LinkSender(endpoint, outbox)
-
-    def _terms(self, node_id: NodeId) -> bytes | None:
-        terms = self._engine.legacy.sender.terms(node_id)
-        return None if terms is None else self.encoder.message(terms)
-
-    def _translate(self, node_id: NodeId, entry: QueueEntry) -> list[QueueEntry]:
-        batch = batch_in(entry)
-        assert batch is not None
-        entries: list[QueueEntry] = []
-        for record, limit_ms in self._engine.legacy.records(batch, node_id):
-            count, encoded = numbered(record), self.encoder.message(record)
-            kind = MESSAGES if count else GOSSIP
-            entries.append(QueueEntry(encoded, kind, entry.since, limit_ms, count, count))
-        return entries
+            outbox = Outbox(*limits, self.sent, self.budget, self._old_wire.terms, self._age)
+            self.links[endpoint] = LinkSender(endpoint, outbox, self.config, self.clock)
 
     def _age(self, node_id: NodeId, waited_ms: int, max_ms: int) -> bytes | None:
         if not self._engine.knows(node_id, KNOWS_AGE):
@@ -179,28 +152,24 @@ class Queues:
         if (link := self.links.get(endpoint)) is not None:
             self._unbind(link)
             link.outbox.clear()
-            link.parked, link.blocked = None, True
+            link.block()
 
     def block(self, endpoints: Iterable[str]) -> None:
-        """Draw no frames until `writable`: a parked one would not age, and never expire.
-
-        One that is parked already counts as lost in transit, so its messages are resent.
-        """
+        """Draw no frames until `writable`: a parked one would not age, and never expire."""
         for link in filter(None, map(self.links.get, endpoints)):
-            link.parked, link.blocked = None, True
+            link.block()
 
     def bind(self, endpoint: str, node_id: NodeId, *, resumes: bool) -> None:
         if (link := self.links.get(endpoint)) is None:
             return
         if link.outbox.node_id != node_id:
             self._unbind(link)
-            if (old := self._link_of(node_id)) is not None:
+            if (old := self.link_of(node_id)) is not None:
                 self._unbind(old)
         link.ends = self._ends_to(node_id)  # first, in case of an interrupt
         link.outbox.bind(node_id)
-        self._bound[node_id] = link
-        earlier = self._engine.legacy.serves(node_id)
-        link.outbox.translate = partial(self._translate, node_id) if earlier else None
+        self.bound[node_id] = link
+        link.outbox.translate = self._old_wire.translator(node_id)
         stream = link.outbox.stream
         stream.link = max(stream.link, link.outbox.link)
         stream.set_resumes(resumes)
@@ -216,18 +185,18 @@ class Queues:
 
     def reaches(self, node_id: NodeId) -> bool:
         """Return whether a node has an outbox, or messages are held for it."""
-        return node_id in self.held or node_id in self._bound
+        return node_id in self.held or node_id in self.bound
 
     def is_away(self, node_id: NodeId) -> bool:
         """Return whether messages are held for a node because it has no link."""
-        return node_id in self.held and node_id not in self._bound
+        return node_id in self.held and node_id not in self.bound
 
     def _unbind(self, link: LinkSender) -> None:
         """Hold the publications of an outbox if its node can resume; otherwise they are lost."""
         self.seal()
         outbox, stalled = link.outbox, link.stalled
         if (node_id := outbox.node_id) is not None:
-            self._bound.pop(node_id, None)
+            self.bound.pop(node_id, None)
             if node_id in self.held:
                 self.held[node_id].linked = False
             if outbox.stream.flags:
@@ -244,21 +213,21 @@ class Queues:
     def _held_for(self, node_id: NodeId) -> Held:
         if (held := self.held.get(node_id)) is None:
             held = self.held[node_id] = Held(self.sent.stream(node_id), self.sent, self.spare)
-            held.since, held.linked = self.clock(), node_id in self._bound
+            held.since, held.linked = self.clock(), node_id in self.bound
         held.stream.in_use = True
         return held
 
     def hold(self, node_id: NodeId, replay_since: float = inf) -> None:
         """See `effects.Hold`."""
         self.seal()
-        if (link := self._link_of(node_id)) is not None:
+        if (link := self.link_of(node_id)) is not None:
             self._unbind(link)
         held, peer = self._held_for(node_id), self._engine.cluster.peers.get(node_id)
         if replay_since < inf and peer is not None:
             lost, entries = self.replay.replay(node_id, peer.info.scopes, replay_since)
             self.sent.skip(held.stream, lost)
             held.extend(entries)
-            self._trim()
+            self.trim()
 
     def resume(self, node_id: NodeId) -> None:
         """Move the held messages to the node's outbox, as far as they are routed.
@@ -267,7 +236,7 @@ class Queues:
         moves again.
         """
         self.seal()
-        if (link := self._link_of(node_id)) is None:
+        if (link := self.link_of(node_id)) is None:
             return
         outbox, held = link.outbox, self.held.get(node_id)
         if held is not None and held.linked and outbox.stream.gap_due and outbox.stream.flags:
@@ -280,12 +249,12 @@ class Queues:
             if not held.entries:
                 del self.held[node_id]
             if sum([len(x.record) for x in entries]) > 2 * self.config.outbox_high_water_bytes:
-                self._stall(link)
+                link.stall(self.spare)
             link.progress_at = self.clock()
             outbox.extend(entries)
             if entries and self.sent.backlogs:
                 outbox.add(ACK_REQUEST_ENTRY)
-            link.awaited = self._room_bytes(link) < 0
+            link.awaited = link.room_bytes() < 0
             self.to_drain.add(link.endpoint)
         self._queue_responses(outbox.stream)
 
@@ -297,7 +266,7 @@ class Queues:
     def give_up(self, node_id: NodeId, *, harmless: bool = False, left: bool = False) -> None:
         """Drop the unacknowledged publications for a node, and count them as lost."""
         self.seal()
-        if (link := self._link_of(node_id)) is not None:
+        if (link := self.link_of(node_id)) is not None:
             self._unbind(link)
         if (held := self.held.pop(node_id, None)) is not None:
             held.shrink(0, self.clock(), harmless=harmless, left=left)
@@ -321,13 +290,13 @@ class Queues:
         self.seal()
         if (held := self.held.get(node_id)) is not None and held.entries:
             held.add(GAP_ENTRY)
-        elif (link := self._link_of(node_id)) is None:
+        elif (link := self.link_of(node_id)) is None:
             self.sent.stream(node_id).gap_due = True
         elif link.outbox.stream.flags:
             link.outbox.add(GAP_ENTRY)
             self.to_drain.add(link.endpoint)
 
-    def _trim(self) -> None:
+    def trim(self) -> None:
         """Keep the total within the budget, at the expense of the longest idle queues."""
         spare = self.spare
         while spare.excess_bytes > 0 and (queues := [h for h in self.held.values() if h.bytes]):
@@ -397,53 +366,14 @@ class Queues:
         return entry_of(self.encoder, row, self.clock(), after)
 
     def queued_bytes(self, node_id: NodeId) -> int:
-        link, held = self._link_of(node_id), self.held.get(node_id)
+        link, held = self.link_of(node_id), self.held.get(node_id)
         return (0 if link is None else link.outbox.queued_bytes) + (held.bytes if held else 0)
-
-    def has_room(self, node_id: NodeId, entry: QueueEntry, *, first: bool = False) -> bool:
-        """Return whether a node's buffer takes an entry now. `first`: it leads the node's line."""
-        self.seal()
-        if not first and node_id in self.lines:
-            return False
-        if node_id in self.held:
-            has_room = self.queued_bytes(node_id) <= self.outbox_bytes_max
-            return has_room or not self._engine.is_visible(node_id)
-        if (link := self._link_of(node_id)) is None:
-            return False
-        below_mark = self._room_bytes(link) >= 0
-        if link.stalled and not link.outbox.stream.flags and not below_mark:
-            return False
-        # Backpressure comes before refusal. A long record can exceed the queue's share of the
-        # budget at once, and other queues can shrink that share, before a publisher has waited.
-        return link.outbox.fits(entry, overdraw=not link.awaited or below_mark)
-
-    def publish(self, node_id: NodeId, entry: QueueEntry, full: list[str | Turn]) -> bool:
-        """Queue or hold an entry; count a refusal, and return False, if there is no room."""
-        if self.has_room(node_id, entry):
-            self.enqueue(node_id, entry, full)
-            return True
-        link = self._link_of(node_id)
-        if link is not None and not link.outbox.fits(entry, overdraw=False):
-            link.outbox.count_refusal(entry)
-        elif self.reaches(node_id):
-            self.sent.dropped_publications += entry.publications
-        return False
-
-    def enqueue(self, node_id: NodeId, entry: QueueEntry, full: list[str | Turn]) -> None:
-        """Queue or hold an entry that has room; add its queue to `full` if callers should wait."""
-        self.add_unlimited(node_id, entry)
-        if self.spare.bytes:
-            self._trim()
-        if self.room_at(node_id) is not None:
-            full.append(node_id)
-            if (link := self._link_of(node_id)) is not None:
-                link.awaited = True
 
     def add_unlimited(self, node_id: NodeId, entry: QueueEntry) -> None:
         """Queue or hold a publication, even if the node's queue is full."""
         if (held := self.held.get(node_id)) is not None:
             self._add_held(held, entry)
-        elif (link := self._link_of(node_id)) is None:
+        elif (link := self.link_of(node_id)) is None:
             if isinstance(entry, RemovalEntry):
                 self.sent.stream(node_id).removals.append(entry)
             else:
@@ -459,12 +389,6 @@ class Queues:
         if held.bytes > self.outbox_bytes_max and not self._engine.is_visible(held.stream.node_id):
             held.shrink(max(self.outbox_bytes_max, len(entry.record)), self.clock())
 
-    def keep_for_replay(self, entry: Unrouted, full: list[str | Turn]) -> None:
-        self.seal()
-        self.replay.add(entry)
-        if self.room_at(REPLAY_LOG) is not None:
-            full.append(REPLAY_LOG)
-
     def lose_replay(self, node_id: NodeId, forgotten: int) -> None:
         """See `effects.Unfound`."""
         self.seal()
@@ -479,71 +403,6 @@ class Queues:
                 self.sent.skip(self.sent.stream(owner), entries)
             self.replay.clear()
 
-    def gather(self, receivers: Receivers, row: Row, audience: Audience | None = None) -> bool:
-        """Add a message to the open batch. Return False if it is too long, or a queue is full.
-
-        A batch stays small enough to exceed no high-water mark. Any other
-        write to an outbox seals it first, which preserves the order.
-        """
-        envelope, payload, headers, _, _ = row
-        size_bytes = ROW_BYTES + len(envelope.packed) + len(payload)
-        if headers:
-            size_bytes += headers_bytes(headers)
-        now = self.clock() if envelope.max_age_ms else 0.0
-        batch = self.open
-        if (
-            batch is None
-            or batch.closed
-            or size_bytes > batch.room_bytes
-            or (now and 0 < batch.since < now - STAMP_EVERY_S)
-        ):
-            self.seal()
-            batch = OpenBatch(self._batch_bytes_max)
-        if receivers not in batch.admitted and not self._admit(batch, receivers, size_bytes):
-            return False
-        if audience is not None:
-            if not batch.logged and self.room_at(REPLAY_LOG) is not None:
-                return False
-            batch.logged += (
-                (audience, row),
-            )  # no calls from here on: an interrupt adds all or nothing
-        self.open = batch
-        batch.since = batch.since or now
-        batch.room_bytes -= size_bytes
-        batch.counted += 1
-        batch.items += ((receivers, row),)
-        return True
-
-    @property
-    def _batch_bytes_max(self) -> int:
-        """A full queue drops whole batches, so each is only a small part of one."""
-        return min(max(self.outbox_bytes_max // 8, self.config.frame_bytes), BATCH_BYTES_MAX)
-
-    def _admit(self, batch: OpenBatch, receivers: Receivers, size_bytes: int) -> bool:
-        """Open a batch to these receivers, if they have room for a message."""
-        frame_bytes = buffer_bytes = batch.room_bytes + batch.spare_bytes
-        for node_id in receivers - batch.nodes:
-            if node_id in self.lines or not self.reaches(node_id):
-                return False
-            if (held := self.held.get(node_id)) is not None:
-                room_bytes = self._held_room_bytes(held)
-            else:
-                link = self._bound[node_id]
-                room_bytes = self._room_bytes(link, refusing=True)
-                frame_bytes = min(
-                    frame_bytes, link.outbox.batch_bytes(self.config.frame_bytes) - RECORD_BYTES
-                )
-            buffer_bytes = min(buffer_bytes, room_bytes - RECORD_BYTES)
-        if batch.admitted and (not receivers or not receivers.isdisjoint(batch.nodes)):
-            frame_bytes = 0
-        room_bytes = min(batch.room_bytes + frame_bytes, buffer_bytes)
-        if size_bytes > room_bytes:
-            return False
-        batch.room_bytes, batch.spare_bytes = room_bytes, buffer_bytes - room_bytes
-        batch.nodes |= receivers
-        batch.admitted[receivers] = None
-        return True
-
     def seal(self) -> None:
         """Encode the open batch, and queue one record on each of its links.
 
@@ -554,7 +413,9 @@ class Queues:
         batch.closed = True  # first: see `OpenBatch`
         if batch.entries is None:
             count = len(batch.items)
-            batch.entries = self._encode(batch, count)  # no calls until the items are gone
+            batch.entries = batch.encode(
+                self.encoder, count, batch.since or self.clock()
+            )  # no calls until the items are gone
             self.appended += count - batch.counted
             self.streaming |= count >= STREAM_MESSAGES_MIN
             batch.counted = 0
@@ -568,98 +429,14 @@ class Queues:
             del batch.entries[-1]
         self.open = None
         if self.spare.bytes:
-            self._trim()
+            self.trim()
 
-    def _encode(self, batch: OpenBatch, count: int) -> list[tuple[NodeId | None, QueueEntry]]:
-        since = batch.since or self.clock()
-        entries: list[tuple[NodeId | None, QueueEntry]] = []
-        for nodes, rows in batch.by_link(count):
-            for entry in entries_of(self.encoder, rows, since) if nodes else ():
-                entries += [(node_id, entry) for node_id in nodes]
-        for audience, items in groupby(batch.logged, itemgetter(0)):
-            encoded = entries_of(self.encoder, [row for _, row in items], since)
-            entries += [(None, Unrouted(entry, audience)) for entry in encoded]
-        return entries[::-1]
-
-    # ---------------------------------------------------------------- backpressure
-
-    def room_at(self, queue: str) -> float | None:
-        """Return when a full queue last made progress, or None if publishers need not wait."""
-        if queue == REPLAY_LOG:
-            full = self.replay.full and not self.replay.stalled
-            full = full and bool(self._engine.cluster.discovery.awaited())
-        elif (held := self.held.get(NodeId(queue))) is not None:
-            full = not held.stalled and self._held_room_bytes(held) < 0
-        else:
-            link = self._link_of(NodeId(queue))
-            return link.progress_at if link is not None and self._room_bytes(link) < 0 else None
-        return 0.0 if full else None
-
-    def _room_bytes(self, link: LinkSender, *, refusing: bool = False) -> float:
-        """Return what an outbox takes before publishers wait or, with `refusing`, are refused.
-
-        A stalled link makes them wait only if it moves again, and would overflow otherwise.
-        """
-        outbox = link.outbox
-        room_bytes = outbox.mark_bytes(self.config.outbox_high_water_bytes) - outbox.queued_bytes
-        if not link.stalled or room_bytes >= 0 or not outbox.stream.flags:
-            return room_bytes
-        if self.clock() - link.progress_at < self.config.publish_stall_s:
-            return outbox.bytes_max // 2 - outbox.queued_bytes
-        return outbox.bytes_max - outbox.queued_bytes if refusing else inf
-
-    def _held_room_bytes(self, held: Held) -> float:
+    def held_room_bytes(self, held: Held) -> float:
         """Return what may be held before publishers wait or are refused: no limit if hidden."""
         if not self._engine.is_visible(held.stream.node_id):
             return inf
         limit = self.outbox_bytes_max if held.stalled else self.config.outbox_high_water_bytes
         return limit - self.queued_bytes(held.stream.node_id)
-
-    def is_slow(self, node_id: NodeId) -> bool:
-        link, high_water_bytes = self._link_of(node_id), self.config.outbox_high_water_bytes
-        return link is None or link.outbox.queued_bytes > link.outbox.mark_bytes(high_water_bytes)
-
-    def is_stalled(self, node_id: NodeId) -> bool:
-        """Return whether waiting for room is pointless: a caller has waited, and nothing moves."""
-        if (held := self.held.get(node_id)) is not None:
-            return held.stalled
-        if (link := self._link_of(node_id)) is None:
-            return True
-        return link.stalled and self.clock() - link.progress_at >= self.config.publish_stall_s
-
-    def progress_at(self, node_id: NodeId) -> float:
-        """Return when a node last accepted something; infinite if it owes nothing."""
-        link, held = self._link_of(node_id), self.held.get(node_id)
-        if held is not None:
-            return held.since if link is None else max(held.since, link.progress_at)
-        if link is None:
-            return -inf
-        return link.progress_at if link.outbox.has_messages or link.outbox.queued_bytes else inf
-
-    def stall(self, queue: str) -> None:
-        """Stop publishers from waiting for this queue until it drains.
-
-        Links that have been silent for as long stall too, so that they share one wait.
-        """
-        self._engine.counters["stalled"] += 1
-        if queue == REPLAY_LOG:
-            self.replay.stalled = True
-        elif (held := self.held.get(NodeId(queue))) is not None:
-            held.stalled = True
-        elif (link := self._link_of(NodeId(queue))) is not None:
-            self._stall(link)
-            silent_at = self.clock() - self.config.publish_stall_s
-            for other in self.links.values():
-                outbox = other.outbox
-                busy_at = outbox.busy_since if outbox.stream.flags else inf
-                if max(busy_at, other.progress_at) <= silent_at and not other.stalled:
-                    self._stall(other)
-            self._trim()
-
-    def _stall(self, link: LinkSender) -> None:
-        link.stalled = True
-        if link.outbox.stream.flags:
-            link.outbox.charge_to(self.spare)
 
     # ---------------------------------------------------------------- greetings, and the state
 
@@ -702,7 +479,7 @@ class Queues:
     def entries_for(self, node_id: NodeId, *, newest_first: bool = False) -> Iterator[QueueEntry]:
         """Return the unacknowledged entries for one node, in the order of their sending."""
         self.seal()
-        link, held = self._link_of(node_id), self.held.get(node_id)
+        link, held = self.link_of(node_id), self.held.get(node_id)
         line = [turn.entry for turn in self.lines.get(node_id, ())]
         waiting = self.sent.stream(node_id).removals, () if held is None else held.entries, line
         if newest_first:

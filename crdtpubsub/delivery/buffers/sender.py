@@ -1,4 +1,9 @@
-"""How the frames of the queues get to the transport. Shared by both drivers."""
+"""How a message gets into a frame, and a frame to the transport. Shared by both drivers.
+
+The rule: a shortcut never overtakes. A caller's thread sends a message itself only if nothing waits
+for its receivers, and the I/O thread sleeps. Otherwise the message joins the open batch, which the
+I/O thread encodes once and sends.
+"""
 
 from __future__ import annotations
 
@@ -7,9 +12,21 @@ from contextlib import AbstractContextManager
 from math import inf
 from typing import Final, Protocol
 
-from crdtpubsub.delivery.buffers.batch import Receivers, entries_of, entry_of
+from crdtpubsub.delivery.buffers.backpressure import REPLAY_LOG, Backpressure
+from crdtpubsub.delivery.buffers.batch import (
+    BATCH_BYTES_MAX,
+    RECORD_BYTES,
+    ROW_BYTES,
+    OpenBatch,
+    Receivers,
+    entries_of,
+    entry_of,
+    headers_bytes,
+)
 from crdtpubsub.delivery.buffers.entry import Audience, Unrouted
-from crdtpubsub.delivery.buffers.queues import STREAM_MESSAGES_MIN, LinkSender, Queues
+from crdtpubsub.delivery.buffers.link import LinkSender
+from crdtpubsub.delivery.buffers.outbox import STAMP_EVERY_S
+from crdtpubsub.delivery.buffers.queues import STREAM_MESSAGES_MIN, Queues
 from crdtpubsub.delivery.buffers.streams import SendCounters
 from crdtpubsub.engine.effects import Report
 from crdtpubsub.engine.engine import Engine
@@ -64,6 +81,7 @@ class Sender(Queues):
     ) -> None:
         super().__init__(engine, cluster, encoder, clock, sent)
         engine.queries.has_backlog = self.has_backlog
+        self.backpressure = Backpressure(engine, self)
         self.lock = lock
         self.direct: Callable[[], FrameSink | None] = lambda: None
         """Set by the driver: return the transport if the calling thread should send frames."""
@@ -124,8 +142,75 @@ class Sender(Queues):
         ]
 
     def has_backlog(self, node_id: NodeId) -> bool:
-        link = self._link_of(node_id)
+        link = self.link_of(node_id)
         return link is not None and link.outbox.backlog_s(self.clock()) > BACKLOG_S
+
+    # ---------------------------------------------------------------- the open batch
+
+    def gather(self, receivers: Receivers, row: Row, audience: Audience | None = None) -> bool:
+        """Add a message to the open batch. Return False if it is too long, or a queue is full.
+
+        A batch stays small enough to exceed no high-water mark. Any other
+        write to an outbox seals it first, which preserves the order.
+        """
+        envelope, payload, headers, _, _ = row
+        size_bytes = ROW_BYTES + len(envelope.packed) + len(payload)
+        if headers:
+            size_bytes += headers_bytes(headers)
+        now = self.clock() if envelope.max_age_ms else 0.0
+        batch = self.open
+        if (
+            batch is None
+            or batch.closed
+            or size_bytes > batch.room_bytes
+            or (now and 0 < batch.since < now - STAMP_EVERY_S)
+        ):
+            self.seal()
+            batch = OpenBatch(self._batch_bytes_max)
+        if receivers not in batch.admitted and not self._admit(batch, receivers, size_bytes):
+            return False
+        if audience is not None:
+            if not batch.logged and self.backpressure.room_at(REPLAY_LOG) is not None:
+                return False
+            batch.logged += (
+                (audience, row),
+            )  # no calls from here on: an interrupt adds all or nothing
+        self.open = batch
+        batch.since = batch.since or now
+        batch.room_bytes -= size_bytes
+        batch.counted += 1
+        batch.items += ((receivers, row),)
+        return True
+
+    @property
+    def _batch_bytes_max(self) -> int:
+        """A full queue drops whole batches, so each is only a small part of one."""
+        return min(max(self.outbox_bytes_max // 8, self.config.frame_bytes), BATCH_BYTES_MAX)
+
+    def _admit(self, batch: OpenBatch, receivers: Receivers, size_bytes: int) -> bool:
+        """Open a batch to these receivers, if they have room for a message."""
+        frame_bytes = buffer_bytes = batch.room_bytes + batch.spare_bytes
+        for node_id in receivers - batch.nodes:
+            if node_id in self.lines or not self.reaches(node_id):
+                return False
+            if (held := self.held.get(node_id)) is not None:
+                room_bytes = self.held_room_bytes(held)
+            else:
+                link = self.bound[node_id]
+                room_bytes = link.room_bytes(refusing=True)
+                frame_bytes = min(
+                    frame_bytes, link.outbox.batch_bytes(self.config.frame_bytes) - RECORD_BYTES
+                )
+            buffer_bytes = min(buffer_bytes, room_bytes - RECORD_BYTES)
+        if batch.admitted and (not receivers or not receivers.isdisjoint(batch.nodes)):
+            frame_bytes = 0
+        room_bytes = min(batch.room_bytes + frame_bytes, buffer_bytes)
+        if size_bytes > room_bytes:
+            return False
+        batch.room_bytes, batch.spare_bytes = room_bytes, buffer_bytes - room_bytes
+        batch.nodes |= receivers
+        batch.admitted[receivers] = None
+        return True
 
     # ---------------------------------------------------------------- direct sends
     # Waking the I/O thread takes longer than sending a frame, so callers send occasional frames
@@ -164,7 +249,7 @@ class Sender(Queues):
             return None
         links = []
         for to in sorted(receivers):
-            if to in self.lines or to in self.held or (link := self._bound.get(to)) is None:
+            if to in self.lines or to in self.held or (link := self.bound.get(to)) is None:
                 return None
             if link.blocked or link.stalled or link.parked or not link.outbox.idle:
                 return None
@@ -200,7 +285,8 @@ class Sender(Queues):
                 done = link is None or link.blocked or self._drain_link(transport, endpoint, link)
             except Exception as error:  # noqa: BLE001 - one failing link must not stop the others
                 assert link is not None
-                link.parked, link.blocked, done = None, True, True
+                link.block()
+                done = True
                 on_error(endpoint, error)
             if done:
                 self.to_drain.discard(endpoint)
@@ -208,17 +294,10 @@ class Sender(Queues):
                     if link is not None and not link.blocked:
                         if link.outbox:  # refilled since the last check
                             self.to_drain.add(endpoint)
-                        elif self._has_caught_up(link):
+                        elif link.has_caught_up():
                             caught_up.append(endpoint)
         self.streaming |= self.sent.publications - before >= STREAM_MESSAGES_MIN  # long ones
         return caught_up
-
-    def _has_caught_up(self, link: LinkSender) -> bool:
-        drained = link.outbox.lagging and not link.outbox.queued_bytes
-        has_room = link.awaited and self._room_bytes(link) >= 0
-        link.outbox.lagging &= not drained
-        link.awaited &= not has_room
-        return drained or has_room
 
     def put_last(self, record: bytes) -> None:
         """Queue `record` ahead of the backlog, on every link that still has one."""

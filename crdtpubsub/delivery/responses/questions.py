@@ -191,7 +191,7 @@ class Questions:
         self._engine.set_alarm(max(self._check_at, self._scan_at))
 
     def _expire(self, now: float, check_at: float) -> None:
-        legacy_due = self._engine.legacy.sender.next_deadline() <= now  # it knows what is unsent
+        legacy_due = self._engine.legacy.next_deadline() <= now  # it knows what is unsent
         for question in [x for x in self.open.values() if x.deadline <= now]:
             if not (question.legacy and legacy_due):
                 self.give_up(question)

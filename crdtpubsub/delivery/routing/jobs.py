@@ -92,7 +92,7 @@ class Jobs:
                     batch is not None
                     and owner in batch.nodes
                     and owner not in batch.healthy
-                    and not (router.round_robin.grade(owner) or sender.is_slow(owner))
+                    and not (router.round_robin.grade(owner) or sender.backpressure.is_slow(owner))
                 ):
                     batch.healthy.add(owner)
                 if not took:
@@ -124,7 +124,7 @@ class Jobs:
             return False
         if owner == self._engine.me:
             return not self._driver.has_room(client, self._size_bytes)
-        return self._sender.is_slow(owner)
+        return self._sender.backpressure.is_slow(owner)
 
     def candidates(self, row: Row, group: str) -> Iterator[GroupMember]:
         """Yield the members of a group that could take a queued message, the best first."""

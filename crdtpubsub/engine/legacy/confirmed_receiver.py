@@ -117,7 +117,8 @@ class ConfirmedReceiver:
     # ---------------------------------------------------------------- answers
 
     def tick(self) -> None:
-        due, self.due = self.due, {}
+        due = [*self.due]
+        self.due.clear()
         for sender in due:
             if (table := self._tables.get(sender)) is not None:
                 self._send_answers(sender, table)

@@ -1,4 +1,4 @@
-"""Translates between batches and the records of earlier releases."""
+"""`Legacy`, the seam of this package: it translates between batches and the older records."""
 
 from __future__ import annotations
 
@@ -22,9 +22,19 @@ LegacyRecord = Content | msg.Terms | msg.Answers
 class Legacy:
     def __init__(self, cluster: Cluster, handshake: Handshake, arrivals: Arrivals) -> None:
         config = cluster.config
-        self.sender = ConfirmedSender(cluster, config.outbox_bytes_max, config.outboxes_bytes_max)
         self.serves = handshake.is_of_earlier_release
+        self.sender = ConfirmedSender(cluster, config.outbox_bytes_max, config.outboxes_bytes_max)
         self.receiver = ConfirmedReceiver(cluster, cluster.rng, self.serves)
+        self.watchers = self.sender, self.receiver
+        # The calls of the other parts. They use neither `sender` nor `receiver` themselves.
+        self.terms = self.sender.terms
+        self.next_deadline = self.sender.next_deadline
+        self.tick = self.sender.tick
+        self.recover = self.sender.recover
+        self.begin_frame = self.receiver.frame
+        self.answered = self.receiver.answered
+        self.answers_due = self.receiver.due
+        self.send_answers = self.receiver.tick
         self._cluster = cluster
         self._handshake = handshake
         self._arrivals = arrivals

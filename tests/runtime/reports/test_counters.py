@@ -34,7 +34,7 @@ async def test_dropped_counters_stay_when_a_peer_has_left() -> None:
                 core.sender.put_urgent(there.endpoint, b"x")
             for _ in range(70):
                 core.sender.put_gossip(there.endpoint, bytes(1 << 20))
-                core.sender.publish(there.id, core.sender.entry(row), [])
+                core.sender.backpressure.publish(there.id, core.sender.entry(row), [])
             before = core.snapshot()
         dropped = ("dropped_urgent", "dropped_gossip", "dropped_publications")
         assert all(before[counter] for counter in dropped)

@@ -52,7 +52,7 @@ def is_cold_start(discovery):
 
 def overtake_unrouted(patch, applies):
     def add_unlimited(plain, self, node_id, entry):
-        held, link = self.held.get(node_id), self._link_of(node_id)
+        held, link = self.held.get(node_id), self.link_of(node_id)
         waits = held and link and held.unrouted and not isinstance(entry, Unrouted)
         if waits and applies(self._engine, held.unrouted[0].audience.scope):
             link.outbox.add(entry)

@@ -1,0 +1,140 @@
+"""Decides whether a node's buffer takes a message, and whether its publisher should wait.
+
+The rule: publishers wait before a message is refused, but never for a peer that has stopped.
+
+    above the high-water mark          the message is queued, and its publisher waits
+    no progress for `publish_stall_s`  the peer is *stalled*: publishers stop waiting for it
+    above `outbox_bytes_max`           the message waits in line, or is refused if the peer stalled
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Final
+
+from crdtpubsub.delivery.buffers.entry import (
+    QueueEntry,
+    Unrouted,
+)
+from crdtpubsub.delivery.buffers.queues import Queues, Turn
+from crdtpubsub.engine.engine import Engine
+from crdtpubsub.names import NodeId
+
+REPLAY_LOG: Final = "replay log"
+"""Names the replay log among the queues that publishers wait for. The others are named by their
+node id, so that a wait goes on when a link breaks or comes up."""
+
+
+class Backpressure:
+    """All methods require the lock, except `room_at`."""
+
+    def __init__(self, engine: Engine, queues: Queues) -> None:
+        self._engine = engine
+        self._config = engine.config
+        self._queues = queues
+
+    def has_room(self, node_id: NodeId, entry: QueueEntry, *, first: bool = False) -> bool:
+        """Return whether a node's buffer takes an entry now. `first`: it leads the node's line."""
+        queues = self._queues
+        queues.seal()
+        if not first and node_id in queues.lines:
+            return False
+        if node_id in queues.held:
+            has_room = queues.queued_bytes(node_id) <= queues.outbox_bytes_max
+            return has_room or not self._engine.is_visible(node_id)
+        if (link := queues.link_of(node_id)) is None:
+            return False
+        below_mark = link.room_bytes() >= 0
+        if link.stalled and not link.outbox.stream.flags and not below_mark:
+            return False
+        # Backpressure comes before refusal. A long record can exceed the queue's share of the
+        # budget at once, and other queues can shrink that share, before a publisher has waited.
+        return link.outbox.fits(entry, overdraw=not link.awaited or below_mark)
+
+    def publish(self, node_id: NodeId, entry: QueueEntry, full: list[str | Turn]) -> bool:
+        """Queue or hold an entry; count a refusal, and return False, if there is no room."""
+        queues = self._queues
+        if self.has_room(node_id, entry):
+            self.enqueue(node_id, entry, full)
+            return True
+        link = queues.link_of(node_id)
+        if link is not None and not link.outbox.fits(entry, overdraw=False):
+            link.outbox.count_refusal(entry)
+        elif queues.reaches(node_id):
+            queues.sent.dropped_publications += entry.publications
+        return False
+
+    def enqueue(self, node_id: NodeId, entry: QueueEntry, full: list[str | Turn]) -> None:
+        """Queue or hold an entry that has room; add its queue to `full` if callers should wait."""
+        queues = self._queues
+        queues.add_unlimited(node_id, entry)
+        if queues.spare.bytes:
+            queues.trim()
+        if self.room_at(node_id) is not None:
+            full.append(node_id)
+            if (link := queues.link_of(node_id)) is not None:
+                link.awaited = True
+
+    def keep_for_replay(self, entry: Unrouted, full: list[str | Turn]) -> None:
+        queues = self._queues
+        queues.seal()
+        queues.replay.add(entry)
+        if self.room_at(REPLAY_LOG) is not None:
+            full.append(REPLAY_LOG)
+
+    def room_at(self, queue: str) -> float | None:
+        """Return when a full queue last made progress, or None if publishers need not wait."""
+        queues = self._queues
+        if queue == REPLAY_LOG:
+            full = queues.replay.full and not queues.replay.stalled
+            full = full and bool(self._engine.cluster.discovery.awaited())
+        elif (held := queues.held.get(NodeId(queue))) is not None:
+            full = not held.stalled and queues.held_room_bytes(held) < 0
+        else:
+            link = queues.link_of(NodeId(queue))
+            return link.progress_at if link is not None and link.room_bytes() < 0 else None
+        return 0.0 if full else None
+
+    def is_slow(self, node_id: NodeId) -> bool:
+        link, high_water_bytes = self._queues.link_of(node_id), self._config.outbox_high_water_bytes
+        return link is None or link.outbox.queued_bytes > link.outbox.mark_bytes(high_water_bytes)
+
+    def is_stalled(self, node_id: NodeId) -> bool:
+        """Return whether waiting for room is pointless: a caller has waited, and nothing moves."""
+        queues = self._queues
+        if (held := queues.held.get(node_id)) is not None:
+            return held.stalled
+        if (link := queues.link_of(node_id)) is None:
+            return True
+        return link.stalled and queues.clock() - link.progress_at >= self._config.publish_stall_s
+
+    def progress_at(self, node_id: NodeId) -> float:
+        """Return when a node last accepted something; infinite if it owes nothing."""
+        queues = self._queues
+        link, held = queues.link_of(node_id), queues.held.get(node_id)
+        if held is not None:
+            return held.since if link is None else max(held.since, link.progress_at)
+        if link is None:
+            return -inf
+        return link.progress_at if link.outbox.has_messages or link.outbox.queued_bytes else inf
+
+    def stall(self, queue: str) -> None:
+        """Stop publishers from waiting for this queue until it drains.
+
+        Links that have been silent for as long stall too, so that they share one wait.
+        """
+        queues = self._queues
+        self._engine.counters["stalled"] += 1
+        if queue == REPLAY_LOG:
+            queues.replay.stalled = True
+        elif (held := queues.held.get(NodeId(queue))) is not None:
+            held.stalled = True
+        elif (link := queues.link_of(NodeId(queue))) is not None:
+            link.stall(queues.spare)
+            silent_at = queues.clock() - self._config.publish_stall_s
+            for other in queues.links.values():
+                outbox = other.outbox
+                busy_at = outbox.busy_since if outbox.stream.flags else inf
+                if max(busy_at, other.progress_at) <= silent_at and not other.stalled:
+                    other.stall(queues.spare)
+            queues.trim()

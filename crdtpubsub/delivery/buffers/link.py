@@ -1,0 +1,57 @@
+"""The sending end of one link: its outbox, and whether the transport and the peer take more."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+
+from crdtpubsub.config import Config
+from crdtpubsub.delivery.buffers.budget import Budget
+from crdtpubsub.delivery.buffers.outbox import Outbox
+
+
+class LinkSender:
+    def __init__(
+        self, endpoint: str, outbox: Outbox, config: Config, clock: Callable[[], float]
+    ) -> None:
+        self.endpoint = endpoint
+        self.outbox = outbox
+        self.ends = b""  # `pack_ends`, for the node to which the outbox is bound
+        self.parked: bytes | None = None  # a frame that the transport has not taken yet
+        self.blocked = False  # until the transport reports that it takes frames again
+        self.progress_at = 0.0  # time of the peer's last acknowledgement, or of a resumption
+        self.stalled = False  # a publisher timed out on this link; others no longer wait for it
+        self.awaited = False  # a publisher found the outbox above its mark; until there is space
+        self._config = config
+        self._clock = clock
+
+    def block(self) -> None:
+        """Draw no more frames. A parked one counts as lost in transit, and is resent."""
+        self.parked, self.blocked = None, True
+
+    def stall(self, spare: Budget) -> None:
+        """Stop making publishers wait, and take only the memory that the other links leave."""
+        self.stalled = True
+        if self.outbox.stream.flags:
+            self.outbox.charge_to(spare)
+
+    def room_bytes(self, *, refusing: bool = False) -> float:
+        """Return what the outbox takes before publishers wait or, with `refusing`, are refused.
+
+        A stalled link makes them wait only if it moves again, and would overflow otherwise.
+        """
+        outbox, config = self.outbox, self._config
+        room_bytes = outbox.mark_bytes(config.outbox_high_water_bytes) - outbox.queued_bytes
+        if not self.stalled or room_bytes >= 0 or not outbox.stream.flags:
+            return room_bytes
+        if self._clock() - self.progress_at < config.publish_stall_s:
+            return outbox.bytes_max // 2 - outbox.queued_bytes
+        return outbox.bytes_max - outbox.queued_bytes if refusing else inf
+
+    def has_caught_up(self) -> bool:
+        """Return, once, that the link lags no more or has room for a publisher that waits."""
+        drained = self.outbox.lagging and not self.outbox.queued_bytes
+        has_room = self.awaited and self.room_bytes() >= 0
+        self.outbox.lagging &= not drained
+        self.awaited &= not has_room
+        return drained or has_room
