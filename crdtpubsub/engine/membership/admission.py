@@ -26,7 +26,7 @@ from crdtpubsub.wire.messages import (
 INCARNATION_JUMP_MAX = 2**20
 """The largest plausible jump of an incarnation: one increment a second for 12 days."""
 DENIALS_MAX = 2
-"""This many acks with a lower incarnation override the stored node info."""
+"""The number of consecutive acks with a lower incarnation that override the stored node info."""
 
 
 def verified(

@@ -27,7 +27,7 @@ STATS_COST: Final = 500
 
 
 class Allowance:
-    """The token bucket of one peer. Answers are charged afterwards, so one may overdraw it."""
+    """The token bucket of one peer. An answer is charged afterwards, and so may overdraw it."""
 
     __slots__ = ("_at", "_left")
 

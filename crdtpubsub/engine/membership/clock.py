@@ -19,14 +19,14 @@ from typing import Final
 PULSE_S: Final = 0.5
 """The longest interval between two ticks whose punctuality is measured."""
 LATE_S: Final = 0.1
-"""Such a tick that is later than this stops the clock, and is a sign of overload."""
+"""A measured tick that is later than this stops the clock, and is a sign of overload."""
 BACKLOG_S: Final = 2.0
 """Frames that arrived during a pause are read within this time after it."""
 SLOWDOWN_MAX: Final = 8
 RECOVERY_S: Final = 1.0
-"""The slowdown falls by one for each such interval without a sign of overload."""
+"""The slowdown falls by one each time that this interval passes without a sign of overload."""
 DELAYS_KEPT: Final = 4
-"""Operators see how late the latest of this many measured ticks were."""
+"""The number of recent measured ticks whose longest delay `delay_s` reports to operators."""
 
 
 class LocalClock:
@@ -36,12 +36,12 @@ class LocalClock:
         self.monotonic = monotonic  # of the current event; the engine sets it
         self.slowdown = 1
         self.halted = False  # see `brokered.py`
-        self.pulse_at = monotonic  # a tick is due then
+        self.pulse_at = monotonic  # when the next measured tick is due
         self._ticked_at = monotonic
         self._behind_s = 0.0  # monotonic minus local time, at the last tick
         self.stops_at = inf
         self.backlog_until = -inf  # monotonic: frames may have waited for a pause to end
-        self.paused_s = 0.0  # an upper bound of that wait
+        self.paused_s = 0.0  # an upper bound of the wait of those frames
         self._pause_taken_at = -inf
         self._overloads = 0  # signs since the last tick
         self._recovers_at = inf
@@ -117,7 +117,7 @@ class LocalClock:
         return stopped_s
 
     def expect_tick(self, local: float) -> None:
-        """After a pulse, set the next one: at the local time of a tick that is due anyway."""
+        """Once the measured tick has passed, schedule the next: at `local`, or after `PULSE_S`."""
         if self.monotonic >= self.pulse_at:
             if self.stops_at != inf:  # the first pulse is as old as the node, started or not
                 self._delays_s.append(self.monotonic - self.pulse_at)

@@ -1,7 +1,7 @@
 """Forgets the nodes that have said goodbye, or have been down for long.
 
 The rule: a goodbye is final, and silence is not. Frames of a node in `Cluster.left` are ignored,
-while one in `Cluster.forgotten` is restored by its next frame.
+but a node in `Cluster.forgotten` is restored by its next frame.
 """
 
 from __future__ import annotations
@@ -80,7 +80,11 @@ def forget_expired(cluster: Cluster, now: float) -> None:
 
 
 def purge(cluster: Cluster, peer: KnownPeer, *, remember: bool) -> None:
-    """Forget a peer on this node. With `remember`, keep its endpoint in the address book."""
+    """Forget a peer on this node. With `remember`, allow for its return.
+
+    The address book then keeps its endpoint. If the peer was only silent, `Cluster.forgotten` also
+    keeps its node info.
+    """
     cluster.counters["purged"] += 1
     if remember and not (peer.replaced or cluster.has_refused(peer.node)):
         cluster.forgotten[peer.node] = peer.info

@@ -23,7 +23,7 @@ from crdtpubsub.wire.limits import RELAYS_MAX
 from crdtpubsub.wire.messages import Departed, NodeInfo, Probe, ProbeFor, RelayedAck
 
 RELAYING_MAX: Final = 1024
-"""The limit of open relays, and that of overdue ones."""
+"""The most open relays, and the most timed-out relays that are kept for a late ack."""
 LATE_PEER_HELPERS: Final = 8
 """A peer that answers late is probed for others by about this many nodes, whatever the size of the
 cluster. All nodes ask about such a peer, and the probes of all helpers would keep it late."""
@@ -60,7 +60,7 @@ class Relays:
         refused = cluster.has_refused(request.target)
         allowance = cluster.peers[sender].allowance
         busy = len(self._open) >= RELAYING_MAX or not allowance.allows(cluster.clock.monotonic)
-        if not busy:  # or a burst would leave a debt that outlasts it
+        if not busy:  # charging rejected requests would leave a debt long after a burst
             allowance.spend(PROBE_FOR_COST)
         if not known or refused or busy:
             cluster.send([sender], RelayedAck(request.nonce, request.target, None, refused))

@@ -1,6 +1,6 @@
 """Accusations and refutations, spread at a constant cost for each node, as in memberlist.
 
-A rumour goes to a few random nodes at once, and then rides on probes and acks for a while.
+A rumour goes to a few random nodes at once, and is then piggybacked on probes and acks for a while.
 
 - ACCUSE(T, incarnation): the sender's probe of T failed. The receiver probes T too, and spreads the
   accusation only if that probe fails.
@@ -28,7 +28,7 @@ FAN_OUT: Final = 6
 PIGGYBACK_MAX: Final = 8
 """The most rumours on one probe or ack."""
 RETRANSMIT_MULT: Final = 4
-"""A rumour rides on this many frames times log10 of the cluster size."""
+"""A rumour is piggybacked on this many frames, times log10 of the cluster size."""
 
 
 @mutable_dataclass

@@ -26,13 +26,13 @@ handshakes of nodes that start together on few cores queue up until they time ou
 def learn_indirectly(
     cluster: Cluster, info: NodeInfo | None, node: NodeId, reported_by: NodeId, now: float
 ) -> None:
-    """Take note of a node that a peer named. It becomes an unverified peer at most."""
+    """Record a node that a peer named. The node becomes an unverified peer at most."""
     if node in cluster.left or node == cluster.me.node:
         return
     peer = cluster.peers.get(node)
     if peer is not None:
         # Ignore second-hand node info: a forged incarnation could be too high to refute.
-        # Right after a death, the reporter has merely not noticed it yet.
+        # A peer that went down a moment ago is not probed: the reporter has not noticed yet.
         since = max(peer.down_since, peer.last.probed_for.get(reported_by, -inf))
         if peer.state is PeerState.DOWN and now - since > 1.0:
             peer.last.probed_for[reported_by] = now
@@ -56,7 +56,7 @@ def learn_indirectly(
 
 
 def dial_candidates(cluster: Cluster, now: float) -> None:
-    """Dial unverified peers within `DIALS_MAX`, in random order: all nodes hear of the same."""
+    """Dial unverified peers within `DIALS_MAX`, in random order: all nodes learn the same ones."""
     pending = [c for c in cluster.candidates.values() if now < c.probe_at]
     waiting = [c for c in pending if c.undialled]
     dialling = sum([not (c.undialled or c.silences or c.refused) for c in pending])
