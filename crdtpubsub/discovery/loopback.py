@@ -6,12 +6,12 @@
             <port>-<random>.port            open while the node runs; it names the cluster
             <port>-<random>.key.port        the same, for a node that uses the key
 
-A node listens on a free port of 127.0.0.1. Every user of the machine can connect to that, so the
+A node listens on a free port of 127.0.0.1. Every user of the machine can connect to it, so the
 node requires a secret, and only this user can read the key.
 
 As in `local.py`, a node listens before it scans the directory, and the files are only hints.
 Windows deletes no file that is open, so an entry that can be deleted belongs to a dead process. A
-node also keeps the key open: if that were deleted, the next node would create another.
+node also keeps the key open: if the key were deleted, the next node would create a different one.
 """
 
 from __future__ import annotations

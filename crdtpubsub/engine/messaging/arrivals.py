@@ -1,4 +1,11 @@
-"""Finds the local clients for the messages of a received batch."""
+"""Finds the local clients for the messages of a received batch.
+
+The rule: the clients are chosen when the record is handled, not when the driver delivers it. A
+later record of the same frame may end a membership:
+
+    frame          BATCH(channel c), REMOVAL(client x in c)
+    x receives     the message, and then its `Exit`
+"""
 
 from __future__ import annotations
 
@@ -28,7 +35,7 @@ _PUBLISHED = (MESSAGE, REPLY)
 
 
 class Arrivals:
-    """Routes at once: a later record of the same frame may end a membership."""
+    """Turns each received batch into a `Deliver` or an `Invited` effect."""
 
     def __init__(self, replication: Replication, writer: LocalWriter) -> None:
         self.unread_ms = 0  # how long the current frame waited for a pause of this node to end
@@ -45,7 +52,7 @@ class Arrivals:
         if batch.after:
             ahead = Deltas(first.scope, batch.after)
             self._replication.gossip_in(ahead, sender, now, gap_free=False)
-            if not late:  # a handshake would show its members only after this message
+            if not late:  # a handshake would show the sender's members only after this message
                 cluster.show(sender)
         if late:
             cluster.counters["publications_late"] += len(batch.payloads)
@@ -73,7 +80,8 @@ class Arrivals:
                 if (state := self._scopes.get(envelope.scope)) is not None:
                     clients = state.router.clients_for(envelope)
                     if state.departed is not None and kind == MESSAGE:
-                        # Its sender learns of no refusal, and so sends it to no other member.
+                        # Include the members that a drain has removed. The sender of an unconfirmed
+                        # message learns of no refusal, and so sends it to no other member.
                         clients = (*dict.fromkeys(clients + state.departed.clients_for(envelope)),)
                 if not clients:
                     counters["publications_nobody"] += end - start

@@ -55,7 +55,7 @@ class Outcome(StrEnum):
 
 
 MEMBER_GONE: Final = (Outcome.REFUSED_NOBODY, Outcome.REFUSED_RESTARTED, Outcome.REFUSED_LEFT)
-"""The refusals of a member that has ended. Only after these does its key have another owner."""
+"""The refusals of a member that has ended. Only these refusals move a key to another owner."""
 
 
 def outcome_of(took: int, full: int) -> Outcome:
@@ -66,7 +66,7 @@ def outcome_of(took: int, full: int) -> Outcome:
 
 
 def answer_of(took: int, full: int) -> int:
-    """Return the same as `outcome_of`, as the number that travels."""
+    """Return the outcome of a delivery as the number that an ANSWER carries on the wire."""
     return took or REFUSALS + bool(full)
 
 

@@ -12,7 +12,7 @@ from crdtpubsub.concurrency.callers import Caller
 
 
 class LeaderJob:
-    """One run of a job, in the task or thread that creates this."""
+    """One run of a job, in the task or thread that creates this object."""
 
     def __init__(self, channel: str, client: str, stop: Callable[[], None]) -> None:
         self.channel, self.client = channel, client
@@ -23,14 +23,14 @@ class LeaderJob:
 
 
 class LeaderJobs:
-    """Takes no lock: each change is one operation on a set."""
+    """The running jobs of one node. Takes no lock: each change is one operation on a set."""
 
     def __init__(self, warn: Callable[..., None]) -> None:
         self._warn = warn
         self._jobs: set[LeaderJob] = set()
 
     def add(self, job: LeaderJob) -> None:
-        """Add a job before it checks that the node is not draining."""
+        """Add a job. Call this before checking that the node is not draining."""
         self._jobs.add(job)
 
     def discard(self, job: LeaderJob) -> None:

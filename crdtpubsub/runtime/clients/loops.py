@@ -1,4 +1,8 @@
-"""The `for` loops and `handle` calls that read local clients. `drain` waits for them."""
+"""The `for` loops and `handle` calls that read local clients. `drain` waits for them.
+
+The rule: a loop clears `waiting` before it takes an item. Otherwise `drain` could find the queue
+empty and the loop idle, while the item is on its way from one to the other.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +26,10 @@ class ReadLoop:
     def __init__(self, mailbox: Inbox) -> None:
         self.mailbox = mailbox
         self.reader: Caller | None = None  # set at the first step
-        self.waiting = False  # it has no current item; cleared before it takes the next one
+        self.waiting = False  # the loop has no current item
         self.request: OpenRequest | None = None  # of the current item
-        self.calls_drain = False
-        self.suspends = False  # it has waited in a task before
+        self.calls_drain = False  # the reader itself waits in `drain`, which must not wait for it
+        self.suspends = False  # the loop has waited in a task before
 
     def is_busy(self) -> bool:
         """Return whether the loop has a current item, or queued ones. Requires the node's lock."""
@@ -52,7 +56,7 @@ class ReadLoops:
     def track(self, mailbox: Inbox, step: Callable[[ReadLoop], T]) -> Callable[[], T]:
         """Return the step function for a new iterator. Its loop ends when that function is freed.
 
-        Python does not notify an iterator of a `break` or an exception, but drops it.
+        Python does not notify an iterator of a `break` or an exception; it only drops the iterator.
         """
         loop = ReadLoop(mailbox)
         bound = partial(step, loop)

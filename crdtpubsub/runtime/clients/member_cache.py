@@ -1,6 +1,8 @@
 """Caches the member lists that were read, and wakes the callers that wait for members.
 
-After a change, the next read patches the cached list instead of rebuilding it.
+The rule: `MemberCache.listed` never holds a stale list, so it can be read without the lock. A
+change removes its channel from `listed`, and records the member. The next read patches the old list
+instead of rebuilding it.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ CACHED_CHANNELS_MAX: Final = 65_536
 """The maximum number of cached channels per scope. One more clears the whole cache."""
 
 EMPTY_CHANNELS_MAX: Final = 1024
-"""Of those, so many may be empty. Most of them are rooms that have ended."""
+"""The maximum number of cached channels without members. Most are rooms that have ended."""
 
 TOUCHED_MAX: Final = 1024
 """The maximum number of changed members to patch into a list. With more, the list is rebuilt."""
@@ -87,7 +89,7 @@ class MemberCache(Generic[T]):
             return
         entry.touched.add((owner, client))
         self.listed.pop(channel, None)
-        # Once as many have changed as were listed, all may have left: the room may have ended.
+        # Once as many members have changed as were listed, the room may have ended: drop the entry.
         if len(entry.touched) >= min(
             TOUCHED_MAX if entry.members is None else len(entry.members), TOUCHED_MAX
         ):

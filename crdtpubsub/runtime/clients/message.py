@@ -17,7 +17,7 @@ from crdtpubsub.wire.payload import ObjectHook, read_headers, unpack, unpack_man
 
 _NO_HEADERS: Final[Mapping[str, str]] = {}
 _PACKED: Final = object()
-"""Stands for the data of a message until its first read."""
+"""The placeholder for the data of a message whose payload is not unpacked yet."""
 _NOT_A_REQUEST: Final = "only a request can be answered; this message came from publish() or send()"
 _SMALL_BYTES: Final = 8192
 """Up to this average payload size, unpacking in bulk saves more than the extra copy costs."""

@@ -61,7 +61,7 @@ class OpenRequest:
         self.scope = scope
         self.sender = sender
         self.until = until
-        self.read = False  # a reader may have it, so no other member may be asked
+        self.read = False  # a reader may have the request, so no other member may be asked
         self.replied = False
         self.message: ref[RequestMessage] | None = None  # while a reply is owed
         self.replier: Replier = replier or _ELSEWHERE
@@ -73,7 +73,7 @@ class OpenRequest:
         return OpenRequest, (self.id, self.scope, self.sender, 0.0, None)
 
     def mark_read(self) -> None:
-        """Requires the node's lock."""
+        """Mark the request as read; report it if the sender has timed out. Requires the lock."""
         self.read = True
         if monotonic() >= self.until:
             self.replier.on_read_late(self)
@@ -99,7 +99,7 @@ class RequestMessage(CodedMessage):
     ) -> None:
         Message.__init__(self, channel, payload, sender, headers)
         self._object_hook, self.request = object_hook, request
-        self._original = request.message and request.message()  # a copy keeps it alive
+        self._original = request.message and request.message()  # a copy keeps the original alive
 
     def __reduce__(self) -> tuple[Callable[..., object], tuple[object, ...]]:
         _, arguments = super().__reduce__()
@@ -117,7 +117,10 @@ class RequestMessage(CodedMessage):
 
 
 def requests_held_by(error: BaseException) -> list[OpenRequest]:
-    """Return the requests in the local variables, also lists, that tracebacks of `error` keep."""
+    """Return the requests that the tracebacks of `error` keep alive.
+
+    The search covers the local variables of each frame, and the items of local lists and tuples.
+    """
     errors, values = [error], list[object]()
     for each in errors:
         inner = each.exceptions if isinstance(each, BaseExceptionGroup) else ()

@@ -70,4 +70,4 @@ COUNTED: Final = (
 class Counters(Counter[str]):
     """A `Counter` whose `+=` takes half the time."""
 
-    __delitem__ = dict.__delitem__  # type: ignore[assignment]  # one in Python slows assignments too
+    __delitem__ = dict.__delitem__  # type: ignore[assignment]  # `Counter`'s slows assignments too

@@ -1,8 +1,8 @@
 """The loggers of the package. They have no handler, so `logging` writes their warnings to stderr.
 
-The node's logger keeps the application's handlers off the I/O thread. A handler may be slow. Its
-lock may also belong to a thread that waits for the node: a handler that publishes, or one that a
-signal has interrupted. An I/O thread that waited for that lock would hang.
+The rule: the I/O thread leaves the application's handlers to a `LogThread`. A handler may be slow.
+Its lock may also belong to a thread that waits for the node, if the handler publishes or a signal
+has interrupted it. An I/O thread that waited for that lock would deadlock.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class LogThread:
 
     @contextmanager
     def attached(self) -> Iterator[None]:
-        """Take over the records that the calling thread passes to `log`; then end."""
+        """Queue the records that the calling thread logs. On exit, end the log thread."""
         thread_state.put = self.put
         try:
             yield

@@ -1,4 +1,7 @@
-"""Warnings of lost and refused messages, with their number, their cause and the remedy."""
+"""Warnings of lost and refused messages, with their number, their cause and the remedy.
+
+The rule: the throttle delays a warning, but loses no count. The next warning has the sum.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,7 @@ class Subjects(Protocol):
 
 @mutable_dataclass
 class _LossCount:
-    who: str  # as it was described at the first loss: a client may be closed by now
+    who: str  # the subject, as described at its first loss: a client may be closed by now
     count: int = 0
     due_at: float = inf
 
@@ -55,9 +58,8 @@ class Losses:
     def __init__(self, subjects: Subjects) -> None:
         self._subjects = subjects
         self._throttle = Throttle(SUBJECTS_MAX + 1)
-        self._unlogged: dict[
-            str, dict[str, _LossCount]
-        ] = {}  # by kind and subject; "" is all others
+        # By kind and subject. The subject "" sums up all subjects beyond `SUBJECTS_MAX`.
+        self._unlogged: dict[str, dict[str, _LossCount]] = {}
 
     def __bool__(self) -> bool:
         return bool(self._unlogged)

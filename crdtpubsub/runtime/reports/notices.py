@@ -456,7 +456,8 @@ IMMEDIATE: Final[Mapping[str, Callable[[Any, str], Notice]]] = {
     "unanswered": Unanswered,
     "unresolved": Unanswered,
 }
-"""The notice for each other kind, from its subject and text. Further kinds are only logged."""
+"""The notice for each `Report.kind` that is posted at once, built from its subject and text. A kind
+that is neither here nor in `TALLIED` has no notice."""
 
 
 class Tallies:

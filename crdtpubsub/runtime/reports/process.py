@@ -13,7 +13,7 @@ from crdtpubsub.support.version import VERSION
 from crdtpubsub.wire.messages import ProcessInfo
 
 NAME_MAX: Final = 63
-"""Characters. At four bytes each, they are still a valid name on the wire."""
+"""The most characters of a host or program name. At four bytes each, it still fits on the wire."""
 
 
 def this_process() -> ProcessInfo:
@@ -23,7 +23,7 @@ def this_process() -> ProcessInfo:
 
 
 def _program() -> str:
-    """Return the name of the main module or script. Its arguments can hold secrets."""
+    """Return the name of the main module or script, without arguments: they can hold secrets."""
     main = sys.modules.get("__main__")
     module = getattr(getattr(main, "__spec__", None), "name", "__main__")
     if isinstance(module, str) and module != "__main__":  # python -m

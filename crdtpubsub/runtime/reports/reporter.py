@@ -1,4 +1,8 @@
-"""Turns reports and changes of peers into notices and log lines."""
+"""Turns reports and changes of peers into notices and log lines.
+
+The rule: under the node's lock, reports are only counted. Notices are posted, and lines are logged,
+after the lock is released.
+"""
 
 from __future__ import annotations
 
@@ -47,10 +51,11 @@ REMEDIES: Final[Mapping[str, str]] = {
     "receive_interrupted": "if a signal handler raises it, use loop.add_signal_handler",
     "stranger_refused": _HANDSHAKE,
 }
-"""For the reports whose text names only the cause."""
+"""The remedy that the log adds to each report whose text names only the cause."""
 
 LOSSY_LIMITS: Final = frozenset({"chunks_refused", *notices.TRANSPORT_LIMITS})
-"""The limits without a text of their own that are logged. At others, the work is repeated later."""
+"""The limits whose notice is also logged: they lose data or connections, and have no report with a
+text of their own."""
 
 
 class Reporter:
@@ -114,7 +119,7 @@ class Reporter:
             self.warn(warning)
 
     def log_last_losses(self) -> None:
-        """Log what the throttle holds back. `close` reports later losses in a line of its own."""
+        """Log the losses that are still delayed. `close` reports later losses in its own line."""
         with self._lock:
             self._logs_losses, warnings = False, self._losses.due(monotonic(), final=True)
         for warning in warnings:

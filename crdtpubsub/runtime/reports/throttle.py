@@ -11,7 +11,7 @@ REPEAT_S: Final = 60.0
 """The shortest interval between two records of one kind about one subject."""
 
 SUBJECTS_MAX: Final = 10
-"""The most subjects of one kind in that interval: a node can have 100,000 slow clients."""
+"""The most subjects of one kind within `REPEAT_S`: a node can have 100,000 slow clients."""
 
 
 class Throttle:
@@ -22,7 +22,10 @@ class Throttle:
         self._quiet_until: dict[str, dict[Hashable, float]] = {}
 
     def allows(self, kind: str, subject: Hashable = None) -> bool:
-        """Return whether to log now, and count that record. Only `subject` may come from users."""
+        """Return whether to log now, and count that record.
+
+        Only `subject` may come from users, because the table of kinds has no limit.
+        """
         now, quiet_until = monotonic(), self._quiet_until.get(kind, {})
         if quiet_until.get(subject, now) > now:
             return False

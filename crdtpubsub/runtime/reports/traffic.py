@@ -10,7 +10,7 @@ from crdtpubsub.wire.limits import STATS_ROWS_MAX
 from crdtpubsub.wire.messages import ChannelTraffic
 
 CHANNELS_MAX: Final = 1024
-"""Beyond this, the quieter half is forgotten (lossy counting): busy channels keep their counts."""
+"""The most channels in a window. Beyond it, the quieter half is forgotten (lossy counting)."""
 
 WINDOW_MIN_S: Final = 0.5
 
