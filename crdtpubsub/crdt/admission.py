@@ -1,4 +1,8 @@
-"""Limits on how much of a delta one merge accepts, and the test for a bulk merge."""
+"""Limits on how much of a delta one merge accepts, and the test for a bulk merge.
+
+The rule: no peer can grow an owner's seen ranges without bound. A merge takes the part of a delta
+that fits. The rest stays unseen, so it counts as neither joined nor removed, and gossip repeats it.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ ones (`MemberSet.skip`). A legitimate larger jump takes several merges.
 """
 
 SEQS_END: Final = 2**62
-"""Exclusive upper bound of seqs, also on the wire. No real node issues so many."""
+"""Exclusive upper bound of seqs, also on the wire. No real node reaches it."""
 
 BULK_MIN: Final = 8
 """Minimum size of a bulk merge. Fewer joins are merged as quickly one by one."""

@@ -1,4 +1,11 @@
-"""`Delta`, which sets exchange, and `OwnerChange`, which a write or a merge returns."""
+"""`Delta`, which member sets exchange, and `OwnerChange`, which a write or a merge returns.
+
+The rule: a delta lists every live entry in its ranges, so an omitted seq is a removal. The removal
+of a seq is final, even if it overtakes the join:
+
+    arrives first   covers seq 7, does not list it    7 is seen and not live
+    arrives late    covers seq 7, lists it            ignored: 7 stays removed
+"""
 
 from __future__ import annotations
 
@@ -119,7 +126,7 @@ class OwnerChange:
     removed: list[MemberRow] = field(default_factory=list)
     updated: list[MemberRow] = field(default_factory=list)
     undeclared: list[MemberRow] = field(default_factory=list)
-    """The declarations that were removed. The lists above have none."""
+    """The declarations that were removed. The lists above contain no declarations."""
     channels: list[str] = field(default_factory=list)
     """Unwatched channels that had bulk joins, which `joined` omits: see `MemberSet.watched`."""
     superseded: int = 0

@@ -1,7 +1,10 @@
 """Remote members of the channels that a sharded node follows.
 
 An owner reports which of its sequence numbers are live *in one channel*. The seen ranges are
-therefore kept per channel and owner, not per owner.
+therefore kept per channel and owner, not per owner:
+
+    list for "a"   covers seqs 1 to 3, lists 1 and 3    2 is not a member of "a"
+    list for "b"   covers seqs 1 to 3, lists 2          2 joins "b"; it does not count as removed
 """
 
 from __future__ import annotations
@@ -63,7 +66,10 @@ def parts_of(
 
 
 def narrowed(delta: Delta, channel: str, ranges: Ranges) -> Delta:
-    """Restrict `delta` to one channel and widen it to `ranges`, which add no member there."""
+    """Restrict `delta` to one channel and widen it to `ranges`.
+
+    The added seqs must have no live member in that channel.
+    """
     clients = delta.entries.get(channel)
     if not clients:
         return Delta(delta.owner, ranges, {})
@@ -77,8 +83,8 @@ class Followed(MemberSet):
     def __init__(self, me: NodeId) -> None:
         super().__init__(me)
         self._known: dict[str, dict[NodeId, Ranges]] = {}
-        self._ended: list[tuple[Owner, str, list[int]]] = []  # to be swept
-        self._mutating = False
+        self._ended: list[tuple[Owner, str, list[int]]] = []  # owner, channel, seqs to sweep
+        self._mutating = False  # stays True if an exception interrupts a removal
 
     def recover(self) -> bool:
         """Reset the set if an exception interrupted a removal; return whether it was reset."""

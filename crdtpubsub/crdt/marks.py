@@ -21,7 +21,8 @@ _NUMBER: Final = (1 << _NUMBER_BITS) - 1
 _REST: Final = (1 << _REST_BITS) - 1
 
 ARRAYS: Final = 1 << (32 - _REST_BITS)
-"""Arrays in a table. With 10 million marks each has 600 entries: found in 2 us, added in 1 us."""
+"""Arrays in a table. With 10 million marks each has 600 entries: a lookup takes 2 us, an insert
+1 us."""
 
 NUMBERS_MAX: Final = 1 << _NUMBER_BITS
 """How many owners a table can tell apart."""
@@ -76,7 +77,7 @@ class MarkTable:
         return self._size
 
     def owners(self, mark: int) -> list[int]:
-        """Return the numbers of the owners that have that mark, rising."""
+        """Return the numbers of the owners that have `mark`, in ascending order."""
         entries = self._arrays[mark >> _REST_BITS]
         if entries is None:
             return []
@@ -89,7 +90,7 @@ class MarkTable:
         return found
 
     def add(self, mark: int, number: int) -> bool:
-        """Note that this owner has the mark; return whether that is new."""
+        """Record that owner `number` has `mark`; return whether the entry is new."""
         index = mark >> _REST_BITS
         entry = (mark & _REST) << _NUMBER_BITS | number
         entries = self._arrays[index]
@@ -106,7 +107,7 @@ class MarkTable:
     def add_all(self, marks: Iterable[int], number: int) -> int:
         """Add ascending marks that are all new for this owner; return how many were added.
 
-        This costs half as much as `add`, which matters when a starting node loads all marks.
+        A mark costs half as much as with `add`, which matters when a starting node loads all marks.
         """
         arrays, last, count = self._arrays, -1, 0
         for mark in marks:
@@ -159,7 +160,7 @@ class MarkTable:
 class OwnMarks:
     """The marks of one owner, and which of them changed lately.
 
-    A *version* is given by the caller, and rises with each change. `sum` adds up the marks, which
+    The caller chooses the *version*, which rises with each change. `sum` adds up the marks, which
     are hashes already.
     """
 
@@ -168,7 +169,7 @@ class OwnMarks:
     def __init__(self, version: int = 1) -> None:
         self.version = version
         self.sum = 0
-        self._channels: dict[str, int] = {}  # their `kinds`
+        self._channels: dict[str, int] = {}  # channel -> its `kinds`
         self._counts: dict[int, int] = {}  # mark -> number of local channels; hashes may collide
         self._log: deque[tuple[int, int]] = deque()  # (version, mark), rising
         self._log_from = version  # changes after this version are in the log

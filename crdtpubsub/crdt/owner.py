@@ -1,6 +1,6 @@
 """`Owner`: the part of a member set that belongs to one node.
 
-Only `memberset` changes an `Owner`, because its index over all owners must stay consistent.
+Only a `MemberSet` changes an `Owner`, because the set's index over all owners must stay consistent.
 """
 
 from __future__ import annotations

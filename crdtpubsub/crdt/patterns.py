@@ -1,4 +1,8 @@
-"""The patterns that clients subscribe to, and which channels they match."""
+"""The patterns that clients subscribe to, and which channels they match.
+
+The rule: a caller may cache the subscribers of a channel that it has passed to `matching`, until
+`changed` names that channel. `changed` may name too many channels, but never too few.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ class Patterns:
     """
 
     ENTRIES_MAX: Final = 262_144
-    """Limit on the index of channels. Each takes an entry, and one for each word that is rare."""
+    """Limit on the index of channels. A channel takes one entry, plus one per rare word."""
 
     AFFECTED_MAX: Final = 1024
     """A pattern that may match more of the looked-up channels invalidates all of them."""
@@ -53,10 +57,11 @@ class Patterns:
         self._sweep_at = self.SWEEP_MIN
         self._keys: dict[str, str] = {}  # by pattern
         self._by_key: dict[str, list[str]] = {}
-        self._shapes: dict[tuple[str, int], None] = {}  # of the keys; see `_shape`
+        self._shapes: dict[tuple[str, int], None] = {}  # the `_shape` of each key
         self._channels: set[str] = set()  # passed to `matching`
-        self._sorted: list[str] = []  # the same
-        self._by_word: dict[str, list[str]] = {}  # the same; a list ends above `AFFECTED_MAX`
+        self._sorted: list[str] = []  # `_channels`, sorted
+        # `_channels` by word. A list stops growing once it is longer than `AFFECTED_MAX`.
+        self._by_word: dict[str, list[str]] = {}
         self._entries = 0
         self.changed: Callable[[Iterable[str] | None], object] = lambda _channels: None
         """Called with the channels whose subscribers may have changed; None means all."""
@@ -100,7 +105,7 @@ class Patterns:
         ]
 
     def _add(self, pattern: str) -> None:
-        """File the pattern under its rarest key; of several, under one that is cheap to find."""
+        """File the pattern under its rarest key. A tie goes to a key that is cheap to look up."""
         if len(self._keys) >= self._sweep_at:
             for unused in [known for known in self._keys if not self._in_use(known)]:
                 self.forget(unused)
@@ -126,7 +131,7 @@ class Patterns:
         self._channels.add(channel)
 
     def _affected(self, pattern: str) -> list[str] | None:
-        """Return looked-up channels among which are all that match; None if they are too many."""
+        """Return a superset of the looked-up channels that match, or None if it is too large."""
         names, prefix = self._sorted, pattern.partition("*")[0]
         first = bisect_left(names, prefix)
         end = bisect_left(names, True, first, key=lambda name: not name.startswith(prefix))
@@ -142,7 +147,7 @@ class Patterns:
 
 
 def _shape(key: str) -> tuple[str, int]:
-    """Return where in a channel to look for `key`, or '' for anywhere, and for which length."""
+    """Return the place of `key` in a channel name ('' for anywhere), and the length to compare."""
     if key[0] == _WHOLE:
         return _WHOLE, 0
     return _START if key[0] == _START else _END if key[-1] == _END else "", len(key)

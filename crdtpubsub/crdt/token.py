@@ -1,4 +1,8 @@
-"""`Token`: the membership changes of a node, small enough to send to another node."""
+"""`Token`: the membership changes of a node, small enough to send to another node.
+
+A token names changes by sequence number and version, and carries no members. The changes travel
+separately; `seen` tests whether they have all reached a member set.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ class Writes:
         top: all sequence numbers below this one must be seen; 1 asks for nothing.
         written: the sequence numbers that were joined.
         removed: the sequence numbers that were removed.
-        updates: `(seq, version)` of those that were updated, rising.
+        updates: `(seq, version)` of the updated memberships, in ascending order.
     """
 
     owner: NodeId
@@ -108,7 +112,10 @@ def combined(writes: Iterable[Writes]) -> tuple[Writes, ...]:
 
 
 def merged(earlier: Token, later: Token) -> Token:
-    """Return a token with the changes of both; if these do not fit, the later for each owner."""
+    """Return a token with the changes of both tokens.
+
+    If the changes do not fit, keep only the later part for each owner, or else only `later`.
+    """
     parts = (*earlier.writes, *later.writes)
     options = combined(parts), (*{part.owner: part for part in parts}.values(),)
     return Token(
@@ -121,7 +128,7 @@ def split(writes: tuple[Writes, ...]) -> list[tuple[Writes, ...]]:
     if numbers(writes) <= TOKEN_NUMBERS_MAX:
         return [writes]
     pieces: list[tuple[Writes, ...]] = []
-    step = TOKEN_NUMBERS_MAX // 4 - 2  # so many ranges and updates, and the joins
+    step = TOKEN_NUMBERS_MAX // 4 - 2  # ranges, and updates, per piece; the joins need room too
     for part in writes:
         for at in range(0, max(len(part.removed) // 2, len(part.updates), 1), step):
             removed, updates = part.removed[2 * at : 2 * (at + step)], part.updates[at : at + step]

@@ -2,7 +2,7 @@
 
 Encoding trusts the caller. Decoding is strict: every byte string gives a `Frame` or a `FrameError`,
 and one bad record rejects its whole frame. The cost of decoding is bounded by the input size: see
-`limits.CHUNK` and the budget in `decode`.
+`limits.CHUNK` and `decode._ContainerLimit`.
 
 A record is `[kind, ...fields]`, of fixed arity. Fields have these types:
 

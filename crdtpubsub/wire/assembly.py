@@ -1,4 +1,10 @@
-"""Reassembly of long records from their chunks."""
+"""Reassembly of long records from their chunks.
+
+The rule: a record is passed on whole or not at all, and takes the place of its last chunk.
+
+    received    CHUNK 1 of 2, PROBE, CHUNK 2 of 2
+    passed on   PROBE, the record
+"""
 
 from __future__ import annotations
 
@@ -61,8 +67,8 @@ class Assemblies:
     def take(self, frame: Frame) -> Frame | None:
         """Return `frame` with each chunk replaced by the record that it completes, if any.
 
-        Return None if a record has failed that its sender can resend. The frame of its last chunk
-        counts the record, and so must be treated as lost.
+        Return None if a last chunk completes no record and the sender can resend. The caller must
+        then treat the frame as lost, because that frame counts the record as sent.
 
         Raises:
             FrameError: a completed record does not decode.

@@ -1,4 +1,8 @@
-"""The BATCH record, which carries every kind of message: its envelopes and its columns."""
+"""The BATCH record, which carries every kind of message: its envelopes and its columns.
+
+Reading validates every column, but leaves the payloads packed. Envelopes are cached by their bytes,
+so the names in a known envelope are not parsed again.
+"""
 
 from __future__ import annotations
 
@@ -55,13 +59,13 @@ def _read_envelope(packed: object) -> Envelope:
 
 
 class _Envelopes(dict[bytes, Envelope]):
-    """Decoded envelopes. A known one is validated by a single lookup."""
+    """Decoded envelopes by their bytes. A cached envelope is validated by a single lookup."""
 
     size_bytes = 0
 
     def __missing__(self, packed: bytes) -> Envelope:
         envelope = _read_envelope(packed)
-        self.size_bytes += 400 + 4 * len(packed)
+        self.size_bytes += 400 + 4 * len(packed)  # an estimate of the entry's memory
         if self.size_bytes > CACHE_BYTES_MAX:
             self.clear()
             self.size_bytes = 0

@@ -10,12 +10,7 @@ Reason = Literal["header", "version", "cluster", "body", "record"]
 
 
 class FrameError(WireError):
-    """A frame that cannot be used; `reason` says which counter it belongs to.
-
-    Raised by: `peek`, `decode` and `Decoder.decode`, which raise nothing else.
-    State: unchanged.
-    Do: count it and drop the frame.
-    """
+    """A frame is invalid. The caller drops the frame, and counts it under `reason`."""
 
     def __init__(self, complaint: str, *, reason: Reason) -> None:
         super().__init__(complaint)

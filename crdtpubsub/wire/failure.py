@@ -1,8 +1,8 @@
 """The payload of a reply that reports a failure.
 
-It is the map `{"crdtpubsub.error": text}`, with the 32-bit header that msgpack otherwise uses from
-65,536 entries on. So `pack` never produces it, whatever the data, while every release can unpack
-it.
+The payload is the map `{"crdtpubsub.error": text}`, with the 32-bit header that msgpack otherwise
+uses from 65,536 entries on. So `pack` never produces these bytes, whatever the data, while every
+release can unpack them.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ def pack_failure(text: object) -> bytes:
         text = _describe(text)
     if not isinstance(text, str):
         raise ConfigError(f"text must be a str or an exception, got {short_repr(text)}")
+    # Shorten twice, because escaping a lone surrogate lengthens the text.
     return _PREFIX + pack(_shorten(_shorten(text).encode(errors="backslashreplace").decode()))
 
 

@@ -295,7 +295,7 @@ def read_delta(delta: object) -> Delta:
     live = set(seqs)
     if len(live) != len(seqs):
         refuse("a sequence number is listed twice")
-    seqs.sort()  # they come sorted within a channel: cheaper than `min` and `max`
+    seqs.sort()  # cheaper than `min` and `max`, because each channel's seqs arrive sorted
     check_inside(seqs, seen)
     extras = None if packed_extras == () else unchunked(packed_extras)
     return Delta(node_id(owner), seen, entries, _extras(extras, live) if extras else {})

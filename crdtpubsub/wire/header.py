@@ -22,7 +22,7 @@ split_header: Final = Struct(f">{_ORIGIN.size}sQQ").unpack_from
 """Return the bytes for `read_origin`, the field of `seq` and `sent_cs`, and `published`."""
 NOBODY: Final = bytes(16)
 SEQ_BITS: Final = 40
-"""In a frame with flags, `seq` has this many bits of its field, and `sent_cs` the higher ones."""
+"""In a frame with flags, `seq` has this many bits of its field, and `sent_cs` the higher bits."""
 SEQ_MASK: Final = (1 << SEQ_BITS) - 1
 
 

@@ -40,7 +40,7 @@ STATS_ROWS_MAX: Final = 32
 """The most counters or gauges, and the most peers or channels, in a `StatsReply`."""
 
 STARTED_MS_MAX: Final = 2**43
-"""A Unix time in the year 2248. A later one might not be printable as a date."""
+"""A Unix time in the year 2248. A later start time might not be printable as a date."""
 
 CHUNK: Final = 4096
 """Longest msgpack array inside a record.
