@@ -2,6 +2,9 @@
 
 The transports of asyncio belong to their loop's thread, and swallow an exception that a signal
 handler raises during a write.
+
+The rule: bytes leave in the order in which they were written, whichever thread wrote them. An
+interrupted read or write ends the connection, because the stream may have lost part of a command.
 """
 
 from __future__ import annotations
@@ -64,7 +67,7 @@ class BrokerConnection(asyncio.Transport):
         """Begin to read for a client library."""
         self._protocol = protocol
         self.resume_reading()
-        if self._tls_in.pending:  # it came with the end of the handshake
+        if self._tls_in.pending:  # data arrived with the end of the TLS handshake
             self._loop.call_soon(self._read_pending)
 
     def get_protocol(self) -> Any:
@@ -204,7 +207,7 @@ class BrokerConnection(asyncio.Transport):
             self._loop.call_soon_threadsafe(self.close, error)
 
     def fail_in_caller(self, error: BaseException) -> None:
-        """End the connection, and raise `error` again if it is that of a signal handler."""
+        """End the connection, and raise `error` again if a signal handler raised it."""
         is_ours = isinstance(error, ConnectionError | ssl.SSLError)
         if is_ours or (isinstance(error, OSError) and error.errno is not None):
             self.fail(error)

@@ -16,7 +16,7 @@ MESSAGE, NOBODY, COUNT, OTHER = range(4)
 """NOBODY is the status "no responders" of NATS, and COUNT an integer reply of Redis."""
 
 Unit = tuple[int, str, bytes]
-"""A kind, a subject, and the message or the digits; of OTHER, all the bytes."""
+"""A kind, a subject, and bytes: the message, the digits of a COUNT, or the whole unit for OTHER."""
 
 Cut = Callable[[bytes, int, list[Unit]], int]
 """Appends the unit that starts at an offset, if it is complete, and returns its end. The end of an
@@ -85,7 +85,7 @@ def cut_redis(data: bytes, at: int, units: list[Unit]) -> int:
         elif kind == b"$" and text != b"-1":
             end += _size(text) + 2
     if data.startswith(b":", at):
-        _size(text)
+        _size(text)  # raises unless `text` is a number
         units.append((COUNT, "", text))
     elif end <= len(data):
         units.append((OTHER, "", data[at:end]))

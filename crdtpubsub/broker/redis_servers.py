@@ -1,4 +1,7 @@
-"""Connections to Redis, and the search for its primary: behind Sentinels, or in a Cluster."""
+"""Connections to Redis, and the search for its primary: behind Sentinels, or in a Cluster.
+
+The rule: all nodes must use the same primary, so each follows a failover.
+"""
 
 from __future__ import annotations
 
@@ -22,15 +25,16 @@ SENTINEL_SILENT_S: Final = 3.0
 OTHER_SENTINELS_S: Final = 0.3
 """After the first answer, the wait for Sentinels that may know of a later failover."""
 MAJORITY_S: Final = 1.0
-"""The further wait while most have not answered."""
+"""The further wait while at least half of the Sentinels have not answered."""
 ANSWER_KEPT_S: Final = 30.0
-"""A silent Sentinel outvotes stale ones for so long. Epochs restart when Sentinels are replaced."""
+"""How long the last answer of a silent Sentinel outvotes answers with a lower epoch. The time is
+limited because epochs restart when Sentinels are replaced."""
 RECHECK_S: Final = 0.1
-"""The shortest interval of the checks that an absent peer causes."""
+"""The shortest interval of the failover checks that publications without a receiver cause."""
 
 
 def connection_to(server: Server, username: str, password: str) -> Any:
-    """The loop adds TLS: see `GuestLoop.tls`."""
+    """Return a redis-py connection that is not open yet. The loop adds TLS: see `GuestLoop.tls`."""
     options: dict[str, Any] = {
         "username": username or None,
         "password": password or None,
@@ -79,7 +83,7 @@ class Sentinels:
         login = url.options.get("sentinel_username", ""), url.options.get("sentinel_password", "")
         self.connections = {x: connection_to(x, *login) for x in url.servers}
         self._service = url.service
-        self._answers = url.sentinel_answers  # they outlive a connection
+        self._answers = url.sentinel_answers  # the answers outlive a connection
         self._doubts = {server: asyncio.Event() for server in url.servers}
 
     def _primary(self) -> Server:
@@ -104,7 +108,7 @@ class Sentinels:
         return self._primary()
 
     def follow(self, listener: BrokerListener) -> None:
-        """End the connection when the Sentinels name another primary, but not in their outages."""
+        """End the connection when the Sentinels name another primary, but not when they fail."""
         for server in self.connections:
             listener.spawn(self._keep_asking(server, self._primary()))
 
@@ -143,5 +147,5 @@ class Sentinels:
             text += "; check the options sentinel_password and sentinel_username"
         is_refused = all(isinstance(x, AuthenticationError | ResponseError) for x in errors)
         cause = UnusableError(text) if is_refused else OSError(text)
-        cause.__cause__ = next(iter(errors), None)  # it may be a rejected certificate
+        cause.__cause__ = next(iter(errors), None)  # the error may be a rejected certificate
         return cause

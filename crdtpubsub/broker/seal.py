@@ -3,7 +3,10 @@
     SEALED | nonce | encrypted(sender, counter, message)
 
 The subject is authenticated too. A receiver accepts only rising counters of a sender, so a replayed
-message is dropped. The engine resends one that was merely overtaken.
+message is dropped. An overtaken message is dropped too, and the engine resends its content:
+
+    received   counters 1, 3, 2, 3
+    accepted   counters 1, 3
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from nacl.secret import Aead
 from crdtpubsub.broker.roster import SEALED
 
 SENDERS_MAX: Final = 16_384
-"""The counters of this many senders are kept, for each subject. Silent ones are evicted first."""
+"""The most senders whose counters are kept per subject. The longest silent is evicted first."""
 
 _STAMP: Final = Struct(">16sQ")
 _SEALED_BYTES_MIN: Final = len(SEALED) + Aead.NONCE_SIZE + _STAMP.size + Aead.MACBYTES

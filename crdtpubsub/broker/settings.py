@@ -20,7 +20,10 @@ if TYPE_CHECKING:
 
 
 class BrokerSettings:
-    """Create it in the caller's thread: an import in the I/O thread could race with `fork`."""
+    """A node's broker URLs, keys and adapter.
+
+    Create the settings in the caller's thread: an import in the I/O thread could race with `fork`.
+    """
 
     def __init__(self, text: object, security: CurveSecurity | None) -> None:
         self.argument = spelled("broker")

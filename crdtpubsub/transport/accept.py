@@ -4,8 +4,9 @@ ZeroMQ accepts every connection and keeps a silent one for `HANDSHAKE_IVL`, so t
 down the newest when there are too many. Without a free descriptor, ZeroMQ's I/O thread spins while
 a connection waits (tcp), or aborts the process (ipc, libzmq 4.3.5), so the listeners pause while
 descriptors are scarce. Peers then redial and see no sign that this node has died; existing
-connections are not affected. One descriptor is reserved for connections already in the backlog:
-when all others are used, it is released, and ZeroMQ accepts them one by one to have them shut down.
+connections are not affected. One descriptor is reserved for connections already in the backlog.
+When no other is free, the reserve is released: ZeroMQ then accepts these connections one by one,
+and this module shuts each down.
 
 The module polls for free descriptors. ZeroMQ can report failed accepts, but at 100,000 events a
 second they would delay the report of a successful one. One race remains: the application uses its
@@ -49,7 +50,7 @@ FILES_LOW_CROWDED: Final = 64
 the next poll. Under a low limit, the crowded threshold is a sixteenth of that limit."""
 
 KEPT_SUFFIX: Final = ".kept"
-"""Suffix of a paused socket's file. `discovery/local.py` removes those of killed processes."""
+"""Suffix of a paused socket's file. `discovery/local.py` removes such files of killed processes."""
 
 _TTL_MAX: Final = 255
 
@@ -77,7 +78,7 @@ class Acceptor:
         self._files_low_crowded = min(max(FILES_LOW, files_max // 16), FILES_LOW_CROWDED)
         self._open_max = open_max
         self._secret = secret
-        self._open: set[int] = set()  # descriptors; they belong to ZeroMQ
+        self._open: set[int] = set()  # descriptors of accepted connections; ZeroMQ owns them
         self._addresses: list[object] = []  # ports and paths that were bound
         self._listening = 0  # the descriptor that was bound last
         self._listeners: list[Port | SocketFile] = []
@@ -105,7 +106,8 @@ class Acceptor:
         """Create the deleted socket file at `path`, and close its old listeners that are unused.
 
         Closing a listener breaks the connections that it accepted, and ZeroMQ closes all listeners
-        with the same name together. So each one spells the path with another number of slashes.
+        with the same name together. So each listener spells the path with another number of
+        slashes.
 
         Raises:
             zmq.ZMQError: the file cannot be created.

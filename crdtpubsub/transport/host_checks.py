@@ -1,4 +1,4 @@
-"""Tells a paused process from a lost host, with one idle TCP connection to each silent peer.
+"""Distinguishes a paused peer from a lost host, with one idle connection to each silent peer.
 
 The kernel accepts a connection for a stopped process, and answers its keepalive probes. The
 connection breaks when the process ends, or a few seconds after its host is lost. Connecting again
@@ -27,7 +27,7 @@ CONNECT_S: Final = 2.5
 
 RETRY_S: Final = 1.0
 RETRIES_MAX: Final = 16
-"""At most this many failed checks are repeated in that time, however large a partition is."""
+"""At most this many failed checks are repeated per `RETRY_S`, however large a partition is."""
 
 _KEEPALIVE: Final = (
     ("TCP_KEEPIDLE", 1),  # s
@@ -43,12 +43,12 @@ class _HostCheck:
     connection: socket.socket | None = None
     dialled_at: float = -inf
     connecting: bool = False
-    greeted: bool = False  # ZeroMQ's thread runs there, as it does during a long C call
+    greeted: bool = False  # the peer's ZeroMQ thread runs, as it does during a long C call
     listening: bool = False
 
 
 class HostChecks:
-    """The checks by endpoint. They send no data, and leave the links alone."""
+    """The checks by endpoint. A check sends no data, and does not affect the peer's link."""
 
     def __init__(self, selector: selectors.BaseSelector) -> None:
         self._selector = selector

@@ -77,7 +77,7 @@ def choose_listening_key(
 def _dial(
     context: zmq.Context[zmq.Socket[bytes]], security: CurveSecurity, endpoint: str
 ) -> Iterator[tuple[int, DialledSocket]]:
-    """Dial with the first key of either reading."""
+    """Dial `endpoint` twice: with the first key of each reading."""
     for key in (0, security.meant):
         link = DialledSocket(endpoint, endpoint)
         with contextlib.suppress(zmq.ZMQError):  # the node reports a bad endpoint later
