@@ -1,4 +1,10 @@
-"""A notification that wakes waiters in any thread or event loop."""
+"""A notification that wakes waiters in any thread or event loop.
+
+The rule: a ring is not stored, so a waiter subscribes first and then checks its condition.
+
+    wrong   check, (another thread changes the state and rings), subscribe, wait for ever
+    right   subscribe, check, wait: an earlier change shows in the check, a later one rings
+"""
 
 from __future__ import annotations
 

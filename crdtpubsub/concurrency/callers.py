@@ -49,8 +49,8 @@ class Caller:
 def _awaits(outer: object, inner: object) -> bool:
     """Return whether one task awaits another, also through `wait_for`, `gather` or `shield`.
 
-    These run a call in a new task, whose done callback holds the future that their caller awaits.
-    asyncio has no public record of that before Python 3.14. If in doubt, this returns False.
+    These functions run a call in a new task, whose done callback holds the future that their caller
+    awaits. asyncio has no public record of that before Python 3.14. If in doubt, return False.
     """
     if outer is None or inner is None or (awaited := _part_of(outer, "_fut_waiter")) is None:
         return False

@@ -66,8 +66,8 @@ if not TYPE_CHECKING:
     class _GuardedRLock(_thread.RLock):
         """A lock that Ctrl-C cannot leave locked as a `with` begins.
 
-        CPython 3.14 handles signals after a C `__enter__`, before `__exit__` is due. It does not
-        after one in Python.
+        CPython 3.14 runs signal handlers after an `__enter__` in C, before `__exit__` is due. It
+        runs none after an `__enter__` in Python.
         """
 
         __slots__ = ()
@@ -85,7 +85,7 @@ if not TYPE_CHECKING:
     RLock = _thread.RLock if sys.version_info < (3, 14) else _GuardedRLock
 get_ident: Final[Callable[[], int]] = _original("_thread", "get_ident")
 close: Final[Callable[[int], None]] = _original("os", "close")
-"""gevent's `os.close` may run other greenlets. In the child of a fork, they would run twice."""
+"""gevent's `os.close` may run other greenlets. In a forked child, these would run twice."""
 _select: Final = _original("select", "select")
 _selectors: Final = WeakSet[selectors.BaseSelector]()
 
@@ -117,7 +117,11 @@ def selector() -> selectors.BaseSelector:
 
 
 def _close_selectors_in_child() -> None:
-    """A child inherits no kqueue; collected later, it would close another file (cpython#110395)."""
+    """Close the inherited selectors at once.
+
+    A child inherits no kqueue, so a selector that is collected later would close another file with
+    the same descriptor (cpython#110395).
+    """
     while _selectors:
         with contextlib.suppress(OSError):
             _selectors.pop().close()

@@ -97,7 +97,8 @@ class OneShotEvent(Protocol):
 
 
 SIGNAL_CHECK_S: Final = 1.0
-"""Python runs no handler for a signal that arrives just before a lock blocks, until it returns."""
+"""The longest single wait on a lock. If a signal arrives just before the lock blocks, Python runs
+its handler only after the wait."""
 
 
 class _ThreadEvent:
@@ -116,7 +117,7 @@ class _ThreadEvent:
     def set(self) -> None:
         try:
             self._lock.release()
-        except RuntimeError:  # it was set before
+        except RuntimeError:  # the event is already set
             return
 
     def wait(self, timeout_s: float | None = None) -> bool:

@@ -1,6 +1,7 @@
 """`asyncio.timeout` that also works while a cancelled task cleans up.
 
-There, that of Python 3.11.2 raises `CancelledError` instead of `TimeoutError`.
+During such a cleanup, the `asyncio.timeout` of Python 3.11.2 raises `CancelledError` instead of
+`TimeoutError`.
 """
 
 from __future__ import annotations

@@ -90,7 +90,7 @@ async def yield_gil() -> None:
     thread, because CPython forces a switch only after 5 ms of continuous holding. The shortest
     sleep prevents that, and takes 60 us.
     """
-    sleep = time.sleep if native.can_yield() else native.sleep  # gevent's runs other greenlets
+    sleep = time.sleep if native.can_yield() else native.sleep  # gevent patches `time.sleep`
     sleep(_MIN_SLEEP_S)
     await pause()
 

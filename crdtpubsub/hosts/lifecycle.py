@@ -1,4 +1,9 @@
-"""Fork and exit hooks for the nodes of this process."""
+"""Fork and exit hooks for the nodes of this process.
+
+The rule: a process closes its own nodes when it exits, and a forked child never closes those of its
+parent. `atexit` is not enough: the workers of `multiprocessing` and Celery skip it, and so does
+uvicorn after SIGTERM. Each of these gets a hook of its own.
+"""
 
 from __future__ import annotations
 
@@ -88,7 +93,7 @@ def _close_in_worker() -> None:
     """Close the nodes of a `multiprocessing` worker, once it has failed or its threads ended."""
     multiprocessing = sys.modules["multiprocessing"]
     if multiprocessing.current_process().name == "MainProcess":
-        return  # `atexit` closes those of the main process, after the application's handlers
+        return  # `atexit` closes the main process's nodes, after the application's handlers
     try:
         # Up to 3.12, a worker runs finalizers, then prints its error, and then joins its threads.
         # A worker of billiard, which has no `parent_process`, never joins them.
@@ -100,7 +105,11 @@ def _close_in_worker() -> None:
 
 
 def _join_threads() -> None:
-    """`Thread.join` would hang: only `_shutdown` ends thread pools, and the main thread's joins."""
+    """Wait for the other threads, as the interpreter does at its exit.
+
+    `Thread.join` would hang: only `threading._shutdown` ends thread pools, and wakes the threads
+    that join the main thread.
+    """
     shutdown = private_attribute(
         threading,
         "_shutdown",
@@ -133,7 +142,7 @@ def install_uvicorn_hook() -> None:
 
 
 class _CapturedSignals(list[int]):
-    """The list of a `uvicorn.Server`, which calls `reversed` just before it raises them."""
+    """The signals that uvicorn has captured. uvicorn calls `reversed` just before raising them."""
 
     def __reversed__(self) -> Iterator[int]:
         if signal.SIG_DFL in map(signal.getsignal, self):

@@ -1,4 +1,4 @@
-"""Notebooks: a cell that is run again makes a new node in the place of the one before.
+"""Notebooks: lets the node of a cell close when the cell is run again and replaces it.
 
 IPython keeps the output of each cell, and `await node.start()` outputs the node. Without this
 module, the nodes of earlier runs would never be collected, and would keep running unseen.
@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 _KEPT: Final = re.compile(r"_{1,3}|_\d+")
 """Names that IPython gives to what was displayed."""
 
-_started: Final = WeakValueDictionary[str, object]()  # by the variable that named it then
+_started: Final = WeakValueDictionary[str, object]()  # nodes, by their variable at the start
 
 
 class _Running(Protocol):
@@ -49,10 +49,10 @@ def warn_of_earlier_runs(runtime: _Running) -> None:
 
 
 def forget_earlier_run(node: object) -> None:
-    """Have IPython forget the node that the variable of `node` named before, as an output.
+    """Drop IPython's cached outputs of the earlier node that had the same variable as `node`.
 
-    It is collected, and so closed, unless something else refers to it. Outside IPython, and for a
-    node without a variable, this does nothing.
+    The earlier node is then collected, and so closed, unless something else refers to it. Do
+    nothing outside IPython, or for a node without a variable.
     """
     if (shell := _shell()) is None:
         return

@@ -20,14 +20,18 @@ from crdtpubsub.runtime.runtime import CLOSE_WAIT_MAX_S, Runtime
 from crdtpubsub.system import monotonic
 
 FIRST_POLL_S: Final = 0.001
-"""The first wait while a peer is stalled. Each further wait is twice as long."""
+"""The first wait of a flush that skips a peer. Each further wait is twice as long."""
 
 Missing = dict[str, tuple[str, int]]
-"""As `DrainError.publications`."""
+"""The unacknowledged publications by peer, as in `DrainError.publications`."""
 
 
 class JobFlusher:
-    """Waits for a node's messages as `close` does: once for a stalled peer, and without errors."""
+    """Waits for a node's messages as `close` does, and logs a warning instead of raising.
+
+    A peer that does not acknowledge in time is waited for only once: `_stalled` lists it, and later
+    flushes skip it until it acknowledges something.
+    """
 
     def __init__(self, runtime: Runtime) -> None:
         """Create the flusher of a node."""
@@ -80,10 +84,10 @@ class JobFlusher:
         }
 
     async def _flush(self) -> None:
-        """Wait for all peers but the stalled ones, and log those that stall now."""
+        """Wait for the peers that are not in `_stalled`, and log those that fail to acknowledge."""
         patience_s = min(2 * self._runtime.config.suspicion_min_s(1), CLOSE_WAIT_MAX_S)
         until = monotonic() + patience_s
-        # A flush cannot omit a peer, so short ones show when only the stalled peers are left.
+        # A flush cannot omit a peer, so poll with short flushes until only `_stalled` is left.
         wait_s = FIRST_POLL_S if self._stalled else patience_s
         while True:
             poll_at = monotonic() + wait_s

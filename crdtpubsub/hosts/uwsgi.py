@@ -1,8 +1,8 @@
 """Support for uWSGI, which skips Python's fork hooks, and may keep threads from running.
 
-Its master releases the GIL, forks, and has the worker acquire the GIL. If a node's thread held or
-awaited the GIL at the fork, the worker hangs before it runs any Python code. That happened to most
-workers of a master whose node had a peer, so the nodes of a master pause during each fork.
+uWSGI's master releases the GIL, forks, and has the worker acquire the GIL. If a node's thread held
+or awaited the GIL at the fork, the worker hangs before it runs any Python code. Most workers would
+hang if the master's node has a peer, so the threads of its nodes pause during each fork.
 """
 
 from __future__ import annotations
@@ -147,7 +147,10 @@ class UwsgiSupport:
 
 
 def _wait_for_idle_threads() -> None:
-    """One idle moment proves little: a thread that waits for the GIL seems idle too."""
+    """Wait until the other threads are idle three times in a row, for up to `SETTLE_MAX_S`.
+
+    One idle moment proves little: a thread that waits for the GIL seems idle too.
+    """
     until, idle_checks, me = system.monotonic() + SETTLE_MAX_S, 0, threading.get_native_id()
     while idle_checks < 3 and system.monotonic() < until:
         sleep(SETTLE_S)
@@ -156,6 +159,6 @@ def _wait_for_idle_threads() -> None:
 
 
 def _is_called_by_python() -> bool:
-    """Return whether the fork is that of `os.fork` or `subprocess`, which need no pause."""
+    """Return whether `os.fork` or `subprocess` is forking. Such a fork needs no pause."""
     frame = inspect.currentframe()
     return bool(frame and frame.f_back and frame.f_back.f_back)
