@@ -83,7 +83,7 @@ class Backend(BroadcastBackend):
             self._wait_in_subscribe(broadcast)
         node = await Node.shared(**self._options) if self._given is None else self._given
         self._scope = node if isinstance(node, Scope) else node.scope("broadcaster")
-        with suppress(TimeoutError):  # a peer hangs
+        with suppress(TimeoutError):  # a peer is silent
             await self._scope.met(0, timeout=_WAIT_S)  # peers send nothing to an unknown node
         self._client = self._scope.client(
             on_gap=gap_warning(_log, "subscribers may have missed messages")

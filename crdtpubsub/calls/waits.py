@@ -16,7 +16,7 @@ from crdtpubsub.errors import ClosedError, DrainError, UnreachableError, WouldBl
 from crdtpubsub.runtime.operations.memberships import Round
 from crdtpubsub.runtime.runtime import CLOSE_WAIT_MAX_S, Runtime
 from crdtpubsub.system import monotonic
-from crdtpubsub.waits.changes import seen_unless_hung
+from crdtpubsub.waits.changes import seen_unless_silent
 from crdtpubsub.waits.members import MEMBERS, MemberWait
 from crdtpubsub.waits.removal import MemberName, RemovalCall
 from crdtpubsub.waits.steps import CONTINUE, Steps
@@ -159,9 +159,9 @@ async def wait_for_round(runtime: Runtime, awaited: Round | None) -> None:
 
 
 async def wait_until_replicated(runtime: Runtime, scope: str) -> None:
-    """Wait until the peers that do not hang know all changes of this node."""
+    """Wait until the peers that answer know all changes of this node."""
     token = runtime.consistency.all_changes(scope)
-    await run_steps(runtime, seen_unless_hung(runtime.dispatcher, token))
+    await run_steps(runtime, seen_unless_silent(runtime.dispatcher, token))
 
 
 async def wait_until_closed(runtime: Runtime) -> None:

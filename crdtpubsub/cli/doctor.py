@@ -284,7 +284,7 @@ def _answers(node: Node) -> _Answers:
     cluster = core.engine.cluster
     with core.lock:
         peers = {peer.endpoint: peer.node for peer in cluster.peers.values()}
-        return peers | cluster.aliases | dict.fromkeys(cluster.mine, node.id)
+        return peers | cluster.links.aliases | dict.fromkeys(cluster.links.mine, node.id)
 
 
 async def _check_peers(

@@ -324,7 +324,7 @@ def _no_peer_error(args: argparse.Namespace) -> TimeoutError:
 def warn_if_alone(node: Node, args: argparse.Namespace, waited_s: float) -> None:
     """Print a warning unless the node is connected to another one, or one has come and gone."""
     peers = node.peers()
-    has_left = node._runtime.core.engine.cluster.met > len(peers)  # noqa: SLF001
+    has_left = node._runtime.core.engine.cluster.growth.admissions > len(peers)  # noqa: SLF001
     if not has_left and not any(peer.linked for peer in peers):
         advice = RUN_DOCTOR if expects_peers(args) else f"if you expect one, {RUN_DOCTOR}"
         _warn(args, f"no other node has answered in the first {waited_s:g} s; {advice}")
@@ -336,7 +336,7 @@ def warn_of_silent(node: Node) -> int:
     for peer in silent:
         notify(f"node {peer.name!r} at {peer.endpoint} does not answer")
     named = {peer.endpoint for peer in node.peers()}
-    unnamed = [x for x in node._runtime.queries.overdue() if x not in named]  # noqa: SLF001
+    unnamed = [x for x in node._runtime.queries.silent_owners() if x not in named]  # noqa: SLF001
     for endpoint in unnamed:
         notify(f"the node at {endpoint} does not answer")
     return len(silent) + len(unnamed)

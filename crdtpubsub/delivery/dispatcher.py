@@ -270,7 +270,7 @@ class Dispatcher:
                 if outcome is not Outcome.REFUSED_NOBODY:  # a local client that an overflow closed
                     refused.setdefault(owner, outcome)
                 continue
-            if self._sender.is_away(owner):
+            if self._sender.is_unlinked(owner):
                 held.add(owner)
             if self.engine.is_visible(owner):
                 owners[owner], members = refused.get(owner, outcome), members + 1

@@ -77,9 +77,9 @@ class Performer:
                     learned, review = learned or bool(dispatcher.barriers.owed), True
                 case ef.Release():
                     dispatcher.before_release(effect.node_id)
-                    left = effect.node_id in engine.cluster.left
+                    left = effect.node_id in engine.cluster.former.left
                     sender.give_up(effect.node_id, harmless=effect.harmless, left=left)
-                case ef.Unfound():
+                case ef.ReplayMissed():
                     sender.lose_replay(NodeId(effect.name), effect.forgotten)
                 case ef.BlockLinks():
                     sender.block(effect.endpoints)

@@ -21,7 +21,7 @@ from crdtpubsub.django.addressing import GROUP_OF_DIRECT, GROUP_OF_NORMAL, READE
 from crdtpubsub.django.inbox import ChannelInbox
 from crdtpubsub.django.inboxes import Inboxes
 from crdtpubsub.django.recipients import may_lack_members
-from crdtpubsub.internal import hung_peers
+from crdtpubsub.internal import silent_peers
 from crdtpubsub.system import monotonic
 
 RETIRE_S: Final = 0.5
@@ -110,7 +110,7 @@ class Listings:
                     run(self.by_name.pop(channel).client.close())
 
     def _is_synced(self) -> bool:
-        if hung_peers(self._scope):
+        if silent_peers(self._scope):
             return False
         try:
             run(self._scope.synced(timeout=RETIRE_S))

@@ -1,4 +1,4 @@
-"""Calls that wait for other processes, but only briefly for one that hangs."""
+"""Calls that wait for other processes, but only briefly for one that is silent."""
 
 from __future__ import annotations
 
@@ -9,27 +9,27 @@ from typing import Final
 from crdtpubsub import Address, NodeId, Outcome, QueueFullError, Receipt, Scope
 from crdtpubsub.django.isolation import log
 from crdtpubsub.internal import (
-    ask_hung_peers,
+    ask_silent_peers,
     confirm_or_hold,
     confirmed_or_silent,
-    hung_peers,
+    silent_peers,
     skip_peers,
     wait_for_links,
 )
 from crdtpubsub.system import monotonic
 
 START_S: Final = 0.6
-"""The longest wait of a new process for a process that hangs."""
+"""The longest wait of a new process for a process that is silent."""
 SEND_S: Final = 0.5
-"""The longest wait of a sender for a process that hangs."""
-HUNG_SEND_S: Final = 0.005
-"""Replaces `SEND_S` for a group with a process that hangs: enough for a message to leave."""
+"""The longest wait of a sender for a process that is silent."""
+SILENT_SEND_S: Final = 0.005
+"""Replaces `SEND_S` for a group with a process that is silent: enough for a message to leave."""
 ASK_AGAIN_S: Final = 1.0
-"""A process counts as hung until it answers a question, which may be lost."""
+"""A process counts as silent until it answers a question, which may be lost."""
 
 
 class Peers:
-    """Sends to the other processes of a scope. The node lists those that hang."""
+    """Sends to the other processes of a scope. The node lists those that are silent."""
 
     def __init__(self, scope: Scope, expiry_s: float) -> None:
         self._scope = scope
@@ -46,8 +46,8 @@ class Peers:
             )
 
     async def send(self, address: Address, data: bytes) -> Outcome:
-        """Send to one client, and return when its process has the message, or hangs."""
-        scope, wait_s = self._scope, 0.0 if address.node in self.hanging() else SEND_S
+        """Send to one client, and return when its process has the message, or is silent."""
+        scope, wait_s = self._scope, 0.0 if address.node in self.silent() else SEND_S
         try:
             outcome = await confirm_or_hold(scope, address, data, self._expiry_s, wait_s=wait_s)
         except QueueFullError:  # an earlier release takes it unconfirmed; else a reported loss
@@ -62,11 +62,13 @@ class Peers:
     ) -> Receipt | None:
         """Publish, and return when the processes of the members have the message.
 
-        Return None if a process hangs. That process receives the message later and in order.
+        Return None if a process is silent. That process receives the message later and in order.
         """
-        scope, hung = self._scope, self.hanging()
-        one_hangs = bool(hung) and any(member.node in hung for member in scope.members(channel))
-        wait_s = HUNG_SEND_S if one_hangs else SEND_S
+        scope, silent = self._scope, self.silent()
+        one_is_silent = bool(silent) and any(
+            member.node in silent for member in scope.members(channel)
+        )
+        wait_s = SILENT_SEND_S if one_is_silent else SEND_S
         try:
             result = await confirmed_or_silent(
                 scope, channel, data, self._expiry_s, max_age_s, wait_s=wait_s
@@ -76,20 +78,20 @@ class Peers:
             return None
         if isinstance(result, Receipt):
             return result
-        if not one_hangs:
+        if not one_is_silent:
             self._skip(result, SEND_S)
         return None
 
     async def all_answer(self) -> bool:
-        """Return whether no process hangs, including those that this one has not met yet."""
-        return not (self.hanging() or await wait_for_links(self._scope, 0.0))
+        """Return whether no process is silent, including those that this one has not met yet."""
+        return not (self.silent() or await wait_for_links(self._scope, 0.0))
 
-    def hanging(self) -> set[NodeId]:
+    def silent(self) -> set[NodeId]:
         """Return the nodes that sends and joins do not wait for."""
-        hung = hung_peers(self._scope)
-        if hung and monotonic() >= self._asked_at + ASK_AGAIN_S:
+        silent = silent_peers(self._scope)
+        if silent and monotonic() >= self._asked_at + ASK_AGAIN_S:
             self._ask()
-        return hung
+        return silent
 
     def _skip(self, nodes: Collection[NodeId], waited_s: float) -> None:
         skip_peers(self._scope, nodes, waited_s)
@@ -97,4 +99,4 @@ class Peers:
 
     def _ask(self) -> None:
         self._asked_at = monotonic()
-        ask_hung_peers(self._scope)
+        ask_silent_peers(self._scope)

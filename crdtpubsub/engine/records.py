@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from crdtpubsub.engine.effects import Surveyed
 from crdtpubsub.engine.legacy.protocol import Legacy
-from crdtpubsub.engine.membership import departures
+from crdtpubsub.engine.membership import departures, silent_nodes
 from crdtpubsub.engine.membership.allowance import STATS_COST
 from crdtpubsub.engine.membership.handshake import Handshake
 from crdtpubsub.engine.membership.liveness import Liveness
@@ -108,7 +108,7 @@ class RecordHandler:
             case msg.Departed():
                 live.on_departed(message, clock.now)
             case msg.Silent():
-                self._cluster.on_silent(message, sender)
+                silent_nodes.on_silent(self._cluster, message, sender)
             case msg.Abandoned():
                 for node_id in message.nodes:
                     self._cluster.holds.on_abandoned(node_id)

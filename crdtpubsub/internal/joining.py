@@ -18,8 +18,8 @@ from crdtpubsub.calls.waits import (
 )
 from crdtpubsub.crdt.delta import HIDDEN
 from crdtpubsub.names import NodeId, check_channel
-from crdtpubsub.runtime.operations.consistency import HUNG_S
-from crdtpubsub.waits.changes import seen_unless_hung
+from crdtpubsub.runtime.operations.consistency import SILENT_S
+from crdtpubsub.waits.changes import seen_unless_silent
 
 
 async def join_and_wait(
@@ -47,11 +47,11 @@ async def invite_and_wait(scope: ScopeBase, channel: str, address: Address) -> N
         await scope.join(channel, address)
     else:
         invited = Member(check_channel(channel), address.client, address.node)
-        limit_s = max(runtime.config.resume_s, HUNG_S)
+        limit_s = max(runtime.config.resume_s, SILENT_S)
         await scope._requester.invite(channel, invited, None, "", limit_s, is_brief=True)
     member = scope._scope_name, channel, address.node, address.client
     token = runtime.consistency.membership_token(*member)
-    await run_steps(runtime, seen_unless_hung(runtime.dispatcher, token))
+    await run_steps(runtime, seen_unless_silent(runtime.dispatcher, token))
 
 
 async def wait_for_owner(scope: ScopeBase, node_id: NodeId, timeout_s: float) -> None:
@@ -71,7 +71,7 @@ def may_be_running(scope: ScopeBase, node_id: NodeId) -> bool:
     """Return False if a node has ended, or is unknown although all others have answered."""
     runtime = scope._runtime
     if (may_be_alive := runtime.queries.may_be_alive(node_id)) is None:
-        return bool(scope._waiting.missing() or runtime.queries.unresponsive())
+        return bool(scope._waiting.missing() or runtime.queries.silent_processes())
     return may_be_alive
 
 
@@ -84,18 +84,20 @@ def is_out_of_reach(scope: ScopeBase, node_id: NodeId) -> bool:
 
 def warn_of_unknown_members(scope: ScopeBase, channel: str) -> None:
     """Warn, as `del_channel` does, if a node was hidden before this one could learn its members."""
-    scope._runtime.memberships.warn_of_unmet_owners(scope._scope_name, channel)
+    scope._runtime.memberships.warn_of_hidden_strangers(scope._scope_name, channel)
 
 
 async def remove_members(
     scope: ScopeBase, members: Iterable[tuple[str, Address]], *, learn_s: float = 0.0
 ) -> int:
-    """Like `leave_many` in a full scope, but it finishes later if the node of a member hangs.
+    """Like `leave_many` in a full scope, but it finishes later if the node of a member is silent.
 
     `learn_s` limits the wait for a node whose members are not known yet.
     """
     rows = [(who.node, channel, who.client) for channel, who in members]
-    return await remove(scope._runtime, scope._scope_name, rows, learn_s=learn_s, confirm_s=HUNG_S)
+    return await remove(
+        scope._runtime, scope._scope_name, rows, learn_s=learn_s, confirm_s=SILENT_S
+    )
 
 
 async def remove_within(
@@ -103,19 +105,19 @@ async def remove_within(
 ) -> None:
     """Like `leave_many`, for known members. In a full scope it finishes later after `timeout_s`.
 
-    No node counts as hung after that, so joins still wait for it.
+    No node counts as silent after that, so joins still wait for it.
     """
     if scope._waiting.shard is not None:
         await scope.leave_many(members)
     else:
         rows = [(who.node, channel, who.client) for channel, who in members]
         runtime, name = scope._runtime, scope._scope_name
-        await remove(runtime, name, rows, learn_s=0, confirm_s=timeout_s, skips_hung=False)
+        await remove(runtime, name, rows, learn_s=0, confirm_s=timeout_s, skips_silent=False)
 
 
 async def remove_channel(scope: ScopeBase, channel: str) -> None:
     """Like `remove_members`, for `del_channel`."""
-    await remove(scope._runtime, scope._scope_name, channel, learn_s=0, confirm_s=HUNG_S)
+    await remove(scope._runtime, scope._scope_name, channel, learn_s=0, confirm_s=SILENT_S)
 
 
 async def wait_for_joins(scope: ScopeBase) -> None:
@@ -125,18 +127,18 @@ async def wait_for_joins(scope: ScopeBase) -> None:
 
 
 async def wait_for_changes(scope: ScopeBase) -> None:
-    """Wait until the peers that do not hang know all changes of this node."""
+    """Wait until the peers that answer know all changes of this node."""
     await wait_until_replicated(scope._runtime, scope._scope_name)
 
 
-def hung_peers(scope: ScopeBase) -> set[NodeId]:
+def silent_peers(scope: ScopeBase) -> set[NodeId]:
     """Return the peers that joins do not wait for, until they answer."""
-    return scope._runtime.consistency.hung()
+    return scope._runtime.consistency.silent()
 
 
-def ask_hung_peers(scope: ScopeBase) -> None:
-    """Send the hung peers a question, whose answer shows that they have recovered."""
-    scope._runtime.consistency.ask_hung()
+def ask_silent_peers(scope: ScopeBase) -> None:
+    """Send the silent peers a question, whose answer shows that they have recovered."""
+    scope._runtime.consistency.ask_silent()
 
 
 def skip_peers(scope: ScopeBase, node_ids: Collection[NodeId], waited_s: float) -> None:

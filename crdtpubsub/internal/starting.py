@@ -1,6 +1,6 @@
 """What integrations and commands need from a node that has just started, beyond the public API.
 
-It must not wait for a process that hangs, or for the members of a large cluster, and its
+It must not wait for a process that is silent, or for the members of a large cluster, and its
 messages must arrive nevertheless.
 """
 

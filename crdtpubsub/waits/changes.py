@@ -98,13 +98,13 @@ def seen_by_linked(dispatcher: Dispatcher, token: Token, timeout_s: float | None
         yield from _confirmed(dispatcher, token.scope, partial(_missing_linked, query), timeout_s)
 
 
-def seen_unless_hung(dispatcher: Dispatcher, token: Token) -> Steps:
+def seen_unless_silent(dispatcher: Dispatcher, token: Token) -> Steps:
     """Wait until each live peer has seen a token, or is skipped as `subscribe` would skip it."""
     engine = dispatcher.engine
-    hung = engine.replication.join_acks.hung
-    with closing(engine.queries.open(token, engine.cluster.up(), skips_hung=True)) as query:
+    silent = engine.replication.join_acks.silent
+    with closing(engine.queries.open(token, engine.cluster.up(), skips_silent=True)) as query:
         yield from wait_until(
-            dispatcher.clock, inf, lambda: hung >= {x.node for x in query.lacking()}
+            dispatcher.clock, inf, lambda: silent >= {x.node for x in query.lacking()}
         )
 
 

@@ -10,7 +10,7 @@ from crdtpubsub.delivery.dispatcher import Dispatcher
 from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.delivery.responses.requests import PendingRequest
 from crdtpubsub.engine.messaging.outcome import Outcome
-from crdtpubsub.engine.replication.join_acks import HUNG_S
+from crdtpubsub.engine.replication.join_acks import SILENT_S
 from crdtpubsub.waits.digests import CatchUp
 from crdtpubsub.waits.members import CLIENT, MemberWait
 from crdtpubsub.waits.steps import Steps
@@ -56,7 +56,7 @@ class RemoteJoin:
         dispatcher.requests.invite(pending, to, self._group, value, timeout_s)
         yield from self._unless_hidden(self._answered())
         if pending.outcome is Outcome.DELIVERED:
-            limit_s = HUNG_S if self._is_brief else inf
+            limit_s = SILENT_S if self._is_brief else inf
             yield from self._unless_hidden(self._arrived(min(until, dispatcher.clock() + limit_s)))
 
     def _unless_hidden(self, steps: Steps) -> Steps:

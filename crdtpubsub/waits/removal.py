@@ -35,13 +35,13 @@ class RemovalCall:
         *,
         learn_s: float | None = None,
         confirm_s: float | None = None,
-        skips_hung: bool = True,
+        skips_silent: bool = True,
     ) -> None:
         """Remove these memberships, or all memberships and declarations of this channel.
 
         `learn_s` and `confirm_s` limit those phases, and default to `WAIT_MAX_S`. A removal with
         `confirm_s` never overtakes unacknowledged messages at that limit: it finishes later.
-        With `skips_hung`, an owner that is silent for half a second is no longer awaited.
+        With `skips_silent`, an owner that is silent for half a second is no longer awaited.
         """
         self.count = 0  # the memberships whose removal was sent
         self.is_sharded = dispatcher.engine.sharded_state(scope) is not None
@@ -52,7 +52,7 @@ class RemovalCall:
         self._scope = scope
         self._learn_s = WAIT_MAX_S if learn_s is None else learn_s
         self._confirm_s = confirm_s
-        self._skips_hung = skips_hung
+        self._skips_silent = skips_silent
         self._can_wait = True
         self._rows = None if isinstance(what, str) else what  # None for a whole channel
         self._by_owner: dict[NodeId, list[MemberName]] = {}
@@ -137,7 +137,7 @@ class RemovalCall:
         cluster, unknown = engine.cluster, engine.unknown(self._scope, need=Need.MEMBERS)
         is_patient = removals.is_patient and not (self._rows is None and self.count)
         nodes = {*map(NodeId, unknown.missing if is_patient else unknown.awaited)}
-        nodes -= {cluster.discovery.unreached_broker}
+        nodes -= {cluster.discovery.unanswered_broker}
         has_dials = not nodes <= cluster.peers.keys()  # each of these may lead to any node
         nodes.update(removals.awaiting_jobs(since), self._find_unanswered())
         if self._rows is not None:
@@ -193,7 +193,7 @@ class RemovalCall:
             self.count += len(seqs) - has_declaration
         if self._can_wait and owner != engine.me:
             token = Token(scope, (Writes(owner, 1, EMPTY, ranges, ()),))
-            query = engine.queries.open(token, [owner], skips_hung=self._skips_hung)
+            query = engine.queries.open(token, [owner], skips_silent=self._skips_silent)
             self._queries.append((owner, ranges, query))
 
     # ---------------------------------------------------------------- confirm
@@ -209,10 +209,10 @@ class RemovalCall:
                 self._dispatcher.removals.stop_waiting(self._scope, late)
             self.unanswered |= {x for x, seqs, _ in self._queries if self._still_lists(x, seqs)}
             self._warn_of(silent.keys() - self.unanswered)
-        elif self._skips_hung:
+        elif self._skips_silent:
             for owner, since in silent.items():  # the engine's timer may be due a moment later
                 join_acks.skip([owner], since)
-            self._warn_of(silent.keys() & join_acks.hung)  # the others are only busy
+            self._warn_of(silent.keys() & join_acks.silent)  # the others are only busy
 
     def _warn_of(self, silent_owners: set[NodeId]) -> None:
         cluster = self._engine.cluster
@@ -231,9 +231,9 @@ class RemovalCall:
 
     def _is_confirmed(self) -> bool:
         engine = self._engine
-        hung = engine.replication.join_acks.hung if self._skips_hung else ()
+        skipped = engine.replication.join_acks.silent if self._skips_silent else ()
         is_confirmed = all(
-            last.is_committed or (self._confirm_s is not None and owner in hung)
+            last.is_committed or (self._confirm_s is not None and owner in skipped)
             for owner, last in self._pending.items()
         )
         for owner, ranges, query in self._queries:
@@ -242,7 +242,7 @@ class RemovalCall:
                 if query.denied and not engine.knows(owner, KNOWS_REMOVAL):  # gossip may be lost
                     query.denied.clear()
                     self._dispatcher.removals.ask_owner(self._scope, owner, ranges)
-            elif owner not in hung and query.lacking():
+            elif owner not in skipped and query.lacking():
                 is_confirmed = False
         return is_confirmed
 
@@ -255,11 +255,14 @@ def warn_of_unknown_members(
     unsynced = engine.replication.scopes[scope].unsynced
     discovery, peers = cluster.discovery, [*unsynced.peers, *unsynced.suspended]
     nodes: dict[str, str] = {x: cluster.peers[x].name for x in filter(cluster.may_run, peers)}
-    for node_id, (info, _) in cluster.holds.unmet.items():  # hidden before this node met them
-        if (scope in info.scopes or not info.scopes) and node_id not in cluster.left:
+    for node_id, (
+        info,
+        _,
+    ) in cluster.holds.hidden_strangers.items():  # hidden before this node met them
+        if (scope in info.scopes or not info.scopes) and node_id not in cluster.former.left:
             nodes[node_id] = info.name
-    dials = [*discovery.missing(), *discovery.unresponsive()]
-    dials += () if discovery.complete else discovery.unreached()
+    dials = [*discovery.missing(), *discovery.silent_processes()]
+    dials += () if discovery.complete else discovery.unanswered_seeds()
     if owners is not None:
         nodes = {x: nodes[x] for x in owners if x in nodes}
         dials = [] if all(map(cluster.has_met, owners)) else dials

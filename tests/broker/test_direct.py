@@ -178,7 +178,7 @@ async def test_node_that_closes_right_after_an_interrupted_write_says_goodbye(br
         with pytest.raises(Interrupt):
             await lend_forever(lend)
         await here.close()
-        await until(lambda: here.id in engine_of(messages.client.node).cluster.left)
+        await until(lambda: here.id in engine_of(messages.client.node).cluster.former.left)
 
 
 async def lend_forever(lend):

@@ -165,7 +165,7 @@ async def test_node_that_starts_in_an_outage_waits_for_those_that_reconnect_late
         await readers_line.close()
         monkeypatch.setattr(discovery, "BROKER_RETURN_S", 4.0)  # for a busy machine
         async with cut_off(broker) as (script, line), asyncio.TaskGroup() as tasks:
-            await until(lambda: core_of(script).engine.cluster.discovery.unreached_broker)
+            await until(lambda: core_of(script).engine.cluster.discovery.unanswered_broker)
             tasks.create_task(act())
             await line.listen()
             await until(lambda: core_of(script).engine.brokered.has_roll)

@@ -216,8 +216,8 @@ class World:
         for other in (*self.processes, *self.vanished):
             if other is process or not other.ballots:
                 continue
-            is_away = other.paused_until > self.now or other in self.vanished
-            if other.side != process.side or is_away:
+            is_unlinked = other.paused_until > self.now or other in self.vanished
+            if other.side != process.side or is_unlinked:
                 silent_s[other] = silent_s.get(other, 0.0) + TICK_S
                 continue
             if silent_s.get(other, 0.0) >= HIDDEN_AFTER_S and self.rng.random() >= 0.4:

@@ -86,7 +86,7 @@ def test_addresses_that_lead_elsewhere_are_not_collected() -> None:
     for number in range(300):
         meet(node, number, now=0.1, info=info_of(7, endpoint="tcp://127.0.0.1:9"))
     cluster = cluster_of(node)
-    assert len(cluster.aliases) == 0
+    assert len(cluster.links.aliases) == 0
     assert len(cluster.links) <= 2
 
 
@@ -103,7 +103,7 @@ def test_own_addresses_are_limited() -> None:
         node.receive(frame_from(ME, msg.Hello(mine, nonce), to=ANYBODY), 100, 0.1)
         node.take()
     cluster = cluster_of(node)
-    assert len(cluster.mine) == MINE_MAX
+    assert len(cluster.links.mine) == MINE_MAX
     assert len(cluster.links) == 0
 
 
@@ -111,7 +111,7 @@ def test_goodbyes_of_many_nodes_are_bounded() -> None:
     node = engine()
     for number in range(9000):
         node.receive(frame_from(node_id(number), msg.Goodbye()), 100, 0.1)
-    assert len(cluster_of(node).left) <= 4096
+    assert len(cluster_of(node).former.left) <= 4096
 
 
 def test_welcome_fits_into_a_frame_for_any_known_nodes() -> None:

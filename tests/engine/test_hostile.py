@@ -23,7 +23,8 @@ from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.membership.admission import INCARNATION_JUMP_MAX
 from crdtpubsub.engine.membership.handshake import MINE_MAX
-from crdtpubsub.engine.membership.peers import WELCOMES_PER_S, is_local
+from crdtpubsub.engine.membership.links import WELCOMES_PER_S
+from crdtpubsub.engine.membership.peers import is_local
 from crdtpubsub.engine.membership.unverified import DIALS_MAX
 from crdtpubsub.engine.messaging.accounting import OVERRULED_S
 from crdtpubsub.engine.replication.antientropy import SEGMENT_SEQS, SEGMENTS_MAX, segment_count
@@ -448,8 +449,8 @@ def test_own_addresses_and_aliases_are_bounded() -> None:
             welcome = msg.Welcome(nonce, 8, info_of(PEER, PEER_ENDPOINT), ())
             node.receive(frame_from(PEER, welcome, seq=number + 2), 100, now)
         node.take()
-    assert len(cluster_of(node).mine) <= MINE_MAX
-    assert not cluster_of(node).aliases
+    assert len(cluster_of(node).links.mine) <= MINE_MAX
+    assert not cluster_of(node).links.aliases
     assert len(cluster_of(node).links) < 100
 
 

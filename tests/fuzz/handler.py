@@ -271,10 +271,10 @@ class Victim:
                 assert len(members.seen(owner)) <= 2 * RANGES_MAX
                 assert owner == ME or owner in cluster_of(self.engine).peers, "an unknown writer"
         cluster, live = cluster_of(self.engine), liveness_of(self.engine)
-        assert len(cluster.left) <= LEFT_MAX + CONFIG.peers_max
-        assert len(cluster.mine) <= MINE_MAX
-        assert len(cluster.aliases) <= len(cluster.seeds)
-        assert len(cluster.book) <= CONFIG.address_book_max
+        assert len(cluster.former.left) <= LEFT_MAX + CONFIG.peers_max
+        assert len(cluster.links.mine) <= MINE_MAX
+        assert len(cluster.links.aliases) <= len(cluster.links.seeds)
+        assert len(cluster.links.book) <= CONFIG.address_book_max
         assert len(cluster.inbound) <= STRANGERS_MAX + 4 * CHECK_EACH + CONFIG.peers_max
         assert len(live._relays._open) <= RELAYING_MAX
         assert len(live._candidate_nonces) <= 4 * (CONFIG.candidates_max + CONFIG.peers_max)
@@ -336,7 +336,7 @@ class Attacker:
         link = cluster_of(victim.engine).links.get(endpoint)
         if link is None:
             return
-        if not link.handshaken:
+        if not link.connected:
             victim.links_made += 1
             victim.links[endpoint].connected(victim.links_made)
             victim.handle(ev.LinkUp(endpoint, victim.links_made))
@@ -356,7 +356,7 @@ class Attacker:
         """Reintroduce or replace peers that are down or were removed."""
         for at, node_id in enumerate(self.node_ids):
             cluster = cluster_of(self.victim.engine)
-            if node_id in cluster.left or self.rng.getrandbits(6) == 0:
+            if node_id in cluster.former.left or self.rng.getrandbits(6) == 0:
                 node_id = self.node_ids[at] = self.node_id()
             peer = cluster.peers.get(node_id)
             if peer is None or not (peer.up and peer.linked):

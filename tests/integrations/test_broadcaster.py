@@ -176,7 +176,7 @@ async def test_cancelled_first_subscriber_does_not_affect_the_second(monkeypatch
             return (await messages.get()).message
 
     async with broadcasts("a", "b") as (a, b), asyncio.timeout(WAIT_S):
-        monkeypatch.setattr(join_acks, "HUNG_S", WAIT_S)
+        monkeypatch.setattr(join_acks, "SILENT_S", WAIT_S)
         with monkeypatch.context() as patch:
             patch.setattr(join_acks.JoinAcks, "on_seen", lambda *_: None)
             first, second = asyncio.create_task(receive()), asyncio.create_task(receive())

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from crdtpubsub.engine.replication.join_acks import HUNG_S
+from crdtpubsub.engine.replication.join_acks import SILENT_S
 
 
 def begin(world, i, channel, client="reader", *, scope="default", group="", meta=None):
@@ -19,7 +19,7 @@ def begin(world, i, channel, client="reader", *, scope="default", group="", meta
     return rounds[0]
 
 
-def subscribe(world, *arguments, limit_s=HUNG_S + 0.02, **options):
+def subscribe(world, *arguments, limit_s=SILENT_S + 0.02, **options):
     """Return how long the subscriber waits."""
     began_at, awaited = world.now, begin(world, *arguments, **options)
     while awaited is not None and not awaited.done:

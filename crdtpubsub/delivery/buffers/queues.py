@@ -187,7 +187,7 @@ class Queues:
         """Return whether a node has an outbox, or messages are held for it."""
         return node_id in self.held or node_id in self.bound
 
-    def is_away(self, node_id: NodeId) -> bool:
+    def is_unlinked(self, node_id: NodeId) -> bool:
         """Return whether messages are held for a node because it has no link."""
         return node_id in self.held and node_id not in self.bound
 
@@ -390,7 +390,7 @@ class Queues:
             held.shrink(max(self.outbox_bytes_max, len(entry.record)), self.clock())
 
     def lose_replay(self, node_id: NodeId, forgotten: int) -> None:
-        """See `effects.Unfound`."""
+        """See `effects.ReplayMissed`."""
         self.seal()
         unsent = stand_in(self.replay.publications + self.replay.dropped, -inf)
         self.sent.lose(Stream(node_id), unsent=[unsent], unknown=[stand_in(forgotten, -inf)])

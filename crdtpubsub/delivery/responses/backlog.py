@@ -47,7 +47,7 @@ class Backlog:
         self._until = inf if later else queues.clock()
         self._lost: Counter[NodeId] = Counter()
         self._down = {x for x, peer in engine.cluster.peers.items() if not peer.up}
-        self._down_dials = engine.cluster.discovery.went_down()
+        self._down_dials = engine.cluster.discovery.hidden_later()
         queues.sent.backlogs.append(self)
 
     def close(self) -> None:
@@ -73,7 +73,7 @@ class Backlog:
         for stream, entries in self._queues.unacknowledged():
             if self._awaits(stream.node_id) and any(self._count(stream, x) for x in entries):
                 return False
-        return not (any(map(self._awaits, self._unanswered())) or self._unfound())
+        return not (any(map(self._awaits, self._unanswered())) or self._undiscovered())
 
     def _awaits(self, node_id: NodeId) -> bool:
         """A node that is hidden during the wait may return before its end."""
@@ -98,24 +98,26 @@ class Backlog:
         """A node that went down during the wait may have a queue group that lacks the job."""
         return self._awaits(node_id) or entry.is_owed(node_id)
 
-    def _unfound(self) -> list[str]:
+    def _undiscovered(self) -> list[str]:
         """Return the nodes that messages are kept for, and that have not answered yet."""
         log, engine = self._queues.replay, self._engine
         is_kept = log.entries and (log.dropped or log.entries[0].since <= self._until)
-        if is_kept and (unfound := [*engine.cluster.discovery.missing(), *sorted(log.addressed)]):
-            return unfound
-        broker = engine.cluster.discovery.unreached_broker  # the log may have expired long ago
+        if is_kept and (
+            undiscovered := [*engine.cluster.discovery.missing(), *sorted(log.addressed)]
+        ):
+            return undiscovered
+        broker = engine.cluster.discovery.unanswered_broker  # the log may have expired long ago
         return [broker] if broker and engine.counters["publications"] else []
 
-    def unfound(self) -> Counter[NodeId]:
+    def undiscovered(self) -> Counter[NodeId]:
         """Count the messages for each of the nodes that have not answered yet."""
-        went_down = self._engine.cluster.discovery.went_down() - self._down_dials
-        if not (unfound := [*self._unfound(), *sorted(went_down)]):
+        hidden_later = self._engine.cluster.discovery.hidden_later() - self._down_dials
+        if not (undiscovered := [*self._undiscovered(), *sorted(hidden_later)]):
             return Counter()
         log = self._queues.replay
         kept = log.dropped + sum([x.publications for x in log.entries if x.since <= self._until])
-        counts = Counter(dict.fromkeys(map(NodeId, unfound), kept))
-        if broker := self._engine.cluster.discovery.unreached_broker:
+        counts = Counter(dict.fromkeys(map(NodeId, undiscovered), kept))
+        if broker := self._engine.cluster.discovery.unanswered_broker:
             counts[NodeId(broker)] = max(kept, self._engine.counters["publications"])
         for owner, entries in log.undeliverable().items():
             counts[owner] = sum([entry.since <= self._until for entry in entries])
@@ -123,7 +125,7 @@ class Backlog:
 
     def missing(self) -> Counter[NodeId]:
         """Count what is unacknowledged or lost, except for nodes that were down all the time."""
-        counts = (self.owed() | self.unfound()) + self._lost
+        counts = (self.owed() | self.undiscovered()) + self._lost
         for node_id in self._down:
             if not self._engine.is_visible(node_id):
                 del counts[node_id]

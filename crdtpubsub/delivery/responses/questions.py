@@ -63,7 +63,7 @@ class Question:
         """Return whether to take the unsent message back from its owner, which has no link."""
         return False
 
-    def outlasts_absence(self) -> bool:
+    def waits_while_hidden(self) -> bool:
         """Return whether to keep waiting for a hidden owner for which messages are held."""
         return True
 
@@ -167,7 +167,7 @@ class Questions:
             return False
         question.gap_flagged = gap
         cluster, outcome = self._engine.cluster, Outcome.REFUSED_NO_LINK
-        if owner in cluster.left:
+        if owner in cluster.former.left:
             outcome = Outcome.REFUSED_LEFT
         elif (peer := cluster.peers.get(owner)) is not None and peer.replaced:
             outcome = Outcome.REFUSED_RESTARTED
@@ -176,7 +176,7 @@ class Questions:
         self.settle(question, outcome)
         return True
 
-    # ---------------------------------------------------------------- time, and absent owners
+    # ---------------------------------------------------------------- time, and unlinked owners
 
     def check_at(self, at: float) -> None:
         self._check_at = min(self._check_at, at)
@@ -199,26 +199,26 @@ class Questions:
         self._scan_at = now + SCAN_PAUSE_S * len(self.open)
         self._engine.set_alarm(self._check_at)
 
-    def _absent(self) -> list[Question]:
+    def _to_unlinked(self) -> list[Question]:
         """Return the questions to peers without a link."""
         engine, owners = self._engine, {owner for owner, _ in self.open}
-        absent = {x for x in owners if x != engine.me and engine.link_of(x) is None}
-        return [x for x in self.open.values() if x.owner in absent] if absent else []
+        unlinked = {x for x in owners if x != engine.me and engine.link_of(x) is None}
+        return [x for x in self.open.values() if x.owner in unlinked] if unlinked else []
 
     def review(self, now: float) -> None:
         """Settle the questions that are overdue, or that their owners can no longer answer."""
-        cluster, absent = self._engine.cluster, self._absent()
-        for question in absent:
+        cluster, unlinked = self._engine.cluster, self._to_unlinked()
+        for question in unlinked:
             held = cluster.is_held(question.owner)
             if question.entry is not None and (not held or question.should_move()):
                 self._withdraw(question)
             expected = held or (question.legacy and question.flushed)
             if not (
-                cluster.is_visible(question.owner) or (expected and question.outlasts_absence())
+                cluster.is_visible(question.owner) or (expected and question.waits_while_hidden())
             ):
                 self.give_up(question)
-        self._move_at = now + MOVE_PAUSE_S * len(absent)
-        self._expire(now, now + REVIEW_INTERVAL_S if absent else inf)
+        self._move_at = now + MOVE_PAUSE_S * len(unlinked)
+        self._expire(now, now + REVIEW_INTERVAL_S if unlinked else inf)
 
     def before_resume(self, node_id: NodeId) -> None:
         """Send the held questions anew, if their owner turns out to be of an earlier release."""

@@ -68,7 +68,7 @@ class PendingRequest(Question, Waiter):
     def should_move(self) -> bool:
         return self.requests.should_move(self)
 
-    def outlasts_absence(self) -> bool:
+    def waits_while_hidden(self) -> bool:
         return self.requests.is_paused(self.owner)
 
 

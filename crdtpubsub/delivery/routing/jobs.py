@@ -107,7 +107,7 @@ class Jobs:
 
     def _row(self, message: Outgoing, group: str, member: GroupMember) -> Row:
         (client, owner), key = member, message.key
-        held = self._sender.is_away(owner)
+        held = self._sender.is_unlinked(owner)
         if key is None or (
             held and len(key) <= KEY_BYTES_MAX and not self._engine.is_visible(owner)
         ):
@@ -177,14 +177,14 @@ class Jobs:
 
     def on_admitted(self, node_id: NodeId, entry: QueueEntry) -> None:
         """Move a job on at once, or the next ones of its line could push it out of the buffer."""
-        if self._sender.is_away(node_id):
+        if self._sender.is_unlinked(node_id):
             self._note_all(node_id, entry)
             self.reroute()
 
     def reroute(self) -> None:
         """Move the held jobs that an available member can take."""
         for node_id, pools in [*self.held.items()]:
-            if not (pools and self._sender.is_away(node_id)):
+            if not (pools and self._sender.is_unlinked(node_id)):
                 del self.held[node_id]
             elif due := [*filter(self._is_available, pools)]:
                 self._move(node_id, {*due})

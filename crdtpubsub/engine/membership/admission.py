@@ -38,7 +38,7 @@ def verified(
     welcome: Welcome | None = None,
 ) -> None:
     """Handle proof that a node is alive: admit the node, or mark it alive again."""
-    if info.node in cluster.left or info.node == cluster.me.node:
+    if info.node in cluster.former.left or info.node == cluster.me.node:
         return
     candidate = cluster.candidates.pop(info.node, None)
     peer = cluster.peers.get(info.node)
@@ -47,9 +47,9 @@ def verified(
             return
         peer = _add_peer(cluster, info, now, welcome)
         if relayed_by is None:
-            cluster.admitted_at.append(now)
+            cluster.growth.admitted_at.append(now)
         if cluster.may_dial(info.endpoint):
-            cluster.connect(info.endpoint)
+            cluster.links.connect(info.endpoint)
         if relayed_by is not None:
             peer.new = False
             cluster.counters["relay_admitted"] += 1
@@ -60,7 +60,7 @@ def verified(
         peer.process = welcome.process or peer.process
     _reconcile(cluster, peer, info, now, relayed=relayed_by is not None)
     if not peer.up and cluster.may_dial(peer.endpoint):
-        cluster.connect(peer.endpoint)  # a peer that was down for long has no link
+        cluster.links.connect(peer.endpoint)  # a peer that was down for long has no link
     if relayed_by is None:
         peer.relayed.count = 0
         peer.probing.reset_backoff()
@@ -73,7 +73,7 @@ def verified(
     if candidate is not None and candidate.info is not None:
         cluster.disconnect_if_idle(candidate.info.endpoint)  # the reported address may be wrong
     peer.refused_by.clear()
-    peer.ended = peer.absent = False
+    peer.ended = peer.off_broker = False
     peer.replaced = peer.replaced and relayed_by is not None
     cluster.detector.clear(peer.node)
     cluster.transition(peer, PeerEvent.VERIFIED, now)
@@ -84,8 +84,10 @@ def verified(
 def _add_peer(
     cluster: Cluster, info: NodeInfo, now: float, welcome: Welcome | None = None
 ) -> KnownPeer:
-    cluster.met += 1
-    peer = cluster.peers[info.node] = KnownPeer(info.node, info, Admitted(cluster.met))
+    cluster.growth.admissions += 1
+    peer = cluster.peers[info.node] = KnownPeer(
+        info.node, info, Admitted(cluster.growth.admissions)
+    )
     if welcome is not None:
         peer.process = welcome.process
         if welcome.capabilities & KNOWS_VIEW:
@@ -93,8 +95,8 @@ def _add_peer(
             peer.admitted.view = PeerView.STARTING if is_starting else PeerView.COMPLETE
     cluster.directory.put(info)
     cluster.clear_up_cache()
-    cluster.book.discard(info.endpoint)
-    cluster.forgotten.pop(info.node, None)
+    cluster.links.book.discard(info.endpoint)
+    cluster.former.forgotten.pop(info.node, None)
     cluster.holds.admitted(peer, now)
     return peer
 
@@ -105,7 +107,7 @@ def restore(cluster: Cluster, node_id: NodeId, now: float) -> KnownPeer | None:
     A process that was paused for longer than `Config.forget_after_s` does not know that it was
     purged, and its publications must still be delivered.
     """
-    info = cluster.forgotten.get(node_id)
+    info = cluster.former.forgotten.get(node_id)
     if info is None or not _room_for(cluster, info):
         return None
     cluster.counters["restored"] += 1
@@ -195,6 +197,6 @@ def _adopt(cluster: Cluster, peer: KnownPeer, info: NodeInfo, now: float) -> Non
     cluster.directory.put(info)
     if info.endpoint != old.endpoint:
         cluster.unlink(peer, now)
-        cluster.connect(info.endpoint)
+        cluster.links.connect(info.endpoint)
         cluster.disconnect_if_idle(old.endpoint)
     cluster.listener.info_changed(peer, cluster.clock.monotonic)

@@ -31,15 +31,15 @@ def goodbye(cluster: Cluster, node_id: NodeId, now: float) -> None:
     """Purge a node that shut down, and remember its goodbye."""
     candidate = cluster.candidates.pop(node_id, None)
     peer = cluster.peers.get(node_id)
-    cluster.forgotten.pop(node_id, None)
-    if peer is not None or len(cluster.left) < LEFT_MAX:
-        cluster.left[node_id] = now + cluster.config.goodbye_kept_s
-        if len(cluster.left) > 2 * LEFT_MAX:  # strangers alone fill at most LEFT_MAX
-            del cluster.left[next(iter(cluster.left))]
+    cluster.former.forgotten.pop(node_id, None)
+    if peer is not None or len(cluster.former.left) < LEFT_MAX:
+        cluster.former.left[node_id] = now + cluster.config.goodbye_kept_s
+        if len(cluster.former.left) > 2 * LEFT_MAX:  # strangers alone fill at most LEFT_MAX
+            del cluster.former.left[next(iter(cluster.former.left))]
     if peer is not None:
-        cluster.departed[node_id] = now
-        if len(cluster.departed) > LEFT_MAX:
-            del cluster.departed[next(iter(cluster.departed))]
+        cluster.former.departed[node_id] = now
+        if len(cluster.former.departed) > LEFT_MAX:
+            del cluster.former.departed[next(iter(cluster.former.departed))]
         cluster.transition(peer, PeerEvent.GOODBYE, now)
         purge(cluster, peer, remember=False)
     elif candidate is not None and candidate.info is not None:
@@ -50,7 +50,7 @@ def goodbye(cluster: Cluster, node_id: NodeId, now: float) -> None:
 def relay_goodbyes(cluster: Cluster, peer: KnownPeer) -> None:
     """Send `peer` the goodbyes received since shortly before its link broke."""
     since = peer.unlinked_at - cluster.config.goodbye_kept_s
-    gone = [node_id for node_id, at in cluster.departed.items() if at >= since]
+    gone = [node_id for node_id, at in cluster.former.departed.items() if at >= since]
     for at in range(0, len(gone), RELAYS_MAX):
         cluster.send([peer.node], Departed(tuple(gone[at : at + RELAYS_MAX])))
 
@@ -64,12 +64,14 @@ def abandon(cluster: Cluster, node_ids: list[NodeId]) -> None:
 
 def forget_expired(cluster: Cluster, now: float) -> None:
     """Drop old goodbyes, and purge the peers that have been down for long."""
-    for node_id in [node_id for node_id, until in cluster.left.items() if now >= until]:
-        del cluster.left[node_id]
+    for node_id in [node_id for node_id, until in cluster.former.left.items() if now >= until]:
+        del cluster.former.left[node_id]
     kept_s = cluster.config.forget_after_s
-    for node_id in [node_id for node_id, at in cluster.departed.items() if now - at >= kept_s]:
-        del cluster.departed[node_id]
-    cluster.inbound.forget_strangers(cluster.peers.keys() | cluster.forgotten.keys())
+    for node_id in [
+        node_id for node_id, at in cluster.former.departed.items() if now - at >= kept_s
+    ]:
+        del cluster.former.departed[node_id]
+    cluster.inbound.forget_strangers(cluster.peers.keys() | cluster.former.forgotten.keys())
     cluster.holds.expire(now)
     for peer in [p for p in cluster.peers.values() if p.state is PeerState.DOWN]:
         after_s = (
@@ -87,9 +89,9 @@ def purge(cluster: Cluster, peer: KnownPeer, *, remember: bool) -> None:
     """
     cluster.counters["purged"] += 1
     if remember and not (peer.replaced or cluster.has_refused(peer.node)):
-        cluster.forgotten[peer.node] = peer.info
-        if len(cluster.forgotten) > FORGOTTEN_MAX:
-            del cluster.forgotten[next(iter(cluster.forgotten))]
+        cluster.former.forgotten[peer.node] = peer.info
+        if len(cluster.former.forgotten) > FORGOTTEN_MAX:
+            del cluster.former.forgotten[next(iter(cluster.former.forgotten))]
     del cluster.peers[peer.node]
     cluster.directory.drop(peer.info)
     cluster.clear_up_cache()
@@ -97,13 +99,13 @@ def purge(cluster: Cluster, peer: KnownPeer, *, remember: bool) -> None:
     for other in cluster.peers.values():
         other.refused_by.discard(peer.node)
         other.last.probed_for.pop(peer.node, None)
-    cluster.forget_aliases(peer.node)
+    cluster.links.forget_aliases(peer.node)
     cluster.detector.forget(peer.node)
     cluster.inbound.forget(peer.node)
     cluster.holds.purged(peer, cluster.clock.now)
     cluster.disconnect_if_idle(peer.endpoint)
     if remember and peer.endpoint not in cluster.links and cluster.may_dial(peer.endpoint):
-        cluster.book.add(peer.endpoint)
+        cluster.links.book.add(peer.endpoint)
     cause = Cause.OP if peer.state is PeerState.LEFT else Cause.NODE_DOWN
     cluster.listener.purged(peer.node, cause)
     for watcher in cluster.watchers:

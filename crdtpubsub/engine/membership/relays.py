@@ -64,7 +64,7 @@ class Relays:
             allowance.spend(PROBE_FOR_COST)
         if not known or refused or busy:
             cluster.send([sender], RelayedAck(request.nonce, request.target, None, refused))
-            if request.target in cluster.departed:
+            if request.target in cluster.former.departed:
                 cluster.send([sender], Departed((request.target,)))
             return
         helper = None if peer is None else self._next_hop(peer, request, sender)

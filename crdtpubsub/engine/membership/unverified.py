@@ -27,7 +27,7 @@ def learn_indirectly(
     cluster: Cluster, info: NodeInfo | None, node: NodeId, reported_by: NodeId, now: float
 ) -> None:
     """Record a node that a peer named. The node becomes an unverified peer at most."""
-    if node in cluster.left or node == cluster.me.node:
+    if node in cluster.former.left or node == cluster.me.node:
         return
     peer = cluster.peers.get(node)
     if peer is not None:
@@ -64,7 +64,7 @@ def dial_candidates(cluster: Cluster, now: float) -> None:
     for candidate in waiting if len(waiting) <= free else cluster.rng.sample(waiting, free):
         assert candidate.info is not None
         candidate.probe_at = now + cluster.config.hello_interval_s
-        cluster.connect(candidate.info.endpoint)
+        cluster.links.connect(candidate.info.endpoint)
 
 
 def _candidates_full(cluster: Cluster, reported_by: NodeId) -> bool:

@@ -29,7 +29,7 @@ TICK_MIN_S: Final = 0.02
 
 
 class Patience(Protocol):
-    """The part of `JoinAcks` that decides when a silent peer counts as hung."""
+    """The part of `JoinAcks` that decides when a peer counts as silent."""
 
     def patience_s(self) -> float: ...
 
@@ -53,7 +53,7 @@ class Query:
         self.pending = dict.fromkeys(peers or (), 0)  # peer -> how many parts it has confirmed
         self.confirmed: set[NodeId] = set()
         self.denied: set[NodeId] = set()  # the peers that have answered no
-        self._is_closed = self.skips_hung = False
+        self._is_closed = self.skips_silent = False
         self.since = cluster.clock.monotonic
         self.backoff = backoff
         self._cluster = cluster
@@ -92,17 +92,17 @@ class Queries:
         self._next_id = 1
 
     def open(
-        self, token: Token, peers: Iterable[NodeId] | None, *, skips_hung: bool = False
+        self, token: Token, peers: Iterable[NodeId] | None, *, skips_silent: bool = False
     ) -> Query:
         """Ask these peers; with None, all, also those that come later.
 
-        With `skips_hung`, a peer that stays silent becomes hung, as it does for subscribers.
+        With `skips_silent`, a peer that does not answer is skipped, as it is by subscribers.
         """
         pause_s = self._patience.patience_s() / REPEATS_IN_PATIENCE
         backoff = Backoff(self._cluster.clock.monotonic, pause_s, PAUSE_MAX_S, self.has_backlog)
         query = Query(self._cluster, token, peers, self._next_id, backoff)
         self._next_id = query.ids.stop if query.ids.stop < ROUND_IDS // 2 else 1
-        query.skips_hung = skips_hung
+        query.skips_silent = skips_silent
         if query.is_open:
             self.ask(query, [peer.node for peer in query.lacking()])
             self.due_at = min(self.due_at, backoff.due_at)
@@ -138,7 +138,7 @@ class Queries:
             if now >= query.backoff.due_at:
                 self.ask(query, query.backoff.repeat([x.node for x in query.lacking()], now))
             self.due_at = min(self.due_at, query.backoff.due_at)
-            if query.skips_hung:
+            if query.skips_silent:
                 silent = [peer.node for peer in query.lacking()]
                 self.due_at = min(self.due_at, self._patience.skip(silent, query.since))
         self.due_at = max(self.due_at, now + TICK_MIN_S)

@@ -1,11 +1,11 @@
-"""Reads tokens, and keeps track of the peers that hang."""
+"""Reads tokens, and keeps track of the peers that are silent."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
 
 from crdtpubsub.crdt.token import Token
-from crdtpubsub.engine.replication.join_acks import HUNG_S as HUNG_S  # noqa: PLC0414
+from crdtpubsub.engine.replication.join_acks import SILENT_S as SILENT_S  # noqa: PLC0414
 from crdtpubsub.engine.replication.join_acks import Round
 from crdtpubsub.engine.replication.writer import LocalWriter
 from crdtpubsub.names import NodeId
@@ -45,18 +45,18 @@ class Consistency:
             lambda: self._core.engine.seen_tokens.fits_into_message(token, scope)
         )
 
-    # ---------------------------------------------------------------- subscribers and hung peers
+    # ---------------------------------------------------------------- subscribers and silent peers
 
-    def hung(self) -> set[NodeId]:
+    def silent(self) -> set[NodeId]:
         """Return the live peers that subscribers do not wait for, until they answer."""
         engine = self._core.engine
-        return set(filter(engine.is_visible, engine.replication.join_acks.hung.copy()))
+        return set(filter(engine.is_visible, engine.replication.join_acks.silent.copy()))
 
-    def ask_hung(self) -> None:
-        self._core.write(lambda _: self._core.engine.seen_tokens.ask_hung(), lambda: None)
+    def ask_silent(self) -> None:
+        self._core.write(lambda _: self._core.engine.seen_tokens.ask_silent(), lambda: None)
 
     def skip(self, node_ids: Collection[NodeId], waited_s: float) -> None:
-        """Count these peers, and the open dials of the start, as hung, unless they are busy."""
+        """Count these peers, and the open dials of the start, as silent, unless they are busy."""
 
         def skip(writer: LocalWriter) -> None:
             writer.join_acks.skip(node_ids, writer.cluster.clock.monotonic - waited_s)

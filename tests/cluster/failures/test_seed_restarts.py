@@ -33,14 +33,14 @@ async def test_only_seeds_are_redialled_within_the_wait_of_a_restarted_seed() ->
 @pytest.mark.parametrize("scheme", ["tcp://127.0.0.1", "dns://localhost"])
 @async_test
 async def test_seed_and_its_sibling_wait_for_the_cluster(scheme: str, monkeypatch) -> None:
-    for module, name in ((discovery, "RETURN_S"), (join_acks, "HUNG_S")):
+    for module, name in ((discovery, "RETURN_S"), (join_acks, "SILENT_S")):
         monkeypatch.setattr(module, name, 4 * WAIT_S)
     port = free_port(4)
     bind, seeds = f"tcp://127.0.0.1:{port}-{port + 3}", [f"{scheme}:{port}"]
     async with Node(bind, seeds=seeds) as seed, Node(bind, seeds=seeds) as sibling:
         for node in (seed, sibling):
             await until(lambda node=node: any(peer.linked for peer in node.peers()))
-            assert discovery.RETURNING in core_of(node).engine.unknown("default").awaited
+            assert discovery.Expected.RETURNING in core_of(node).engine.unknown("default").awaited
 
 
 @pytest.mark.parametrize(("has_run", "gaps"), [(True, 1), (False, 0)])

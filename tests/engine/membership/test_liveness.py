@@ -85,7 +85,7 @@ def test_hello_backoff_starts_anew_when_a_peer_goes_down() -> None:
     linked(node)
     cluster = cluster_of(node)
     for port in range(100, 200):  # only a node with many links backs off
-        cluster.connect(f"tcp://127.0.0.1:{port}")
+        cluster.links.connect(f"tcp://127.0.0.1:{port}")
     cluster.links[PEER_ENDPOINT].greeted_since = -100.0
     cluster.transition(cluster.peers[PEER], PeerEvent.REFUSED_TWICE, 0.1)
     assert len(messages(run(node, 0.1, 4.0), msg.Hello)) >= 2

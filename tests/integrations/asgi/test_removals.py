@@ -9,7 +9,7 @@ import pytest
 
 from crdtpubsub import ClosedError, Node
 from crdtpubsub.asgi import Channels, Join, Presence, PushError, TestClient, channels, removals
-from crdtpubsub.internal.joining import hung_peers
+from crdtpubsub.internal.joining import silent_peers
 from tests.integrations.asgi.client import browser
 from tests.integrations.asgi.direct import Raw, await_in_thread, by_token, site
 from tests.integrations.asgi.workers import workers
@@ -140,7 +140,7 @@ async def test_a_worker_that_does_not_confirm_is_logged(
             assert "eve" in await there.presences("staff")
             with core_of(made[0]).lock:
                 await_in_thread(there.remove("staff", "eve"))
-                assert not hung_peers(made[1])  # or the next join would not wait for that worker
+                assert not silent_peers(made[1])  # or the next join would not wait for that worker
             assert "has not confirmed that 'eve' is removed" in caplog.text
             with pytest.raises(ClosedError):
                 await eve.receive("staff")

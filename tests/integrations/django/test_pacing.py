@@ -9,9 +9,9 @@ from math import inf
 import pytest
 
 from crdtpubsub import Config
-from crdtpubsub.engine.replication.join_acks import HUNG_S, JoinAcks
+from crdtpubsub.engine.replication.join_acks import SILENT_S, JoinAcks
 from crdtpubsub.engine.replication.pace import Pace
-from crdtpubsub.internal.joining import hung_peers, wait_for_changes
+from crdtpubsub.internal.joining import silent_peers, wait_for_changes
 from crdtpubsub.runtime.io.thread import IOThread
 from tests.integrations.django.helpers import HELLO, got, joined, server
 from tests.support.coroutines import async_test
@@ -67,7 +67,7 @@ async def test_group_add_of_a_remote_consumer_waits_for_its_busy_owner(monkeypat
     adding = asyncio.create_task(caller.group_add("room", consumer))
     for _ in range(40):  # the owner keeps sending, and reads nothing
         await owner.send(listener, HELLO)
-        await asyncio.wait([adding], timeout=HUNG_S / 20)
+        await asyncio.wait([adding], timeout=SILENT_S / 20)
     if is_skipped := adding.done():  # a busy machine has let the owner be hidden
         await until(lambda: "may not have joined" in caplog.text)
     core.run_locked(partial(core.call_soon, "frame", catch_up))
@@ -89,7 +89,7 @@ async def test_wait_for_more_changes_than_fit_into_a_token_skips_a_silent_peer(m
         )
         await remover.leave_many(users[::2])
         await wait_for_changes(remover)
-        assert hung_peers(remover) == {peer.id}
+        assert silent_peers(remover) == {peer.id}
         monkeypatch.undo()
 
 

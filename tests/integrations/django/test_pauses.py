@@ -15,7 +15,7 @@ import pytest
 from crdtpubsub import Config, Node
 from crdtpubsub.django import ChannelLayer, local
 from crdtpubsub.django.addressing import GROUP, READERS
-from crdtpubsub.engine.replication.join_acks import HUNG_S
+from crdtpubsub.engine.replication.join_acks import SILENT_S
 from crdtpubsub.waits import remote_join
 from tests.cluster.cluster import suspend
 from tests.integrations.asgi.direct import await_in_thread
@@ -121,7 +121,7 @@ async def test_group_discard_keeps_its_place_among_the_messages(is_new: bool) ->
 async def test_group_discard_waits_once_for_a_paused_worker(send: str) -> None:
     port, layer, third, took_s = free_port(), server(0), server(1), list[float]()
     async with running(*uvicorn(port), quiet=False) as worker:
-        while min(took_s, default=1) >= 1.8 * HUNG_S:  # a busy machine delays some attempts
+        while min(took_s, default=1) >= 1.8 * SILENT_S:  # a busy machine delays some attempts
             assert len(took_s) < 4, took_s
             async with browser(port) as (ann, _), asyncio.TaskGroup() as tasks:
                 (consumer,) = await third.group_channels("room")
@@ -144,7 +144,7 @@ async def test_group_discard_waits_once_for_a_paused_worker(send: str) -> None:
 async def begin(call: Coroutine[None, None, None]) -> asyncio.Task[None]:
     """Start a call that has to wait for a paused worker, for longer than the other calls do."""
     task = asyncio.create_task(call)
-    await asyncio.wait([task], timeout=1.5 * HUNG_S)
+    await asyncio.wait([task], timeout=1.5 * SILENT_S)
     assert not task.done()
     return task
 
@@ -236,7 +236,7 @@ async def test_group_add_warns_if_the_accepted_join_does_not_arrive(caplog) -> N
 async def test_group_add_warns_if_the_worker_is_hidden_before_its_accepted_join_arrives(
     caplog, monkeypatch
 ) -> None:
-    monkeypatch.setattr(remote_join, "HUNG_S", WAIT_S)
+    monkeypatch.setattr(remote_join, "SILENT_S", WAIT_S)
     owner = server()
     consumer = await joined(owner, "room")
     async with Node(config=Config(owner_members_max=1, suspicion_max_mult=1)) as node:

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from crdtpubsub.django.peers import Peers
-from crdtpubsub.internal.joining import hung_peers, skip_peers
+from crdtpubsub.internal.joining import silent_peers, skip_peers
 from tests.robustness.staging import staged
 from tests.runtime.gaps import GAP
 from tests.runtime.pairs import pair_of
@@ -54,7 +54,7 @@ async def test_only_the_silent_process_counts_as_hung_until_it_answers(kind):
         await here.wait_for("room", 2, timeout=WAIT_S)
         with io_thread_busy(silent):
             await (peers.send(ann.address, b"") if kind == "send" else peers.publish("room", b""))
-            assert hung_peers(here) == {silent.id}
+            assert silent_peers(here) == {silent.id}
             assert not await peers.all_answer()
-        await until(lambda: not hung_peers(here))
+        await until(lambda: not silent_peers(here))
         assert (await peers.publish("room", b"")).members == 2

@@ -15,7 +15,7 @@ from channels.exceptions import ChannelFull
 from websockets.asyncio.client import ClientConnection
 
 from crdtpubsub.django import ChannelLayer, peers
-from crdtpubsub.engine.replication.join_acks import HUNG_S
+from crdtpubsub.engine.replication.join_acks import SILENT_S
 from tests.cluster.cluster import ROOT, suspend
 from tests.integrations.asgi.workers import answers
 from tests.integrations.django.helpers import HELLO, joined, server
@@ -90,7 +90,7 @@ async def test_killed_worker_is_unlisted_and_a_hung_one_blocks_no_other() -> Non
                 # A busy machine delays some calls; waits for the hung worker would delay all.
                 assert sorted(took_s)[-5] < peers.SEND_S, "only the first has to wait"
                 join_s: list[float] = []
-                while min(join_s, default=HUNG_S) >= HUNG_S:
+                while min(join_s, default=SILENT_S) >= SILENT_S:
                     assert len(join_s) < 3, join_s
                     began_s = time.monotonic()
                     async with browser(ports[0]) as (dan, _):

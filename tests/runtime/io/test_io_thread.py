@@ -13,7 +13,7 @@ from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.delivery.responses.requests import PendingRequest
 from crdtpubsub.engine import events as ev
-from crdtpubsub.engine.membership.cluster import FORMING_PEERS
+from crdtpubsub.engine.membership.growth import FORMING_PEERS
 from crdtpubsub.engine.membership.peers import PeerState
 from crdtpubsub.engine.messaging.accounting import numbered
 from crdtpubsub.names import DEFAULT_SCOPE
@@ -217,7 +217,7 @@ def test_forming_cluster_gets_long_iterations_unless_something_waits(
 
     assert not takes_one_iteration(msg.Probe(1, ()))
     for port in range(100, 100 + FORMING_PEERS):
-        core.run_locked(partial(core.engine.cluster.connect, f"tcp://127.0.0.1:{port}"))
+        core.run_locked(partial(core.engine.cluster.links.connect, f"tcp://127.0.0.1:{port}"))
     assert takes_one_iteration(msg.Probe(1, ()))
     assert not takes_one_iteration(*here.large_deltas)
     mailbox.bell.subscribe(lambda: None)

@@ -47,7 +47,7 @@ def wrap(patch, owner, name, wrapper):
 
 
 def is_cold_start(discovery):
-    return discovery._process.started_ms < 1000
+    return discovery.start_times.process.started_ms < 1000
 
 
 def overtake_unrouted(patch, applies):
@@ -149,8 +149,8 @@ def responses_dropped_after_resume_s(patch):
     patch.setattr(Holds, "renew", lambda *_: False)
 
 
-def flush_ignores_unfound_nodes(patch):
-    patch.setattr(Backlog, "_unfound", lambda _self: [])
+def flush_ignores_undiscovered_nodes(patch):
+    patch.setattr(Backlog, "_undiscovered", lambda _self: [])
 
 
 def flush_ignores_confirmations_that_timed_out(patch):
@@ -197,7 +197,7 @@ PLANTED = [
     (list_complete_before_discovery, "complete list"),
     (late_publisher_causes_no_gap, "is lost for node"),
     (responses_dropped_after_resume_s, "still waits"),
-    (flush_ignores_unfound_nodes, "flush succeeded"),
+    (flush_ignores_undiscovered_nodes, "flush succeeded"),
     (flush_ignores_confirmations_that_timed_out, "flush succeeded"),
     (flush_ignores_moved_jobs, "flush succeeded"),
     (frame_parked_during_an_outage, "as fresh"),
@@ -205,6 +205,8 @@ PLANTED = [
 ]
 
 
-@pytest.mark.parametrize(("plant", "failure"), cases(PLANTED, quick=[flush_ignores_unfound_nodes]))
+@pytest.mark.parametrize(
+    ("plant", "failure"), cases(PLANTED, quick=[flush_ignores_undiscovered_nodes])
+)
 def test_random_worlds_detect_a_planted_bug(plant, failure, pinned):
     pinned(plant, run_edges, failure, seeds=WITHOUT_0_3, control=True)

@@ -10,7 +10,7 @@ import pytest
 from crdtpubsub.config import Config
 from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.engine.replication import ledger
-from crdtpubsub.engine.replication.join_acks import HUNG_S
+from crdtpubsub.engine.replication.join_acks import SILENT_S
 from crdtpubsub.engine.replication.pace import INTERVAL_MAX_S, ROUNDS_PER_S
 from crdtpubsub.sim import Weather, World
 from crdtpubsub.waits.digests import Convergence
@@ -103,15 +103,15 @@ def test_overloaded_cluster_misses_no_message_and_recovers(sharded):
     world.throttle(range(12), cores=0.3)
     rush, began_at = Rush(world, 300, 2.0), world.now
     world.run_until(lambda: len(rush.waits_s) == rush.rooms, within=60.0)
-    assert max(rush.waits_s) > HUNG_S
+    assert max(rush.waits_s) > SILENT_S
     world.run_for(10.0)
     assert rush.missed() == 0
     assert not any(world.checks.hidden.values())
-    # At the onset, a sharded peer can be silent for `HUNG_S` before late answers have made others
+    # At the onset, a sharded peer can be silent for `SILENT_S` before late answers have made others
     # patient. In one world of seven, one node then skips it, and signals gaps.
     first_gaps_s = [x.gap_times[0] - began_at for x in world.slots if x.gap_times]
     assert len(first_gaps_s) <= sharded
-    assert all(gap_s < 3 * HUNG_S for gap_s in first_gaps_s)
+    assert all(gap_s < 3 * SILENT_S for gap_s in first_gaps_s)
     world.unthrottle()
     assert max(subscribe(world, 1, f"calm.{n}") for n in range(5)) < 0.01
 

@@ -8,7 +8,7 @@ import pytest
 
 from crdtpubsub.crdt.delta import PATTERN
 from crdtpubsub.engine.membership.discovery import RETURN_S
-from crdtpubsub.engine.replication.join_acks import CHURN_S, HUNG_S, JoinAcks
+from crdtpubsub.engine.replication.join_acks import CHURN_S, SILENT_S, JoinAcks
 from crdtpubsub.sim import World
 from crdtpubsub.wire.messages import Ask, Deltas, Seen
 from tests.sim.helpers import first_seeds, sent_messages, slow
@@ -32,7 +32,7 @@ def subscribe_and_publish_at_random(seed):
             world.pause(writer)
         name, meta = rng.choice([(f"job.{n}.x", None), (f"job.{n}.*", PATTERN)])
         waited_s = subscribe(world, reader, name, f"c{n}", scope="s", meta=meta, limit_s=10.0)
-        assert faulty or waited_s < HUNG_S  # lost frames look like load, which adds patience
+        assert faulty or waited_s < SILENT_S  # lost frames look like load, which adds patience
         if paused:
             world.run_for(rng.choice((0.0, 1.0, 10.0)))
         owed.append((reader, b"%d" % n, world.now))
@@ -98,7 +98,7 @@ def test_concurrent_subscribers_share_a_round(monkeypatch):
 def test_hung_peer_delays_once_and_leaves_a_gap(end, pause_s):
     world = World(1, 3, settle=True)
     world.pause(2)
-    assert subscribe(world, 0, "a") >= HUNG_S - 0.001
+    assert subscribe(world, 0, "a") >= SILENT_S - 0.001
     world.run_for(pause_s)
     assert 0 < subscribe(world, 0, "b") < 0.05
     assert not world.slots[0].gap_times
@@ -107,7 +107,7 @@ def test_hung_peer_delays_once_and_leaves_a_gap(end, pause_s):
     assert world.slots[0].gap_times
     if end == "resume":
         world.pause(2)
-        assert subscribe(world, 0, "c") >= HUNG_S - 0.001
+        assert subscribe(world, 0, "c") >= SILENT_S - 0.001
 
 
 def test_new_node_waits_once_for_a_hung_seed():
@@ -115,7 +115,7 @@ def test_new_node_waits_once_for_a_hung_seed():
     world.run_for(3.0)  # a seed that is new itself would replay its messages
     world.pause(0)
     new = world.add_node()
-    assert subscribe(world, new, "a") >= HUNG_S - 0.001
+    assert subscribe(world, new, "a") >= SILENT_S - 0.001
     assert subscribe(world, new, "b") < 0.05
     world.resume(0)
     world.run_for(3.0)
@@ -126,7 +126,7 @@ def test_new_node_waits_once_for_a_hung_seed():
 def test_peer_that_ends_is_not_waited_for(end):
     world = World(1, 3, settle=True)
     getattr(world, end)(2)
-    assert subscribe(world, 0, "a") < HUNG_S / 2
+    assert subscribe(world, 0, "a") < SILENT_S / 2
     world.run_for(3.0)
     assert not world.slots[0].gap_times
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from crdtpubsub.engine.membership.silent_nodes import silent_processes
 from crdtpubsub.sim import CutMode, World
 from tests.sim.helpers import slow
 
@@ -72,7 +73,7 @@ def test_new_node_reports_a_hung_node_of_its_host(end, after_s):
     world.run_for(10)
     engine = world.slots[world.add_node()].engine
     world.run_until(lambda: not engine.unknown("default").awaited, within=1)
-    assert engine.cluster.unresponsive() == [world.slots[1].endpoint]
+    assert silent_processes(engine.cluster) == [world.slots[1].endpoint]
     getattr(world, end)(1)
     world.run_for(after_s)
-    assert engine.cluster.unresponsive() == []
+    assert silent_processes(engine.cluster) == []

@@ -25,11 +25,11 @@ def _tables(world: World, i: int) -> dict[str, int]:
     return {
         "peers": len(cluster.peers),
         "links": len(cluster.links),
-        "nonces": len(cluster.nonces),
+        "nonces": len(cluster.links.nonces),
         "endpoints": len(cluster.directory._at),
         "names": len(cluster.directory._named),
         "candidates": len(cluster.candidates),
-        "aliases": len(cluster.aliases),
+        "aliases": len(cluster.links.aliases),
         "owners": len(list(members.owners())),
         "round trips": len(detector._rtt_s),
         "accusers": len(detector._accusers),
@@ -67,9 +67,9 @@ def test_thousand_restarts_leave_nothing_behind() -> None:
         tables = _tables(world, i)
         assert {k: (before[i][k], n) for k, n in tables.items() if n > before[i][k] + 5} == {}
         cluster = cluster_of(world.slots[i].engine)
-        assert len(cluster.left) == 0
+        assert len(cluster.former.left) == 0
         assert len(cluster.inbound) <= STRANGERS_MAX
-        assert len(cluster.book) <= QUICK.address_book_max
+        assert len(cluster.links.book) <= QUICK.address_book_max
 
 
 @pytest.mark.nightly

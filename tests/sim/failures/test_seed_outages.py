@@ -8,9 +8,9 @@ from crdtpubsub.engine.membership.clock import LocalClock
 from crdtpubsub.engine.membership.discovery import (
     REJOIN_S,
     RETURN_S,
-    RETURNING,
     SEED_START_S,
     Discovery,
+    Expected,
 )
 from crdtpubsub.engine.membership.peers import Admitted, KnownPeer
 from crdtpubsub.sim import World, medium
@@ -184,4 +184,4 @@ def test_callers_wait_with_a_new_seed(siblings, flags, later_s, waits):
     process = ProcessInfo("here", 2, "app", "1", 10**6 + round(1000 * later_s))
     welcome = Welcome(1, 1, NodeInfo("id", "name", "seed", 0, ()), (), process, flags)
     discovery.on_welcome(welcome, at_once=True)
-    assert discovery.awaited() == [RETURNING] * waits
+    assert discovery.awaited() == [Expected.RETURNING] * waits

@@ -86,7 +86,7 @@ def test_silent_owner_costs_half_a_second_once_and_causes_a_warning():
     assert remover.call(RemovalCall(remover.dispatcher, "default", "room").steps()).is_done
     world.resume(OWNER)
     world.run_for(0.1)
-    assert not remover.engine.replication.join_acks.hung
+    assert not remover.engine.replication.join_acks.silent
 
 
 def test_second_subscriber_gets_a_gap_if_an_unlinked_peer_removes_the_first():

@@ -42,7 +42,7 @@ class _Mesh(World):
         return process
 
     def dial_later(self, link: SimulatedLink, seconds: float) -> None:
-        is_seed = link.endpoint in link.owner.engine.cluster.seeds
+        is_seed = link.endpoint in link.owner.engine.cluster.links.seeds
         super().dial_later(link, min(seconds, _SEED_REDIAL_MAX_S) if is_seed else seconds)
 
 

@@ -1,0 +1,55 @@
+"""Compares the start of this node with that of a peer, by the wall clocks in their WELCOMEs.
+
+The rule: clocks of two hosts may differ by `SKEW_S`. In doubt, the peer counts as the older one, so
+that it gets too many of the logged messages rather than too few.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Final
+
+from crdtpubsub.engine.membership.clock import LocalClock
+from crdtpubsub.engine.membership.peers import KnownPeer
+from crdtpubsub.wire.messages import (
+    ProcessInfo,
+)
+
+SKEW_S: Final = 2.0
+"""The tolerance when the start times of two hosts are compared."""
+
+ROUNDING_S: Final = 0.002  # of two start times; no node subscribes that soon after its start
+
+
+class StartTimes:
+    def __init__(self, clock: LocalClock, process: ProcessInfo | None) -> None:
+        self.process = process
+        self.started_at = clock.monotonic
+        self._clock = clock
+
+    def earliest_start(self, peer: KnownPeer, *, refused: bool) -> float:
+        """Return the earliest monotonic time at which a peer may have started.
+
+        If its endpoint has `refused` a dial of this node, the peer has started after that.
+        """
+        mine, theirs = self.process, peer.process
+        if mine is None or theirs is None:
+            return self._clock.monotonic if refused else -inf
+        later_s = (theirs.started_ms - mine.started_ms) / 1000
+        tolerance_s = 0.0 if refused or theirs.host == mine.host else SKEW_S
+        if later_s > self._clock.monotonic - self.started_at + SKEW_S:
+            return -inf  # a start in the future shows that the clocks differ, and proves nothing
+        return self.started_at + later_s - tolerance_s + (later_s > 0) * ROUNDING_S
+
+    def ran_long_before(self, peer: KnownPeer) -> bool:
+        return (self._started_later_s(peer.process) or 0) < -SKEW_S
+
+    def started_within(self, theirs: ProcessInfo | None, earlier_s: float) -> bool:
+        later_s = self._started_later_s(theirs)
+        return later_s is not None and later_s >= -earlier_s
+
+    def _started_later_s(self, theirs: ProcessInfo | None) -> float | None:
+        mine = self.process
+        if mine is None or theirs is None:
+            return None
+        return (theirs.started_ms - mine.started_ms) / 1000
