@@ -4,12 +4,20 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from math import inf
 from operator import call
+from typing import Final
 
 from crdtpubsub.concurrency.forks import detect_fork, fork_mark
 from crdtpubsub.concurrency.native import get_ident
 from crdtpubsub.errors import ClosedError, ForkedError, WouldBlockError
 from crdtpubsub.names import NodeId
+
+CLOSE_MAX_S: Final = 8.0
+"""Maximum time that a closing node waits for slow peers that still make progress.
+
+Less than the 10 s that `docker stop` and supervisord give a process.
+"""
 
 
 class Status:
@@ -23,6 +31,8 @@ class Status:
         self.forked = False  # the node was started in the parent of this process
         self.refusing = False  # any of those three
         self.draining = False  # no new clients and joins; implied by `sealed`
+        self.close_max_s = CLOSE_MAX_S
+        self.drain_deadline = inf  # also ends the wait of `close` for its peers
         self.io_thread: int | None = None
         self.io_locks: tuple[Callable[[], bool], ...] = ()
         """For each lock that the I/O thread needs: whether the calling thread holds it."""

@@ -149,7 +149,7 @@ class RemovalCall:
     def _find_unanswered(self) -> set[NodeId]:
         """Return the sharded owners whose member lists have not arrived, unless they have ended."""
         state, may_run = self._engine.sharded_state(self._scope), self._engine.cluster.may_run
-        owners = {x: state.unanswered(x) for x in self._channels} if state is not None else {}
+        owners = {x: state.lists.unanswered(x) for x in self._channels} if state is not None else {}
         self.unanswered = set(filter(may_run, set[NodeId]().union(*owners.values()))) - self._done
         if self._rows is not None:
             self.unanswered &= self._by_owner.keys()

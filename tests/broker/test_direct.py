@@ -49,7 +49,7 @@ async def check_no_hand_over(monkeypatch, url, **options):
         async with asyncio.timeout(WAIT_S):
             while threads != {name: {threading.get_ident()} for name in ("send_now", "read")}:
                 await lend()
-                await until(lambda: core_of(here).sleeping)
+                await until(lambda: core_of(here).wakeups.sleeping)
                 await here.publish("room", "the count of Redis is read later")
                 await messages.get()
                 threads.clear()
@@ -96,7 +96,7 @@ async def test_writes_that_the_socket_takes_in_part_keep_their_order(broker):
 
         connection._socket = Narrow(connection._socket)
         for number in range(20):
-            await until(lambda: core_of(here).sleeping)
+            await until(lambda: core_of(here).wakeups.sleeping)
             for size in (0, 3000):
                 await here.publish("room", [number, bytes(size)])
             assert [(await messages.get(timeout=WAIT_S)).data for _ in range(2)] == [
@@ -198,7 +198,7 @@ async def test_caller_does_not_wait_for_the_connection(broker):
                 has_it.set()
                 published.wait(WAIT_S)
 
-        await until(lambda: core.sleeping)
+        await until(lambda: core.wakeups.sleeping)
         (holder := threading.Thread(target=hold)).start()
         has_it.wait(WAIT_S)
         here.publish_nowait("room", "parked")

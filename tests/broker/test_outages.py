@@ -10,7 +10,7 @@ from crdtpubsub.calls import draining
 from crdtpubsub.coordination import request_all
 from crdtpubsub.engine.membership import brokered as brokered_module
 from crdtpubsub.engine.membership import discovery
-from crdtpubsub.runtime.core import CLOSE_MAX_S
+from crdtpubsub.runtime.status import CLOSE_MAX_S
 from tests.support.brokers import brokered
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of

@@ -7,4 +7,4 @@ from crdtpubsub import Node, SyncNode
 
 def signal_gap(node: Node | SyncNode) -> None:
     core = (node._node if isinstance(node, SyncNode) else node)._runtime.core
-    core.transaction(core.signal_gap, lambda: None)
+    core.transaction(core.clients.signal_gap, lambda: None)

@@ -15,4 +15,4 @@ def cause_warning(node: SyncNode) -> None:
     with core.lock:
         core.report("something_new", "somebody", text="a note")
     core.transport.wake()
-    wait_until(lambda: not core.soon)
+    wait_until(lambda: not core.wakeups.soon)

@@ -32,7 +32,9 @@ class Stage:
     def fill(self):
         """Block the link, and fill its buffer."""
         hold(self.here, self.there, held=True)
-        wait_until(lambda: core_of(self.here).sleeping)  # it may have been draining the link
+        wait_until(
+            lambda: core_of(self.here).wakeups.sleeping
+        )  # it may have been draining the link
         assert self.here.publish_nowait("room", bytes(BUFFER_BYTES))
 
     def release(self):

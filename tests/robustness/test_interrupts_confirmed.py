@@ -214,7 +214,9 @@ def test_interrupt_while_waking_waiters_forgets_none() -> None:
             with core.lock:
                 for ticket in tickets:
                     core._driver.wake(ticket)
-            broken = interrupted(place, lambda: core.run_deferred(wake=False), spared=SPARED)
+            broken = interrupted(
+                place, lambda: core.wakeups.run_deferred(wake=False), spared=SPARED
+            )
             if broken:
                 core.wake_all()
             wait_until(lambda: {*woken_names} == {"one", "two"})  # noqa: B023

@@ -96,7 +96,7 @@ async def test_interrupt_anywhere_in_a_read_loses_neither_gap_nor_message(
                 return [GAP, 1, 2, 3]
             if cause == "link":
                 with core.lock:
-                    core.signal_gap()
+                    core.clients.signal_gap()
                 await node.publish("room", 1)
                 return [0, GAP, 1]
             await client.get()

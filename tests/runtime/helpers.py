@@ -23,7 +23,7 @@ def hold(node: Node, to: Node, *, held: bool) -> None:
         line.blocked = held
         if not held:
             core.sender.writable(endpoint)
-    core.run_deferred(wake=True)
+    core.wakeups.run_deferred(wake=True)
 
 
 def loop_of(node: Node) -> Any:

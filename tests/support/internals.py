@@ -123,7 +123,7 @@ def hide(here: Node, there: Node) -> None:
         peer = cluster_of(core.engine).peers[there.id]
         cluster_of(core.engine).transition(peer, PeerEvent.REFUSED_TWICE, monotonic())
         core.perform()
-    core.run_deferred(wake=True)
+    core.wakeups.run_deferred(wake=True)
 
 
 def silence(here: Node | SyncNode, node_id: NodeId) -> None:
@@ -134,7 +134,7 @@ def silence(here: Node | SyncNode, node_id: NodeId) -> None:
         for event in (PeerEvent.PROBE_FAILED, PeerEvent.EXPIRED):
             cluster.transition(cluster.peers[node_id], event, cluster.clock.now)
         core.perform()
-    core.run_deferred(wake=True)
+    core.wakeups.run_deferred(wake=True)
 
 
 def end_holds(node: Node | SyncNode) -> None:
@@ -143,7 +143,7 @@ def end_holds(node: Node | SyncNode) -> None:
     with core.lock:
         cluster_of(core.engine).holds.expire(inf)
         core.perform()
-    core.run_deferred(wake=True)
+    core.wakeups.run_deferred(wake=True)
 
 
 def expecting(node: Node) -> int:
@@ -168,7 +168,7 @@ def io_thread_busy(node: Node | SyncNode) -> Iterator[None]:
         started.set()
         released.wait()
 
-    core_of(node).call_soon("test", occupy, wake=True)
+    core_of(node).wakeups.call_soon("test", occupy, wake=True)
     try:
         started.wait()
         yield

@@ -110,8 +110,8 @@ async def test_publish_on_a_quiet_node_does_not_wake_its_io_thread() -> None:
         core = core_of(node)
         sleeps = 0
         for n in range(50):
-            await until(lambda: core.sleeping)
+            await until(lambda: core.wakeups.sleeping)
             await node.publish("room", n)
-            sleeps += core.sleeping
+            sleeps += core.wakeups.sleeping
             assert (await reader.get(timeout=WAIT_S)).data == n
         assert sleeps, "every publication woke the I/O thread"

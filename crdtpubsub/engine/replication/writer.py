@@ -90,7 +90,7 @@ class LocalWriter:
     def follow(self, scope: str, channel: str) -> None:
         """Follow the channel if the scope is sharded; other scopes hold all members anyway."""
         if isinstance(state := self.scopes[scope], ShardedState):
-            state.follow(channel, self._clock.monotonic)
+            state.lists.follow(channel, self._clock.monotonic)
 
     def join(
         self,

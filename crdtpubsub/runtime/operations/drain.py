@@ -142,9 +142,9 @@ class Drain:
             log.warning(text, core.status.name, unanswered)
         assert self._flush is not None
         self._warn_of_unread_jobs()
-        self.missing, core.drain_deadline = self._flush.end(), deadline
+        self.missing, core.status.drain_deadline = self._flush.end(), deadline
         if self.missing:
-            core.close_max_s = 0.0  # `close` must not wait for the same peers again
+            core.status.close_max_s = 0.0  # `close` must not wait for the same peers again
 
     def _warn_of_unread_jobs(self) -> None:
         """Warn of the jobs that no loop reads, as with `get`. Unread requests go to others."""
@@ -152,7 +152,7 @@ class Drain:
 
         def query() -> dict[str, int]:
             busy = {loop.mailbox.client for loop in self._busy_loops()}  # these have a warning
-            mailboxes = filter(None, map(core.mailbox_of, sorted(self._workers - busy)))
+            mailboxes = filter(None, map(core.clients.mailbox_of, sorted(self._workers - busy)))
             requests = self._replies.unread()
             unread = {x.client: len(x) - requests[x] for x in mailboxes if not x.closed}
             self._workers.clear()

@@ -7,9 +7,10 @@ from collections.abc import Callable
 from crdtpubsub.engine.membership.discovery import patience_s
 from crdtpubsub.runtime.clients.mailbox import Inbox
 from crdtpubsub.runtime.clients.message import Exit
-from crdtpubsub.runtime.core import CLOSE_MAX_S, Core
+from crdtpubsub.runtime.core import Core
 from crdtpubsub.runtime.operations.sharding import Shard
 from crdtpubsub.runtime.operations.views import M, ShardedViews, Views
+from crdtpubsub.runtime.status import CLOSE_MAX_S
 from crdtpubsub.system import monotonic
 
 
@@ -103,7 +104,7 @@ class ScopeCloser:
             # A client is a member if an interrupt prevented the close, or if it has joined again.
             if channel not in mailbox.channels:
                 before = mailbox.exits_total
-                self._core.to_wake.add(mailbox.bell)
+                self._core.wakeups.to_wake.add(mailbox.bell)
                 try:
                     mailbox.put_exit(Exit(channel, "closed"))
                 except BaseException:  # an interrupt: the next batch must not repeat this exit

@@ -50,7 +50,7 @@ class Shard:
         if not self.has_unknown_groups(channel):
             return False
         with self._core.lock:
-            if (state := self._state()) is None or state.is_complete(channel):
+            if (state := self._state()) is None or state.lists.is_complete(channel):
                 return False
             owners = {*state.group_owners(channel)} - state.follows.answered(channel)
             return any(map(self._core.engine.link_of, owners))

@@ -149,7 +149,7 @@ class Surveys:
         if isinstance(message, StatsReply):
             if (survey := self._open.get(message.id)) is not None and sender in survey.asked:
                 survey.replies[sender] = message
-                core.ring_due = True
+                core.wakeups.ring_due = True
         elif (peer := core.engine.cluster.peers.get(sender)) is not None:
             reply = self._reply(message)
             gauges = Counter(dict(reply.gauges))

@@ -15,7 +15,7 @@ from typing import Final
 
 import pytest
 
-from crdtpubsub.runtime.core import CLOSE_MAX_S
+from crdtpubsub.runtime.status import CLOSE_MAX_S
 from tests.cluster.cluster import (
     NO_SUSPICION,
     ROOT,

@@ -70,7 +70,7 @@ async def test_group_add_of_a_remote_consumer_waits_for_its_busy_owner(monkeypat
         await asyncio.wait([adding], timeout=SILENT_S / 20)
     if is_skipped := adding.done():  # a busy machine has let the owner be hidden
         await until(lambda: "may not have joined" in caplog.text)
-    core.run_locked(partial(core.call_soon, "frame", catch_up))
+    core.run_locked(partial(core.wakeups.call_soon, "frame", catch_up))
     await adding
     if not is_skipped:
         await caller.group_send("room", HELLO)

@@ -94,7 +94,7 @@ class SteppedNode:
 
     def left(self) -> bool:
         """Return whether the last iteration left work for the next."""
-        return self.runtime.core.mid_frame
+        return self.runtime.core.wakeups.mid_frame
 
     def poll(self, _timeout_s: float) -> list[TransportEvent]:
         happened, self.happened = self.happened, []

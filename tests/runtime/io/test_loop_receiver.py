@@ -372,7 +372,7 @@ def test_stopped_loop_is_not_asked_to_receive_again_and_again(
                     while not holds():
                         here.publish("room", "alone")
                         await messages.get(timeout=WAIT_S)
-                        await until(lambda: core.sleeping)
+                        await until(lambda: core.wakeups.sleeping)
 
             if closed:
                 await publish_until(lambda: receiver._loop() is None)

@@ -213,7 +213,7 @@ async def test_node_is_healthy_while_its_own_thread_keeps_up(
         monkeypatch.setattr("crdtpubsub.runtime.runtime.LATE_MAX_S", -1e9)
         assert not node.healthy
         monkeypatch.undo()
-        await until(lambda: core.sleeping)
+        await until(lambda: core.wakeups.sleeping)
         assert node.healthy
     assert not node.healthy
 

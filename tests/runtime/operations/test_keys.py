@@ -174,7 +174,9 @@ async def test_sharded_scope_waits_for_the_first_lists_and_for_no_later_one(
             for method in ("take", "announce"):  # `late` would own the key
                 monkeypatch.setattr(Followers, method, lambda *_: None)
             await other.client("late").join("jobs")
-            await until(lambda: engine_of(new.node).sharded_state(new.name).unanswered("jobs"))
+            await until(
+                lambda: engine_of(new.node).sharded_state(new.name).lists.unanswered("jobs")
+            )
             assert new.publish_nowait("jobs", "at once", key=1) == 1
             assert [(await message(worker)).data for _ in range(2)] == ["waits", "at once"]
 

@@ -86,7 +86,7 @@ async def test_short_burst_is_sent_directly_and_the_next_message_is_batched(
         monkeypatch.setattr("crdtpubsub.delivery.buffers.sender.DIRECT_INTERVAL_S", 10.0)
         for _ in range(50):  # a heartbeat that wakes the I/O thread spoils an attempt
             await node.flush(timeout=WAIT_S)
-            await until(lambda: core.sleeping)
+            await until(lambda: core.wakeups.sleeping)
             core.sender._direct_at = float("-inf")
             with batches_held_open():
                 before = core.transport.stats["frames_out"]
@@ -143,7 +143,7 @@ async def test_invalid_channel_is_refused_when_no_batch_is_open() -> None:
     async with stage("room") as (node, _):
         core = core_of(node)
         for channel in (["room"], {"room": 1}, b"room", 5):
-            await until(lambda: core.sleeping and core.sender.open is None)
+            await until(lambda: core.wakeups.sleeping and core.sender.open is None)
             with pytest.raises(InvalidNameError):
                 node.publish_nowait(channel, 1)  # type: ignore[arg-type]
 

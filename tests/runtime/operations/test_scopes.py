@@ -42,7 +42,7 @@ async def test_closing_a_scope_ends_waits_for_it_with_an_error() -> None:
             asyncio.create_task(client.join("room", wait=5)),
             asyncio.create_task(games.wait_for("room", 5)),
         ]
-        await until(lambda: len(core_of(node).bell) == expecting(node) == 1)
+        await until(lambda: len(core_of(node).wakeups.bell) == expecting(node) == 1)
         token = games.token()
         await games.close()
         late = [node.synced(token), node.publish("room", 1, after=token)]

@@ -58,7 +58,7 @@ def receive_frame(node: Node, by: NodeId, *records: msg.Message, to: NodeId | No
     header = Header(TAG, by, node.id if to is None else to, 1, 1, 0)
     core = core_of(node)
     core.run_locked(lambda: core.engine.receive(Frame(header, records), 100, monotonic()))
-    core.run_deferred(wake=True)
+    core.wakeups.run_deferred(wake=True)
 
 
 def handle_events(node: Node, *events: ev.Event) -> None:
@@ -67,7 +67,7 @@ def handle_events(node: Node, *events: ev.Event) -> None:
         for event in events:
             core.engine.handle(event, monotonic())
             core.perform()
-    core.run_deferred(wake=True)
+    core.wakeups.run_deferred(wake=True)
 
 
 def send_raw(node: Node, *frames: bytes) -> None:

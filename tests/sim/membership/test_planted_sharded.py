@@ -9,8 +9,8 @@ import pytest
 
 from crdtpubsub.engine.sharding.follows import Followers, Follows
 from crdtpubsub.engine.sharding.interests import Interests
+from crdtpubsub.engine.sharding.mark_repairs import MarkRepairs
 from crdtpubsub.engine.sharding.router import ShardedRouter
-from crdtpubsub.engine.sharding.state import ShardedState
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import Marks
 from tests.sim.pinned import Plant, cases, check_world
@@ -32,7 +32,7 @@ def routes_outlive_marks(patch: pytest.MonkeyPatch) -> None:
 
 
 def gaps_not_requested(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(ShardedState, "_ask", lambda *_, **__: None)
+    patch.setattr(MarkRepairs, "pull", lambda *_, **__: None)
 
 
 def a_list_counts_before_it_is_complete(patch: pytest.MonkeyPatch) -> None:

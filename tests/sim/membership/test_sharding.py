@@ -14,7 +14,7 @@ from crdtpubsub.crdt.marks import mark_of
 from crdtpubsub.crdt.token import Token
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.engine.messaging.routes import Route
-from crdtpubsub.engine.sharding.state import FRAMES_PER_S
+from crdtpubsub.engine.sharding.announcer import FRAMES_PER_S
 from crdtpubsub.names import DECLARATION
 from crdtpubsub.sim import World
 from crdtpubsub.sim.checks import Checks
@@ -46,7 +46,7 @@ def marks_are_right(world: World) -> bool:
         if set(interests.peers) != running.keys() - {process.node} or interests.unknown:
             return False
         for node_id, told in interests.peers.items():
-            theirs = state(running[node_id]).marks
+            theirs = state(running[node_id]).announcer.marks
             if (told.version, told.count, told.sum) != (theirs.version, len(theirs), theirs.sum):
                 return False
             members = running[node_id].engine.member_set(CHAT)
@@ -126,7 +126,7 @@ def test_joins_within_a_node_send_nothing(members: int) -> None:
     world.run_for(2.0)
     assert (records_sent(world), records_sent(world, "Deltas")) == before
     assert len(state(world.slots[0]).interests.table) == 9
-    assert sum(len(state(process).marks) for process in world.slots) == 10
+    assert sum(len(state(process).announcer.marks) for process in world.slots) == 10
     assert len(truth(world)) == members
 
 

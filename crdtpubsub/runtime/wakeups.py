@@ -1,0 +1,64 @@
+"""Who must be woken once the node's lock is released: waiting callers, and the I/O thread.
+
+The rule: no wake-up runs under the lock, since a woken thread would only block on it, and a waker
+may be user code. So the holder notes what is due, and then calls `run_deferred`.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+from crdtpubsub.concurrency.bell import Bell, CountingBell
+
+
+class Wakeups:
+    def __init__(self, wake_io_thread: Callable[[], object]) -> None:
+        # Waiting callers.
+        self.bell = CountingBell()  # rings after a change of any kind
+        self.ring_due = False  # `run_deferred` must ring `bell`
+        self.to_wake: set[Bell] = set()
+        # The I/O thread.
+        self.soon: deque[tuple[str, Callable[[], object]]] = deque()
+        self.sleeping = False  # it is blocked in poll; new work must wake it
+        self.sleep_until = 0.0
+        self.napping = False  # it is blocked in poll for a moment, and need not be woken
+        self.mid_frame = False  # a frame may be half processed: do not acknowledge
+        self.ran_postponed = False  # postponed operations ran: it must not sleep yet
+        self._wake_io_thread = wake_io_thread
+
+    def call_soon(self, label: str, function: Callable[[], object], *, wake: bool = False) -> None:
+        """Have the I/O thread call `function`. `label` names its failures in counters and logs.
+
+        Under the lock, `run_deferred` wakes that thread. Other threads pass `wake=True`.
+        """
+        self.soon.append((label, function))
+        if wake:
+            self._wake_io_thread()
+
+    def run_deferred(self, *, wake: bool = False) -> None:
+        """Run the wake-ups queued under the lock. If `wake` is true, wake the I/O thread too."""
+        if wake or (self.soon and self.sleeping):
+            self.sleeping = False
+            self._wake_io_thread()
+        while self.to_wake:
+            self._ring()
+        if self.ring_due:
+            self.ring_due = False
+            self.bell.ring()
+
+    def _ring(self) -> None:
+        bells = [*self.to_wake]
+        failed: list[Exception] = []
+        try:
+            self.to_wake.difference_update(bells)  # first, so that a concurrent add is not lost
+            for bell in bells:
+                try:
+                    bell.ring()
+                except Exception as error:  # noqa: BLE001  (wake the other waiters first)
+                    failed.append(error)
+        except BaseException:  # an interrupt
+            self.to_wake.update(bells)
+            raise
+        if failed:
+            raise failed[0]
