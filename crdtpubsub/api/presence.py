@@ -26,7 +26,7 @@ from crdtpubsub.waits.changes import seen_by_all
 from crdtpubsub.waits.digests import CatchUp, Convergence
 
 
-class MemberCalls:
+class Presence:
     """Watches members, and waits for them and for other nodes: the work behind `Node`."""
 
     def __init__(self, runtime: Runtime, scope: str, views: Views[Member]) -> None:

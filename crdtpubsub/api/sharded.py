@@ -27,7 +27,7 @@ class ShardedScope(Scope):
 
     def __init__(self, node: Node, name: str, views: Views[Member]) -> None:
         super().__init__(node, name, views)
-        self._waiting.shard = self._runtime.scopes.shard(name)
+        self._sending.waiting.shard = self._runtime.scopes.shard(name)
 
     async def _follow(
         self, channel: str, timeout_s: float | None = None, owner: NodeId | None = None

@@ -35,8 +35,8 @@ class WaitingCalls:
         self._scope = scope
 
     @property
-    def can_append_with_key(self) -> bool:
-        """Whether the scope is not sharded and no call waits. Only the node's start delays then."""
+    def keys_need_no_wait(self) -> bool:
+        """Whether a call with a key may skip `for_key`: no call waits, and no list is needed."""
         return self.shard is None and not self.waiting
 
     def _wait(

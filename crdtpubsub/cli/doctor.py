@@ -37,6 +37,7 @@ from crdtpubsub.cli.session import (
     service_bind,
 )
 from crdtpubsub.discovery import default_secret, rendezvous
+from crdtpubsub.internal import runtime_of
 from crdtpubsub.names import is_via
 from crdtpubsub.support.spelling import spelling
 from crdtpubsub.system import monotonic
@@ -104,7 +105,7 @@ async def _run(args: argparse.Namespace) -> int:
     candidates = await _check_seeds(findings, endpoints, secret=secret)
     args.seed = [*dict.fromkeys([*endpoints, *candidates])]  # the next lookup may omit some
     node = make_node(args, "doctor")
-    notices, broker = node.events(), node._runtime.broker  # noqa: SLF001
+    notices, broker = node.events(), runtime_of(node).broker
     async with AsyncExitStack() as stack:
         try:
             await stack.enter_async_context(node)
@@ -227,7 +228,7 @@ def _check_broker(
     findings: _Findings, node: Node, label: str, cluster: str, rejections: Collection[str]
 ) -> None:
     """Report the connection, other secrets on it, and why no node answers through it."""
-    runtime = node._runtime  # noqa: SLF001
+    runtime = runtime_of(node)
     if problem := runtime.queries.broker_problem():
         words = f"{problem}. Check the URL, the firewall, and that the server runs"
         findings.report(label, "broker_unreachable", words)
@@ -280,7 +281,7 @@ async def _wait_for_peers(node: Node, addresses: Collection[str], within_s: floa
 
 def _answers(node: Node) -> _Answers:
     """Return the nodes by the endpoints that they advertise, and by the seeds that led to them."""
-    core = node._runtime.core  # noqa: SLF001
+    core = runtime_of(node).core
     cluster = core.engine.cluster
     with core.lock:
         peers = {peer.endpoint: peer.node for peer in cluster.peers.values()}

@@ -12,6 +12,7 @@ from crdtpubsub.cli.output import notify, print_json, print_line
 from crdtpubsub.cli.payload import add_data, payload, read_message
 from crdtpubsub.cli.progress import Bar
 from crdtpubsub.cli.session import add_verb, joined, patience_s, poll, wait_for_link, warn_of_silent
+from crdtpubsub.internal import runtime_of
 from crdtpubsub.internal.starting import confirmed, is_discovering, knows_groups
 from crdtpubsub.names import DEFAULT_SCOPE, check_channel
 from crdtpubsub.support.text import trim
@@ -79,7 +80,7 @@ async def _publish(node: Node, args: argparse.Namespace, data: object) -> Receip
 
 def _has_readers(node: Node, channel: str) -> bool:
     """Return whether the channel has subscribers, including hidden and pattern subscribers."""
-    queries = node._runtime.queries  # noqa: SLF001  (no program needs to know it)
+    queries = runtime_of(node).queries
     return queries.has_receivers(DEFAULT_SCOPE, check_channel(channel))
 
 

@@ -26,6 +26,7 @@ from crdtpubsub.arguments.validation import read_bind, read_seeds
 from crdtpubsub.cli.container import own_endpoints, service_endpoint
 from crdtpubsub.cli.options import EXITS, Subparsers, number, verb_parser, wrap_help
 from crdtpubsub.cli.output import notify
+from crdtpubsub.internal import runtime_of
 from crdtpubsub.support.spelling import spelling
 from crdtpubsub.system import monotonic
 from crdtpubsub.transport.endpoints import is_everywhere, read_endpoint
@@ -248,7 +249,7 @@ def patience_s(args: argparse.Namespace) -> float:
 async def joined(args: argparse.Namespace, verb: str) -> AsyncIterator[Node]:
     """Run a node with these options, and close it at the end, also after an error."""
     node = make_node(args, verb)
-    has_broker = node._runtime.broker is not None  # noqa: SLF001
+    has_broker = runtime_of(node).broker is not None
     reporter = asyncio.create_task(_report_outages(node.events())) if has_broker else None
     try:
         async with node:
@@ -271,7 +272,7 @@ async def _report_outages(notices: Events) -> None:
 
 def warn_of_address(node: Node) -> None:
     """Print what a started node has logged about its address; commands show no log."""
-    if warning := node._runtime.addresses.warning:  # noqa: SLF001
+    if warning := runtime_of(node).addresses.warning:
         notify(warning)
 
 
@@ -324,7 +325,7 @@ def _no_peer_error(args: argparse.Namespace) -> TimeoutError:
 def warn_if_alone(node: Node, args: argparse.Namespace, waited_s: float) -> None:
     """Print a warning unless the node is connected to another one, or one has come and gone."""
     peers = node.peers()
-    has_left = node._runtime.core.engine.cluster.growth.admissions > len(peers)  # noqa: SLF001
+    has_left = runtime_of(node).core.engine.cluster.growth.admissions > len(peers)
     if not has_left and not any(peer.linked for peer in peers):
         advice = RUN_DOCTOR if expects_peers(args) else f"if you expect one, {RUN_DOCTOR}"
         _warn(args, f"no other node has answered in the first {waited_s:g} s; {advice}")
@@ -336,7 +337,7 @@ def warn_of_silent(node: Node) -> int:
     for peer in silent:
         notify(f"node {peer.name!r} at {peer.endpoint} does not answer")
     named = {peer.endpoint for peer in node.peers()}
-    unnamed = [x for x in node._runtime.queries.silent_owners() if x not in named]  # noqa: SLF001
+    unnamed = [x for x in runtime_of(node).queries.silent_owners() if x not in named]
     for endpoint in unnamed:
         notify(f"the node at {endpoint} does not answer")
     return len(silent) + len(unnamed)

@@ -9,8 +9,10 @@ from typing import Any
 from crdtpubsub.api.client import Client
 from crdtpubsub.api.node import Node
 from crdtpubsub.api.scope_base import ScopeBase
+from crdtpubsub.api.sending import Sending
 from crdtpubsub.api.sync import SyncNode, SyncScopeBase
 from crdtpubsub.hosts.rq import JobFlusher
+from crdtpubsub.runtime.clients.mailbox import Inbox
 from crdtpubsub.runtime.runtime import Runtime
 
 
@@ -36,9 +38,24 @@ def job_flusher_of(node: Node) -> JobFlusher | None:
 
 def may_miss_members(scope: ScopeBase, channel: str) -> bool:
     """Return whether a node that may have members of this channel has not named them yet."""
-    return scope._runtime.queries.may_miss_members(scope._scope_name, channel)
+    return runtime_of(scope).queries.may_miss_members(name_of(scope), channel)
 
 
 def runtime_of(scope: ScopeBase) -> Runtime:
     """Return the runtime, for the services that take part in a drain, or ask about dead peers."""
     return scope._runtime
+
+
+def name_of(scope: ScopeBase) -> str:
+    """Return the name of a scope, or that of the default scope for a node."""
+    return scope._scope_name
+
+
+def sending_of(scope: ScopeBase) -> Sending:
+    """Return the part of a scope that packs and sends messages."""
+    return scope._sending
+
+
+def inside_client(client: Client) -> tuple[Runtime, Inbox]:
+    """Return the runtime and the queue of a client."""
+    return client._runtime, client._mailbox

@@ -1,7 +1,5 @@
 """Joins and removals for the integrations, which wait for peers as `subscribe` does."""
 
-# ruff: noqa: SLF001
-
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
@@ -17,6 +15,12 @@ from crdtpubsub.calls.waits import (
     wait_until_replicated,
 )
 from crdtpubsub.crdt.delta import HIDDEN
+from crdtpubsub.internal.access import (
+    inside_client,
+    name_of,
+    runtime_of,
+    sending_of,
+)
 from crdtpubsub.names import NodeId, check_channel
 from crdtpubsub.runtime.operations.consistency import SILENT_S
 from crdtpubsub.waits.changes import seen_unless_silent
@@ -26,15 +30,17 @@ async def join_and_wait(
     client: Client, channel: str, *, queue: str = "", visible: bool = True
 ) -> None:
     """Join, and wait until the peers know this member. A cancelled call has joined."""
-    runtime, rows = client._runtime, [(check_channel(channel), None if visible else HIDDEN)]
-    awaited = runtime.memberships.subscribe(client._mailbox, rows, queue, listed=True)
+    runtime, mailbox = inside_client(client)
+    rows = [(check_channel(channel), None if visible else HIDDEN)]
+    awaited = runtime.memberships.subscribe(mailbox, rows, queue, listed=True)
     await wait_for_round(runtime, awaited)
 
 
 def begin_join(client: Client, channel: str) -> None:
     """Join, and start the round trip that a later `join_and_wait` waits for."""
     rows = [(check_channel(channel), None)]
-    client._runtime.memberships.subscribe(client._mailbox, rows, "", listed=True)
+    runtime, mailbox = inside_client(client)
+    runtime.memberships.subscribe(mailbox, rows, "", listed=True)
 
 
 async def invite_and_wait(scope: ScopeBase, channel: str, address: Address) -> None:
@@ -42,24 +48,24 @@ async def invite_and_wait(scope: ScopeBase, channel: str, address: Address) -> N
 
     Only the client's own node can make it a member, so the call waits for that until it is hidden.
     """
-    runtime = scope._runtime
+    runtime = runtime_of(scope)
     if address.node == scope.node.id:
         await scope.join(channel, address)
     else:
         invited = Member(check_channel(channel), address.client, address.node)
         limit_s = max(runtime.config.resume_s, SILENT_S)
-        await scope._requester.invite(channel, invited, None, "", limit_s, is_brief=True)
-    member = scope._scope_name, channel, address.node, address.client
+        await sending_of(scope).requester.invite(channel, invited, None, "", limit_s, is_brief=True)
+    member = name_of(scope), channel, address.node, address.client
     token = runtime.consistency.membership_token(*member)
     await run_steps(runtime, seen_unless_silent(runtime.dispatcher, token))
 
 
 async def wait_for_owner(scope: ScopeBase, node_id: NodeId, timeout_s: float) -> None:
     """In a new process, wait for a node that may be among those that have not answered yet."""
-    runtime = scope._runtime
+    runtime = runtime_of(scope)
     await wait_for_members(
         runtime,
-        scope._scope_name,
+        name_of(scope),
         timeout_s,
         lambda: (
             runtime.queries.is_linked(node_id) or runtime.queries.may_be_alive(node_id) is False
@@ -69,22 +75,22 @@ async def wait_for_owner(scope: ScopeBase, node_id: NodeId, timeout_s: float) ->
 
 def may_be_running(scope: ScopeBase, node_id: NodeId) -> bool:
     """Return False if a node has ended, or is unknown although all others have answered."""
-    runtime = scope._runtime
+    runtime = runtime_of(scope)
     if (may_be_alive := runtime.queries.may_be_alive(node_id)) is None:
-        return bool(scope._waiting.missing() or runtime.queries.silent_processes())
+        return bool(sending_of(scope).waiting.missing() or runtime.queries.silent_processes())
     return may_be_alive
 
 
 def is_out_of_reach(scope: ScopeBase, node_id: NodeId) -> bool:
     """Return whether a node may be running, although it is hidden or has no link to this one."""
-    queries = scope._runtime.queries
+    queries = runtime_of(scope).queries
     is_reached = queries.is_linked(node_id) and queries.is_visible(node_id)
     return not is_reached and may_be_running(scope, node_id)
 
 
 def warn_of_unknown_members(scope: ScopeBase, channel: str) -> None:
     """Warn, as `del_channel` does, if a node was hidden before this one could learn its members."""
-    scope._runtime.memberships.warn_of_hidden_strangers(scope._scope_name, channel)
+    runtime_of(scope).memberships.warn_of_hidden_strangers(name_of(scope), channel)
 
 
 async def remove_members(
@@ -96,7 +102,7 @@ async def remove_members(
     """
     rows = [(who.node, channel, who.client) for channel, who in members]
     return await remove(
-        scope._runtime, scope._scope_name, rows, learn_s=learn_s, confirm_s=SILENT_S
+        runtime_of(scope), name_of(scope), rows, learn_s=learn_s, confirm_s=SILENT_S
     )
 
 
@@ -107,40 +113,40 @@ async def remove_within(
 
     No node counts as silent after that, so joins still wait for it.
     """
-    if scope._waiting.shard is not None:
+    if sending_of(scope).waiting.shard is not None:
         await scope.leave_many(members)
     else:
         rows = [(who.node, channel, who.client) for channel, who in members]
-        runtime, name = scope._runtime, scope._scope_name
+        runtime, name = runtime_of(scope), name_of(scope)
         await remove(runtime, name, rows, learn_s=0, confirm_s=timeout_s, skips_silent=False)
 
 
 async def remove_channel(scope: ScopeBase, channel: str) -> None:
     """Like `remove_members`, for `del_channel`."""
-    await remove(scope._runtime, scope._scope_name, channel, learn_s=0, confirm_s=SILENT_S)
+    await remove(runtime_of(scope), name_of(scope), channel, learn_s=0, confirm_s=SILENT_S)
 
 
 async def wait_for_joins(scope: ScopeBase) -> None:
     """Wait as `join_and_wait` does, for all joins of this node so far."""
-    runtime = scope._runtime
-    await wait_for_round(runtime, runtime.consistency.round_of_all_joins(scope._scope_name))
+    runtime = runtime_of(scope)
+    await wait_for_round(runtime, runtime.consistency.round_of_all_joins(name_of(scope)))
 
 
 async def wait_for_changes(scope: ScopeBase) -> None:
     """Wait until the peers that answer know all changes of this node."""
-    await wait_until_replicated(scope._runtime, scope._scope_name)
+    await wait_until_replicated(runtime_of(scope), name_of(scope))
 
 
 def silent_peers(scope: ScopeBase) -> set[NodeId]:
     """Return the peers that joins do not wait for, until they answer."""
-    return scope._runtime.consistency.silent()
+    return runtime_of(scope).consistency.silent()
 
 
 def ask_silent_peers(scope: ScopeBase) -> None:
     """Send the silent peers a question, whose answer shows that they have recovered."""
-    scope._runtime.consistency.ask_silent()
+    runtime_of(scope).consistency.ask_silent()
 
 
 def skip_peers(scope: ScopeBase, node_ids: Collection[NodeId], waited_s: float) -> None:
     """Let joins skip these peers and the unanswered dials, if they were silent for that wait."""
-    scope._runtime.consistency.skip(node_ids, waited_s)
+    runtime_of(scope).consistency.skip(node_ids, waited_s)

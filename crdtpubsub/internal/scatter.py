@@ -3,8 +3,6 @@
 One caller waits for all open requests, so neither a task nor a thread is needed for each member.
 """
 
-# ruff: noqa: SLF001
-
 from __future__ import annotations
 
 from collections import Counter, deque
@@ -31,6 +29,10 @@ from crdtpubsub.errors import (
     QueueFullError,
     UnreachableError,
     short_repr,
+)
+from crdtpubsub.internal.access import (
+    asyncio_version,
+    sending_of,
 )
 from crdtpubsub.names import NodeId, check_channel
 from crdtpubsub.runtime.clients.message import Message
@@ -61,16 +63,18 @@ class Scatter:
     ) -> None:
         """Check the arguments and pack the data. Nothing is sent yet."""
         self.is_blocking = isinstance(node, SyncScopeBase)
-        scope: object = node._base if isinstance(node, SyncScopeBase) else node
+        scope: object = asyncio_version(node)
         if not isinstance(scope, ScopeBase):
             raise ConfigError(
                 f"node must be a Node, Scope, SyncNode or SyncScope, got {short_repr(node)}"
             )
         check_seconds("timeout", timeout)
-        self._scope, self._runtime, self._timeout_s = scope, scope._runtime, timeout
+        self._sending = sending = sending_of(scope)
+        self._views = scope._views  # noqa: SLF001
+        self._runtime, self._timeout_s = sending.runtime, timeout
         self._channel, self._excluded = check_channel(channel), excluded(_unwrap(exclude))
-        payload = scope._packers.packer.pack(data, scope._payload_max)
-        self._message = scope._outgoing("", payload, check_headers(headers))
+        payload = sending.pack(data)
+        self._message = sending.outgoing("", payload, check_headers(headers))
         self._until = 0.0
         self._unsent: dict[NodeId, deque[Member]] = {}
         self._open: dict[Member, PendingRequest] = {}
@@ -127,7 +131,7 @@ class Scatter:
         runtime, queries = self._runtime, self._runtime.queries
         wait = MemberWait(runtime.dispatcher, EVERY_MEMBER, self._message.scope, channel)
         missing = await wait_for_nodes(runtime, wait, self._timeout_s / 2)
-        listed = self._scope._views.members_so_far(channel)
+        listed = self._views.members_so_far(channel)
         skipped = {NodeId(x) for x in wait.unknown.silent + wait.unknown.hidden}
         skipped -= {member.node for member in listed if (member.node, member.id) != self._excluded}
         hidden = [x for x in sorted(skipped - {*wait.blocking}) if queries.is_held(x)]
@@ -222,7 +226,7 @@ class Scatter:
 
     def _result_of(self, pending: PendingRequest) -> Result:
         try:
-            if (reply := self._scope._requester.reply_of(pending, self._timeout_s)) is not None:
+            if (reply := self._sending.requester.reply_of(pending, self._timeout_s)) is not None:
                 return reply
         except (CrdtPubSubError, TimeoutError) as error:
             return error.with_traceback(None)

@@ -4,8 +4,6 @@ It must not wait for a process that is silent, or for the members of a large clu
 messages must arrive nevertheless.
 """
 
-# ruff: noqa: SLF001
-
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
@@ -18,6 +16,11 @@ from crdtpubsub.api.types import Address
 from crdtpubsub.calls.waits import run_steps, wait_for_members, wait_for_nodes
 from crdtpubsub.delivery.receipt import Receipt
 from crdtpubsub.errors import ConfigError, DrainError, QueueFullError, short_repr
+from crdtpubsub.internal.access import (
+    name_of,
+    runtime_of,
+    sending_of,
+)
 from crdtpubsub.names import NodeId, check_channel
 from crdtpubsub.runtime.operations.publisher import wait_until_ready
 from crdtpubsub.runtime.operations.requests import Outcome
@@ -38,7 +41,7 @@ def check_node(node: object, types: tuple[type, ...], options: Collection[str] =
 
 async def wait_for_links(scope: ScopeBase, timeout_s: float) -> list[str]:
     """Wait until the dialled nodes have answered; return the endpoints that have not."""
-    dials = scope._runtime.queries.unanswered_dials
+    dials = runtime_of(scope).queries.unanswered_dials
     awaited = await wait_until_known(scope, timeout_s, lambda: not dials())
     return sorted(dials()) if awaited else []
 
@@ -47,43 +50,43 @@ async def wait_until_known(
     scope: ScopeBase, timeout_s: float, enough: Callable[[], object] | None = None
 ) -> list[str]:
     """Wait for the members of all nodes, or for `enough`; return the nodes that are missing."""
-    return await wait_for_members(scope._runtime, scope._scope_name, timeout_s, enough)
+    return await wait_for_members(runtime_of(scope), name_of(scope), timeout_s, enough)
 
 
 async def wait_for_all_members(scope: ScopeBase, timeout_s: float) -> None:
     """Like `wait_until_known`, but also wait for the nodes that have stopped answering."""
-    wait = MemberWait(scope._runtime.dispatcher, ALL_MEMBERS, scope._scope_name)
-    await wait_for_nodes(scope._runtime, wait, timeout_s)
+    wait = MemberWait(runtime_of(scope).dispatcher, ALL_MEMBERS, name_of(scope))
+    await wait_for_nodes(runtime_of(scope), wait, timeout_s)
 
 
 def is_loading_members(scope: ScopeBase) -> bool:
     """Return whether a node has answered, but its members have not arrived yet."""
-    if not scope._runtime.is_learning(scope._scope_name):
+    if not runtime_of(scope).is_learning(name_of(scope)):
         return False
-    queries = scope._runtime.queries
-    return not queries.unanswered_dials().issuperset(queries.unknown(scope._scope_name).awaited)
+    queries = runtime_of(scope).queries
+    return not queries.unanswered_dials().issuperset(queries.unknown(name_of(scope)).awaited)
 
 
 async def catch_up(scope: ScopeBase, timeout_s: float) -> bool:
     """Like `met`, without its wait for the dials; return whether it ended in time."""
-    wait = CatchUp(scope._runtime.dispatcher)
-    await run_steps(scope._runtime, wait.steps(monotonic() + timeout_s))
+    wait = CatchUp(runtime_of(scope).dispatcher)
+    await run_steps(runtime_of(scope), wait.steps(monotonic() + timeout_s))
     return not wait.differing
 
 
 def knows_groups(scope: ScopeBase, channel: str) -> bool:
     """Return whether the nodes of the start have answered, and named the channel's queue groups."""
-    return not scope._runtime.queries.unknown(scope._scope_name, channel, GROUPS.need).awaited
+    return not runtime_of(scope).queries.unknown(name_of(scope), channel, GROUPS.need).awaited
 
 
 def is_discovering(scope: ScopeBase) -> bool:
     """Return whether a message that finds no member now is kept for nodes that answer later."""
-    return scope._runtime.queries.is_discovering()
+    return runtime_of(scope).queries.is_discovering()
 
 
 async def has_receivers(scope: ScopeBase, channel: str, timeout_s: float) -> bool:
     """Wait for a receiver; return False only if all nodes have answered and none has one."""
-    found = partial(scope._runtime.queries.has_receivers, scope._scope_name, channel)
+    found = partial(runtime_of(scope).queries.has_receivers, name_of(scope), channel)
     return bool(await wait_until_known(scope, timeout_s, found)) or found()
 
 
@@ -95,18 +98,19 @@ async def confirm_or_hold(
     Either is queued before the call suspends, so concurrent calls keep their order. Return None if
     the node is silent for `wait_s`. It gets the message later.
     """
-    runtime, payload = scope._runtime, scope._packers.packer.pack(data, scope._payload_max)
-    message = addressed(to, scope._outgoing("", payload, {}, None, None))
+    sending = sending_of(scope)
+    runtime, payload = sending.runtime, sending.pack(data)
+    message = addressed(to, sending.outgoing("", payload, {}, None, None))
     ticket = runtime.publisher.confirm(message, limit_s, wait_s)
     if not ticket.ready:
         await wait_until_ready(ticket)
     elif ticket.owners.get(to.node) is Outcome.REFUSED_NO_LINK and (
-        runtime.queries.is_held(to.node) or runtime.queries.unknown(scope._scope_name).awaited
+        runtime.queries.is_held(to.node) or runtime.queries.unknown(name_of(scope)).awaited
     ):
         await scope.send(to, data, max_age_s=limit_s)
         return Outcome.UNKNOWN
     else:
-        await scope._pace(payload)
+        await sending.pace(payload)
     return None if ticket.overdue else ticket.owners[to.node]
 
 
@@ -122,10 +126,11 @@ async def confirmed(
 
     Each node looks up its own clients instead, and answers with their number.
     """
-    payload = scope._packers.packer.pack(data, scope._payload_max)
+    sending = sending_of(scope)
+    payload = sending.pack(data)
     channel = check_channel(channel)
-    message = scope._outgoing(channel, payload, check_headers(headers), None, max_age_s)
-    return await scope._send_confirmed(message, min(confirm_s, max_age_s or confirm_s))
+    message = sending.outgoing(channel, payload, check_headers(headers), None, max_age_s)
+    return await sending.confirm_now(message, min(confirm_s, max_age_s or confirm_s))
 
 
 async def confirmed_or_silent(
@@ -138,10 +143,11 @@ async def confirmed_or_silent(
     wait_s: float,
 ) -> Receipt | set[NodeId]:
     """Like `confirmed`, but after `wait_s` return the silent nodes. They get the message later."""
-    runtime, payload = scope._runtime, scope._packers.packer.pack(data, scope._payload_max)
-    message = scope._outgoing(check_channel(channel), payload, {}, None, max_age_s)
+    sending = sending_of(scope)
+    runtime, payload = sending.runtime, sending.pack(data)
+    message = sending.outgoing(check_channel(channel), payload, {}, None, max_age_s)
     ticket = runtime.publisher.confirm(message, min(confirm_s, max_age_s or confirm_s), wait_s)
-    await (scope._pace(payload) if ticket.ready else wait_until_ready(ticket))
+    await (sending.pace(payload) if ticket.ready else wait_until_ready(ticket))
     if ticket.overdue:
         return {*ticket.in_doubt(), *[ticket.picked[group] for group in ticket.picks.copy()]}
     return ticket.receipt(runtime.queries.names_of)
@@ -154,11 +160,12 @@ async def publish_and_flush(
 
     That costs a third less.
     """
-    runtime = scope._runtime
-    unknown = runtime.queries.unknown(scope._scope_name, channel, GROUPS.need)
+    sending = sending_of(scope)
+    runtime = sending.runtime
+    unknown = runtime.queries.unknown(name_of(scope), channel, GROUPS.need)
     if not (unknown.missing or runtime.status.cannot_wait()):
-        payload = scope._packers.packer.pack(data, scope._payload_max)
-        message = scope._outgoing(channel, payload, {})
+        payload = sending.pack(data)
+        message = sending.outgoing(channel, payload, {})
         kept_s = max(timeout_s, runtime.config.resume_s)
         with suppress(QueueFullError):  # nothing was sent
             ticket = runtime.publisher.confirm(message, kept_s, timeout_s)

@@ -8,6 +8,9 @@ from typing import Final
 
 from crdtpubsub.api.scope_base import ScopeBase
 from crdtpubsub.concurrency.waits import wait_until
+from crdtpubsub.internal.access import (
+    runtime_of,
+)
 from crdtpubsub.runtime.operations.surveys import NodeReport, Survey
 from crdtpubsub.wire.messages import StatsRequest
 
@@ -27,7 +30,7 @@ async def survey_nodes(
         census: have each node count the channels and members of the default scope.
         count_s: have each node count its messages by channel for this long.
     """
-    runtime = scope._runtime  # noqa: SLF001
+    runtime = runtime_of(scope)
     surveys = runtime.surveys
     survey = Survey(StatsRequest(0, census, int(1000 * count_s)), same_host)
     ask, is_complete = partial(surveys.ask, survey), partial(surveys.is_complete, survey)

@@ -1,13 +1,16 @@
 """The warnings with which integrations report messages that did not arrive."""
 
-# ruff: noqa: SLF001
-
 from __future__ import annotations
 
 from collections.abc import Callable
 
 from crdtpubsub.api.client import Client
 from crdtpubsub.api.scope_base import ScopeBase
+from crdtpubsub.internal.access import (
+    inside_client,
+    name_of,
+    runtime_of,
+)
 from crdtpubsub.names import NodeId
 from crdtpubsub.runtime.clients.mailbox import Mailbox
 from crdtpubsub.runtime.reports.logs import Log
@@ -42,19 +45,19 @@ def gap_warning(log: Log, consequence: str) -> Callable[[], None]:
 
 def losses_of(client: Client) -> tuple[int, int]:
     """Return how many messages the client has missed for lack of room, and how many expired."""
-    mailbox = client._mailbox
+    _, mailbox = inside_client(client)
     skipped = mailbox.skipped if isinstance(mailbox, Mailbox) else 0
     return mailbox.dropped + skipped, mailbox.expired
 
 
 def scopes_of_peers(scope: ScopeBase) -> dict[NodeId, tuple[str, ...]]:
     """Return the names of the open scopes of each peer that is not down."""
-    return scope._runtime.queries.scopes_of_peers()
+    return runtime_of(scope).queries.scopes_of_peers()
 
 
 def is_open_on_a_peer(scope: ScopeBase) -> bool:
     """Return whether a peer that is not down has opened this scope."""
-    return any(scope._scope_name in names for names in scopes_of_peers(scope).values())
+    return any(name_of(scope) in names for names in scopes_of_peers(scope).values())
 
 
 def causes_of_isolation(scope: ScopeBase, setting: str = "") -> str:
@@ -63,7 +66,7 @@ def causes_of_isolation(scope: ScopeBase, setting: str = "") -> str:
     `setting` names what separates the users of an integration within one cluster.
     """
     same = f"the same {setting}{', ' if setting else ''}cluster name and secret"
-    runtime = scope._runtime
+    runtime = runtime_of(scope)
     if problem := runtime.queries.broker_problem():
         return f"This process is not connected to its broker: {problem}."
     if runtime.broker is not None and not runtime.addresses.listens:

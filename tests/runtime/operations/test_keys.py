@@ -111,7 +111,7 @@ async def test_calls_wait_for_a_seed_and_send_nothing_if_they_end_before() -> No
             assert [(await message(remote)).data for _ in calls] == [1, 3]
             for client in (local, remote):
                 await nothing_before(client, new)
-            assert not new._waiting.waiting
+            assert not new._sending.waiting.waiting
         finally:
             await new.close()
 

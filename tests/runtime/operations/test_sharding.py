@@ -175,6 +175,6 @@ async def test_scope_object_keeps_no_state_per_channel() -> None:
         await here.client("worker").join("work", queue="workers")
         await here.publish("work", 1)
         assert "work" in state(here).follows
-        attributes = vars(here) | vars(here._waiting.shard)
+        attributes = vars(here) | vars(here._sending.waiting.shard)
         tables = [name for name, value in attributes.items() if isinstance(value, dict) and value]
         assert tables == ["_routes"]  # the engine's cache, which has a limit

@@ -1,0 +1,218 @@
+"""Sending for one scope: packs the data, waits before and after a message, and paces a loop.
+
+The rule: a call never suspends between its last wait for members and the queueing of its message,
+so the calls of one event loop keep their order.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, Self
+
+from crdtpubsub.api.addressing import excluded, in_ms, key_bytes
+from crdtpubsub.api.client import Client
+from crdtpubsub.api.requests import Requester
+from crdtpubsub.api.types import Member
+from crdtpubsub.arguments.validation import (
+    check_seconds,
+    check_token,
+)
+from crdtpubsub.calls.waiting_calls import KEY_WAIT_MAX_S, WaitingCalls
+from crdtpubsub.codec import Codec
+from crdtpubsub.concurrency.waits import yield_gil
+from crdtpubsub.crdt.token import Token
+from crdtpubsub.delivery.buffers.admission import Waits
+from crdtpubsub.delivery.outgoing import Outgoing
+from crdtpubsub.delivery.receipt import Receipt
+from crdtpubsub.errors import (
+    CrdtPubSubError,
+    QueueFullError,
+)
+from crdtpubsub.names import check_channel
+from crdtpubsub.runtime.operations.publisher import wait_until_ready
+from crdtpubsub.runtime.runtime import Runtime
+from crdtpubsub.system import monotonic
+from crdtpubsub.wire.payload import PayloadPacker, check_headers, pack
+
+BURST_BYTES: Final = 4 * 1024 * 1024
+"""A publishing loop yields after this much, a quarter of a default queue. Otherwise it would starve
+the I/O thread, and overrun the readers in its own event loop."""
+_MESSAGE_COST_BYTES: Final = BURST_BYTES // 512
+APPEND_COST_BYTES: Final = BURST_BYTES // 2048
+"""Joining an open batch takes a quarter of the time, and reaches no reader of this node."""
+
+
+class Sending:
+    """The work behind `publish`, `send` and `publish_nowait`."""
+
+    def __init__(self, runtime: Runtime, scope: str) -> None:
+        self.runtime = runtime
+        self.scope = scope
+        self.packers = packers_of(runtime.codec)
+        self.payload_max = runtime.config.payload_bytes_max
+        self.burst_bytes = 0
+        self.waiting = WaitingCalls(runtime, scope)
+        self.requester = Requester(runtime, scope, self.waiting)
+
+    def pack(self, data: object) -> bytes:
+        """Pack a payload. The calls of `ScopeBase` inline this."""
+        return self.packers.packer.pack(data, self.payload_max)
+
+    async def wait_for_routes(
+        self, channel: str, after: Token | None, confirm: float | None, *, has_key: bool
+    ) -> Token | None:
+        """Wait for a token, and in a sharded scope for the queue groups of a channel.
+
+        Return the token if the message has to carry its changes.
+        """
+        if after is not None:
+            check_token(after)
+            if confirm is not None:
+                check_seconds("confirm", confirm)
+            after = await self.waiting.for_token(after, confirm, has_key=has_key)
+        shard, waits_later = self.waiting.shard, has_key or confirm is not None
+        if shard is not None and not waits_later and shard.has_unknown_groups(channel):
+            await self.waiting.for_groups(channel)
+        return after
+
+    async def publish(self, message: Outgoing) -> Receipt:
+        """Queue an unconfirmed message, and wait while the buffers of its receivers are full."""
+        if message.key is not None:
+            await self.waiting.for_key(message, KEY_WAIT_MAX_S)
+        waits: Waits = []
+        receipt = self.runtime.publisher.publish(message, waits)
+        if waits:
+            receipt = await self.runtime.publisher.wait_for_receipt(receipt, waits)
+        await self.pace(message.payload)
+        return receipt
+
+    def publish_nowait(
+        self,
+        channel: str,
+        data: object,
+        key: object,
+        headers: Mapping[str, str] | None,
+        exclude: Client | Member | None,
+    ) -> int:
+        """Queue a message, or raise where `publish` would wait."""
+        shard = self.waiting.shard  # a key has its own check below
+        if shard is not None and key is None and shard.awaits_group_members(channel):
+            raise QueueFullError(
+                f"nothing was sent: this node is still fetching the queue groups of {channel!r}; "
+                "try again, or use publish(), which waits"
+            )
+        payload = self.packers.packer.pack(data, self.payload_max)
+        checked = check_headers(headers)
+        if exclude is None and key is None:
+            fast_receipt = self.runtime.publisher.append(self.scope, channel, payload, checked)
+            if fast_receipt is not None:
+                return fast_receipt.members
+        message = self.outgoing(check_channel(channel), payload, checked, exclude, key=key)
+        if message.key is not None:
+            self.waiting.check_key(message)
+        receipt = self.runtime.publisher.publish(message, None)
+        if (
+            receipt.owners
+            and not receipt.members
+            and all(outcome.refused for outcome in receipt.owners.values())
+        ):
+            outcomes = ", ".join(sorted(set(receipt.owners.values())))
+            raise QueueFullError(f"no node with members of {channel!r} got the message: {outcomes}")
+        return receipt.members
+
+    def outgoing(
+        self,
+        channel: str,
+        payload: bytes,
+        headers: dict[str, str],
+        exclude: Client | Member | None = None,
+        max_age_s: float | None = None,
+        after: Token | None = None,
+        *,
+        key: object = None,
+    ) -> Outgoing:
+        """Check the remaining arguments of a call, and return its message."""
+        return Outgoing(
+            self.scope,
+            channel,
+            payload,
+            headers,
+            None if exclude is None else excluded(exclude),
+            after,
+            0 if max_age_s is None else in_ms(max_age_s),
+            None if key is None else key_bytes(key),
+        )
+
+    async def confirm(self, message: Outgoing, confirm: float, max_age_s: float | None) -> Receipt:
+        """Wait until the receivers are known, send a message, and wait for their answers."""
+        check_seconds("confirm", confirm)
+        confirm_s = confirm if max_age_s is None else min(confirm, max_age_s)
+        if message.key is not None:
+            confirm_s = await self.waiting.for_key(message, confirm_s)
+            return await self.confirm_now(message, confirm_s, self.waiting.missing())
+        if not self.waiting.may_await_receivers(message):
+            return await self.confirm_now(message, confirm_s)
+        began_at = monotonic()
+        # Leave time to send the message to those that are known.
+        limit_s = confirm_s - min(confirm_s / 2, self.runtime.config.publish_wait_max_s)
+        try:
+            names = await self.waiting.for_receivers(message, limit_s)
+        except BaseException:  # cancelled: callers rely on the message being queued by now
+            with suppress(CrdtPubSubError):
+                self.runtime.publisher.confirm(message, confirm_s)
+            raise
+        confirm_s -= min(monotonic() - began_at, limit_s)
+        return await self.confirm_now(message, confirm_s, names)
+
+    async def confirm_now(
+        self, message: Outgoing, confirm_s: float, unanswered: Sequence[str] = ()
+    ) -> Receipt:
+        """Like `confirm`, without the first wait. The receipt lists the `unanswered` nodes."""
+        ticket = self.runtime.publisher.confirm(message, confirm_s)
+        if message.owner is None:
+            ticket.unanswered = unanswered
+        if not ticket.ready:
+            await wait_until_ready(ticket)
+        else:
+            await self.pace(message.payload)
+        return ticket.receipt(self.runtime.queries.names_of)
+
+    async def pace(self, payload: bytes) -> None:
+        """Count a message that was sent without waiting, and yield at the end of a burst."""
+        self.burst_bytes += len(payload) + _MESSAGE_COST_BYTES
+        if self.burst_bytes >= BURST_BYTES:
+            self.burst_bytes = 0
+            await yield_gil()
+
+
+class ThreadPacker(threading.local):
+    """The packer of each thread: making one costs as much as packing."""
+
+    def __init__(self) -> None:
+        self.packer = PayloadPacker()
+
+
+_THREAD_PACKER: Final = ThreadPacker()
+
+
+class CodecPacker:
+    """A thread-safe replacement for `ThreadPacker` on a node with a codec."""
+
+    def __init__(self, codec: Codec) -> None:
+        self._codec = codec
+
+    @property
+    def packer(self) -> Self:
+        """This object, to match the interface of `ThreadPacker`."""
+        return self
+
+    def pack(self, data: Any, limit_bytes: int) -> bytes:
+        """See `wire.payload.pack`."""
+        return pack(data, limit_bytes, codec=self._codec)
+
+
+def packers_of(codec: Codec | None) -> ThreadPacker | CodecPacker:
+    """Return the object whose `packer` attribute packs the payloads of a node."""
+    return _THREAD_PACKER if codec is None else CodecPacker(codec)

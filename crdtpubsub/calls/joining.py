@@ -1,0 +1,153 @@
+"""Checks and applies the joins and the metadata of the clients of one scope."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from typing import Final, Literal, NamedTuple
+
+from crdtpubsub.arguments.validation import (
+    check_flag,
+    check_timeout,
+    check_wait,
+)
+from crdtpubsub.calls.waits import run_steps, wait_for_members
+from crdtpubsub.crdt.delta import HIDDEN, UNLISTED
+from crdtpubsub.errors import (
+    ClosedError,
+    ConfigError,
+    short_repr,
+)
+from crdtpubsub.names import NodeId, check_channel, check_group
+from crdtpubsub.runtime.clients.mailbox import Inbox
+from crdtpubsub.runtime.runtime import Runtime
+from crdtpubsub.waits.changes import seen_by_all, seen_by_some
+from crdtpubsub.wire.payload import pack, unpack
+
+
+class JoinOptions(NamedTuple):
+    """The checked arguments of `join`."""
+
+    meta: bytes | None = None  # packed, or `HIDDEN`
+    group: str = ""
+    wait: Literal["all"] | int | None = None
+    timeout: float | None = None
+
+
+_NO_OPTIONS: Final = JoinOptions()
+
+
+class Joining:
+    def __init__(self, runtime: Runtime, scope: str) -> None:
+        self.runtime = runtime
+        self.scope = scope
+
+    def options(
+        self,
+        meta: object,
+        queue: str | None,
+        visible: bool,
+        wait: Literal["all"] | int | None,
+        timeout: float | None,
+    ) -> JoinOptions:
+        if meta is None and queue is None and visible is True and wait is None and timeout is None:
+            return _NO_OPTIONS  # nearly always
+        packed = self.membership_meta(meta, visible=visible)
+        check_wait(wait)
+        group = "" if queue is None else check_group(queue)
+        check_timeout(timeout)
+        return JoinOptions(packed, group, wait, timeout)
+
+    def join(self, channel: str, mailbox: Inbox, options: JoinOptions) -> Awaitable[None] | None:
+        """Add a client of this node. Return what the caller has to await: usually nothing."""
+        if mailbox.closed:
+            check_open(mailbox)
+        check_channel(channel)
+        if mailbox.replaces:
+            return self._join_in_place_of_others(channel, mailbox, options)
+        self.runtime.memberships.join(channel, mailbox, options.group, options.meta)
+        if options.wait is None:
+            return None
+        return self.wait_until_seen(channel, self.runtime.status.id, mailbox.client, options)
+
+    async def _join_in_place_of_others(
+        self, channel: str, mailbox: Inbox, options: JoinOptions
+    ) -> None:
+        """First learn the members, so that the join finds the clients that it replaces."""
+        runtime, timeout = self.runtime, options.timeout
+        limit_s = runtime.config.publish_wait_max_s if timeout is None else timeout
+        await wait_for_members(runtime, self.scope, limit_s)
+        check_open(mailbox)
+        runtime.memberships.join(channel, mailbox, options.group, options.meta)
+        await self.wait_until_seen(channel, runtime.status.id, mailbox.client, options)
+
+    async def wait_until_seen(
+        self, channel: str, owner: NodeId, client: str, options: JoinOptions
+    ) -> None:
+        """Wait until as many peers know a membership as `options.wait` asks for."""
+        runtime, (_, _, wait, timeout) = self.runtime, options
+        if wait is None:
+            return
+        token = runtime.consistency.membership_token(self.scope, channel, owner, client)
+        if wait == "all":
+            await run_steps(runtime, seen_by_all(runtime.dispatcher, token, timeout))
+        else:
+            await run_steps(runtime, seen_by_some(runtime.dispatcher, token, wait, timeout))
+
+    # ---------------------------------------------------------------- metadata
+
+    def membership_meta(self, meta: object, *, visible: bool) -> bytes | None:
+        """Return the metadata to replicate: packed `meta`, None, or the `HIDDEN` marker."""
+        if visible is True:
+            return None if meta is None else self.pack_meta(meta)
+        check_flag("visible", visible)
+        if meta is not None:
+            raise ConfigError("meta cannot be combined with visible=False, which hides the member")
+        return HIDDEN
+
+    def pack_meta(self, meta: object) -> bytes:
+        return pack(meta, self.runtime.config.meta_bytes_max, "metadata", self.runtime.codec)
+
+    def meta_of(self, channel: str, mailbox: Inbox) -> bytes:
+        check_open(mailbox)
+        meta = self.runtime.queries.meta_of(self.scope, check_channel(channel), mailbox.client)
+        if meta is None:
+            raise _not_a_member(mailbox, channel)
+        return meta
+
+    def update(self, channel: str, mailbox: Inbox, meta: object) -> None:
+        check_open(mailbox)
+        packed = b"" if meta is None else self.pack_meta(meta)
+        if not self.runtime.memberships.update(check_channel(channel), mailbox, packed):
+            raise _not_a_member(mailbox, channel)
+
+    def merge(self, channel: str, mailbox: Inbox, meta: object) -> None:
+        """Merge `meta` into the metadata by compare-and-swap, so concurrent merges lose no keys."""
+        if not isinstance(meta, dict):
+            raise ConfigError(f"meta must be a dict with merge=True, got {short_repr(meta)}")
+        self.runtime.status.check_can_wait()  # a deferred update would compare stale metadata
+        done = False
+        while not done:
+            if (old := self.meta_of(channel, mailbox)) in UNLISTED:
+                raise ConfigError(
+                    f"client {mailbox.client!r} joined {channel!r} with visible=False, so it has "
+                    "no metadata"
+                )
+            known = unpack(old) if old else {}
+            if not isinstance(known, dict):
+                raise ConfigError(
+                    "merge=True requires the current metadata to be a dict, "
+                    f"got {short_repr(known)}"
+                )
+            merged = known | unpack(self.pack_meta(meta))  # both as the codec has written them
+            packed = pack(merged, self.runtime.config.meta_bytes_max, "metadata")
+            done = self.runtime.memberships.update(channel, mailbox, packed, old)
+
+
+def check_open(mailbox: Inbox) -> None:
+    mailbox.flush()  # a pending delivery may overflow the queue, which can close it
+    if mailbox.closed:
+        raise ClosedError(f"client {mailbox.client!r} is closed")
+
+
+def _not_a_member(mailbox: Inbox, channel: str) -> ConfigError:
+    return ConfigError(f"client {mailbox.client!r} is not a member of {channel!r}; join it first")

@@ -1,0 +1,123 @@
+"""Reading the queue of a client: with a timeout, in an iteration, or with a handler.
+
+The rule: a reader looks at `closed` before it takes, so no item that was queued before the close is
+lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any, NamedTuple, TypeVar
+
+from crdtpubsub.concurrency import threads as blocking
+from crdtpubsub.concurrency.callers import Caller
+from crdtpubsub.concurrency.signals import wait_for_ring
+from crdtpubsub.concurrency.waits import next_signal
+from crdtpubsub.errors import ClosedError
+from crdtpubsub.runtime.clients.loops import ReadLoop
+from crdtpubsub.runtime.clients.mailbox import Inbox
+from crdtpubsub.runtime.clients.message import Exit
+from crdtpubsub.runtime.clients.request import RequestMessage
+from crdtpubsub.runtime.runtime import Runtime
+from crdtpubsub.runtime.status import Status
+from crdtpubsub.system import monotonic
+
+T = TypeVar("T")
+
+
+class ReadHooks(NamedTuple):
+    """What a subscription adds to a read: it joins first, and takes the exits itself."""
+
+    join: Callable[[], Awaitable[object]]
+    on_exit: Callable[[Exit], None]
+
+
+async def wait_and_take(
+    runtime: Runtime, mailbox: Inbox, take: Callable[[], T | None], timeout: float | None
+) -> T:
+    until = None if timeout is None else monotonic() + timeout
+    while True:
+        closed = mailbox.closed
+        if taken := take():
+            return taken
+        if closed:
+            raise ClosedError(f"client {mailbox.client!r} is closed, and its queue is empty")
+        runtime.status.check_can_wait()
+        left_s = None if until is None else until - monotonic()
+        if (left_s is not None and left_s <= 0) or not await next_signal(
+            mailbox.bell, mailbox.ready, left_s
+        ):
+            if taken := take():
+                return taken
+            within_s = round(timeout or 0, 3)  # a subscription passes its remaining time
+            raise TimeoutError(f"no message for client {mailbox.client!r} within {within_s:g} s")
+
+
+async def next_item(
+    status: Status, _client: object, hooks: ReadHooks | None, loop: ReadLoop
+) -> Any:
+    """Return the next item of an iteration. The iteration keeps `_client` alive."""
+    mailbox = loop.mailbox
+    if loop.reader is None:
+        loop.reader = Caller()
+        if hooks is not None:
+            await hooks.join()
+    while True:
+        if status.forked:  # a call for each message is too slow
+            status.check_process()
+        loop.waiting, closed = False, mailbox.closed  # read first: no earlier item is lost
+        if (item := mailbox.take()) is None:
+            loop.waiting = True
+            if closed:
+                raise StopAsyncIteration
+            if not loop.suspends:  # these checks are a tenth of a delivery to one of many rooms
+                status.check_can_wait()
+                loop.suspends = not blocking.in_blocking_call()
+            if loop.suspends:
+                await wait_for_ring(mailbox.bell, mailbox.ready)
+            else:
+                blocking.next_ring(mailbox.bell, mailbox.ready, None)
+        elif hooks is not None and item.__class__ is Exit:
+            hooks.on_exit(item)
+        else:
+            loop.request = item.request if item.__class__ is RequestMessage else None
+            return item
+
+
+async def handle_batches(
+    runtime: Runtime,
+    mailbox: Inbox,
+    take: Callable[[], list[T]],
+    handler: Callable[[list[T]], object],
+) -> None:
+    """Pass each result of `take` to `handler`, until the client is closed and its queue empty."""
+    loop = ReadLoop(mailbox)
+    loop.reader = Caller()
+
+    def dispatch() -> bool:
+        """Handle one batch; return whether it was the last. The event loop calls this directly."""
+        loop.waiting, closed = False, mailbox.closed
+        if items := take():
+            handler(items)
+        loop.waiting = True
+        if closed and not items:
+            return True
+        if mailbox.ready():
+            mailbox.wake()  # handle the rest after other tasks have run
+        return False
+
+    async def dispatch_all() -> None:
+        runtime.status.check_process()
+        while not dispatch():
+            runtime.status.check_process()
+            runtime.status.check_can_wait()
+            if blocking.in_blocking_call():
+                blocking.next_ring(mailbox.bell, mailbox.ready, None)
+            else:
+                await wait_for_ring(mailbox.bell, dispatch, check_in_loop=True)
+
+    try:
+        runtime.loops.add(loop)
+        await dispatch_all()
+    finally:
+        runtime.loops.discard(loop)
