@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import cached_property
+from itertools import pairwise
 from math import inf
 from typing import Final
 
+from crdtpubsub import Config
 from tests.histories import records
 from tests.histories.history import History, Process
 from tests.histories.records import DRIVER, Fault
@@ -14,6 +16,7 @@ from tests.histories.settings import OUTBOX_BYTES, RECONNECT_S, RESUME_S, SETTLE
 
 IN_FLIGHT_S: Final = 1.0
 """A fault can affect a message that was sent this long before it."""
+STALL_S: Final = Config().publish_stall_s
 HARMLESS_PAUSE_S: Final = 1.5
 """No node is hidden, and no leader resigns, during a pause of up to this length."""
 
@@ -130,7 +133,8 @@ class Outages:
         """Whether the send buffer may have been full while the receiver did not empty it."""
         span = self.around(sender, receiver, at)
         is_new = at < max(sender.started.at, receiver.started.at) + RECONNECT_S
-        if span is None and not is_new and not near(self.stalls, at, at + RECONNECT_S, RECONNECT_S):
+        is_starved = near(self.stalls, at, at + RECONNECT_S, RECONNECT_S)
+        if span is None and not (is_new or is_starved or _was_stalled(sender, receiver, at)):
             return False
         since, until = span or (at - RECONNECT_S, at)
         return sent_much(sender, since - 2 * IN_FLIGHT_S, until + RECONNECT_S)
@@ -144,6 +148,20 @@ def sent_much(sender: Process, since: float, until: float) -> bool:
     """Whether the payloads of this period, with their overhead, could fill a send buffer."""
     sent = sender.all(records.Called) + sender.all(records.Replying)
     return sum(each.size_bytes for each in sent if since <= each.at <= until) > OUTBOX_BYTES * 0.8
+
+
+def _was_stalled(sender: Process, receiver: Process, at: float) -> bool:
+    """Whether nothing of the sender arrived for `publish_stall_s`, although a message was waiting.
+
+    On full cores the delays of both nodes and of their proxies add up, and none of them is starved.
+    """
+    deliveries = [x for each in receiver.subscriptions.values() for x in each.deliveries]
+    theirs = sorted([x for x in deliveries if x.call.process is sender], key=lambda x: x.at)
+    silences = [(max(last.at, then.call.at), then.at) for last, then in pairwise(theirs)]
+    return any(
+        until - since >= STALL_S and since < at + IN_FLIGHT_S and at < until
+        for since, until in silences
+    )
 
 
 def _is_starvation(name: str, stall: records.Stalled, history: History) -> bool:

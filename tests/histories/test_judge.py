@@ -65,6 +65,23 @@ def test_loss_needs_a_long_outage_or_a_full_buffer_and_a_gap(
     assert broken_rules(builder) == expected
 
 
+@pytest.mark.parametrize(
+    ("size_bytes", "delay_s", "expected"),
+    [
+        (OUTBOX_BYTES, 0.7, set()),
+        (OUTBOX_BYTES, 0.3, {"needless_loss"}),
+        (0, 0.7, {"needless_loss"}),
+    ],
+)
+def test_loss_without_a_fault_needs_a_full_buffer_and_a_stalled_peer(size_bytes, delay_s, expected):
+    builder = Builder()
+    builder.send("h1", ALL, 30)
+    builder.send("h1", ALL, 31, size_bytes=size_bytes, delay_s=delay_s)
+    builder.send("h1", ALL, 31.1, lost_at=["h2"], delay_s=delay_s)
+    builder.add("h2", records.GapSignalled(INBOX, at=31.1 + delay_s))
+    assert broken_rules(builder) == expected
+
+
 def test_loss_after_the_last_gap_is_silent() -> None:
     builder = Builder()
     builder.pause("h2", 30, 60)
