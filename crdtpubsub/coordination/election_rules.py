@@ -62,15 +62,15 @@ class Ballot(NamedTuple):
 
     role: Role
     vote: str = ""
-    """The `Entry.ref` of the claim or the call that it supports.
+    """The `Contender.ref` of the claim or the call that it supports.
 
     A leader names the ref of a rival that must resign; or else makes a `CALL`; or else names the
     client id of the candidate that has a shorter grace period than its own.
     """
 
 
-class Entry(NamedTuple):
-    """A candidate. Entries sort by rank, the best first."""
+class Contender(NamedTuple):
+    """A candidate as the channel lists it. Contenders sort by rank, the best first."""
 
     rank: tuple[str, str]
     """Its node id and its client id."""
@@ -81,14 +81,14 @@ class Entry(NamedTuple):
     grace_s: float = 0.0
 
 
-class View(NamedTuple):
+class Contenders(NamedTuple):
     """What a node knows of the candidates at one moment."""
 
-    me: Entry | None
+    me: Contender | None
     """This candidate; None if the channel does not have its last ballot."""
-    others: Sequence[Entry]
+    others: Sequence[Contender]
     """The other visible candidates, sorted."""
-    silent: Sequence[Entry] = ()
+    silent: Sequence[Contender] = ()
     """The hidden candidates that are not known to be dead."""
     incomplete: bool = False
     """Whether a node runs that has not sent its members."""
@@ -134,7 +134,7 @@ class Candidate:
         self._present_since = self._called_at = -inf
         self._seen_at = -inf  # when the others were last known to see this leader
         self._saw_leader = False  # during the current `presence`
-        self._silent_since: dict[str, float] = {}  # by `Entry.ref`
+        self._silent_since: dict[str, float] = {}  # by `Contender.ref`
         self._sees_standby = False
         self._yielding = False  # until a standby has taken over, even if `failed` is cleared
 
@@ -144,7 +144,7 @@ class Candidate:
         if self._sees_standby:
             self._yielding = self.term.ended = True
 
-    def step(self, now: float, view: View, *, idle: bool, able: bool) -> None:
+    def step(self, now: float, view: Contenders, *, idle: bool, able: bool) -> None:
         """Decide the next ballot, which the caller publishes before the next step.
 
         Args:
@@ -169,13 +169,13 @@ class Candidate:
 
     # ---------------------------------------------------------------- leading
 
-    def _begin_term(self, now: float, me: Entry, view: View) -> Ballot:
+    def _begin_term(self, now: float, me: Contender, view: Contenders) -> Ballot:
         self._seen_at = now
         limiter = self._agree_on_grace(me, view)
         self.term = Lease(self._lease_end(now))
         return Ballot(Role.LEADING, limiter)
 
-    def _lead(self, now: float, me: Entry, view: View) -> Ballot:
+    def _lead(self, now: float, me: Contender, view: Contenders) -> Ballot:
         if self._yielding or (self.failed and self._sees_standby):
             self._yielding = True
             return self._resign(Loss.YIELDED)
@@ -202,13 +202,13 @@ class Candidate:
         self.term.ended, self.loss = True, loss
         return Ballot(Role.RESIGNING)  # also if idle: a job may just be starting
 
-    def _agree_on_grace(self, me: Entry, view: View) -> str:
+    def _agree_on_grace(self, me: Contender, view: Contenders) -> str:
         """Adopt the shortest grace period; return the client id that has it, unless it is ours."""
         limiter = min([me, *view.others, *view.silent], key=lambda entry: entry.grace_s)
         self.grace_s = limiter.grace_s
         return "" if limiter is me else limiter.rank[1]
 
-    def _call_after_pause(self, now: float, me: Entry, view: View) -> str:
+    def _call_after_pause(self, now: float, me: Contender, view: Contenders) -> str:
         """Advance `_seen_at`; return the call that the others have yet to answer, if any."""
         voters = [x for x in view.others if x.role not in (Role.LEADING, Role.RESIGNING)]
         if me.vote.startswith(CALL):
@@ -228,7 +228,7 @@ class Candidate:
 
     # ---------------------------------------------------------------- waiting
 
-    def _stand(self, now: float, me: Entry, view: View, *, ready: bool) -> Ballot:
+    def _stand(self, now: float, me: Contender, view: Contenders, *, ready: bool) -> Ballot:
         others = view.others
         leaders = [other for other in others if other.role is Role.LEADING]
         self._saw_leader |= self.has_met and bool(leaders)
@@ -243,18 +243,25 @@ class Candidate:
         resigning = any(other.role is Role.RESIGNING for other in others)
         if leaders or resigning or self._awaits_silent_leader(now, me, view):
             return Ballot(waiting, me.vote)  # clearing the vote would cost another broadcast
+        return self._vote(now, me, view, waiting, eligible=eligible)
+
+    def _vote(
+        self, now: float, me: Contender, view: Contenders, waiting: Role, *, eligible: bool
+    ) -> Ballot:
+        """Claim the leadership or support a claim, while no candidate leads."""
+        others, is_standby = view.others, waiting is Role.STANDBY
         claims = [other for other in others if other.role is Role.CLAIMING]
         if eligible and me.role is Role.CLAIMING and all(me < claim for claim in claims):
             elected = all(other.vote == me.ref for other in others)
             return self._begin_term(now, me, view) if elected else Ballot(Role.CLAIMING)
         if claims and all(claim.ref != me.vote for claim in claims):
             return Ballot(waiting, claims[0].ref)
-        first = all(me < x and not is_last_resort for x in others if x.role is Role.STANDBY)
+        first = all(me < x and is_standby for x in others if x.role is Role.STANDBY)
         if eligible and first and not claims:
             return Ballot(Role.CLAIMING)
         return Ballot(waiting, me.vote)
 
-    def _awaits_silent_leader(self, now: float, me: Entry, view: View) -> bool:
+    def _awaits_silent_leader(self, now: float, me: Contender, view: Contenders) -> bool:
         """Return whether a hidden candidate may be a leader within its grace period.
 
         A claimant may have won, and paused before its next ballot left. A third candidate shortens
@@ -268,13 +275,13 @@ class Candidate:
                     return True
         return False
 
-    def _may_miss_leader(self, now: float, me: Entry, view: View) -> bool:
+    def _may_miss_leader(self, now: float, me: Contender, view: Contenders) -> bool:
         """Return whether a paused node may lead that this one has not seen since it was absent."""
         in_doubt = view.incomplete or any(other.grace_s for other in view.silent)
         until = self._present_since + self._pause_max_s + _with_margin(me.grace_s)
         return in_doubt and me.grace_s > 0 and not self._saw_leader and now < until
 
-    def _has_quorum(self, view: View) -> bool:
+    def _has_quorum(self, view: Contenders) -> bool:
         return len(view.others) + 1 >= self._quorum
 
 

@@ -378,9 +378,20 @@ class Work:
         receipt = ticket.receipt(list) if ticket and ticket.ready else call.receipt
         if receipt is None:
             return None
+        groups = {_GROUP_OF.get(client) for client, _ in got}
+        if wrong := self._wrong_outcome(call, receipt, got, groups):
+            return wrong
+        for group, outcome in receipt.groups.items():
+            if outcome.refused and group in groups:
+                return f"{outcome}, and delivered to {group}"
+        return "check() says that nothing was sent" if ticket and got and _unsent(receipt) else None
+
+    def _wrong_outcome(
+        self, call: _Call, receipt: Receipt, got: _Got, groups: set[str | None]
+    ) -> str | None:
+        ticket = call.ticket
         # A job that is held for one node may move to another, whatever that one has refused.
         nodes = Counter(x for client, x in got if ticket or not _GROUP_OF.get(client))
-        groups = {_GROUP_OF.get(client) for client, _ in got}
         found_later = groups - {*receipt.groups, "", None} if ticket and ticket.logged else set()
         asked = {x for client, x in got if x in nodes and _GROUP_OF.get(client) not in found_later}
         for owner, outcome in receipt.owners.items():
@@ -390,10 +401,7 @@ class Work:
                 return f"said to be delivered to {receipt.clients[owner]}, came to {nodes[owner]}"
             if outcome is not Outcome.DELIVERED and self._must_succeed(call, owner):
                 return f"{outcome}, though all was well"
-        for group, outcome in receipt.groups.items():
-            if outcome.refused and group in groups:
-                return f"{outcome}, and delivered to {group}"
-        return "check() says that nothing was sent" if ticket and got and _unsent(receipt) else None
+        return None
 
     def _wrong_request(self, call: _Call, got: _Got) -> str | None:
         if call.attempts and len(got) > 1:

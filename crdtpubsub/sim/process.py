@@ -6,7 +6,6 @@ from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
-from functools import partial
 from random import Random
 from typing import Any, Final, NoReturn, Protocol
 
@@ -46,12 +45,12 @@ from crdtpubsub.engine.events import Event, LinkUp, Tick
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.engine.messaging.queue_groups import GroupMember
 from crdtpubsub.engine.replication.writer import LocalWriter
-from crdtpubsub.errors import CrdtPubSubError, WireError
+from crdtpubsub.errors import WireError
 from crdtpubsub.names import NodeId
+from crdtpubsub.sim.callers import TURN_S, Callers
 from crdtpubsub.sim.cpu import Cpu, cost_s
 from crdtpubsub.support.version import VERSION
 from crdtpubsub.waits.removal import MemberName, RemovalCall
-from crdtpubsub.waits.steps import Steps
 from crdtpubsub.wire.assembly import Assemblies
 from crdtpubsub.wire.decode import Bodies, Decoder, frame_of
 from crdtpubsub.wire.encode import Encoder
@@ -83,7 +82,6 @@ GUEST: Final = "guest"
 REDIAL_MIN_S: Final = 0.1
 
 _NEVER: Final = float("inf")
-_TURN_S: Final = 0.0001  # a driver cannot turn its loop more often than this
 _SPINS_MAX: Final = 500
 _BATCH_MAX: Final = 256  # a driver handles this many inputs before it looks at its timers
 _ANSWERS: Final = (Welcome, Ack, Echo)
@@ -113,17 +111,6 @@ class SimulatedLink:
     checked: bool = False  # the first refusal was reported to the owner, or will not be
     last_arrival: float = 0.0
     flights: dict[int, Flight] = field(default_factory=dict)
-
-
-@dataclass(slots=True, eq=False)
-class Operation:
-    """A waiting operation of a process."""
-
-    steps: Steps
-    is_done: bool = False
-    error: CrdtPubSubError | None = None
-    is_queued: bool = False  # until the paused process runs again
-    resume_at: float = _NEVER
 
 
 class Observer(Protocol):
@@ -222,8 +209,8 @@ class Process(NoClients):
         self.frames_sent = 0
         self.sent: Counter[str] = Counter()  # records sent, by kind
         self._inbox: deque[bytes | Event | Command] = deque()  # waits for the process to run
-        self._calls: list[Operation] = []
-        self._is_ringing = False
+        self._callers = Callers(self.feed, self.clock, world.later)
+        self.call = self._callers.start
         self._batch = 0  # inputs to handle before the next tick
         self._tick_due = False
         self._links_made = 0
@@ -281,7 +268,7 @@ class Process(NoClients):
             return 0
         if not callable(item):
             self.engine.handle(item, self.clock())
-            self._ring()
+            self._callers.ring()
             self.perform(writes=() if isinstance(item, LinkUp) else None)
             return 0
         result = item(self.engine.writer(self.clock()))
@@ -398,7 +385,7 @@ class Process(NoClients):
             self._guard_against_spinning()
             listening = self.world.check_hosts(self)
             self.engine.handle(Tick(self.sender.overdue(), (), listening), self.clock())
-            self._ring()
+            self._callers.ring()
             self.assemblies.sweep(self.engine.cluster.is_expected)
             self.perform()
         else:
@@ -554,41 +541,6 @@ class Process(NoClients):
         self.call(removal.steps())
         return removal.count
 
-    def call(self, steps: Steps) -> Operation:
-        """Start a waiting operation. It is resumed exactly when a real caller would be woken."""
-        self._calls.append(call := Operation(steps))
-        self._resume(call)
-        return call
-
-    def _resume(self, call: Operation) -> None:
-        if not (call.is_done or call.is_queued):
-            call.is_queued = True
-            self.feed(partial(self._step, call))
-
-    def _step(self, call: Operation, _writer: LocalWriter) -> None:
-        call.is_queued = False
-        try:
-            resume_at = next(call.steps, None)
-        except CrdtPubSubError as error:
-            resume_at, call.error = None, error
-        if resume_at is None:
-            call.is_done = True
-            self._calls.remove(call)
-        elif resume_at != call.resume_at or resume_at <= self.clock():
-            call.resume_at = resume_at
-            if resume_at < _NEVER:
-                self.world.later(max(resume_at - self.clock(), 0.0) + _TURN_S, self._resume, call)
-
-    def _ring(self) -> None:
-        if self._calls and not self._is_ringing:
-            self._is_ringing = True
-            self.world.later(_TURN_S, self._resume_all)
-
-    def _resume_all(self) -> None:
-        self._is_ringing = False
-        for call in [*self._calls]:
-            self._resume(call)
-
     def drain(self, scope: str) -> None:
         """End the local memberships of a scope as `Node.drain` does."""
         rows = [*self.engine.member_set(scope).listing(self.node)]
@@ -608,10 +560,10 @@ class Process(NoClients):
                 if endpoint not in self.links:
                     link = self.links[endpoint] = SimulatedLink(self, endpoint)
                     self.sender.add(endpoint)
-                    self.world.dial_later(link, _TURN_S)
+                    self.world.dial_later(link, TURN_S)
             case Redial():
-                if (hung := self.links.get(endpoint)) is not None:
-                    self.world.redial(hung)
+                if (silent := self.links.get(endpoint)) is not None:
+                    self.world.redial(silent)
             case Disconnect():
                 if (gone := self.links.pop(endpoint, None)) is not None:
                     self.world.close(gone)
@@ -681,7 +633,7 @@ class Process(NoClients):
 
     def on_changed(self, effect: Changed) -> None:
         self.changes.append(effect)
-        self._ring()
+        self._callers.ring()
 
     def on_exited(self, effect: Exited) -> None:
         self.exits.append(effect)
@@ -694,7 +646,7 @@ class Process(NoClients):
 
     def on_progress(self, effect: Progress) -> None:
         if not isinstance(effect, FramesAcked):
-            self._ring()
+            self._callers.ring()
 
     def on_surveyed(self, effect: Surveyed) -> None:
         """Do nothing: no simulated node asks for statistics."""
@@ -709,14 +661,14 @@ class Process(NoClients):
             case Report() if effect.text:
                 self.notes.append(effect)
             case PeerChanged(node, _, state, _):
-                self._ring()
+                self._callers.ring()
                 self.world.say(self.index, f"holds {node[:6]} {state}")
 
     # ---------------------------------------------------------------- time
 
     def _schedule_tick(self) -> None:
         due = self.engine.next_deadline() + self.clock_behind
-        due = max(due, self.world.now + _TURN_S)
+        due = max(due, self.world.now + TURN_S)
         if due < self._tick_at and not self._tick_due:
             self._tick_at = due
             self.world.at(due, self.tick, due)

@@ -258,7 +258,9 @@ class World:
         def read(owner: Process, index: int) -> Any:
             role, vote = owner.ballots[index]
             fields = (owner.name, owner.name), f"{owner.name}-{index}", rules.Role(role), vote
-            return rules.Entry(*fields) if process.released else rules.Entry(*fields, owner.grace_s)
+            if process.released:
+                return rules.Entry(*fields)
+            return rules.Contender(*fields, owner.grace_s)
 
         me = read(process, len(process.ballots) - 1) if process.ballots else None
         others = sorted(read(x, process.known[x]) for x in visible)
@@ -268,7 +270,7 @@ class World:
         else:
             silent = [read(x, at) for x, at in process.known.items() if x not in visible]
             incomplete = any(x.ballots and x not in process.known for x in near)
-            view = rules.View(me, others, silent, incomplete, process.stalled)
+            view = rules.Contenders(me, others, silent, incomplete, process.stalled)
             candidate.step(self.now, view, **options)
         if me is None or (me.role, me.vote) != candidate.ballot:
             self.changed_at = self.now

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -37,3 +38,10 @@ def test_only_annotations_of_public_classes_form_import_cycles() -> None:
         }
     assert len(imports) > 100
     TopologicalSorter(imports).prepare()  # raises CycleError
+
+
+def test_no_test_module_imports_another() -> None:
+    importing = re.compile(r"^from tests\S* import .*\btest_|^from tests\S*\.test_", re.MULTILINE)
+    paths = (PACKAGE.parent / "tests").rglob("*.py")
+    found = [path.name for path in paths if importing.search(path.read_text("utf-8"))]
+    assert found == ["test_last_release.py"]  # in the text of an example
