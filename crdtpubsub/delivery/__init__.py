@@ -8,5 +8,5 @@
     responses/   what awaits an answer: confirmations, requests and flushes
     buffers/     where a message waits until its peer has acknowledged it
 
-Each line uses only those below it.
+Each of these parts imports only the parts below it.
 """

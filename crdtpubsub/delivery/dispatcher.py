@@ -1,7 +1,7 @@
 """The one way of messages out of a node, for both drivers.
 
-The rule: a message follows everything that its node did before. So each method first queues the
-pending membership changes, and the jobs that still wait for workers:
+The rule: a message follows everything that its node did before. So sending first queues the
+pending membership changes, and ends the wait of earlier jobs for more workers:
 
     join("replies"); publish("work", job)    the worker's node knows "replies" when the job arrives
 
@@ -197,7 +197,7 @@ class Dispatcher:
         picks: tuple[Pick, ...],
         refused: dict[NodeId, Outcome],
     ) -> Receipt:
-        """Report the refusals, and return the receipt. Those without any are cached."""
+        """Report the refusals, and return the receipt. A receipt without refusals is cached."""
         if not refused and message.exclude is None and (receipt := target.receipts.get(picks)):
             return receipt
         receipt = self._receipt(message, route, picks, refused)
@@ -399,7 +399,7 @@ class Dispatcher:
             confirmations.ask_local(ticket)
 
     def _may_log(self, route: Route, members: int) -> bool:
-        """Return False if the receipt will report no members: its caller may send it again."""
+        """Return False if the receipt will report no members: the caller may then publish again."""
         discovery = self._discovery
         return bool(route.unrouted or discovery.pending or (members and not discovery.complete))
 

@@ -1,4 +1,4 @@
-"""What differs between a real node and a simulated one."""
+"""The interface of a driver: all that differs between a real node and a simulated one."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ class Waiter:
 
 
 class Driver(Protocol):
-    """Connections, clients and reports. The links call these methods under the lock."""
+    """Connections, clients and reports. `delivery/` calls these methods under the lock."""
 
     def dial(self, effect: ef.Connect | ef.Redial | ef.Disconnect) -> None:
-        """Open, renew or close a connection. Call `Sender.add` for one that can be opened."""
+        """Open, renew or close a connection. Call `Sender.add` for a valid new endpoint."""
 
     def deliver(
         self,
@@ -57,7 +57,7 @@ class Driver(Protocol):
         """Queue a local caller's message for `clients`, except the one that it excludes."""
 
     def deliver_to(self, message: Outgoing, client: str, group: str, age_ms: int = 0) -> bool:
-        """Queue a local caller's message for one client; return False if that is not open."""
+        """Queue a local caller's message for one client; return False if the client is closed."""
 
     def lacks_queue(self, client: str) -> bool:
         """Return whether a local client exists, and never receives messages."""

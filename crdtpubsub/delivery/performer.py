@@ -1,7 +1,10 @@
 """Performs the engine's effects for both drivers: real sockets and the simulator.
 
-engine --effects--> Performer --messages--> Sender --frames--> transport
-                              --the rest--> Driver: dialling, clients, reports
+    engine --effects--> Performer --messages--> Sender --frames--> transport
+                                  --the rest--> Driver: dialling, clients, reports
+
+The rule: effects are performed in the order in which the engine emitted them. The engine's state is
+already that of the last effect, so held messages are reviewed only after the whole list.
 """
 
 from __future__ import annotations
@@ -109,7 +112,7 @@ class Performer:
             dispatcher.review()
         elif acknowledged and dispatcher.removals.pending:
             dispatcher.removals.advance()
-        if learned:  # only now: each of these effects may need the log
+        if learned:  # only now: each `Hold` in the list may need the replay log
             dispatcher.late_routing.schedule()
             sender.end_replay()
         return effects + self.perform() if engine.cluster.out else effects

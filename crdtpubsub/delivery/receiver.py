@@ -1,4 +1,9 @@
-"""The way of frames into a node, and of their messages to clients and callers, for both drivers."""
+"""Passes received messages to clients and callers, and answers them. Shared by both drivers.
+
+A batch that is next in its peer's sequence takes the shortcut `receive`. Any other frame goes to
+`Engine.receive`, and its messages return as a `Deliver` effect. Both paths end in `_deliver`, which
+keeps the order of the batch, whatever the kinds of its messages.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +36,7 @@ from crdtpubsub.wire.messages import (
 )
 
 CONCURRENT_S: Final = 0.02
-"""After a batch of calls, this node batches for so long. Frames sent singly would be answered
+"""After a batch of calls, this node batches for this long. Frames sent singly would be answered
 singly, and never merge again."""
 
 

@@ -1,4 +1,4 @@
-"""Cut big frames into slices, so that a caller who waits for the lock never waits long."""
+"""Cuts big frames into slices, so that a caller never waits long for the lock."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ _DELTA_SEQS = 8
 def slices(frame: Frame, seqs_max: int) -> Iterable[Frame]:
     """Split `frame` into frames with at most `seqs_max` sequence numbers to merge each.
 
-    A slice also has at most `seqs_max` messages. A slice has at most
-    one `COSTLY` message: a short request that can need a long answer.
+    A slice also has at most `seqs_max` records, and at most one of them is `COSTLY`: a short
+    request that can need a long answer.
 
     The slices share one header. Pass them to the engine in order, with no other frame of the same
     sender in between. Only the last slice of a `Deltas` carries its `answers`.

@@ -1,7 +1,8 @@
 """Admits messages to the send buffers. At a full buffer they wait in line, or are refused.
 
-A line holds only what its callers would otherwise hold themselves, and so is outside the budget.
-It lasts while the peer makes progress. Later messages for that peer queue behind it.
+The rule: while a peer has a line, later messages for that peer join it or are refused. Answers and
+rerouted jobs go ahead. A line lasts while the peer makes progress. It is outside the budget,
+because it holds only messages that their callers would otherwise hold themselves.
 """
 
 from __future__ import annotations
@@ -54,9 +55,9 @@ class Admission:
         deadline: float = inf,
         on_refused: Callable[[], object] | None = None,
     ) -> bool:
-        """Queue an entry, or let it wait its turn unless `waits` is None; False if refused.
+        """Queue an entry, or put it in line if the buffer is full; return False if it is refused.
 
-        The other arguments are those of `Turn`.
+        A caller that cannot wait passes None as `waits`. The keywords are passed to `Turn`.
         """
         queues = self._queues
         if (
@@ -75,13 +76,13 @@ class Admission:
         return True
 
     def put_unlimited(self, node_id: NodeId, entry: QueueEntry) -> None:
-        """Queue an entry behind all earlier ones. It is never refused."""
+        """Queue an entry behind all earlier ones, even if the buffer is full."""
         queues = self._queues
         queues.seal()
         add = partial(queues.add_unlimited, node_id, entry)
         if (line := self._lines.get(node_id)) is None:
             add()
-        else:  # such a turn is refused only after those before it
+        else:  # this turn is refused only after the earlier ones, and `add` then queues it anyway
             line.append(Turn(node_id, entry, queues.clock(), inf, 0, "", add))
 
     def advance(self) -> None:
@@ -158,7 +159,7 @@ class Admission:
         return True
 
     def report_refusal(self, node_id: NodeId, outcome: Outcome) -> None:
-        """Report a refused publication to the operator here, and to the subscribers there."""
+        """Report a refused publication: to the operator, and as a gap to its receiver."""
         self._count_refusal(node_id, outcome)
         if node_id in self._engine.cluster.peers:
             self._queues.flag_gap(node_id)

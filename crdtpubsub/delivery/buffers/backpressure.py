@@ -1,6 +1,6 @@
 """Decides whether a node's buffer takes a message, and whether its publisher should wait.
 
-The rule: publishers wait before a message is refused, but never for a peer that has stopped.
+The rule: publishers wait before a message is refused, but never for a stalled or hidden peer.
 
     above the high-water mark          the message is queued, and its publisher waits
     no progress for `publish_stall_s`  the peer is *stalled*: publishers stop waiting for it
@@ -21,8 +21,8 @@ from crdtpubsub.engine.engine import Engine
 from crdtpubsub.names import NodeId
 
 REPLAY_LOG: Final = "replay log"
-"""Names the replay log among the queues that publishers wait for. The others are named by their
-node id, so that a wait goes on when a link breaks or comes up."""
+"""Names the replay log among the queues that publishers wait for. The other queues are named by
+node id, so that a wait continues when a link breaks or comes up."""
 
 
 class Backpressure:
@@ -109,7 +109,7 @@ class Backpressure:
         return link.stalled and queues.clock() - link.progress_at >= self._config.publish_stall_s
 
     def progress_at(self, node_id: NodeId) -> float:
-        """Return when a node last accepted something; infinite if it owes nothing."""
+        """Return when a node last made progress; infinite if nothing is queued or in flight."""
         queues = self._queues
         link, held = queues.link_of(node_id), queues.held.get(node_id)
         if held is not None:
@@ -121,7 +121,7 @@ class Backpressure:
     def stall(self, queue: str) -> None:
         """Stop publishers from waiting for this queue until it drains.
 
-        Links that have been silent for as long stall too, so that they share one wait.
+        Other links without progress for `publish_stall_s` stall too, so publishers wait only once.
         """
         queues = self._queues
         self._engine.counters["stalled"] += 1

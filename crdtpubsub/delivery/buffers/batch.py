@@ -57,9 +57,9 @@ class OpenBatch:
         self.logged: list[tuple[Audience, Row]] = []  # for the replay log
         self.admitted: dict[Receivers, None] = {}
         self.nodes: set[NodeId] = set()  # of all admitted receivers; each has `room_bytes`
-        self.healthy: set[NodeId] = set()  # those that got a job, and were neither slow nor suspect
+        self.healthy: set[NodeId] = set()  # nodes that got a job, and were neither slow nor suspect
         self.room_bytes = 0.0  # about one frame for each group of receivers
-        self.spare_bytes = bytes_max  # what all their buffers take beyond that
+        self.spare_bytes = bytes_max  # what the receivers' buffers take beyond `room_bytes`
         self.counted = 0  # items that were added under the lock, and counted by their callers
         self.since = 0.0  # when the first message with an age limit was added
         self.closed = False

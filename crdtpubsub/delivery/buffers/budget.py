@@ -45,7 +45,7 @@ class Budget:
             return True
         if overdraw and self.bytes <= self.bytes_max:
             return True
-        # It may be charged for another outbox already.
+        # A long record that another outbox holds costs no more memory.
         return (overdraw or not queued_bytes) and id(record) in self._holders
 
     def charge(self, record: bytes) -> None:
@@ -76,7 +76,7 @@ class Budget:
 
 
 class SpareBudget(Budget):
-    """Counts what is queued for peers that are paused or unlinked. They get what is left."""
+    """Counts held messages and stalled outboxes, which get the memory that the others leave."""
 
     __slots__ = ("_live",)
 
@@ -86,7 +86,7 @@ class SpareBudget(Budget):
 
     @property
     def excess_bytes(self) -> int:
-        """How much must be dropped, since the live peers need the room."""
+        """The bytes to drop from this budget, because the other outboxes need the room."""
         return self.bytes + self._live.bytes - self.bytes_max
 
     def fits(self, record: bytes, queued_bytes: int, *, overdraw: bool = False) -> bool:

@@ -55,12 +55,12 @@ class QueueEntry:
 
 
 class Audience(NamedTuple):
-    """For whom a message is, as far as the publisher knew."""
+    """The receivers of a message, as far as the publisher knew them."""
 
     scope: str
     channel: str
     served: frozenset[str] = frozenset()  # the queue groups that got it when it was published
-    promised: frozenset[str] = frozenset()  # those that its receipt names, and that still wait
+    promised: frozenset[str] = frozenset()  # the groups in its receipt whose job is deferred
     key: bytes | None = None
     groups_only: frozenset[NodeId] = _NONE  # nodes whose ungrouped members must not get it
     owner: NodeId | None = None  # for a message to one client, its node
@@ -87,7 +87,7 @@ class Unrouted(QueueEntry):
 
 
 class Barrier(Unrouted):
-    """No message, but the later ones wait behind it. See `delivery/ordering/token_barriers.py`."""
+    """A placeholder that holds back later messages. See `delivery/ordering/token_barriers.py`."""
 
     __slots__ = ()
 
@@ -108,7 +108,7 @@ class RemovalEntry(QueueEntry):
         super().__init__(record, MESSAGES, since, messages=1)
         self.scope = scope
         self.ranges = ranges
-        self.follows_messages = False  # some were unacknowledged when it was queued
+        self.follows_messages = False  # messages were unacknowledged when it was queued
 
 
 def _fields(entry: QueueEntry) -> tuple[bytes, int, float, int, int, int]:

@@ -1,4 +1,8 @@
-"""The messages for a peer that cannot be sent yet."""
+"""The messages for a peer that cannot be sent yet.
+
+The rule: an entry that was sent on an earlier link keeps its number, because the peer may have it.
+Only unsent entries can be withdrawn or replaced.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,8 @@ class Held:
     """The messages for one node, oldest first.
 
     Either the node has no link, and `engine/membership/holds.py` decides how long they are kept.
-    Or it is `linked`, and the first entry is `Unrouted`: then all follow those in its outbox.
+    Or the node is `linked`, and the first entry is `Unrouted`. The held entries then follow the
+    entries in the node's outbox.
     """
 
     __slots__ = (
@@ -129,7 +134,7 @@ class Held:
     ) -> None:
         """Drop the oldest entries until the rest fits `bytes_max`.
 
-        Expired ones are no loss, and neither are the replies for a node that has `left`.
+        Expired entries are no loss, and neither are the replies for a node that has `left`.
         """
         stream, position = self.stream, self._first_number()
         lost: list[QueueEntry] = []
@@ -153,7 +158,7 @@ class Held:
             else:
                 position += entry.messages
                 lost.append(entry)
-        for barrier in barriers.values() if self.entries else ():  # it stands for later tokens too
+        for barrier in barriers.values() if self.entries else ():  # later tokens rely on it too
             self.entries.appendleft(barrier)
             self.unrouted.appendleft(barrier)
             self._count(barrier)

@@ -38,7 +38,7 @@ class LinkSender:
     def room_bytes(self, *, refusing: bool = False) -> float:
         """Return what the outbox takes before publishers wait or, with `refusing`, are refused.
 
-        A stalled link makes them wait only if it moves again, and would overflow otherwise.
+        A stalled link makes publishers wait only if it moves again, and would overflow otherwise.
         """
         outbox, config = self.outbox, self._config
         room_bytes = outbox.mark_bytes(config.outbox_high_water_bytes) - outbox.queued_bytes

@@ -68,10 +68,10 @@ ACK_REQUEST_ENTRY: Final = QueueEntry(Encoder().message(ACK_REQUEST))
 """A peer acknowledges everything before this probe at once, instead of within 250 ms."""
 
 GAP_ENTRY: Final = QueueEntry(ACK_REQUEST_ENTRY.record, GAP)
-"""Its record only makes sure that a frame carries the new count of gaps."""
+"""Marks a gap in a queue. Its record only ensures that a frame carries the new count of gaps."""
 
 STAMP_EVERY_S: Final = 0.01
-"""A shorter wait counts as age 0."""
+"""A message that has waited less than this is sent with age 0."""
 
 RESENDS_MAX: Final = 8
 """Publications that the receiver asks for this often in a row are given up: it cannot take them."""
@@ -81,7 +81,7 @@ URGENT_BYTES_MAX: Final = 2 * 1024 * 1024
 """Nearly all urgent records are short, but a complete `Answers` can take 200 kB."""
 
 _PUBLICATIONS_MAX: Final = RECORDS_MAX - CHUNK
-"""Beyond so many in a frame, another record could exceed what a decoder accepts."""
+"""Beyond this many messages in a frame, another record could exceed what a decoder accepts."""
 
 _RETAINED: Final = itemgetter(2)
 """The entries of a frame in flight. An unfinished generator would swallow an interrupt."""
@@ -400,7 +400,7 @@ class Outbox:
         return size, messages, publications
 
     def _may_expire(self, entry: QueueEntry, messages_ahead: int) -> bool:
-        """Publications that were sent before keep their numbers; the receiver drops them."""
+        """Return False for an entry that was sent: it has numbers, so its receiver drops it."""
         is_new = self.stream.published + messages_ahead >= self.stream.sent_max
         return not self._chunk_offset and (entry.kind == LEGACY or is_new)
 
@@ -424,7 +424,7 @@ class Outbox:
     def repeat_gap(self) -> None:
         """Flag two gaps before anything else, if lost frames may have wrapped the count of gaps.
 
-        They leave in two frames, and the receiver's last count cannot equal both.
+        The gaps leave in two frames, and the receiver's last count cannot equal both counts.
         """
         if (
             self.stream.flags
@@ -636,8 +636,8 @@ class Outbox:
     def mark_bytes(self, high_water_bytes: int) -> int:
         """Return the size above which publishers wait. A nearly full budget lowers it.
 
-        What the open window takes waits for the I/O thread and not for the peer, so it is added.
-        The chunks that were sent stay in the budget until the last one, so they are subtracted.
+        Bytes that fit the open window wait only for the I/O thread, so they raise the mark.
+        The chunks that were sent stay in the budget until the last one, so they lower it.
         """
         ahead_bytes = min(
             self.window.bytes - self.in_flight_bytes, self.bytes_max // 2 - high_water_bytes

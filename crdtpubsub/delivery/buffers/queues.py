@@ -9,8 +9,8 @@ The rule: the messages for one node are one sequence, and pass through these pla
     oldest   in flight    sent, and kept by that outbox until the acknowledgement
 
 A message skips the places that it need not wait in. When a link breaks, its messages move back to
-the front of the held ones, and its gossip is dropped; `resume` moves them to the next link. Every
-method that reads or extends a sequence first calls `seal`, or the open batch would be overtaken.
+the front of the held ones, and its gossip is dropped; `resume` moves them to the next link. Code
+that reads or extends a sequence must call `seal` first, or it would overtake the open batch.
 Messages for nodes that are not discovered yet are in the replay log (`replay.py`).
 """
 
@@ -52,13 +52,14 @@ from crdtpubsub.wire.limits import U32_MAX
 from crdtpubsub.wire.messages import ANYBODY, KNOWS_AGE, KNOWS_RESUME, Age, Row
 
 TRIM_STEPS: Final = 32
-"""Over budget, the longest queues of held publications shrink by one such part at a time."""
+"""Over budget, the longest held queues shrink by 1 / `TRIM_STEPS` of their size at a time."""
 
 CREDIT_FLOOR_BYTES: Final = 1024 * 1024
 """A small `Config.outbox_bytes_max` lowers the largest send window, but not below this."""
 
 STREAM_MESSAGES_MIN: Final = 3
-"""So many messages in one batch are a stream. After fewer, waiting for more would only delay."""
+"""A batch of this many messages means that callers are streaming, and more will follow. After a
+smaller batch, waiting for more would only add latency."""
 
 
 class Turn(Waiter):
@@ -155,7 +156,7 @@ class Queues:
             link.block()
 
     def block(self, endpoints: Iterable[str]) -> None:
-        """Draw no frames until `writable`: a parked one would not age, and never expire."""
+        """Build no frames until `writable`: the messages in a parked frame would never expire."""
         for link in filter(None, map(self.links.get, endpoints)):
             link.block()
 
@@ -179,7 +180,7 @@ class Queues:
             link.outbox.repeat_gap()
 
     def is_superseded(self, endpoint: str) -> bool:
-        """Return whether the peer drops a connection's frames as late: it has used a newer one."""
+        """Return whether the peer drops this connection's frames: a newer one was bound to it."""
         link = self.links.get(endpoint)
         return link is not None and link.outbox.link < link.outbox.stream.link
 
@@ -276,7 +277,7 @@ class Queues:
         stream.in_use, stream.gap_due = peer is not None, True
         if peer is None or peer.ended:
             stream.responses = []
-        if peer is None:  # it may return, and may have counted them
+        if peer is None:  # the node may return, and may have counted the removals
             self.sent.skip(stream, stream.take_removals(), harmless=True)
 
     def flag_gap(self, node_id: NodeId) -> None:
@@ -286,7 +287,7 @@ class Queues:
         self.queue_gap(node_id)
 
     def queue_gap(self, node_id: NodeId) -> None:
-        """Tell a node of a gap behind the queued publications, or else on its next link."""
+        """Flag a gap for a node: behind the queued publications, or else on its next link."""
         self.seal()
         if (held := self.held.get(node_id)) is not None and held.entries:
             held.add(GAP_ENTRY)

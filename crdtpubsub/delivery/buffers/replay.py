@@ -1,4 +1,9 @@
-"""What a node publishes while its view is incomplete: see `engine/membership/discovery.py`."""
+"""The replay log: the messages that a node publishes while its view is incomplete.
+
+The rule: a node that is admitted later gets the messages since its own start, once and in call
+order. If the log has dropped some of them, they are reported as lost.
+`engine/membership/discovery.py` decides when the view is complete.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +18,7 @@ from crdtpubsub.names import NodeId
 class ReplayLog:
     """The newest messages in call order, for nodes that are found later.
 
-    It holds `bytes_max`, plus one entry at most. Publishers wait above half.
+    The log holds `bytes_max`, plus one entry at most. Publishers wait above half of that.
     """
 
     def __init__(self, bytes_max: int) -> None:
@@ -45,7 +50,7 @@ class ReplayLog:
         entries.append(entry)
         self.bytes += len(entry.record)
         while self.bytes > self._bytes_max and len(entries) > 1 and not had_room:
-            self.dropped += entries[0].publications  # first: after an interrupt, a gap too many
+            self.dropped += entries[0].publications  # first: an interrupt must not hide a loss
             self._dropped_until = entries[0].since
             self.bytes -= len(entries[0].record)
             del entries[0]
@@ -53,7 +58,7 @@ class ReplayLog:
     def replay(
         self, node_id: NodeId, scopes: Container[str], since: float
     ) -> tuple[list[QueueEntry], list[QueueEntry]]:
-        """Return what is lost and what is left for a node that started at `since`."""
+        """Return the lost and the remaining entries for a node that started at `since`."""
         if node_id in self._replayed:
             return [], []
         self._replayed.add(node_id)

@@ -1,8 +1,8 @@
-"""How a message gets into a frame, and a frame to the transport. Shared by both drivers.
+"""Moves messages into frames, and frames to the transport. Shared by both drivers.
 
-The rule: a shortcut never overtakes. A caller's thread sends a message itself only if nothing waits
-for its receivers, and the I/O thread sleeps. Otherwise the message joins the open batch, which the
-I/O thread encodes once and sends.
+The rule: a shortcut never overtakes. A message bypasses the queues only if nothing is queued for
+its receivers, and the I/O thread sleeps. Otherwise it joins the open batch, or passes through
+`Admission` if the batch cannot take it.
 """
 
 from __future__ import annotations
@@ -42,13 +42,14 @@ OVERDUE_S = 1.0
 """A link whose publications stay unacknowledged for this long is probed: its path may be dead."""
 
 BACKLOG_S: Final = 0.5
-"""A link has a backlog if a new record would wait this long: twice the latest acknowledgement."""
+"""A link has a backlog if a new record would wait this long: twice the time for which a peer may
+delay its acknowledgement."""
 
 DIRECT_INTERVAL_S = 0.0003
 """The shortest mean interval between sends from callers' threads (GCRA, ITU-T I.371). The I/O
 thread batches faster traffic."""
 DIRECT_BURST: Final = 8
-"""So many may follow each other at once, as when a timer is late or one event causes several."""
+"""This many direct sends may follow at once, as when a timer is late or one event causes many."""
 DIRECT_LINKS_MAX = 16
 """A caller's thread sends directly on at most this many links, at about 15 us each."""
 DIRECT_BYTES_MAX = 8192
@@ -150,8 +151,8 @@ class Sender(Queues):
     def gather(self, receivers: Receivers, row: Row, audience: Audience | None = None) -> bool:
         """Add a message to the open batch. Return False if it is too long, or a queue is full.
 
-        A batch stays small enough to exceed no high-water mark. Any other
-        write to an outbox seals it first, which preserves the order.
+        A batch stays small enough to exceed no high-water mark. Any other write to an outbox seals
+        the batch first, which preserves the order.
         """
         envelope, payload, headers, _, _ = row
         size_bytes = ROW_BYTES + len(envelope.packed) + len(payload)
@@ -257,7 +258,10 @@ class Sender(Queues):
         return links
 
     def _count_direct_send(self, began_at: float) -> None:
-        """Count a send unless it responds. With its duration, a busy machine would never batch."""
+        """Charge a direct send to the rate limit, unless it is a response.
+
+        The interval starts after the send, or slow sends on a busy machine would never be batched.
+        """
         if self.response_due:
             self.response_due = False
         else:
@@ -300,7 +304,7 @@ class Sender(Queues):
         return caught_up
 
     def put_last(self, record: bytes) -> None:
-        """Queue `record` ahead of the backlog, on every link that still has one."""
+        """Queue `record` ahead of all other records, on every link that has a backlog."""
         self.seal()
         for endpoint, link in self.links.items():
             if link.outbox.queued_bytes and link.outbox.node_id is not None:

@@ -1,4 +1,10 @@
-"""The publications for each node: their numbering, which outlives links, and their outcomes."""
+"""Numbers the messages for each node, across links, and counts their outcomes.
+
+The rule: the receiver can detect every loss. Messages that are given up either use up their
+numbers (`SendCounters.skip`), or a gap is flagged in their place:
+
+    0 and 1 are sent, 2 and 3 are given up, the next frame starts at 4: the receiver counts 2 lost
+"""
 
 from __future__ import annotations
 
@@ -14,7 +20,7 @@ from crdtpubsub.support.dataclass import mutable_dataclass
 from crdtpubsub.wire.messages import GAP_STEP, REPLY, RESUMES, Row
 
 RESPONSES_MAX: Final = 1024
-"""Responses that are kept for a node beyond its buffer. Its other calls run into their timeouts."""
+"""The most responses that are kept for a node beyond its buffer. Its further calls time out."""
 
 
 @mutable_dataclass
@@ -51,7 +57,7 @@ class Stream:
     def keep_responses(self, rows: Iterable[Row]) -> None:
         """Keep responses that cannot be queued, since a gap does not end their callers' waits.
 
-        Of a reply, only the news remains that it will not come.
+        A reply is replaced by a DISCARD, which has no payload.
         """
         for row in rows:
             envelope, _, _, number, _ = row

@@ -19,7 +19,7 @@ WAIT_HIGH_S: Final = 0.25
 window grows below the first and halves above the second (the idea of LEDBAT, RFC 6817)."""
 
 USED_PARTS: Final = 8
-"""The window grows only while one such part of it is in flight (RFC 7661). Light traffic says
+"""The window grows only while 1 / `USED_PARTS` of it is in flight (RFC 7661). Light traffic says
 nothing about a link's capacity, and a later burst would delay probes for seconds."""
 
 

@@ -1,4 +1,4 @@
-"""Makes sure that the removals of a closing node do not end with it, or reports that they may."""
+"""Checks that the removals of a closing node outlive it, and warns if they may not."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from crdtpubsub.names import NodeId
 class LastRemovals:
     """A removal survives if its owner has acknowledged it, or any other node has seen it.
 
-    The last one for each owner and scope stands for the earlier ones. All methods require the lock.
+    The last removal for each owner and scope stands for the earlier ones. All methods require the
+    lock.
     """
 
     def __init__(self, engine: Engine, queues: Queues) -> None:
@@ -37,7 +38,7 @@ class LastRemovals:
                 del self._at_risk[owner, scope]
 
     def ask(self) -> bool:
-        """Ask the peers about the removals at risk; return whether one of them may yet confirm."""
+        """Ask the peers about the removals at risk; return whether a peer may yet confirm one."""
         self._update()
         engine, has_hope = self._engine, False
         scopes = engine.writer(self._queues.clock()).scopes

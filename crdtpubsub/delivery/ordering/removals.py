@@ -1,9 +1,12 @@
 """Keeps a removal of another node's members in its place among this node's messages.
 
+The rule: a removed client gets the messages that were sent before its removal, and no later ones:
+
+    publish("room", a); leave("room", client); publish("room", b)    the client gets a, then Exit
+
 Gossip has other routes than messages, and could overtake them. So a removal first travels to the
-owner in the sequence of the messages, which keeps later ones from the member. It enters the member
-set, and with that gossip, once the owner has acknowledged the earlier ones. If that cannot be
-awaited, it *goes ahead*, with a warning.
+owner in the sequence of the messages. It enters the member set, and thus gossip, once the owner has
+acknowledged the earlier messages. A removal that cannot wait for that *goes ahead*, with a warning.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ class PendingRemoval:
     """A removal that waits for its owner's acknowledgement of the earlier messages."""
 
     def __init__(self, state: ScopeState, delta: Delta, since: float) -> None:
-        """`delta` has the members that it ends."""
+        """`delta` has the memberships that the removal ends."""
         self.state, self.delta, self.since = state, delta, since
         self.deadline = since + WAIT_MAX_S
         self.is_committed = False  # it is in the member set
@@ -69,7 +72,7 @@ class _Addressees:
 
 
 class Removals:
-    """All methods require the lock, and their callers perform the engine's effects."""
+    """Sends and commits removals. Callers hold the lock, and perform the engine's effects."""
 
     def __init__(
         self, engine: Engine, queues: Queues, admission: Admission, driver: Driver
@@ -118,7 +121,7 @@ class Removals:
         return sum([len(x) - (DECLARATION in x) for x in delta.entries.values()])
 
     def ask_owner(self, scope: str, owner: NodeId, ranges: Ranges) -> None:
-        """Have a sharded peer remove its members. It tells the nodes that follow them."""
+        """Have a sharded peer remove its members. That peer then updates its followers."""
         self._scopes[scope].removals.add(owner, ranges)
         queued = () if self._engine.link_of(owner) else self._queues.entries_for(owner)
         if not any(
@@ -138,7 +141,11 @@ class Removals:
         self._admission.put_unlimited(owner, entry)
 
     def _follows_messages(self, owner: NodeId) -> bool:
-        """The newest removal ends the search, or a loop of removals would take quadratic time."""
+        """Return whether the owner has unacknowledged messages, which a removal must wait for.
+
+        An earlier removal that did not wait ends the search, or a loop of removals would take
+        quadratic time.
+        """
         for entry in self._queues.entries_for(owner, newest_first=True):
             if entry.messages:
                 is_quiet = isinstance(entry, RemovalEntry) and not entry.follows_messages

@@ -1,8 +1,12 @@
 """Holds the messages for a node until it has seen a token that their publisher could not await.
 
-A message carries the changes of a small token. For any other, its publisher waits a moment for the
-linked peers. Those that have not confirmed it, or are not found yet, get a `Barrier` ahead of it.
-Once such a node has a link, it gets the changes and is asked, and its answer lifts the barrier.
+A message carries the changes of a small token. For any other token, the publisher waits a moment
+for the linked peers. A node that has not confirmed by then, or is not discovered yet, gets a
+`Barrier` in its queue:
+
+    publish("x", a, after=token); publish("y", b)    that node's queue has Barrier, a, b
+
+Once the node has a link, it gets the changes and is asked. Its confirmation lifts the barrier.
 """
 
 from __future__ import annotations
@@ -22,7 +26,8 @@ from crdtpubsub.support.dataclass import mutable_dataclass
 from crdtpubsub.wire.limits import SCOPES_MAX
 
 WAIT_MAX_S: Final = 10.0
-"""From its first no. A node that has not discovered the token's author never confirms it."""
+"""How long a barrier lasts after the node's first no. A node that has not discovered the token's
+author never confirms the token."""
 
 
 @mutable_dataclass
@@ -33,7 +38,7 @@ class _Owed:
 
 
 class TokenBarriers:
-    """All methods require the lock."""
+    """The tokens that each node has yet to confirm. All methods require the lock."""
 
     def __init__(self, engine: Engine, queues: Queues) -> None:
         self.owed: dict[tuple[NodeId, str], _Owed] = {}  # by node and scope
@@ -46,7 +51,7 @@ class TokenBarriers:
         cluster, queues, scope = self._engine.cluster, self._queues, token.scope
         queues.seal()
         if cluster.clock.recent_pause_s > cluster.config.suspicion_min_s(1):
-            confirmed = ()  # they may have hidden this node since, and its members with it
+            confirmed = ()  # this node was paused, so peers may have hidden its members since
         for node_id, peer in sorted(cluster.peers.items()):
             if scope in peer.info.scopes and node_id not in confirmed and queues.reaches(node_id):
                 self._owe(node_id, token)
@@ -57,7 +62,7 @@ class TokenBarriers:
             queues.replay.add(Barrier(scope, queues.clock()))
 
     def _has_barrier(self, node_id: NodeId, scope: str) -> bool:
-        """One is enough, since it stands for all tokens of its scope."""
+        """Return whether a barrier is queued already. One stands for all tokens of its scope."""
         held = self._queues.held.get(node_id)
         newest = islice(reversed(held.unrouted), SCOPES_MAX) if held else ()
         return any(isinstance(x, Barrier) and x.audience.scope == scope for x in newest)
@@ -93,7 +98,7 @@ class TokenBarriers:
         if not peer.linked:
             self._stop_asking(owed)
             return True
-        # Of an author that is hidden or gone, the node can only get what this one has sent.
+        # Ask only about visible authors. Of the others, the peer can get only what this node sends.
         token = Token(scope, tuple([x for x in owed.token.writes if engine.is_visible(x.owner)]))
         if owed.query is None or owed.query.token != token:
             self._stop_asking(owed)

@@ -1,4 +1,10 @@
-"""The ledger of `flush`, `drain`, `close` and removals: has each peer acknowledged this far?"""
+"""Tracks whether peers have acknowledged the messages so far, for `flush`, `drain` and `close`.
+
+The rule: a message that is lost during the wait counts as missing, although no queue has it any
+more. A flush covers only the messages before it; a drain and a close also cover the later ones:
+
+    publish a; flush begins; publish b    the flush waits for a, but not for b
+"""
 
 from __future__ import annotations
 
@@ -22,7 +28,10 @@ def is_unacknowledged(stream: Stream, entry: QueueEntry) -> bool:
 
 
 def _unanswered_in(stream: Stream, entry: QueueEntry) -> int:
-    """An answer proves delivery, and may precede the acknowledgement by 250 ms."""
+    """Count the confirmed messages of an entry that have no answer yet.
+
+    An answer proves delivery, and may precede the acknowledgement by 250 ms.
+    """
     return sum([number > stream.answered for number in entry.confirmed])
 
 
@@ -76,7 +85,7 @@ class Backlog:
         return not (any(map(self._awaits, self._unanswered())) or self._undiscovered())
 
     def _awaits(self, node_id: NodeId) -> bool:
-        """A node that is hidden during the wait may return before its end."""
+        """Return whether to wait for a node. One that is hidden only during the wait may return."""
         return self._engine.is_visible(node_id) or node_id not in self._down
 
     def owed(self) -> Counter[NodeId]:
@@ -95,7 +104,7 @@ class Backlog:
         return counts
 
     def _is_owed(self, entry: Unrouted, node_id: NodeId) -> bool:
-        """A node that went down during the wait may have a queue group that lacks the job."""
+        """Return whether a node needs an entry. Any awaited node may have a group that lacks it."""
         return self._awaits(node_id) or entry.is_owed(node_id)
 
     def _undiscovered(self) -> list[str]:

@@ -1,6 +1,6 @@
 """Routes confirmed messages, for both drivers.
 
-Only a refused job goes to another member. An unanswered one may have arrived, so its outcome stays
+Only a refused job goes to another member. An unanswered job may have arrived, so its outcome stays
 unknown. A message with a key goes to another member only if the key's owner has ended or is hidden.
 """
 
@@ -42,7 +42,7 @@ class _Confirmation(Question):
         self.since = ticket.since
         self.owner = owner
         self.group = group
-        self.tried = tried  # this member is the last
+        self.tried = tried  # the members that were asked; the current one is the last
 
     def on_outcome(self, outcome: Outcome, clients: int) -> None:
         self.confirmations.on_outcome(self, outcome, clients)
@@ -58,7 +58,7 @@ class _Confirmation(Question):
 
 
 class Confirmations:
-    """All methods require the lock. Those that send may raise as `Questions.send` does."""
+    """All methods require the lock. The `ask_*` methods may raise as `Questions.send` does."""
 
     def __init__(
         self, engine: Engine, sender: Sender, questions: Questions, driver: Driver
@@ -185,7 +185,7 @@ class Confirmations:
             self._driver.wake(ticket)
 
     def _report_loss(self, question: _Confirmation, outcome: Outcome) -> None:
-        """Report what the caller cannot act on: a doubt, or a refusal after its wait."""
+        """Report what the caller cannot act on: an unknown outcome, or a refusal after its wait."""
         ticket, is_job = question.ticket, question.group is not None
         if not is_job and question.owner in ticket.owners_maybe_empty:
             return

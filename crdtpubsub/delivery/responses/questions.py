@@ -1,8 +1,8 @@
 """The messages of this node that await a response, each from one node.
 
-Nothing here resends or detects duplicates: the sequence of the peer does that for all messages. A
-question is refused only if it certainly does not arrive: its receiver said so, or it was taken back
-before it was sent.
+The rule: each question is settled once. It is refused only if it certainly does not arrive: its
+receiver refused it, or it was withdrawn before it was sent. Nothing here resends or detects
+duplicates, because the peer's sequence does that for all messages.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ REVIEW_INTERVAL_S: Final = 0.2
 
 SCAN_PAUSE_S: Final = 5e-6
 MOVE_PAUSE_S: Final = 1e-4
-"""The pauses after a check of the deadlines, and of those questions, for each that is open. They
-keep the checks below a tenth of a core."""
+"""The pause per question after a check of all deadlines, and after a review of the questions to
+unlinked nodes. These pauses keep the checks below a tenth of a core."""
 
 _COUNTERS: Final = {outcome: f"confirmed_{outcome.split(':')[0]}" for outcome in Outcome}
 
@@ -40,7 +40,7 @@ class Question:
 
     flushed = True  # `flush`, `drain` and `close` wait for the outcome
     since = inf  # when a `flushed` message was published
-    gap_flagged = False  # in the place of the withdrawn message
+    gap_flagged = False  # a gap has taken the place of the withdrawn message
     owner = NodeId("")
     number = 0
     deadline = inf
@@ -56,7 +56,7 @@ class Question:
         return False
 
     def leaves_gap(self) -> bool:
-        """Return whether the owner's subscribers must learn of it if the message is never sent."""
+        """Return whether the owner's subscribers need a gap if the message is never sent."""
         return False
 
     def should_move(self) -> bool:
@@ -98,7 +98,7 @@ class Questions:
             if not question.legacy:
                 current.append(question.owner)
         if len(current) < len(questions):
-            self._engine.writer(sender.clock())
+            self._engine.writer(sender.clock())  # sets the engine's time, which `legacy` reads
             legacy.ask(row, [x.owner for x in questions if x.legacy], number, deadline)
         for question in questions:
             self.track(question, number, deadline)
@@ -191,7 +191,7 @@ class Questions:
         self._engine.set_alarm(max(self._check_at, self._scan_at))
 
     def _expire(self, now: float, check_at: float) -> None:
-        legacy_due = self._engine.legacy.next_deadline() <= now  # it knows what is unsent
+        legacy_due = self._engine.legacy.next_deadline() <= now  # `Legacy` knows what is unsent
         for question in [x for x in self.open.values() if x.deadline <= now]:
             if not (question.legacy and legacy_due):
                 self.give_up(question)

@@ -1,8 +1,8 @@
-"""Keeps requests away from clients without a queue, such as the browser tabs of a room.
+"""Routes requests past clients without a queue, such as the browser tabs of a room.
 
-Only its owner knows that a client has none: older nodes would show a mark in the member set to
-their users. So the owner's first refusal names the members that have a queue. That is only a hint,
-and the others are still asked if none of these is left.
+Only its owner knows that a client has no queue: older nodes would show a mark in the member set to
+their users. So the owner's first refusal names the members that have a queue. That list is only a
+hint: the other members are still asked if none of the listed ones is left.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ LIST_BYTES_MAX: Final = 4096
 
 
 def members_with_queues(engine: Engine, driver: Driver, refused: Envelope) -> bytes | None:
-    """Return the payload of `NO_QUEUE` for a refused request, if that is the reason."""
+    """Return the payload of `NO_QUEUE` for a refused request, if its client has no queue."""
     state = engine.replication.scopes.get(refused.scope)
     if state is None or not refused.channel or not driver.lacks_queue(refused.client):
         return None

@@ -1,4 +1,8 @@
-"""Requests, invitations and replies on their way out, for both drivers."""
+"""Sends requests, invitations and replies, and passes replies to their callers. For both drivers.
+
+The rule: a request is sent to one client, and ends once: with a reply, a discard, a refusal, or
+without an answer. After that, only its caller can decide to ask another member.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +77,7 @@ class PendingRequest(Question, Waiter):
 
 
 class _LegacyReply(Question):
-    """An earlier release answers each reply, and a flush waits for that."""
+    """A reply to an earlier release, which answers each reply. A flush waits for that answer."""
 
     def on_outcome(self, outcome: Outcome, clients: int) -> None:
         pass

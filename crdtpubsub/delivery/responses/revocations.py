@@ -1,7 +1,10 @@
 """Lets a removal end a membership that this node has asked for, and has not seen yet.
 
-While the client's node is paused, the caller of a join waits or gives up. The invitation takes
-effect later, so a removal that follows must name the client, and travel behind the invitation.
+A removal names a sequence number, which an unanswered invitation does not have yet. So the removal
+names the client instead, and travels behind the invitation:
+
+    B is paused    join(client of B) times out; leave(client of B)
+    B resumes      INVITE adds the membership; INVITE with `REVOKE` ends it
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ class Revocations:
         self, engine: Engine, queues: Queues, admission: Admission, next_number: Callable[[], int]
     ) -> None:
         self.unanswered: dict[NodeId, dict[Membership, list[Invitation]]] = {}
-        self._last: dict[NodeId, int] = {}  # the highest number of these
+        self._last: dict[NodeId, int] = {}  # the highest number among each owner's invitations
         self._engine = engine
         self._queues = queues
         self._admission = admission
@@ -70,7 +73,10 @@ class Revocations:
                 del self._last[owner]
 
     def _is_answered(self, owner: NodeId, number: int) -> bool:
-        """The owner sends the join ahead of its answer, so an ordinary removal ends it then."""
+        """Return whether the owner has answered an invitation.
+
+        The owner sends the join ahead of its answer, so an ordinary removal then ends the join.
+        """
         return number <= self._queues.sent.stream(owner).answered
 
     def revoke(self, scope: str, rows: Iterable[tuple[NodeId, str, str]]) -> None:

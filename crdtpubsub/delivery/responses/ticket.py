@@ -40,8 +40,8 @@ class Ticket(Waiter):
         self.ungrouped: dict[NodeId, Outcome] = {}  # as `owners`, without the queue groups
         self.delivered_by_owner: dict[NodeId, int] = {}  # to ungrouped members
         self.held: tuple[NodeId, ...] = ()
-        self.logged = False  # nodes that are found later get it from the replay log
-        self.unrouted: frozenset[NodeId] = frozenset()  # their queue groups get it once known
+        self.logged = False  # nodes that are found later get the message from the replay log
+        self.unrouted: frozenset[NodeId] = frozenset()  # nodes whose groups get it once known
         self.unanswered: Sequence[str] = ()  # nodes whose members were not known in time
 
     def settle(

@@ -1,7 +1,7 @@
 """Unconfirmed messages for one member: of a queue group, or the owner of a key.
 
 If all candidates are hidden, a job is held for one of them, in order with that node's other
-messages. Until it is sent, it moves to the first member that becomes available.
+messages. A held job that is still unsent moves to the first member that becomes available.
 """
 
 from __future__ import annotations
@@ -143,7 +143,7 @@ class Jobs:
             self._scopes[message.scope].router.round_robin.took(message.channel, group, member)
 
     def forward(self, row: Row, group: str, since: float, after: tuple[Delta, ...] = ()) -> bool:
-        """Route a message again. It takes no more memory than before, so no queue refuses it."""
+        """Route a queued message again. No queue refuses it, since it needs no more memory."""
         sender, message = self._sender, _message_of(row)
         for member in self.candidates(row, group):
             client, owner = member
@@ -176,7 +176,7 @@ class Jobs:
                 self._note(node_id, envelope)
 
     def on_admitted(self, node_id: NodeId, entry: QueueEntry) -> None:
-        """Move a job on at once, or the next ones of its line could push it out of the buffer."""
+        """Reroute a job that has left a line, before the next ones push it out of the buffer."""
         if self._sender.is_unlinked(node_id):
             self._note_all(node_id, entry)
             self.reroute()
@@ -216,7 +216,7 @@ class Jobs:
                 else:
                     rows.append(row)
             staying[entry] = entries_of(sender.encoder, rows, entry.since)
-        held.replace(staying)  # first: after an interrupt, rather a reported loss than twice
+        held.replace(staying)  # first: an interrupt may lose a job, but never duplicate one
         moved = 0
         try:
             for job in moving:

@@ -1,11 +1,13 @@
 """Routes the messages that were published before their receivers were known.
 
-A node looks up its own ungrouped members, but the publisher has to choose the member of each queue
-group. So a message for a node whose groups are unknown is held as `Unrouted`, and all later ones
-for that node wait behind it. Once the groups are known, it is replaced in its place by the
-broadcast and the jobs for that node. Other nodes do not wait for that, and no timer ends it.
+A node looks up its own ungrouped members, but the publisher chooses the member of each queue group.
+So a message for a node whose groups are unknown is held as `Unrouted`. The rule: the message keeps
+its place, and later messages for that node wait behind it. Other nodes do not wait.
 
-That covers the replay log, a scope that was just opened, and a new channel in a sharded scope.
+    held for B               Unrouted(a), b
+    B's groups are known     a for the ungrouped members, a as a job for a worker, b
+
+This covers the replay log, a scope that was just opened, and a new channel in a sharded scope.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ SPREAD_S: Final = 0.5
 """Once one worker is known, the first jobs and requests wait this long for the other nodes."""
 
 LOOKAHEAD: Final = 64
-"""The workers of so many held messages are requested at once."""
+"""The queue groups for this many held messages of a node are requested at once."""
 
 
 class LateRouting:
@@ -60,7 +62,7 @@ class LateRouting:
         return -inf if self._sender.replay.full else until
 
     def end_spreading(self, *scopes: str) -> None:
-        """Let the jobs go that wait now, and those of `scopes` that would later."""
+        """Release the jobs that wait for more workers. In `scopes`, later jobs do not wait."""
         self._spread_until = dict.fromkeys([*self._spread_until, *scopes], -inf)
         self.spreading = False
         self.schedule()
@@ -103,7 +105,7 @@ class LateRouting:
         engine.set_alarm(sender.clock() + CHECK_INTERVAL_S)
 
     def route_for_earlier_releases(self) -> None:
-        """Route in the caller's thread, because their confirmed messages bypass the held ones."""
+        """Route at once if an earlier release waits: its confirmed messages bypass held ones."""
         peers, queues = self._engine.cluster.peers, self._sender.held
         waiting = [x for x, held in queues.items() if held.linked and held.unrouted]
         if any(x in peers and not peers[x].knows(KNOWS_BATCH) for x in waiting):
@@ -127,7 +129,7 @@ class LateRouting:
 
     def _routable(self, node_id: NodeId, held: Held) -> list[Unrouted]:
         """Return the leading entries for which the groups of a node are known."""
-        if not self._is_expected(node_id):  # they are about to be reported, except for those jobs
+        if not self._is_expected(node_id):  # only promised jobs move on; the rest is reported lost
             return [entry for entry in held.unrouted if entry.audience.promised - entry.served]
         peer = self._engine.cluster.peers[node_id]
         known: dict[tuple[str, str, bool], bool] = {}

@@ -1,4 +1,4 @@
-"""What follows from a route for every message to its channel."""
+"""Caches what all messages to a channel derive from its route: receivers, envelope and receipt."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Target:
         workers = [owner for _, members in route.groups for _, owner in members]
         self.nodes = sorted({*linked, *workers}) if workers else linked  # each may get a message
         self.pushed_writes = -1  # `AntiEntropy.writes`, when these nodes last got pending changes
-        self.asked = (*linked, *route.unlinked)  # to confirm
+        self.asked = (*linked, *route.unlinked)  # the nodes that confirm a broadcast
         self.refused = route.unlinked and tuple([x for x in route.unlinked if x not in route.held])
         self.groups = route.group_names if route.groups or route.hidden else ()
         self.receipt = receipt_of(me, route, {}, None)  # while every link has room
