@@ -22,7 +22,7 @@ from crdtpubsub.wire.limits import ANSWERS_MAX
 from crdtpubsub.wire.messages import Answers, Counted, Terms
 
 UNDECIDED = -1
-"""Accepted, with no result yet: neither reported nor delivered again."""
+"""The answer of an accepted message without a result yet. It is not sent to the publisher."""
 
 
 @mutable_dataclass

@@ -300,8 +300,8 @@ class ConfirmedSender:
     def replaced(self, node_id: NodeId) -> None:
         """Settle the messages of a node whose endpoint another process took over.
 
-        Only unsent messages are refused. A sent one may have been delivered (chaos seed 21: the
-        goodbye overtook the answer).
+        Only unsent messages are refused. A sent one may have been delivered, because a goodbye can
+        overtake the answer.
         """
         if node_id in self._owners:
             self._settle_all(node_id, Outcome.UNKNOWN, Outcome.REFUSED_RESTARTED)

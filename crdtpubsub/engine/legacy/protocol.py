@@ -1,4 +1,4 @@
-"""`Legacy`, the seam of this package: it translates between batches and the older records."""
+"""`Legacy`, the interface of this package: it translates between batches and the older records."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Legacy:
         self.sender = ConfirmedSender(cluster, config.outbox_bytes_max, config.outboxes_bytes_max)
         self.receiver = ConfirmedReceiver(cluster, cluster.rng, self.serves)
         self.watchers = self.sender, self.receiver
-        # The calls of the other parts. They use neither `sender` nor `receiver` themselves.
+        # Code outside this package calls these, and uses neither `sender` nor `receiver` itself.
         self.terms = self.sender.terms
         self.next_deadline = self.sender.next_deadline
         self.tick = self.sender.tick

@@ -29,7 +29,7 @@ class Backoff:
         self._all_due_at = now + REPEAT_BUSY_S
 
     def repeat(self, node_ids: Iterable[NodeId], now: float) -> list[NodeId]:
-        """Begin the next pause, and return those of these peers that are to be asked now."""
+        """Begin the next pause, and return the peers among `node_ids` to ask now."""
         self._pause_s = min(2 * self._pause_s, self._pause_max_s)
         self.due_at = now + self._pause_s
         if now < self._all_due_at:

@@ -21,7 +21,7 @@ from crdtpubsub.names import NodeId
 class Commits:
     def __init__(self, cluster: Cluster, pushes: Pushes) -> None:
         self.replacing: dict[str, float] = {}
-        """When each local client was opened whose joins end older memberships with the same id."""
+        """The local clients with `replace=True`, and when each was opened."""
         self._cluster = cluster
         self._me = cluster.me.node
         self._pushes = pushes
@@ -55,7 +55,7 @@ class Commits:
             self._pushes.flush(state, now)
 
     def emit_exits(self, state: ScopeState, change: OwnerChange, *, replaced: bool = False) -> None:
-        """Emit an `Exited` for each removed local member. One that has a rival was replaced."""
+        """Emit an `Exited` for each removed local member. A member with a rival was replaced."""
         for channel, client, _, (_, _, meta) in change.removed if change.owner == self._me else ():
             rivals = client in self.replacing and state.replacements.rivals(
                 [(channel, client)], meta

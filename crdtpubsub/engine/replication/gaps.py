@@ -12,7 +12,7 @@ GAP_DIGEST_S: Final = 0.25
 """The minimum interval between digests to a peer whose frames were lost.
 
 A digest of many frames may lose a frame too, which triggers a digest in return. Without a pause
-that never ends (sim seed 172: 11 million frames in a second).
+that exchange never ends.
 """
 
 

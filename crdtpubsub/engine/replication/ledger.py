@@ -1,6 +1,6 @@
 """The changes of this node in one scope that some peer has not confirmed yet.
 
-They are what a token names, and what `synced` asks about. They pass through three pages:
+A token names these changes, and `synced` asks about them. They pass through three pages:
 
     fresh    collects new changes
     sealed   waits until the linked peers have confirmed it, while `fresh` fills again
@@ -28,7 +28,7 @@ from crdtpubsub.names import NodeId
 SEAL_S: Final = 0.5
 SEAL_BUSY_S: Final = 0.05
 BUSY_CHANGES: Final = 128
-"""A page is sealed after the first time, or after the second if it has so many changes."""
+"""A page is sealed after `SEAL_S`, or after `SEAL_BUSY_S` if it has `BUSY_CHANGES` changes."""
 
 PEERS_PER_SEAL: Final = 4
 """With more peers, both times grow in proportion, which bounds the answers a second."""
@@ -38,8 +38,8 @@ SEALED_MAX_S: Final = 10.0
 
 NUMBERS_MAX: Final = 8192
 MISSED_NUMBERS_MAX: Final = 512
-"""Beyond these, a page keeps only the range that one owner's changes span. An unlinked peer may
-never return, so the second limit keeps tokens small."""
+"""Beyond this many numbers, a page keeps only the range that one owner's changes span. The limit
+of `missed` is lower, to keep tokens small: an unlinked peer may never return."""
 
 
 def _spanning(*ranges: Ranges) -> Ranges:
@@ -94,7 +94,7 @@ class _Changes:
         return Writes(owner, 1, EMPTY, self.removed(), (*sorted(self._updates.items()),))
 
     def exact(self, owner: NodeId, members: MemberSet) -> Writes:
-        """Name each change. For a span that takes the present state of its members."""
+        """Name each change. For a span, name the present state of its members."""
         if not self.span:
             return self.named(owner, summarise=False)
         seen, live = members.live(owner, self.bounds())
@@ -110,7 +110,7 @@ class _Page:
         self.joined: Ranges = EMPTY  # one range, of this node's members
         self.by_owner = defaultdict[NodeId, _Changes](_Changes)
         self.is_summarised = False  # a token has left out some of these changes
-        self.sent_to: set[NodeId] = set()  # the peers that were sent those again
+        self.sent_to: set[NodeId] = set()  # the peers that were sent the omitted changes again
         self.reliances: dict[tuple[str, str], int] = {}  # see `JoinAcks.subscribed`
 
     def extend(self, later: _Page) -> None:
@@ -222,7 +222,7 @@ class Ledger:
             self._behind.update(about_sealed.pending)
             self._missed.extend(self.sealed)
             self._missed.limit(MISSED_NUMBERS_MAX)
-        if any(map(self._cluster.is_expected, about_sealed.pending)):  # it may publish meanwhile
+        if any(map(self._cluster.is_expected, about_sealed.pending)):  # that peer may publish
             clients, me = self._members.clients, self._members.me
             for (channel, client), seq in self.sealed.reliances.items():
                 if client in clients(me, channel):
@@ -272,7 +272,7 @@ class Ledger:
     def summarised(self, peer: NodeId, *, once: bool) -> dict[NodeId, Ranges]:
         """Return the changes to send a peer again, because tokens do not name them, by owner.
 
-        Pass `once` if the send buffer has overflowed: they may overflow it again, without end.
+        Pass `once` if the send buffer has overflowed: the changes may overflow it again, forever.
         """
         pages = [self.fresh, self.sealed, *([self._missed] if peer in self._behind else [])]
         found: dict[NodeId, Ranges] = {}

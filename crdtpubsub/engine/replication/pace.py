@@ -17,7 +17,7 @@ BUSY_PER_S: Final = 30
 
 INTERVAL_MAX_S: Final = 1.0
 LATENCY_FACTOR: Final = 4
-"""On full cores the answers get late. The interval is at least so many times their mean delay."""
+"""On full cores the answers get late. The interval is at least this many times their mean delay."""
 
 LEAVES_BUSY_PER_S: Final = 8
 LEAVE_DELAY_S: Final = 0.5
@@ -25,7 +25,7 @@ LEAVE_DELAY_S: Final = 0.5
 
 PROMPT_S: Final = 0.05
 PATIENCE_FACTOR: Final = 16
-"""Patience grows by so many times the interval, and the delay of answers beyond `PROMPT_S`."""
+"""Patience grows by this multiple of the interval plus the answers' delay above `PROMPT_S`."""
 
 _RATE_MEMORY_S: Final = 0.5
 _DELAY_MEMORY_S: Final = 1.0

@@ -1,4 +1,4 @@
-"""Sends this node's membership changes to its peers as they happen. `repairs.py` mends losses.
+"""Sends this node's membership changes to its peers as they happen. `repairs.py` repairs losses.
 
 Changes are collected for a moment, so that a burst leaves as one record. The rule: nothing that
 depends on a change overtakes it. A message or a digest for one peer first calls `push_ahead`:

@@ -1,8 +1,8 @@
 """Whether peers have seen some changes: the one question behind `synced`, removals and tokens.
 
-A query follows its changes on the same link, so the first answer is usually yes. It names a fixed
-set of changes, so later ones cannot delay that answer. Until then it is repeated with a backoff,
-and at once on a link that may have lost it.
+A query follows its changes on the same link, so the first answer is usually yes. The rule: a query
+names a fixed set of changes, so later changes cannot delay the yes. Until a peer confirms, the
+query is repeated with a backoff, and at once on a link that may have lost it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import ROUND_IDS, Ask, Seen
 
 REPEATS_IN_PATIENCE: Final = 5
-"""The first pause is this share of the patience with a silent peer: 0.1 s in a calm cluster."""
+"""The first pause is the patience with a silent peer divided by this: 0.1 s in a calm cluster."""
 
 PAUSE_MAX_S: Final = 1.0
 
@@ -65,7 +65,7 @@ class Query:
 
     @property
     def is_open(self) -> bool:
-        """Whether an answer is still of use. One that all have confirmed needs no `close`."""
+        """Whether an answer is still of use. A fully confirmed query needs no `close`."""
         return not self._is_closed and (self._includes_new_peers or bool(self.pending))
 
     def lacking(self) -> list[KnownPeer]:
@@ -146,7 +146,7 @@ class Queries:
     # ---------------------------------------------------------------- answers
 
     def asked_of(self, answer: Seen, sender: NodeId) -> tuple[Query, tuple[Writes, ...]] | None:
-        """Return the query and the part that a peer answers, unless it has confirmed that."""
+        """Return the query and the part that a peer answers, unless it has confirmed that part."""
         query = self._by_id.get(answer.id)
         if query is None or not query.is_open or query.token.scope != answer.scope:
             return None

@@ -1,7 +1,7 @@
 """Introduces this node to a new peer, and exchanges digests with a peer that may lack changes.
 
 `antientropy.py` computes and compares the digests; this module decides when to send which. The
-rule: a digest follows the pending changes that it counts, or the peer would pull them twice.
+rule: a digest follows the pending changes that it counts, or the peer would pull them needlessly.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ class Repairs:
             self._cluster.send([peer], message)
 
     def _shares_root(self, state: ScopeState, node_id: NodeId) -> bool:
-        """Return whether equal root hashes say all: both nodes are full, and no row is owed."""
+        """Return whether equal root hashes suffice: both nodes are full, and no row is owed."""
         is_sharded = isinstance(state, ShardedState) or state.needs_removal_query(node_id)
         return not (is_sharded or state.gossip.is_dirty_for(node_id))
 
@@ -124,7 +124,7 @@ class Repairs:
             self.send_digest(state, peer)
 
     def send_summarised(self, peer: KnownPeer, *, once: bool) -> None:
-        """Send the changes that tokens do not name, ahead of those that they do."""
+        """Send the changes that tokens do not name, ahead of the changes that they name."""
         for _, state in sorted(self._scopes.items()):
             if state.shares(peer):
                 state.send_changes(peer.node, state.ledger.summarised(peer.node, once=once))

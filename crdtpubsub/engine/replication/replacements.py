@@ -5,9 +5,9 @@ conflict later. The node with the larger id then sends the age of its client. Ti
 that client seem newer, so an age can prove only that the receiver's client is the newer one. A node
 with that proof ends the rival's memberships, and both nodes cannot have it.
 
-Without the proof, the node with the smaller id answers with its own age. It yields if ages still
-arrive after that: the clients were opened within one network delay, or the rival is of version
-0.3.0 or earlier, which ignores the answer.
+Without the proof, the node with the smaller id answers with its own age. That node yields if ages
+still arrive afterwards: the clients were opened within one network delay, or the rival is of
+version 0.3.0 or earlier, which ignores the answer.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The subscribers that have not waited for a peer, until they are told that they may have a gap."""
+"""Remembers the joins whose rounds have skipped a peer, until their subscribers get a gap."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Skips:
         self.is_gone = False  # the broker has lost the peer, so it publishes nothing more
 
     def add(self, since: int, number: int, *, is_asked: bool) -> bool:
-        """Record a round; return False if it is known. Only one that `is_asked` gets an answer."""
+        """Record a round; return False if it is known. Only an asked round gets an answer."""
         runs = self._runs
         if later := next((run for run in runs if run.number >= number), None):
             later.since = min(later.since, since)

@@ -1,4 +1,4 @@
-"""The answer to "whom does this node not know yet?": see `Engine.unknown`."""
+"""The nodes whose members or queue groups this node does not know yet: see `Engine.unknown`."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ class Need(Flag):
 class Unknown(NamedTuple):
     """Node ids, and the endpoints of the nodes that have never answered."""
 
-    awaited: list[str]  # these are about to answer
-    silent: list[str]  # these run, but may take long
-    hidden: list[str]  # these may be gone; messages are held for them
+    awaited: list[str]  # nodes that are about to answer
+    silent: list[str]  # nodes that probably run, but may take long
+    hidden: list[str]  # nodes that may have ended; messages are held for them
 
     @property
     def missing(self) -> list[str]:
-        """While there are any, no call may conclude that a channel has no members."""
+        """The awaited and silent nodes. While any exist, a channel may have unknown members."""
         return self.awaited + self.silent

@@ -1,7 +1,7 @@
 """The peers of a scope whose members this node has yet to learn.
 
 Such a peer gets every publication and looks up its own clients, so a first message does not wait
-for memberships. A peer is synced once this node has seen what it had written when they met.
+for memberships. A peer is synced once this node has seen the joins that the peer's summary names.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class Unsynced:
             self.add(peer)
 
     def expect(self, peer: NodeId, ranges: Ranges | None, groups: bytes | None = None) -> None:
-        """Record what a peer says of its own members. That ends the introduction of a seed."""
+        """Record what a peer reports of its own members. This ends the introduction of a seed."""
         if self._scope == DEFAULT_SCOPE:
             self._cluster.discovery.finish(peer)
         if (expected := self.peers.get(peer)) is None:

@@ -237,7 +237,7 @@ class LocalWriter:
         if any(self.cluster.is_visible(owner) for owner, _ in older):
             self.pushes.flush(
                 state, now
-            )  # the join tells them why, and a quick leave would erase it
+            )  # the join shows their owners why, and a quick leave would erase it
 
     def remove_seqs(self, scope: str, owner: NodeId, ranges: Ranges) -> OwnerChange:
         """End observed memberships and declarations of any node. See `Removals`.

@@ -1,7 +1,7 @@
 """Keeps the marks of this node equal to its members, and announces them to the sharded peers.
 
 The rule: followers get the changed members of a channel before the version of the marks that covers
-those changes. A peer that has a version therefore also has the members up to it.
+those changes. A follower that has a version and has lost no record also has the members up to it.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ UNMARK_S: Final = 1.0
 
 MANY_MARKS: Final = 10_000
 MANY_MARKS_DELAY_S: Final = 0.25
-"""A new peer gets so long a list this much later: a script has ended by then, and sorting the list
-would delay the acknowledgement that it waits for."""
+"""A new peer gets a list of more than `MANY_MARKS` after this delay. A short script has ended by
+then, and sorting the list would delay the acknowledgement that the script waits for."""
 
 
 class Announcer:

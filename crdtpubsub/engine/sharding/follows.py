@@ -1,4 +1,8 @@
-"""Followed channels: `Follows` is the follower's side, `Followers` the owner's side."""
+"""Transfers the members of followed channels: `Follows` asks, and `Followers` is the owner's side.
+
+The rule: members are accepted only from their owner. An owner has answered once the follower knows
+all its sequence numbers below `list_end`, so a list with a lost part is requested again.
+"""
 
 from __future__ import annotations
 

@@ -18,8 +18,8 @@ class FullNodes(AntiEntropy):
 
     A full node also holds the members of other sharded nodes, so its root hash differs from this
     node's. Once the digest entries of all shared owners match, the two root hashes count as equal
-    until either changes. This node then echoes the full node's root hash, which saves both the
-    rows. Up to release 0.4, a full node also needs that to empty its ledger.
+    until either changes. This node then echoes the full node's root hash, so neither node
+    sends rows. Up to release 0.4, a full node also needs that echo to empty its ledger.
     """
 
     def __init__(self, state: ScopeState, cluster: Cluster, rng: Rng) -> None:

@@ -1,4 +1,11 @@
-"""The interest marks that the peers of a sharded scope have announced."""
+"""The interest marks that the peers of a sharded scope have announced.
+
+The rule: this node has all marks of a peer at some version, or treats them as unknown. So a whole
+list takes effect only once it is loaded, and an update only if no earlier one is missing:
+
+    at version 7   MARKS(since 7, version 9)    applied
+    at version 7   MARKS(since 9, version 11)   ignored; the caller pulls the changes after 7
+"""
 
 from __future__ import annotations
 

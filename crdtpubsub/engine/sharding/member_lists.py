@@ -1,7 +1,7 @@
 """The member lists of the channels that this node follows: whom to ask, and when one is complete.
 
-The rule: a list is complete only once every visible peer that may have members there has answered.
-The marks say who may; a peer whose marks are unknown may have members anywhere.
+The rule: a list becomes complete once every visible peer that may have members there has answered.
+The marks identify these peers. A peer whose marks are unknown may have members in any channel.
 """
 
 from __future__ import annotations

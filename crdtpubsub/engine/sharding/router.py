@@ -36,7 +36,7 @@ class ShardedRouter(Router):
         """Sequence numbers of local memberships and declarations that other nodes removed."""
 
     def forget(self, channel: str) -> None:
-        """As `Router.forget`, of a channel that a client of this node joined or left."""
+        """Drop the route of a channel that a local client joined or left, and note the channel."""
         self.touched[channel] = None
         super().forget(channel)
 
