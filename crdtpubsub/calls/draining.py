@@ -16,14 +16,14 @@ from crdtpubsub.system import monotonic
 from crdtpubsub.waits.changes import seen_by_linked
 
 POLL_S: Final = 0.02
-"""The interval at which `drain` checks the application's loops. Waking it would slow each item."""
+"""The interval at which `drain` checks the application's loops. A wake-up would slow each item."""
 
 LEAVE_CONFIRM_S: Final = 1.0
 """The wait for peers to confirm that this node's clients have left. A broker outage extends it."""
 
 FLUSH_SHARE: Final = 0.25
 FLUSH_MAX_S: Final = 2.0
-"""Accepted work cannot use this share of the timeout, up to so many seconds."""
+"""The share of the timeout that is reserved for the flush, and its limit in seconds."""
 
 
 async def wait_until_drained(runtime: Runtime, timeout_s: float) -> None:

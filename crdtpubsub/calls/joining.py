@@ -37,6 +37,8 @@ _NO_OPTIONS: Final = JoinOptions()
 
 
 class Joining:
+    """The joins and metadata updates of one scope."""
+
     def __init__(self, runtime: Runtime, scope: str) -> None:
         self.runtime = runtime
         self.scope = scope
@@ -49,6 +51,7 @@ class Joining:
         wait: Literal["all"] | int | None,
         timeout: float | None,
     ) -> JoinOptions:
+        """Check the arguments of `join`, and pack its metadata."""
         if meta is None and queue is None and visible is True and wait is None and timeout is None:
             return _NO_OPTIONS  # nearly always
         packed = self.membership_meta(meta, visible=visible)
@@ -105,9 +108,11 @@ class Joining:
         return HIDDEN
 
     def pack_meta(self, meta: object) -> bytes:
+        """Pack metadata with the node's codec, within `Config.meta_bytes_max`."""
         return pack(meta, self.runtime.config.meta_bytes_max, "metadata", self.runtime.codec)
 
     def meta_of(self, channel: str, mailbox: Inbox) -> bytes:
+        """Return a member's packed metadata; raise `ConfigError` if the client is no member."""
         check_open(mailbox)
         meta = self.runtime.queries.meta_of(self.scope, check_channel(channel), mailbox.client)
         if meta is None:
@@ -115,6 +120,7 @@ class Joining:
         return meta
 
     def update(self, channel: str, mailbox: Inbox, meta: object) -> None:
+        """Replace a member's metadata. None clears it."""
         check_open(mailbox)
         packed = b"" if meta is None else self.pack_meta(meta)
         if not self.runtime.memberships.update(check_channel(channel), mailbox, packed):
@@ -144,6 +150,7 @@ class Joining:
 
 
 def check_open(mailbox: Inbox) -> None:
+    """Raise `ClosedError` if the client is closed."""
     mailbox.flush()  # a pending delivery may overflow the queue, which can close it
     if mailbox.closed:
         raise ClosedError(f"client {mailbox.client!r} is closed")

@@ -1,7 +1,9 @@
-"""Reading the queue of a client: with a timeout, in an iteration, or with a handler.
+"""Reads the queue of a client: with a timeout, in an iteration, or with a handler.
 
-The rule: a reader looks at `closed` before it takes, so no item that was queued before the close is
-lost.
+The rule: a reader checks `closed` before it takes an item, so it gets every item that was queued
+before the close. In the opposite order, another thread could run in between:
+
+    the queue is empty > an item arrives > the client closes > the reader ends without the item
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ T = TypeVar("T")
 
 
 class ReadHooks(NamedTuple):
-    """What a subscription adds to a read: it joins first, and takes the exits itself."""
+    """What a subscription adds to a read: a join before it, and a handler for exits."""
 
     join: Callable[[], Awaitable[object]]
     on_exit: Callable[[Exit], None]
@@ -35,6 +37,7 @@ class ReadHooks(NamedTuple):
 async def wait_and_take(
     runtime: Runtime, mailbox: Inbox, take: Callable[[], T | None], timeout: float | None
 ) -> T:
+    """Return the first non-empty result of `take`; raise `TimeoutError` or `ClosedError`."""
     until = None if timeout is None else monotonic() + timeout
     while True:
         closed = mailbox.closed

@@ -1,4 +1,11 @@
-"""Keeps the order of the calls that wait for members. `waits/members.py` has their rules."""
+"""Keeps the order of the calls that wait for members. `waits/members.py` has their rules.
+
+The rule: the calls of one event loop to one destination resume in call order, unless the wait for
+the earlier ones times out. Calls from threads without an event loop have no order.
+
+    task 1   publish("work", a, key=k)   waits for the members
+    task 2   publish("work", b, key=k)   waits for task 1, even if the members have just arrived
+"""
 
 from __future__ import annotations
 
@@ -52,10 +59,11 @@ class WaitingCalls:
     async def _in_turn(
         self, destination: Hashable, wait: MemberWait, turn_s: float, timeout_s: float
     ) -> list[str]:
-        """Wait for the earlier calls, and then as `wait_for_nodes`.
+        """Wait for the earlier calls to `destination`, and then as `wait_for_nodes` does.
 
-        The caller must send before it suspends. With a timer for each, calls would resume in any
-        order. One whose turn has not come after `turn_s` goes ahead, so that its own timeout holds.
+        The caller must send before it suspends again. If each call only had its own timer, the
+        calls would resume in any order. A call whose turn has not come after `turn_s` goes ahead,
+        so that its own timeout holds.
         """
         if not (self.waiting or self._runtime.check_once(wait)):
             return []
@@ -143,7 +151,7 @@ class WaitingCalls:
         return None
 
     async def for_groups(self, channel: str) -> None:
-        """Wait a moment for the queue groups, so that the receipt has them. Others get it later."""
+        """Wait a moment for the queue groups, for the receipt. Later ones get the message too."""
         limit_s = self._runtime.config.publish_wait_max_s
         await wait_for_nodes(self._runtime, self._wait(GROUPS, channel), limit_s)
 

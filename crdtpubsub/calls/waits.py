@@ -89,7 +89,7 @@ async def remove(
     try:
         await run_steps(runtime, removal.steps())
     except WouldBlockError:  # a signal handler or a finalizer, or no asyncio loop runs
-        if removal.is_sharded:  # only the owners can say who the members are
+        if removal.is_sharded:  # only the owners know the members
             raise
         return runtime.memberships.remove_at_once(removal)
     except ClosedError:
@@ -165,7 +165,7 @@ async def wait_until_replicated(runtime: Runtime, scope: str) -> None:
 
 
 async def wait_until_closed(runtime: Runtime) -> None:
-    """Wait for a stopped node to end, unless the caller stands in the way of its I/O thread."""
+    """Wait for a stopped node to end, unless the wait would block its I/O thread."""
     if runtime.status.cannot_wait() or runtime.log_thread.is_current():
         return
     # A finalizer in the I/O thread may need a lock of the code that a signal has interrupted.

@@ -1,4 +1,10 @@
-"""Who a node is, where it is in its life, and whether a call may proceed or wait."""
+"""The id, name and state of a node, and whether a call may proceed or wait.
+
+The rule: a flag that is set is never cleared.
+
+    drain    draining (no new clients and joins) > sealed (no new messages) > closing
+    close    closing > sealed
+"""
 
 from __future__ import annotations
 
@@ -21,7 +27,7 @@ Less than the 10 s that `docker stop` and supervisord give a process.
 
 
 class Status:
-    """Read by any thread without the lock. `Runtime` changes it."""
+    """The state of a node. Any thread may read it without the lock."""
 
     def __init__(self, name: str | None) -> None:
         self.given_name = name
@@ -29,7 +35,7 @@ class Status:
         self.closing = False
         self.sealed = False  # set under the lock: even callers that wait for it are refused
         self.forked = False  # the node was started in the parent of this process
-        self.refusing = False  # any of those three
+        self.refusing = False  # closing, sealed or forked
         self.draining = False  # no new clients and joins; implied by `sealed`
         self.close_max_s = CLOSE_MAX_S
         self.drain_deadline = inf  # also ends the wait of `close` for its peers

@@ -1,5 +1,5 @@
-"""The calls that wait for other nodes, without I/O: the runtime and the simulator run the same.
+"""The calls that wait for other nodes. They do no I/O, so both drivers can run them.
 
-A wait is for a fixed point. It covers what existed at the call, so members that keep changing
-cannot extend it.
+The rule: a wait covers what existed at the call, so members that keep changing cannot extend it.
+`converged` is an exception: it needs a moment without changes.
 """

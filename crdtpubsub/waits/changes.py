@@ -39,7 +39,7 @@ def _missing_linked(query: Query) -> Missing:
 def _confirmed(
     dispatcher: Dispatcher, scope: str, missing: Callable[[], Missing], timeout_s: float | None
 ) -> Steps:
-    """Wait until nobody is missing; raise `NotSeenError`, or `ClosedError` for the scope."""
+    """Wait until no node is missing; raise `NotSeenError`, or `ClosedError` for the scope."""
     until = deadline(dispatcher.clock, timeout_s)
     while True:
         dispatcher.engine.member_set(scope)
@@ -79,7 +79,7 @@ def seen_by_all(dispatcher: Dispatcher, token: Token, timeout_s: float | None) -
 def seen_by_some(
     dispatcher: Dispatcher, token: Token, count: int, timeout_s: float | None
 ) -> Steps:
-    """Wait until so many peers have seen a token, or raise `NotSeenError`."""
+    """Wait until `count` peers have seen a token, or raise `NotSeenError`."""
 
     def missing() -> Missing:
         if (more := count - sum(map(dispatcher.engine.is_visible, query.confirmed))) <= 0:

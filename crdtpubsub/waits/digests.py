@@ -27,7 +27,7 @@ LAST_CHANCE_S: Final = 0.02
 """The peers get this long to answer, even if the dials have used the whole timeout."""
 
 PAUSE_FIRST_S: Final = 0.005
-"""A node that has just linked is behind for as long as one frame takes."""
+"""The shortest pause before a repeat. A newly linked node is behind only for one frame's time."""
 
 PAUSE_PER_DIGEST_S: Final = 0.0005
 PAUSE_MAX_S: Final = 0.5
@@ -95,7 +95,7 @@ class CatchUp:
             yield min(backoff.due_at, until)
 
     def met(self, count: int, timeout_s: float | None) -> Steps:
-        """First wait for so many links, and for the dials; without those links, return at that."""
+        """Wait for `count` links and for the dials; then catch up, unless links are missing."""
         cluster, clock = self._engine.cluster, self._dispatcher.clock
         until, dialled_at = deadline(clock, timeout_s), dict[str, float]()
         while True:
@@ -118,7 +118,7 @@ class Convergence(CatchUp):
         return answer is None or answer.equal_stamp < self._stamps[scope]
 
     def converged(self, timeout_s: float | None) -> Steps:
-        """First have the peers confirm the recent removals that digests do not show."""
+        """Have the peers confirm the removals that digests do not show; then compare digests."""
         clock, scopes = self._dispatcher.clock, self._engine.replication.scopes
         until = deadline(clock, timeout_s)
         for scope in self._engine.scopes():

@@ -1,8 +1,8 @@
 """How calls wait for the members of other nodes: on a new node, and in a new or sharded scope.
 
 `Engine.unknown` names the nodes whose members are missing. Every call waits for the *awaited* ones.
-It waits for the *silent* ones only if it could do nothing without them. `Rule` has a row for each
-kind of call.
+A call waits for the *silent* ones only if it could do nothing without them. The table at the end of
+this module has a `Rule` for each kind of call.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ def _reaches_a_member(wait: MemberWait) -> bool:
 
 
 def _has_enough_workers(wait: MemberWait) -> bool:
-    """The first worker would get all requests, so they wait a moment for the others."""
+    """Return whether a request may leave. It waits a moment, or the first worker would get all."""
     if not _reaches_a_member(wait):
         return False
     if wait.engine.unknown(wait.scope).awaited:
@@ -124,7 +124,7 @@ def _has_list_of_owner(wait: MemberWait) -> bool:
 
 
 def _follows_held_messages(wait: MemberWait) -> bool:
-    """Only the first message waits for a peer's queue groups; later ones queue behind it."""
+    """Return whether each awaited peer has an unrouted message, which later ones queue behind."""
     peers = [NodeId(x) for x in wait.unknown.awaited if x in wait.engine.cluster.peers]
     return all(map(wait.dispatcher.late_routing.waits_for, peers))
 

@@ -1,4 +1,8 @@
-"""`join` of another node's client: an invitation, its answer, and the membership's arrival here."""
+"""`join` of another node's client: an invitation, its answer, and the membership's arrival here.
+
+The owner sends the join ahead of its answer. If the answer arrives without the membership, the join
+was lost or the client has left again, and the owner's digest shows which.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ HIDDEN_S: Final = 0.05
 
 
 class RemoteJoin:
-    """The caller must give up `pending` in the end."""
+    """One `join` of another node's client. The caller must give up `pending` in the end."""
 
     def __init__(
         self,
@@ -73,7 +77,7 @@ class RemoteJoin:
             yield inf
 
     def _arrived(self, until: float) -> Steps:
-        """The join precedes the answer. If it is not here, it was lost, or the client has left."""
+        """Wait until the membership is known here, or the owner's digest shows its end."""
         engine, scope, owner = self._engine, self._to.scope, self._owner
         catch_up = CatchUp(self._dispatcher)
         digests = catch_up.steps(until, [scope], owner)

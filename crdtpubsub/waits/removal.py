@@ -45,7 +45,7 @@ class RemovalCall:
         """
         self.count = 0  # the memberships whose removal was sent
         self.is_sharded = dispatcher.engine.sharded_state(scope) is not None
-        self.is_sent = False  # all of it
+        self.is_sent = False  # for all owners
         self.channel = what if isinstance(what, str) else what[0][1]
         self.unanswered: set[NodeId] = set()  # sharded owners whose members may remain
         self._dispatcher, self._engine = dispatcher, dispatcher.engine
@@ -58,9 +58,9 @@ class RemovalCall:
         self._by_owner: dict[NodeId, list[MemberName]] = {}
         for row in self._rows or ():
             self._by_owner.setdefault(row[0], []).append(row)
-        self._done: set[NodeId] = set()  # clients that join there from now on stay
+        self._done: set[NodeId] = set()  # finished owners: clients that join there from now on stay
         self._room = self._engine.config.transfer_births  # for work until the next pause
-        self._channels: list[str] = []  # sharded: those whose member lists it needs
+        self._channels: list[str] = []  # sharded: the channels whose member lists the call needs
         self._pending: dict[NodeId, PendingRemoval] = {}  # the last for each owner
         self._queries: list[tuple[NodeId, Ranges, Query]] = []
 
@@ -111,7 +111,7 @@ class RemovalCall:
             for channel in self._channels:
                 yield from self._pause_before(1)
                 engine.writer(clock()).follow(self._scope, channel)
-        self._dispatcher.seal()  # which dates the earlier messages
+        self._dispatcher.seal()  # gives the earlier messages a time before `since`
         since = clock()
         if awaited := self._awaited(since):
             self._dispatcher.late_routing.end_spreading(self._scope)
@@ -258,7 +258,7 @@ def warn_of_unknown_members(
     for node_id, (
         info,
         _,
-    ) in cluster.holds.hidden_strangers.items():  # hidden before this node met them
+    ) in cluster.holds.hidden_strangers.items():  # hidden before this node admitted them
         if (scope in info.scopes or not info.scopes) and node_id not in cluster.former.left:
             nodes[node_id] = info.name
     dials = [*discovery.missing(), *discovery.silent_processes()]

@@ -1,6 +1,6 @@
 """A waiting operation is a generator, which its caller resumes under the node's lock.
 
-It yields the time at which to resume it at the latest. The caller also resumes it after each
+The generator yields the latest time at which to resume it. The caller also resumes it after each
 timer and link event of the engine, and after each effect that reports progress or a change. To
 cancel the operation, the caller closes the generator, without the lock.
 """

@@ -70,7 +70,7 @@ def cover_first_port(
 
 
 def _is_free(endpoint: str) -> bool:
-    """Try a plain socket, so that the usual failure does not disturb the one that receives."""
+    """Try a plain socket, so that the usual failure does not disturb the listening socket."""
     if (found := address_of(endpoint)) is None:
         return False
     family, address = found

@@ -56,7 +56,7 @@ class Consistency:
         self._core.write(lambda _: self._core.engine.seen_tokens.ask_silent(), lambda: None)
 
     def skip(self, node_ids: Collection[NodeId], waited_s: float) -> None:
-        """Count these peers, and the open dials of the start, as silent, unless they are busy."""
+        """Count these peers, and the pending dials, as silent, unless they are only busy."""
 
         def skip(writer: LocalWriter) -> None:
             writer.join_acks.skip(node_ids, writer.cluster.clock.monotonic - waited_s)

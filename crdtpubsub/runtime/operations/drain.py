@@ -1,4 +1,10 @@
-"""The steps of `Node.drain`: leave the channels, finish accepted work, refuse, and flush."""
+"""The steps of `Node.drain`: leave the channels, finish accepted work, refuse, and flush.
+
+The rule: accepted work can still publish. The node refuses new messages only once that work has
+finished or timed out, and even then it sends replies. `calls/draining.py` runs the steps:
+
+    leave_channels > seal_if_idle, or seal after the timeout > is_flushed > end
+"""
 
 from __future__ import annotations
 
@@ -151,7 +157,7 @@ class Drain:
         core = self._core
 
         def query() -> dict[str, int]:
-            busy = {loop.mailbox.client for loop in self._busy_loops()}  # these have a warning
+            busy = {loop.mailbox.client for loop in self._busy_loops()}  # warned of elsewhere
             mailboxes = filter(None, map(core.clients.mailbox_of, sorted(self._workers - busy)))
             requests = self._replies.unread()
             unread = {x.client: len(x) - requests[x] for x in mailboxes if not x.closed}

@@ -1,4 +1,4 @@
-"""Tells a publisher in a sharded scope whether it knows the queue groups of a channel."""
+"""Checks whether a publisher in a sharded scope knows the queue groups of a channel."""
 
 from __future__ import annotations
 

@@ -46,7 +46,7 @@ class NodeReport:
     linked: bool
     process: ProcessInfo | None
     reply: StatsReply | None = None
-    earlier_release: bool = False  # it cannot be asked
+    earlier_release: bool = False  # such a node cannot be asked
     opinions: Counter[str] = field(default_factory=Counter)  # "suspect", "down" -> observers
 
 
