@@ -82,6 +82,14 @@ def test_loss_without_a_fault_needs_a_full_buffer_and_a_stalled_peer(size_bytes,
     assert broken_rules(builder) == expected
 
 
+@pytest.mark.parametrize(("size_bytes", "expected"), [(OUTBOX_BYTES, set()), (0, {"endless_wait"})])
+def test_wait_may_time_out_only_behind_a_full_buffer(size_bytes, expected):
+    builder = Builder()
+    builder.send("h1", ALL, 30, size_bytes=size_bytes)
+    builder.call("h2", "met", 31, error="TimeoutError")
+    assert broken_rules(builder) == expected
+
+
 def test_loss_after_the_last_gap_is_silent() -> None:
     builder = Builder()
     builder.pause("h2", 30, 60)

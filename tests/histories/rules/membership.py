@@ -9,7 +9,7 @@ from typing import Final
 
 from tests.histories import records
 from tests.histories.history import Call, History, Process, Subscription
-from tests.histories.outages import HARMLESS_PAUSE_S, Outages, near
+from tests.histories.outages import HARMLESS_PAUSE_S, Outages, near, sent_much
 from tests.histories.rules import Violations
 from tests.histories.settings import HOSTS, NEWS, PROPAGATION_S, RECONNECT_S, RPC
 
@@ -111,6 +111,10 @@ def early_met(history: History, outages: Outages) -> Violations:
 def _is_calm(call: Call, history: History, outages: Outages) -> bool:
     start = records.Fault("start", history.run.at, at=history.run.at)
     faults = near(outages.all + outages.endings, call.at, call.ended_at)
+    # Questions and answers wait behind messages. On full cores a full buffer drains for seconds.
+    senders = history.processes.values()
+    if any(sent_much(sender, call.at - RECONNECT_S, call.ended_at) for sender in senders):
+        return False
     return not (faults or near([start, *outages.stalls], call.at, call.ended_at, RECONNECT_S))
 
 
