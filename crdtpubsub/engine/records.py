@@ -80,7 +80,7 @@ class RecordHandler:
                 pass  # it would count as the answer to the request that followed the gap
             case (
                 msg.Deltas()
-                | msg.Summary()
+                | msg.OwnerSummary()
                 | msg.Digest()
                 | msg.Pull()
                 | msg.SegmentHashes()

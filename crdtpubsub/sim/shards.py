@@ -175,9 +175,9 @@ class Shards:
             if other.node in state.interests.unknown or other.node in state.unsynced.peers:
                 self._fail(process, f"sends nothing to {other.index}, whose marks are unknown")
             theirs, known = sharded_state(other), state.interests.peers.get(other.node)
-            if theirs is None or known is None or known.version != theirs.marks.version:
+            if theirs is None or known is None or known.version != theirs.announcer.marks.version:
                 continue
-            if theirs.marks.kinds(channel) & ~DECLARED:
+            if theirs.announcer.marks.kinds(channel) & ~DECLARED:
                 self._fail(process, f"knows the marks of {other.index}, and skips it")
 
     def _check_seen(self, written: _Written) -> None:
@@ -239,11 +239,12 @@ class Shards:
         known = state.interests.peers.get(other.node)
         if known is None or not known.version:
             return "knows no marks"
-        if (known.version, known.count) != (theirs.marks.version, len(theirs.marks)):
-            return f"knows marks {known.version}, there are {theirs.marks.version}"
+        marks = theirs.announcer.marks
+        if (known.version, known.count) != (marks.version, len(marks)):
+            return f"knows marks {known.version}, there are {marks.version}"
         for channel in _CHANNELS:
             marked = other.node in state.interests.owners(mark_of(channel))
-            if marked != bool(theirs.marks.kinds(channel) & MEMBERS):
+            if marked != bool(marks.kinds(channel) & MEMBERS):
                 return f"{channel} is marked: {marked}"
             links = dict(process.engine.route(SHARDED, channel).links)
             if other.node in own.subscribers(channel) and other.node not in links:

@@ -255,10 +255,7 @@ def warn_of_unknown_members(
     unsynced = engine.replication.scopes[scope].unsynced
     discovery, peers = cluster.discovery, [*unsynced.peers, *unsynced.suspended]
     nodes: dict[str, str] = {x: cluster.peers[x].name for x in filter(cluster.may_run, peers)}
-    for node_id, (
-        info,
-        _,
-    ) in cluster.holds.hidden_strangers.items():  # hidden before this node admitted them
+    for node_id, (info, _) in cluster.holds.hidden_strangers.items():
         if (scope in info.scopes or not info.scopes) and node_id not in cluster.former.left:
             nodes[node_id] = info.name
     dials = [*discovery.missing(), *discovery.silent_processes()]

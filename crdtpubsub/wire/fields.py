@@ -342,8 +342,10 @@ def write_delta(delta: Delta) -> tuple[object, ...]:
 
 
 def write_writes(part: Writes) -> tuple[object, ...]:
-    updates = tuple(chain.from_iterable(part.updates))
     owner = bytes.fromhex(part.owner)
+    if not (part.written or part.removed or part.updates):  # the question of each subscriber
+        return owner, part.top, b"", b"", b""
+    updates = tuple(chain.from_iterable(part.updates))
     return owner, part.top, write_u64s(part.written), write_u64s(part.removed), write_u64s(updates)
 
 

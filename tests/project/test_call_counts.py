@@ -1,4 +1,4 @@
-"""Limits on the Python calls of a join and of a message, which do not depend on machine load."""
+"""Limits on the Python calls of three operations, which do not depend on machine load."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import pytest
 
 from benchmarks import calls
 
-CALLS_MAX = {"join": 200, "message": 80}
+CALLS_MAX = {"join": 200, "message": 80, "subscribe": 440}
 
 
 @pytest.mark.slow

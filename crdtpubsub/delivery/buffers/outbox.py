@@ -329,7 +329,9 @@ class Outbox:
         size = messages = publications = 0
         if self._records and self.in_flight_bytes < self.window.bytes:
             limit = min(frame_bytes, self.window.bytes // 2)
-            size, messages, publications = self._fill(records, limit, records_max, now)
+            size, messages, publications, needs_terms = self._fill(records, limit, records_max, now)
+            if needs_terms and (terms := self._terms(self.node_id)) is not None:  # before 0.3
+                records.insert(0, terms)
         if not records:
             return None
         stream, retained = self.stream, self._drawing
@@ -351,8 +353,11 @@ class Outbox:
 
     def _fill(
         self, records: list[bytes], limit_bytes: int, records_max: int, now: float
-    ) -> tuple[int, int, int]:
-        """Move queued records into a frame; return their bytes, messages and publications."""
+    ) -> tuple[int, int, int, bool]:
+        """Move queued records into a frame; count their bytes, messages and publications.
+
+        Also return whether one of them is a confirmed message of `engine/legacy`.
+        """
         size = messages = publications = 0
         retained: list[QueueEntry] = []
         self._drawing = retained
@@ -376,11 +381,13 @@ class Outbox:
                     self.sent.expired += self._remove_first().publications
                     continue
             left = len(record) - self._chunk_offset
-            if size + left > limit_bytes and (size or not self._may_exceed_frame(entry)):
-                if not size:  # the record alone exceeds a frame
+            if size + left > limit_bytes:
+                if size:
+                    break
+                if not self._may_exceed_frame(entry):
                     size = limit_bytes
                     records.append(self._chunk(record, limit_bytes))
-                break
+                    break
             if kind != GOSSIP and age != announced_age:
                 announced_age = self._append_age(age, records)
             records.append(self._last_chunk(record, left) if self._chunk_offset else record)
@@ -395,9 +402,7 @@ class Outbox:
             else:
                 budget.release(record)
             size += left
-        if needs_terms:  # before 0.3
-            self._prepend_terms(records)
-        return size, messages, publications
+        return size, messages, publications, needs_terms
 
     def _may_expire(self, entry: QueueEntry, messages_ahead: int) -> bool:
         """Return False for an entry that was sent: it has numbers, so its receiver drops it."""
@@ -407,10 +412,6 @@ class Outbox:
     def _may_exceed_frame(self, entry: QueueEntry) -> bool:
         is_batch = entry.messages > 1 and len(entry.record) <= self._batch_frame_bytes
         return is_batch and not self._chunk_offset
-
-    def _prepend_terms(self, records: list[bytes]) -> None:
-        if (terms := self._terms(self.stream.node_id)) is not None:
-            records.insert(0, terms)
 
     def _replace_first(self, entries: list[QueueEntry]) -> None:
         record, last_first = self._records[0].record, entries[::-1]

@@ -45,6 +45,7 @@ from crdtpubsub.delivery.buffers.replay import ReplayLog
 from crdtpubsub.delivery.buffers.streams import SendCounters, Stream
 from crdtpubsub.delivery.driver import Waiter
 from crdtpubsub.engine.engine import Engine
+from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.encode import Encoder
 from crdtpubsub.wire.header import pack_ends
@@ -187,6 +188,10 @@ class Queues:
     def reaches(self, node_id: NodeId) -> bool:
         """Return whether a node has an outbox, or messages are held for it."""
         return node_id in self.held or node_id in self.bound
+
+    def refusal(self, node_id: NodeId) -> Outcome:
+        """Return why a message for a node was not accepted."""
+        return Outcome.REFUSED_LAGGING if self.reaches(node_id) else Outcome.REFUSED_NO_LINK
 
     def is_unlinked(self, node_id: NodeId) -> bool:
         """Return whether messages are held for a node because it has no link."""
@@ -414,9 +419,8 @@ class Queues:
         batch.closed = True  # first: see `OpenBatch`
         if batch.entries is None:
             count = len(batch.items)
-            batch.entries = batch.encode(
-                self.encoder, count, batch.since or self.clock()
-            )  # no calls until the items are gone
+            # No calls until the items are gone.
+            batch.entries = batch.encode(self.encoder, count, batch.since or self.clock())
             self.appended += count - batch.counted
             self.streaming |= count >= STREAM_MESSAGES_MIN
             batch.counted = 0

@@ -173,9 +173,8 @@ class Sender(Queues):
         if audience is not None:
             if not batch.logged and self.backpressure.room_at(REPLAY_LOG) is not None:
                 return False
-            batch.logged += (
-                (audience, row),
-            )  # no calls from here on: an interrupt adds all or nothing
+            # No calls from here on: an interrupt adds all or nothing.
+            batch.logged += ((audience, row),)
         self.open = batch
         batch.since = batch.since or now
         batch.room_bytes -= size_bytes

@@ -135,8 +135,7 @@ class Questions:
                 "nothing was sent: wait for answers, or publish less"
             )
         for question in refused:
-            full = self._sender.reaches(question.owner)
-            self.settle(question, Outcome.REFUSED_LAGGING if full else Outcome.REFUSED_NO_LINK)
+            self.settle(question, self._sender.refusal(question.owner))
 
     def on_answer(self, owner: NodeId, number: int, outcome: Outcome, clients: int) -> None:
         if (question := self.open.get((owner, number))) is not None and question.is_final(outcome):

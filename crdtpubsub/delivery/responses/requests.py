@@ -300,9 +300,7 @@ class Requests:
             notify = partial(sender.put_answers, caller, [discard(number, read=True)])
             entry, until = sender.entry(row), max(until, sender.clock() + REPLY_RETRY_MIN_S)
             if not self._admission.put(caller, entry, waits, deadline=until, on_refused=notify):
-                full = sender.reaches(caller)
-                why = Outcome.REFUSED_LAGGING if full else Outcome.REFUSED_NO_LINK
-                self._admission.report_refusal(caller, why)
+                self._admission.report_refusal(caller, sender.refusal(caller))
                 notify()
                 return False
         return True

@@ -91,9 +91,8 @@ class Revocations:
                 record = self._queues.encoder.row(
                     (envelope, b"", NO_HEADERS, self._next_number(), REVOKE)
                 )
-                entry = QueueEntry(
-                    record, MESSAGES, self._queues.clock(), 0, 1, 1
-                )  # a loss is reported
+                # A loss is reported.
+                entry = QueueEntry(record, MESSAGES, self._queues.clock(), 0, 1, 1)
                 self._admission.put_unlimited(owner, entry)
 
     def of_channel(self, scope: str, channel: str) -> list[tuple[NodeId, str, str]]:

@@ -96,8 +96,7 @@ class Jobs:
                 ):
                     batch.healthy.add(owner)
                 if not took:
-                    full = sender.reaches(owner)
-                    outcome = Outcome.REFUSED_LAGGING if full else Outcome.REFUSED_NO_LINK
+                    outcome = sender.refusal(owner)
             if took:
                 if key is None:
                     router.round_robin.took(channel, group, member)

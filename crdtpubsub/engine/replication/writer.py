@@ -235,9 +235,8 @@ class LocalWriter:
         older = state.replacements.rivals(rows, meta)
         self._commits.remove(state, older, now)
         if any(self.cluster.is_visible(owner) for owner, _ in older):
-            self.pushes.flush(
-                state, now
-            )  # the join shows their owners why, and a quick leave would erase it
+            # The join shows their owners why, and a quick leave would erase it.
+            self.pushes.flush(state, now)
 
     def remove_seqs(self, scope: str, owner: NodeId, ranges: Ranges) -> OwnerChange:
         """End observed memberships and declarations of any node. See `Removals`.

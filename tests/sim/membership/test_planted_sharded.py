@@ -72,7 +72,7 @@ def token_seen_before_the_members(patch: pytest.MonkeyPatch) -> None:
 
 
 def declarations_not_marked(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("crdtpubsub.engine.sharding.state.DECLARED", 0)
+    patch.setattr("crdtpubsub.engine.sharding.announcer.DECLARED", 0)
 
 
 PLANTS: Final[tuple[tuple[Plant, str], ...]] = (
