@@ -80,7 +80,7 @@ class RecordHandler:
                 pass  # it would count as the answer to the request that followed the gap
             case (
                 msg.Deltas()
-                | msg.OwnerSummary()
+                | msg.Summary()
                 | msg.Digest()
                 | msg.Pull()
                 | msg.SegmentHashes()

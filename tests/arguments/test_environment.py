@@ -99,26 +99,26 @@ def test_secret_from_a_file(read: Any, tmp_path: Path) -> None:
     path = tmp_path / "key"
     path.write_text(f"# of production\n{ENV_SECRET}\n")
     assert read(SECRET_FILE=f"{path}\n") == ({"secret": (ENV_SECRET,)}, [])
-    assert read(SECRET_FILE=str(path), ENV_SECRET="") == ({"secret": (ENV_SECRET,)}, [])
-    given, (words,) = read(SECRET_FILE=str(path), ENV_SECRET="t" * 32)
+    assert read(SECRET_FILE=str(path), SECRET="") == ({"secret": (ENV_SECRET,)}, [])
+    given, (words,) = read(SECRET_FILE=str(path), SECRET="t" * 32)
     assert given == {"secret": ("t" * 32,)}
     assert words == "CRDTPUBSUB_SECRET_FILE is ignored, since CRDTPUBSUB_SECRET is set"
     with pytest.raises(ConfigError, match=r"^CRDTPUBSUB_SECRET_FILE .*nowhere cannot be read"):
         read(SECRET_FILE=str(tmp_path / "nowhere"))
-    assert read(ENV_SECRET="/" + "s" * 300) == (
+    assert read(SECRET="/" + "s" * 300) == (
         {"secret": ("/" + "s" * 300,)},
         [],
     )  # too long a name
-    given, (words,) = read(ENV_SECRET=str(path))
+    given, (words,) = read(SECRET=str(path))
     assert given == {"secret": (str(path),)}
     assert "to read the file, set CRDTPUBSUB_SECRET_FILE" in words
 
 
 def test_empty_secret_or_seeds_are_reported(read: Any) -> None:
-    assert read(ENV_SECRET="") == ({}, ["CRDTPUBSUB_SECRET is empty: this node uses no secret"])
+    assert read(SECRET="") == ({}, ["CRDTPUBSUB_SECRET is empty: this node uses no secret"])
     assert read(SEEDS=" ") == ({}, ["CRDTPUBSUB_SEEDS contains no endpoint"])
     with pytest.raises(ConfigError, match=r"^CRDTPUBSUB_SECRET is empty"):
-        read(ENV_SECRET="\n")
+        read(SECRET="\n")
 
 
 @pytest.mark.net

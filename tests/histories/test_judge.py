@@ -86,7 +86,7 @@ def test_loss_without_a_fault_needs_a_full_buffer_and_a_stalled_peer(size_bytes,
 def test_wait_may_time_out_only_behind_a_full_buffer(size_bytes, expected):
     builder = Builder()
     builder.send("h1", ALL, 30, size_bytes=size_bytes)
-    builder.call("h2", "met", 31, error="TimeoutError")
+    builder.call("h2", "met", 31, error="TimeoutError", text="the members of h1 have not arrived")
     assert broken_rules(builder) == expected
 
 

@@ -11,7 +11,7 @@ from crdtpubsub.wire import messages as msg
 from tests.sim.worlds.edges import run_edges
 from tests.sim.worlds.moderation import Moderation
 
-NEWER_RECORDS = {"View", "Removal", "Welcome.groups", "view flags", "OwnerSummary.ahead"}
+NEWER_RECORDS = {"View", "Removal", "Welcome.groups", "view flags", "Summary.ahead"}
 
 
 def newer_than_0_3(message):
@@ -25,8 +25,8 @@ def newer_than_0_3(message):
                 "view flags": message.capabilities >= msg.VIEW_INCOMPLETE,
             }
             return {name for name, is_set in parts.items() if is_set}
-        case msg.OwnerSummary() if message.ahead:
-            return {"OwnerSummary.ahead"}
+        case msg.Summary() if message.ahead:
+            return {"Summary.ahead"}
         case msg.Batch():
             newer = {(msg.INVITE, msg.REVOKE), (msg.INVITE, msg.RENEW), (msg.ANSWER, msg.NO_QUEUE)}
             return {"Batch.values" for row in message.rows() if (row[0].kind, row[4]) in newer}

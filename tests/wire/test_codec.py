@@ -72,7 +72,6 @@ from crdtpubsub.wire.messages import (
     NodeInfo,
     NodeInfos,
     Opinion,
-    OwnerSummary,
     Probe,
     ProbeFor,
     Publication,
@@ -89,6 +88,7 @@ from crdtpubsub.wire.messages import (
     Silent,
     StatsReply,
     StatsRequest,
+    Summary,
     Terms,
     View,
     Welcome,
@@ -159,7 +159,7 @@ EXAMPLES: tuple[Message, ...] = (
     View(True, (INFO,)),
     Removal("default", (3, 5, 9, 10)),
     Abandoned((A, B)),
-    OwnerSummary("default", (1, 4, 6, 9), b"\0\0\0\1\xff\0\0\0"),
+    Summary("default", (1, 4, 6, 9), b"\0\0\0\1\xff\0\0\0"),
     StatsRequest(7, True, 5000),
     StatsReply(
         7,
@@ -189,7 +189,7 @@ GOLDEN_FRAMES = {type(m).__name__: Frame(HEADER, (m,)) for m in EXAMPLES} | {
     "a welcome with a process": Frame(HEADER, (Welcome(1, 2, INFO, (), PROCESS),)),
     "a welcome with capabilities": Frame(HEADER, (Welcome(1, 2, INFO, (), PROCESS, 31),)),
     "a welcome with groups": Frame(HEADER, (Welcome(1, 2, INFO, (), PROCESS, 1023, b"mark"),)),
-    "a summary behind its workers": Frame(HEADER, (OwnerSummary("default", (1, 9), b"", (2, 4)),)),
+    "a summary behind its workers": Frame(HEADER, (Summary("default", (1, 9), b"", (2, 4)),)),
     "a batch with one envelope": Frame(HEADER, (Batch((PRICES,), (b"\x01", b"\xc0")),)),
     "a batch with an invitation": Frame(
         HEADER, (Batch((INVITATION,), (b"\x01",), (), (7,), (1,)),)

@@ -112,7 +112,10 @@ def _is_calm(call: Call, history: History, outages: Outages) -> bool:
     start = records.Fault("start", history.run.at, at=history.run.at)
     faults = near(outages.all + outages.endings, call.at, call.ended_at)
     # Questions and answers wait behind messages. On full cores a full buffer drains for seconds.
-    senders = history.processes.values()
+    senders = [
+        call.process,
+        *[x for x in history.processes.values() if x.name in call.returned.text],
+    ]
     if any(sent_much(sender, call.at - RECONNECT_S, call.ended_at) for sender in senders):
         return False
     return not (faults or near([start, *outages.stalls], call.at, call.ended_at, RECONNECT_S))

@@ -34,19 +34,19 @@ async def test_burst_for_a_hidden_process_arrives_in_call_order(hung):
 
 
 @async_test
-async def test_silent_process_with_a_full_buffer_counts_as_hung():
+async def test_silent_process_with_a_full_buffer_counts_as_silent():
     async with staged() as stage:
         peers = Peers(stage.here, 60.0)
         stage.fill()
         with io_thread_busy(stage.there):
-            receipt, hanging = await peers.publish("room", b"it"), peers.hanging()
+            receipt, silent = await peers.publish("room", b"it"), peers.silent()
         assert await stage.arrived() == [b"it"]
-        assert (receipt, hanging) == (None, {stage.there.id})
+        assert (receipt, silent) == (None, {stage.there.id})
 
 
 @pytest.mark.parametrize("kind", ["send", "group", "worker"])
 @async_test
-async def test_only_the_silent_process_counts_as_hung_until_it_answers(kind):
+async def test_only_the_silent_process_counts_as_silent_until_it_answers(kind):
     async with nodes(3) as [here, silent, healthy]:
         peers, ann = Peers(here, 60.0), silent.client()
         await ann.join("room", queue="workers" if kind == "worker" else None)

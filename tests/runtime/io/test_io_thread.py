@@ -182,7 +182,7 @@ def test_timeout_of_a_caller_does_not_wait_for_a_long_backlog(
 ) -> None:
     here, clock = SteppedNode(), [monotonic()]
     core, message = here.runtime.core, Outgoing(DEFAULT_SCOPE, "room", b"")
-    here.finish(here.frame_of(here.large_deltas[0], msg.OwnerSummary(DEFAULT_SCOPE, (1, 401), b"")))
+    here.finish(here.frame_of(here.large_deltas[0], msg.Summary(DEFAULT_SCOPE, (1, 401), b"")))
     monkeypatch.setattr(loop, "monotonic", lambda: clock[0])
     monkeypatch.setattr(core.sender, "clock", lambda: clock[0])
     monkeypatch.setattr(loop, "TURN_S", 0.0)

@@ -11,7 +11,7 @@ from crdtpubsub.engine.membership import discovery
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.sim import Weather, World
 from crdtpubsub.wire.limits import WELCOME_MARKS_MAX
-from crdtpubsub.wire.messages import Deltas, Digest, Kind, OwnerSummary, View
+from crdtpubsub.wire.messages import Deltas, Digest, Kind, Summary, View
 from tests.sim.subscribers import begin, received, subscribe
 from tests.sim.worlds.broker import BrokerWorld
 
@@ -198,7 +198,7 @@ def test_first_job_keeps_its_place_among_messages_that_need_no_worker(channels, 
     assert received(world, 0) == [b"begin", b"job", b"done"]
 
 
-@pytest.mark.parametrize("dropped", [Deltas, OwnerSummary, Digest])
+@pytest.mark.parametrize("dropped", [Deltas, Summary, Digest])
 def test_first_job_arrives_if_a_full_queue_drops_part_of_the_introduction(dropped, monkeypatch):
     world, send = start_beside_workers(1), Cluster.send
     until = world.now + 1.0
