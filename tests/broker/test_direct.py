@@ -238,4 +238,4 @@ def test_child_does_not_keep_the_lent_connection_open(broker, monkeypatch):
         while (request := requests.get(timeout=3 * WAIT_S)).data != "forked":
             request.reply(None)
         parent.kill()
-        wait_until(lambda: engine_of(node._node).cluster.peers[request.sender].absent)
+        wait_until(lambda: engine_of(node._node).cluster.peers[request.sender].off_broker)

@@ -45,7 +45,7 @@ def check_forks(url, patch, monkeypatch):
             assert ids["parent"] == ids["after"] != ids["child"]
             parent.kill()
             # Only the broker can report that, once no process has the connection open.
-            wait_until(lambda: engine_of(node._node).cluster.peers[ids["parent"]].absent)
+            wait_until(lambda: engine_of(node._node).cluster.peers[ids["parent"]].off_broker)
         assert messages.get(timeout=WAIT_S).data == "last"
 
 

@@ -70,7 +70,7 @@ def test_loss_needs_a_long_outage_or_a_full_buffer_and_a_gap(
     [
         (OUTBOX_BYTES, 0.7, set()),
         (OUTBOX_BYTES, 0.3, {"needless_loss"}),
-        (0, 0.7, {"needless_loss"}),
+        (0, 0.7, {"needless_loss", "needless_gap"}),
     ],
 )
 def test_loss_without_a_fault_needs_a_full_buffer_and_a_stalled_peer(size_bytes, delay_s, expected):

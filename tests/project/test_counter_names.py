@@ -28,7 +28,7 @@ LAYERS: Final = (
 
 COMPUTED: Final = {
     # Parameters of the functions whose calls `_sites` reads.
-    "kind", "label", "limit", "path", "what", "*core.wakeups.soon.popleft()",
+    "kind", "label", "limit", "path", "what", "*soon.popleft()",
     # Families that `COUNTED` derives from the same table or type.
     "_COUNTERS[outcome]", "f'frames_malformed_{error.reason}'", "f'internal_errors_{what}'",
     "f'noted_{note.kind}'",

@@ -222,7 +222,7 @@ def foreign_process_is_final(patch: pytest.MonkeyPatch) -> None:
     def transition(self: Cluster, peer: KnownPeer, event: PeerEvent, now: float) -> None:
         plain(self, peer, event, now)
         if event is PeerEvent.REPLACED:
-            self.left[peer.node] = float("inf")
+            self.former.left[peer.node] = float("inf")
 
     patch.setattr(Cluster, "transition", transition)
 
