@@ -14,13 +14,7 @@ import sys
 from typing import Final
 
 from benchmarks.harness.arena import Arena
-from benchmarks.harness.question import (
-    Cases,
-    Numbers,
-    Question,
-    question_parser,
-    run_questions,
-)
+from benchmarks.harness.question import Cases, Numbers, Question, question_parser, run_questions
 
 RUN_S = 1.2
 BURST = 10

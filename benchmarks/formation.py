@@ -16,13 +16,7 @@ from time import monotonic
 from typing import Final
 
 from benchmarks.harness.arena import Arena
-from benchmarks.harness.question import (
-    Cases,
-    Numbers,
-    Question,
-    question_parser,
-    run_questions,
-)
+from benchmarks.harness.question import Cases, Numbers, Question, question_parser, run_questions
 from tests.support.ports import free_port
 
 

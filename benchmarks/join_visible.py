@@ -19,13 +19,7 @@ from typing import Final
 
 from benchmarks.harness.arena import Arena
 from benchmarks.harness.namespace import in_namespace, wire_bytes
-from benchmarks.harness.question import (
-    Cases,
-    Numbers,
-    Question,
-    question_parser,
-    run_questions,
-)
+from benchmarks.harness.question import Cases, Numbers, Question, question_parser, run_questions
 from benchmarks.harness.stats import spread_us
 
 

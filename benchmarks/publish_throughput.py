@@ -21,13 +21,7 @@ from statistics import median
 from typing import Final
 
 from benchmarks.harness.arena import Arena
-from benchmarks.harness.question import (
-    Cases,
-    Numbers,
-    Question,
-    question_parser,
-    run_questions,
-)
+from benchmarks.harness.question import Cases, Numbers, Question, question_parser, run_questions
 from benchmarks.systems.registry import FLOORS
 
 WARM = 2000

@@ -8,12 +8,7 @@ from sys import maxsize
 from crdtpubsub.api.grace import GraceReader
 from crdtpubsub.api.types import Member, Peer, peers_of
 from crdtpubsub.api.watch import Watch, WatchReader
-from crdtpubsub.arguments.validation import (
-    check_interval,
-    check_prefix,
-    check_timeout,
-    check_token,
-)
+from crdtpubsub.arguments.validation import check_interval, check_prefix, check_timeout, check_token
 from crdtpubsub.calls.waits import run_steps
 from crdtpubsub.concurrency.waits import wait_until
 from crdtpubsub.crdt.token import Token

@@ -15,10 +15,7 @@ from crdtpubsub.api.addressing import excluded, in_ms, key_bytes
 from crdtpubsub.api.client import Client
 from crdtpubsub.api.requests import Requester
 from crdtpubsub.api.types import Member
-from crdtpubsub.arguments.validation import (
-    check_seconds,
-    check_token,
-)
+from crdtpubsub.arguments.validation import check_seconds, check_token
 from crdtpubsub.calls.waiting_calls import KEY_WAIT_MAX_S, WaitingCalls
 from crdtpubsub.codec import Codec
 from crdtpubsub.concurrency.waits import yield_gil
@@ -26,10 +23,7 @@ from crdtpubsub.crdt.token import Token
 from crdtpubsub.delivery.buffers.admission import Waits
 from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.delivery.receipt import Receipt
-from crdtpubsub.errors import (
-    CrdtPubSubError,
-    QueueFullError,
-)
+from crdtpubsub.errors import CrdtPubSubError, QueueFullError
 from crdtpubsub.names import check_channel
 from crdtpubsub.runtime.operations.publisher import wait_until_ready
 from crdtpubsub.runtime.runtime import Runtime

@@ -5,18 +5,10 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import Final, Literal, NamedTuple
 
-from crdtpubsub.arguments.validation import (
-    check_flag,
-    check_timeout,
-    check_wait,
-)
+from crdtpubsub.arguments.validation import check_flag, check_timeout, check_wait
 from crdtpubsub.calls.waits import run_steps, wait_for_members
 from crdtpubsub.crdt.delta import HIDDEN, UNLISTED
-from crdtpubsub.errors import (
-    ClosedError,
-    ConfigError,
-    short_repr,
-)
+from crdtpubsub.errors import ClosedError, ConfigError, short_repr
 from crdtpubsub.names import NodeId, check_channel, check_group
 from crdtpubsub.runtime.clients.mailbox import Inbox
 from crdtpubsub.runtime.runtime import Runtime

@@ -47,7 +47,9 @@ class Performer:
                 case ef.Send():
                     self._send(effect)
                 case ef.FramesAcked():
-                    sender.release(effect.endpoint, effect.link, effect.seq, effect.resend_from)
+                    sender.on_acknowledged(
+                        effect.endpoint, effect.link, effect.seq, effect.resend_from
+                    )
                     acknowledged = True
                     driver.on_progress(effect)
                 case ef.Deliver():

@@ -15,12 +15,7 @@ from crdtpubsub.calls.waits import (
     wait_until_replicated,
 )
 from crdtpubsub.crdt.delta import HIDDEN
-from crdtpubsub.internal.access import (
-    inside_client,
-    name_of,
-    runtime_of,
-    sending_of,
-)
+from crdtpubsub.internal.access import inside_client, name_of, runtime_of, sending_of
 from crdtpubsub.names import NodeId, check_channel
 from crdtpubsub.runtime.operations.consistency import SILENT_S
 from crdtpubsub.waits.changes import seen_unless_silent

@@ -30,10 +30,7 @@ from crdtpubsub.errors import (
     UnreachableError,
     short_repr,
 )
-from crdtpubsub.internal.access import (
-    asyncio_version,
-    sending_of,
-)
+from crdtpubsub.internal.access import asyncio_version, sending_of
 from crdtpubsub.names import NodeId, check_channel
 from crdtpubsub.runtime.clients.message import Message
 from crdtpubsub.system import monotonic

@@ -16,11 +16,7 @@ from crdtpubsub.api.types import Address
 from crdtpubsub.calls.waits import run_steps, wait_for_members, wait_for_nodes
 from crdtpubsub.delivery.receipt import Receipt
 from crdtpubsub.errors import ConfigError, DrainError, QueueFullError, short_repr
-from crdtpubsub.internal.access import (
-    name_of,
-    runtime_of,
-    sending_of,
-)
+from crdtpubsub.internal.access import name_of, runtime_of, sending_of
 from crdtpubsub.names import NodeId, check_channel
 from crdtpubsub.runtime.operations.publisher import wait_until_ready
 from crdtpubsub.runtime.operations.requests import Outcome

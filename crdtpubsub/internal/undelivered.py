@@ -6,11 +6,7 @@ from collections.abc import Callable
 
 from crdtpubsub.api.client import Client
 from crdtpubsub.api.scope_base import ScopeBase
-from crdtpubsub.internal.access import (
-    inside_client,
-    name_of,
-    runtime_of,
-)
+from crdtpubsub.internal.access import inside_client, name_of, runtime_of
 from crdtpubsub.names import NodeId
 from crdtpubsub.runtime.clients.mailbox import Mailbox
 from crdtpubsub.runtime.reports.logs import Log

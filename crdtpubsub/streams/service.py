@@ -15,15 +15,7 @@ from itertools import count
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
-from crdtpubsub import (
-    Address,
-    ClosedError,
-    ForkedError,
-    Message,
-    Node,
-    QueueFullError,
-    Snapshot,
-)
+from crdtpubsub import Address, ClosedError, ForkedError, Message, Node, QueueFullError, Snapshot
 from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.concurrency.native import thread
 from crdtpubsub.concurrency.waits import next_signal, wait_until

@@ -10,17 +10,22 @@ If the call is cancelled, what it has sent still takes effect.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
+from typing import Final
 
 from crdtpubsub.crdt.delta import PATTERN
 from crdtpubsub.crdt.intervals import EMPTY, Ranges, from_seqs
 from crdtpubsub.crdt.token import Token, Writes
 from crdtpubsub.delivery.dispatcher import Dispatcher
-from crdtpubsub.delivery.ordering.removals import WAIT_MAX_S, PendingRemoval
+from crdtpubsub.delivery.ordering.removals import ACKNOWLEDGE_MAX_S, PendingRemoval
 from crdtpubsub.engine.replication.queries import Query
 from crdtpubsub.engine.replication.unknown import Need
 from crdtpubsub.names import DECLARATION, NodeId
 from crdtpubsub.waits.steps import CONTINUE, Steps, wait_until
 from crdtpubsub.wire.messages import KNOWS_REMOVAL
+
+LEARN_MAX_S: Final = 10.0
+CONFIRM_MAX_S: Final = ACKNOWLEDGE_MAX_S
+"""When a caller stops waiting, its pending removals go ahead. So it waits as long as they do."""
 
 MemberName = tuple[NodeId, str, str]
 """A membership: its owner, channel and client."""
@@ -39,7 +44,7 @@ class RemovalCall:
     ) -> None:
         """Remove these memberships, or all memberships and declarations of this channel.
 
-        `learn_s` and `confirm_s` limit those phases, and default to `WAIT_MAX_S`. A removal with
+        `learn_s` and `confirm_s` replace the limits of those phases. A removal with
         `confirm_s` never overtakes unacknowledged messages at that limit: it finishes later.
         With `skips_silent`, an owner that is silent for half a second is no longer awaited.
         """
@@ -50,7 +55,7 @@ class RemovalCall:
         self.unanswered: set[NodeId] = set()  # sharded owners whose members may remain
         self._dispatcher, self._engine = dispatcher, dispatcher.engine
         self._scope = scope
-        self._learn_s = WAIT_MAX_S if learn_s is None else learn_s
+        self._learn_s = LEARN_MAX_S if learn_s is None else learn_s
         self._confirm_s = confirm_s
         self._skips_silent = skips_silent
         self._can_wait = True
@@ -201,7 +206,7 @@ class RemovalCall:
     def _confirm(self) -> Steps:
         clock, join_acks = self._dispatcher.clock, self._engine.replication.join_acks
         if self._can_wait:
-            until = clock() + (WAIT_MAX_S if self._confirm_s is None else self._confirm_s)
+            until = clock() + (CONFIRM_MAX_S if self._confirm_s is None else self._confirm_s)
             yield from wait_until(clock, until, self._is_confirmed)
         silent = {owner: query.since for owner, _, query in self._queries if query.lacking()}
         if self._confirm_s is None:

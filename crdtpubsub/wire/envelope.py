@@ -8,12 +8,7 @@ from typing import Final
 import msgpack  # type: ignore[import-untyped,unused-ignore]
 
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import (
-    ANSWER,
-    DISCARD,
-    REPLY,
-    Envelope,
-)
+from crdtpubsub.wire.messages import ANSWER, DISCARD, REPLY, Envelope
 
 NO_HEADERS: Final[dict[str, str]] = {}
 """Shared by all messages without headers, so never modify it."""

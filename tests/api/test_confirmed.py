@@ -6,16 +6,7 @@ import asyncio
 
 import pytest
 
-from crdtpubsub import (
-    Address,
-    ConfigError,
-    Exit,
-    Message,
-    Node,
-    NodeId,
-    Outcome,
-    Receipt,
-)
+from crdtpubsub import Address, ConfigError, Exit, Message, Node, NodeId, Outcome, Receipt
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, nodes, until
 

@@ -4,12 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from crdtpubsub import (
-    ClosedError,
-    ConfigError,
-    Exit,
-    SyncNode,
-)
+from crdtpubsub import ClosedError, ConfigError, Exit, SyncNode
 from tests.api.helpers import only
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, exits, message, nodes

@@ -9,14 +9,7 @@ from functools import partial
 
 import pytest
 
-from crdtpubsub import (
-    ClosedError,
-    ConfigError,
-    Node,
-    NotSeenError,
-    SyncNode,
-    Token,
-)
+from crdtpubsub import ClosedError, ConfigError, Node, NotSeenError, SyncNode, Token
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, message, nodes, until_raises
 

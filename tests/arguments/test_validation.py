@@ -6,14 +6,8 @@ from typing import Any
 
 import pytest
 
-from crdtpubsub import (
-    ConfigError,
-    InvalidNameError,
-)
-from crdtpubsub.names import (
-    _is_name_cached,
-    check_channel,
-)
+from crdtpubsub import ConfigError, InvalidNameError
+from crdtpubsub.names import _is_name_cached, check_channel
 from crdtpubsub.wire.payload import check_headers, read_headers
 
 

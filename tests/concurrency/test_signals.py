@@ -13,11 +13,7 @@ import pytest
 
 from crdtpubsub import Node, WouldBlockError
 from crdtpubsub.concurrency.bell import Bell
-from crdtpubsub.concurrency.signals import (
-    Signal,
-    signals_of_this_loop,
-    wait_for_ring,
-)
+from crdtpubsub.concurrency.signals import Signal, signals_of_this_loop, wait_for_ring
 from tests.support.coroutines import async_test
 from tests.support.interrupts import interrupted
 from tests.support.nodes import WAIT_S, until

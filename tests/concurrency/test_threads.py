@@ -12,16 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from crdtpubsub import (
-    ClosedError,
-    Exit,
-    ForkedError,
-    Message,
-    Node,
-    Snapshot,
-    SyncClient,
-    SyncNode,
-)
+from crdtpubsub import ClosedError, Exit, ForkedError, Message, Node, Snapshot, SyncClient, SyncNode
 from crdtpubsub.concurrency.threads import run
 from tests.api.helpers import data, of, pair
 from tests.support.internals import expecting, mailbox_of, node_of, reader_of

@@ -7,13 +7,7 @@ import pytest
 from crdtpubsub.crdt.intervals import contains, difference
 from crdtpubsub.crdt.memberset import RANGES_MAX, MemberSet
 from tests.crdt.planted import PLANTED, caught_by
-from tests.crdt.strategies import (
-    A,
-    B,
-    canonical,
-    entries,
-    join,
-)
+from tests.crdt.strategies import A, B, canonical, entries, join
 
 
 def test_set_with_too_many_gaps_stays_bounded() -> None:

@@ -11,15 +11,7 @@ from crdtpubsub.crdt.intervals import contains
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.names import DECLARATION
 from tests.crdt.planted import PLANTED, caught_by
-from tests.crdt.strategies import (
-    A,
-    B,
-    canonical,
-    check_indexes,
-    entries,
-    join,
-    sequential_joins,
-)
+from tests.crdt.strategies import A, B, canonical, check_indexes, entries, join, sequential_joins
 from tests.support.interrupts import interrupted as interrupted_at
 
 interrupted = partial(interrupted_at, spared=frozenset({"_rebuild", "check"}))

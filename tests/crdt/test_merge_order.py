@@ -8,18 +8,7 @@ from itertools import permutations
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.names import DECLARATION, NodeId
-from tests.crdt.strategies import (
-    REPLICAS,
-    A,
-    B,
-    C,
-    canonical,
-    entries,
-    join,
-    members,
-    remove,
-    trio,
-)
+from tests.crdt.strategies import REPLICAS, A, B, C, canonical, entries, join, members, remove, trio
 
 
 def _every_order(messages: list[Delta]) -> list[MemberSet]:

@@ -7,13 +7,7 @@ import copy
 import pytest
 
 from crdtpubsub.crdt import admission
-from tests.crdt.strategies import (
-    A,
-    canonical,
-    check_indexes,
-    join,
-    sequential_joins,
-)
+from tests.crdt.strategies import A, canonical, check_indexes, join, sequential_joins
 
 
 def test_sequential_joins_merge_as_if_one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -141,7 +141,7 @@ class Peer:
     def acknowledge(self) -> None:
         ack = self.acks.popleft()
         first = ack.published if isinstance(ack, msg.Resend) else None
-        self.sender.release(self.endpoint, ack.link, ack.seq, first)
+        self.sender.on_acknowledged(self.endpoint, ack.link, ack.seq, first)
 
     def exchange(self) -> None:
         """Pass frames and acknowledgements until none is left."""

@@ -78,7 +78,7 @@ class Pair:
 
     def ack(self) -> None:
         if (taken := self.inbound.ack(PEER)) is not None:
-            self.outbox.release(taken.link, taken.seq, 0.0)
+            self.outbox.on_acknowledged(taken.link, taken.seq, 0.0)
 
     def reset(self) -> None:
         self.links += 1

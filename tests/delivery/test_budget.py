@@ -84,7 +84,7 @@ def test_budget_equals_the_sum_of_the_queues(steps: list[tuple[int, str]]) -> No
             assert box.put(publication(record))
             held[number].append(record)
         elif step == "d" and box.next_frame(1 << 20, 0.0) is not None:
-            box.release(1, box.next_seq(), 0.0)
+            box.on_acknowledged(1, box.next_seq(), 0.0)
             left = box.queued_bytes
             while held[number] and sum(map(len, held[number][1:])) >= left:
                 held[number].pop(0)

@@ -10,11 +10,7 @@ from hypothesis import strategies as st
 
 from crdtpubsub.delivery.buffers.batch import BATCH_BYTES_MAX
 from crdtpubsub.delivery.buffers.entry import LEGACY, MESSAGES, QueueEntry, publications_in
-from crdtpubsub.delivery.buffers.outbox import (
-    URGENT_BYTES_MAX,
-    URGENT_MAX,
-    Outbox,
-)
+from crdtpubsub.delivery.buffers.outbox import URGENT_BYTES_MAX, URGENT_MAX, Outbox
 from crdtpubsub.delivery.buffers.window import WINDOW_MIN_BYTES
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.encode import chunk
@@ -45,7 +41,7 @@ class SimulatedLink:
         records: list[bytes] = []
         while self.now < until:
             while self.acks and self.acks[0][0] <= self.now:
-                self.box.release(1, self.acks.pop(0)[1], self.now)
+                self.box.on_acknowledged(1, self.acks.pop(0)[1], self.now)
             drawn = self.box.next_frame(64 * 1024, self.now)
             if drawn is None:
                 if not self.acks:
@@ -116,7 +112,7 @@ def test_long_messages_stay_in_order_and_probes_pass_between(
             box.put_urgent(b"urgent")
         drawn = box.next_frame(200, 0.0)
         assert drawn is not None
-        box.release(1, box.next_seq(), 0.0)
+        box.on_acknowledged(1, box.next_seq(), 0.0)
         records = drawn[1]
         assert sum(len(record) for record in records) < 200 + 30
         if b"urgent" in records:
@@ -199,7 +195,7 @@ def test_batch_is_sent_whole_when_the_window_is_large() -> None:
         31,
         31,
     )
-    box.release(1, 1, 0.0)
+    box.on_acknowledged(1, 1, 0.0)
     assert (box.sent.acknowledged, box.has_messages) == (31, False)
 
 

@@ -184,7 +184,7 @@ class Victim:
             said = self.echo.decode(frame(header_bytes(header), records))
             assert len(said.messages) == len(records)
             self.counters["frames said"] += 1
-        outbox.release(outbox.link, outbox.seq, self.now)
+        outbox.on_acknowledged(outbox.link, outbox.seq, self.now)
 
     def receive(self, data: bytes) -> bool:
         """Receive a frame; return whether the decoder accepted it."""

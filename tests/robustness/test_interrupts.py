@@ -21,14 +21,7 @@ from crdtpubsub.concurrency.threads import _ThreadEvent, run
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.runtime.clients.member_cache import MemberCaches
 from crdtpubsub.waits.removal import RemovalCall
-from tests.robustness.interrupting import (
-    PLACES_MIN,
-    SPARED,
-    breaks,
-    check,
-    everywhere,
-    free,
-)
+from tests.robustness.interrupting import PLACES_MIN, SPARED, breaks, check, everywhere, free
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of, engine_of, mailbox_of
 from tests.support.interrupts import interrupted

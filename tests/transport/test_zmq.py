@@ -17,13 +17,7 @@ from typing import Final
 import pytest
 import zmq
 
-from crdtpubsub.errors import (
-    BindError,
-    ClosedError,
-    ConfigError,
-    ForkedError,
-    PayloadTooLargeError,
-)
+from crdtpubsub.errors import BindError, ClosedError, ConfigError, ForkedError, PayloadTooLargeError
 from crdtpubsub.transport import (
     FRAME_BYTES_MAX,
     Connected,
@@ -42,16 +36,7 @@ from tests.cluster.cluster import assert_fast
 from tests.conftest import scaled
 from tests.support.nodes import WAIT_S, wait_until
 from tests.support.ports import free_port
-from tests.transport.helpers import (
-    ANY,
-    STRANGE,
-    Make,
-    fill,
-    port_of,
-    pump,
-    quiet,
-    until,
-)
+from tests.transport.helpers import ANY, STRANGE, Make, fill, port_of, pump, quiet, until
 
 pytestmark = pytest.mark.net
 

@@ -12,10 +12,7 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
-from crdtpubsub.delivery.buffers.entry import (
-    QueueEntry,
-    Unrouted,
-)
+from crdtpubsub.delivery.buffers.entry import QueueEntry, Unrouted
 from crdtpubsub.delivery.buffers.queues import Queues, Turn
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.names import NodeId
@@ -45,7 +42,7 @@ class Backpressure:
         if (link := queues.link_of(node_id)) is None:
             return False
         below_mark = link.room_bytes() >= 0
-        if link.stalled and not link.outbox.stream.flags and not below_mark:
+        if link.stalled and not link.outbox.stream.resumes and not below_mark:
             return False
         # Backpressure comes before refusal. A long record can exceed the queue's share of the
         # budget at once, and other queues can shrink that share, before a publisher has waited.
@@ -134,7 +131,7 @@ class Backpressure:
             silent_at = queues.clock() - self._config.publish_stall_s
             for other in queues.links.values():
                 outbox = other.outbox
-                busy_at = outbox.busy_since if outbox.stream.flags else inf
+                busy_at = outbox.busy_since if outbox.stream.resumes else inf
                 if max(busy_at, other.progress_at) <= silent_at and not other.stalled:
                     other.stall(queues.spare)
             queues.trim()

@@ -32,7 +32,7 @@ class LinkSender:
     def stall(self, spare: Budget) -> None:
         """Stop making publishers wait, and take only the memory that the other links leave."""
         self.stalled = True
-        if self.outbox.stream.flags:
+        if self.outbox.stream.resumes:
             self.outbox.charge_to(spare)
 
     def room_bytes(self, *, refusing: bool = False) -> float:
@@ -42,7 +42,7 @@ class LinkSender:
         """
         outbox, config = self.outbox, self._config
         room_bytes = outbox.mark_bytes(config.outbox_high_water_bytes) - outbox.queued_bytes
-        if not self.stalled or room_bytes >= 0 or not outbox.stream.flags:
+        if not self.stalled or room_bytes >= 0 or not outbox.stream.resumes:
             return room_bytes
         if self._clock() - self.progress_at < config.publish_stall_s:
             return outbox.bytes_max // 2 - outbox.queued_bytes

@@ -428,7 +428,7 @@ class Outbox:
         The gaps leave in two frames, and the receiver's last count cannot equal both counts.
         """
         if (
-            self.stream.flags
+            self.stream.resumes
             and self.stream.gaps - self.stream.gaps_acknowledged >= 256 // GAP_STEP - 1
         ):
             self.extend((GAP_ENTRY, GAP_ENTRY))
@@ -486,7 +486,9 @@ class Outbox:
         self.seq = seq + 1
         return seq
 
-    def release(self, link: int, seq: int, now: float, resend_from: int | None = None) -> None:
+    def on_acknowledged(
+        self, link: int, seq: int, now: float, resend_from: int | None = None
+    ) -> None:
         """Handle the peer's acknowledgement of the frames of `link` up to `seq`.
 
         With `resend_from`, the peer has discarded the publications from that number on.
@@ -518,7 +520,7 @@ class Outbox:
     def _resend(self, first: int) -> None:
         """Queue the publications in flight again, except those before number `first`."""
         stream, queue = self.stream, self._records
-        if not stream.flags or not stream.in_flight:
+        if not stream.resumes or not stream.in_flight:
             return
         self._rewind()
         self._resends += 1

@@ -24,19 +24,9 @@ from math import inf
 from typing import Final
 
 from crdtpubsub.crdt.delta import Delta
-from crdtpubsub.delivery.buffers.batch import (
-    OpenBatch,
-    entries_of,
-    entry_of,
-)
+from crdtpubsub.delivery.buffers.batch import OpenBatch, entries_of, entry_of
 from crdtpubsub.delivery.buffers.budget import Budget, SpareBudget
-from crdtpubsub.delivery.buffers.entry import (
-    LEGACY,
-    QueueEntry,
-    RemovalEntry,
-    Unrouted,
-    stand_in,
-)
+from crdtpubsub.delivery.buffers.entry import LEGACY, QueueEntry, RemovalEntry, Unrouted, stand_in
 from crdtpubsub.delivery.buffers.held import Held
 from crdtpubsub.delivery.buffers.link import LinkSender
 from crdtpubsub.delivery.buffers.old_wire import OldWire
@@ -205,7 +195,7 @@ class Queues:
             self.bound.pop(node_id, None)
             if node_id in self.held:
                 self.held[node_id].linked = False
-            if outbox.stream.flags:
+            if outbox.stream.resumes:
                 entries = outbox.suspend()
                 held = self._held_for(node_id)
                 held.extend([*entries, *held.stream.take_removals(), *held.take()])
@@ -224,7 +214,7 @@ class Queues:
         return held
 
     def hold(self, node_id: NodeId, replay_since: float = inf) -> None:
-        """See `effects.Hold`."""
+        """Take a node's messages from its link, and add those that the replay log has for it."""
         self.seal()
         if (link := self.link_of(node_id)) is not None:
             self._unbind(link)
@@ -245,7 +235,7 @@ class Queues:
         if (link := self.link_of(node_id)) is None:
             return
         outbox, held = link.outbox, self.held.get(node_id)
-        if held is not None and held.linked and outbox.stream.gap_due and outbox.stream.flags:
+        if held is not None and held.linked and outbox.stream.gap_due and outbox.stream.resumes:
             outbox.add(GAP_ENTRY)
         if outbox.stream.removals:
             outbox.extend(outbox.stream.take_removals())
@@ -298,7 +288,7 @@ class Queues:
             held.add(GAP_ENTRY)
         elif (link := self.link_of(node_id)) is None:
             self.sent.stream(node_id).gap_due = True
-        elif link.outbox.stream.flags:
+        elif link.outbox.stream.resumes:
             link.outbox.add(GAP_ENTRY)
             self.to_drain.add(link.endpoint)
 
@@ -354,11 +344,13 @@ class Queues:
                 link.outbox.add(ACK_REQUEST_ENTRY)
                 self.to_drain.add(endpoint)
 
-    def release(self, endpoint: str, number: int, seq: int, resend_from: int | None = None) -> None:
+    def on_acknowledged(
+        self, endpoint: str, number: int, seq: int, resend_from: int | None = None
+    ) -> None:
         """Handle the peer's acknowledgement, which may open the send window."""
         if (link := self.links.get(endpoint)) is not None:
             link.progress_at = now = self.clock()
-            link.outbox.release(number, seq, now, resend_from)
+            link.outbox.on_acknowledged(number, seq, now, resend_from)
             if link.stalled and link.outbox.queued_bytes <= self.config.outbox_high_water_bytes:
                 link.stalled = False
                 link.outbox.charge_to(self.budget)

@@ -43,12 +43,17 @@ class Stream:
     """The removals that remain after the messages around them were dropped. They are sent first on
     the next link. Each keeps its number, or takes that of a dropped message behind it."""
 
+    @property
+    def resumes(self) -> bool:
+        """Whether the node accepts resent messages. A node of release 0.1 does not."""
+        return bool(self.flags)
+
     def set_resumes(self, resumes: bool) -> None:
         self.flags = RESUMES + GAP_STEP * self.gaps % 256 if resumes else 0
 
     def flag_gap(self) -> None:
         self.gaps, self.gap_due = self.gaps + 1, False
-        self.set_resumes(bool(self.flags))
+        self.set_resumes(self.resumes)
 
     def take_removals(self) -> list[QueueEntry]:
         removals, self.removals = self.removals, []
@@ -81,7 +86,7 @@ class SendCounters:
 
     def __init__(self, report: Callable[[Report], object]) -> None:
         self.report = report
-        self.backlogs: list[LossObserver] = []
+        self.backlogs: list[LossObserver] = []  # of the callers that wait for acknowledgements
         self.dropped_gossip = self.dropped_publications = self.dropped_urgent = 0
         self.publications = 0  # sent at least once
         self.resent = 0
@@ -144,7 +149,7 @@ class SendCounters:
         for entry in entries:
             (unknown if position < stream.sent_max else unsent).append(entry)
             position += entry.messages
-        if stream.flags:  # an earlier release counts only what was sent
+        if stream.resumes:  # an earlier release counts only what was sent
             stream.published, stream.sent_max = position, max(stream.sent_max, position)
         elif position > stream.published:
             stream.gap_due = True

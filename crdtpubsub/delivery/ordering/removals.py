@@ -32,8 +32,8 @@ from crdtpubsub.engine.replication.scopes import ScopeState
 from crdtpubsub.names import DECLARATION, NodeId
 from crdtpubsub.wire.messages import KNOWS_REMOVAL, Deltas, Removal
 
-WAIT_MAX_S: Final = 10.0
-"""The limit of each wait of a removal: for a member list, and for an owner."""
+ACKNOWLEDGE_MAX_S: Final = 10.0
+"""How long a removal waits for its owner to acknowledge the earlier messages."""
 
 
 class PendingRemoval:
@@ -42,7 +42,7 @@ class PendingRemoval:
     def __init__(self, state: ScopeState, delta: Delta, since: float) -> None:
         """`delta` has the memberships that the removal ends."""
         self.state, self.delta, self.since = state, delta, since
-        self.deadline = since + WAIT_MAX_S
+        self.deadline = since + ACKNOWLEDGE_MAX_S
         self.is_committed = False  # it is in the member set
 
 

@@ -8,20 +8,9 @@ from __future__ import annotations
 
 from crdtpubsub.engine.membership import departures, unverified
 from crdtpubsub.engine.membership.cluster import Cluster
-from crdtpubsub.engine.membership.peers import (
-    Admitted,
-    KnownPeer,
-    PeerEvent,
-    PeerState,
-    PeerView,
-)
+from crdtpubsub.engine.membership.peers import Admitted, KnownPeer, PeerEvent, PeerState, PeerView
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import (
-    KNOWS_VIEW,
-    VIEW_INCOMPLETE,
-    NodeInfo,
-    Welcome,
-)
+from crdtpubsub.wire.messages import KNOWS_VIEW, VIEW_INCOMPLETE, NodeInfo, Welcome
 
 INCARNATION_JUMP_MAX = 2**20
 """The largest plausible jump of an incarnation: one increment a second for 12 days."""

@@ -1,27 +1,17 @@
 """Forgets the nodes that have said goodbye, or have been down for long.
 
-The rule: a goodbye is final, and silence is not. Frames of a node in `Cluster.left` are ignored,
-but a node in `Cluster.forgotten` is restored by its next frame.
+The rule: a goodbye is final, and silence is not. Frames of a node in `former.left` are ignored,
+but a node in `former.forgotten` is restored by its next frame.
 """
 
 from __future__ import annotations
 
-from crdtpubsub.engine.effects import (
-    Cause,
-)
+from crdtpubsub.engine.effects import Cause
 from crdtpubsub.engine.membership.cluster import Cluster
-from crdtpubsub.engine.membership.peers import (
-    KnownPeer,
-    PeerEvent,
-    PeerState,
-)
+from crdtpubsub.engine.membership.peers import KnownPeer, PeerEvent, PeerState
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.limits import RELAYS_MAX
-from crdtpubsub.wire.messages import (
-    KNOWS_RESUME,
-    Abandoned,
-    Departed,
-)
+from crdtpubsub.wire.messages import KNOWS_RESUME, Abandoned, Departed
 
 LEFT_MAX = 4096
 FORGOTTEN_MAX = 256
@@ -64,14 +54,12 @@ def abandon(cluster: Cluster, node_ids: list[NodeId]) -> None:
 
 def forget_expired(cluster: Cluster, now: float) -> None:
     """Drop old goodbyes, and purge the peers that have been down for long."""
-    for node_id in [node_id for node_id, until in cluster.former.left.items() if now >= until]:
-        del cluster.former.left[node_id]
-    kept_s = cluster.config.forget_after_s
-    for node_id in [
-        node_id for node_id, at in cluster.former.departed.items() if now - at >= kept_s
-    ]:
-        del cluster.former.departed[node_id]
-    cluster.inbound.forget_strangers(cluster.peers.keys() | cluster.former.forgotten.keys())
+    former, kept_s = cluster.former, cluster.config.forget_after_s
+    for node_id in [node_id for node_id, until in former.left.items() if now >= until]:
+        del former.left[node_id]
+    for node_id in [node_id for node_id, at in former.departed.items() if now - at >= kept_s]:
+        del former.departed[node_id]
+    cluster.inbound.forget_strangers(cluster.peers.keys() | former.forgotten.keys())
     cluster.holds.expire(now)
     for peer in [p for p in cluster.peers.values() if p.state is PeerState.DOWN]:
         after_s = (
@@ -84,7 +72,7 @@ def forget_expired(cluster: Cluster, now: float) -> None:
 def purge(cluster: Cluster, peer: KnownPeer, *, remember: bool) -> None:
     """Forget a peer on this node. With `remember`, allow for its return.
 
-    The address book then keeps its endpoint. If the peer was only silent, `Cluster.forgotten` also
+    The address book then keeps its endpoint. If the peer was only silent, `former.forgotten` also
     keeps its node info.
     """
     cluster.counters["purged"] += 1

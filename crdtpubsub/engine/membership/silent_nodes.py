@@ -8,13 +8,9 @@ from __future__ import annotations
 from crdtpubsub.engine.membership.allowance import STATS_COST
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.holds import SILENT_NAMED_MAX
-from crdtpubsub.engine.membership.peers import (
-    is_same_host,
-)
+from crdtpubsub.engine.membership.peers import is_same_host
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import (
-    Silent,
-)
+from crdtpubsub.wire.messages import Silent
 
 
 def send_silent(cluster: Cluster, to: NodeId) -> None:

@@ -11,9 +11,7 @@ from typing import Final
 
 from crdtpubsub.engine.membership.clock import LocalClock
 from crdtpubsub.engine.membership.peers import KnownPeer
-from crdtpubsub.wire.messages import (
-    ProcessInfo,
-)
+from crdtpubsub.wire.messages import ProcessInfo
 
 SKEW_S: Final = 2.0
 """The tolerance when the start times of two hosts are compared."""

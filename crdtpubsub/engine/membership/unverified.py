@@ -9,14 +9,9 @@ from __future__ import annotations
 from math import inf
 
 from crdtpubsub.engine.membership.cluster import Cluster
-from crdtpubsub.engine.membership.peers import (
-    PeerState,
-    UnverifiedPeer,
-)
+from crdtpubsub.engine.membership.peers import PeerState, UnverifiedPeer
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import (
-    NodeInfo,
-)
+from crdtpubsub.wire.messages import NodeInfo
 
 DIALS_MAX = 32
 """Concurrent dials of unverified peers, divided by the clock's slowdown. Without a limit, the

@@ -12,23 +12,14 @@ from typing import Final
 
 from crdtpubsub.crdt.delta import PATTERN
 from crdtpubsub.crdt.intervals import EMPTY, Ranges, from_seqs, union
-from crdtpubsub.crdt.marks import (
-    DECLARED,
-    GROUPS,
-    MEMBERS,
-    OwnMarks,
-    marks_scope,
-)
+from crdtpubsub.crdt.marks import DECLARED, GROUPS, MEMBERS, OwnMarks, marks_scope
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.peers import KnownPeer
 from crdtpubsub.engine.replication.scopes import ScopeState
 from crdtpubsub.engine.sharding.follows import Followers
 from crdtpubsub.engine.sharding.router import ShardedRouter
 from crdtpubsub.names import DECLARATION, NodeId
-from crdtpubsub.wire.messages import (
-    KNOWS_RESUME,
-    Marks,
-)
+from crdtpubsub.wire.messages import KNOWS_RESUME, Marks
 
 FRAMES_PER_S: Final = 2000
 """The maximum rate of outgoing frames with changed marks."""

@@ -12,20 +12,14 @@ from typing import Final
 
 from crdtpubsub.crdt.admission import SEQS_END
 from crdtpubsub.crdt.intervals import EMPTY, Ranges
-from crdtpubsub.crdt.marks import (
-    marks_scope,
-)
+from crdtpubsub.crdt.marks import marks_scope
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.replication.scopes import ScopeState
 from crdtpubsub.engine.sharding.announcer import Announcer
 from crdtpubsub.engine.sharding.follows import Follows
 from crdtpubsub.engine.sharding.interests import Interests, PeerMarks
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import (
-    Digest,
-    DigestEntry,
-    Pull,
-)
+from crdtpubsub.wire.messages import Digest, DigestEntry, Pull
 
 ANSWER_S: Final = 0.5
 """The minimum interval between two requests for the marks of one peer."""

@@ -9,20 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from crdtpubsub.crdt.followed import ShardedMembers
-from crdtpubsub.crdt.marks import (
-    marks_of,
-    marks_scope,
-)
+from crdtpubsub.crdt.marks import marks_of, marks_scope
 from crdtpubsub.engine.effects import Answered, Cause, Changed, Learned
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.replication.scopes import ScopeState
 from crdtpubsub.engine.sharding.follows import Follows
 from crdtpubsub.engine.sharding.router import ShardedRouter
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import (
-    Follow,
-    Members,
-)
+from crdtpubsub.wire.messages import Follow, Members
 
 
 class MemberLists:

@@ -13,15 +13,7 @@ from typing import Final
 
 import pytest
 
-from tests.cluster.cluster import (
-    NO_SUSPICION,
-    ROOT,
-    WAIT_S,
-    Cluster,
-    assert_fast,
-    cpu_s,
-    equals,
-)
+from tests.cluster.cluster import NO_SUSPICION, ROOT, WAIT_S, Cluster, assert_fast, cpu_s, equals
 from tests.cluster.scripts import ended, script, without_interrupt
 from tests.support.coroutines import async_test
 

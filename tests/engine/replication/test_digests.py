@@ -18,13 +18,7 @@ from crdtpubsub.engine.replication.antientropy import (
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.waits.digests import Convergence
 from crdtpubsub.wire import messages as msg
-from tests.engine.helpers import (
-    ME,
-    PEER,
-    engine,
-    frame_from,
-    linked,
-)
+from tests.engine.helpers import ME, PEER, engine, frame_from, linked
 
 
 def test_hashes_over_all_possible_numbers_cost_nothing() -> None:

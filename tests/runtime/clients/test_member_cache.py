@@ -10,13 +10,7 @@ from typing import Any
 
 import pytest
 
-from crdtpubsub import (
-    Client,
-    ClosedError,
-    Member,
-    Node,
-    NodeId,
-)
+from crdtpubsub import Client, ClosedError, Member, Node, NodeId
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.runtime.clients import member_cache as member_caches
 from crdtpubsub.runtime.operations import views

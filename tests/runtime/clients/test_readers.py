@@ -11,15 +11,7 @@ from typing import Any
 
 import pytest
 
-from crdtpubsub import (
-    ClosedError,
-    Exit,
-    Message,
-    Node,
-    Subscription,
-    SyncNode,
-    SyncSubscription,
-)
+from crdtpubsub import ClosedError, Exit, Message, Node, Subscription, SyncNode, SyncSubscription
 from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.runtime.clients.message import Run
 from tests.api.helpers import SENDER, data_of

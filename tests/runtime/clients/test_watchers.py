@@ -7,12 +7,7 @@ import gc
 
 import pytest
 
-from crdtpubsub import (
-    Change,
-    ConfigError,
-    SlowWatcher,
-    Snapshot,
-)
+from crdtpubsub import Change, ConfigError, SlowWatcher, Snapshot
 from crdtpubsub.runtime.clients.watchers import CHANGES_MAX
 from tests.api.watching import change, ids, read
 from tests.support.coroutines import async_test

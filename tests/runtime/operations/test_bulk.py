@@ -8,11 +8,7 @@ from typing import Any
 
 import pytest
 
-from crdtpubsub import (
-    ClosedError,
-    Exit,
-    Node,
-)
+from crdtpubsub import ClosedError, Exit, Node
 from tests.api.helpers import BITE, MANY, SMALL
 from tests.robustness.interrupting import check
 from tests.support.cancelling import Outcome, cancelled_everywhere

@@ -7,12 +7,7 @@ import asyncio
 import pytest
 from hypothesis import given
 
-from crdtpubsub import (
-    ConfigError,
-    Message,
-    NotSeenError,
-    Token,
-)
+from crdtpubsub import ConfigError, Message, NotSeenError, Token
 from crdtpubsub.crdt.token import TOKEN_NUMBERS_MAX, Writes, numbers
 from crdtpubsub.engine.membership.peers import PeerEvent
 from crdtpubsub.names import DEFAULT_SCOPE

@@ -9,22 +9,11 @@ from typing import Any
 
 import pytest
 
-from crdtpubsub import (
-    ClosedError,
-    DrainError,
-    Message,
-    Node,
-    UnreachableError,
-)
+from crdtpubsub import ClosedError, DrainError, Message, Node, UnreachableError
 from crdtpubsub.runtime.operations.flush import FinalFlush
 from tests.support.cancelling import Outcome, cancelled_everywhere
 from tests.support.coroutines import async_test
-from tests.support.internals import (
-    core_of,
-    open_questions,
-    runtime_of,
-    stalled,
-)
+from tests.support.internals import core_of, open_questions, runtime_of, stalled
 from tests.support.nodes import PATIENT, WAIT_S, Resources, message, nodes, until
 
 pytestmark = pytest.mark.net

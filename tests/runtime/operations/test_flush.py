@@ -8,11 +8,7 @@ from crdtpubsub import Config, Node
 from crdtpubsub.delivery.buffers import sender
 from crdtpubsub.engine.messaging import accounting
 from tests.support.coroutines import async_test
-from tests.support.internals import (
-    open_questions,
-    runtime_of,
-    stalled,
-)
+from tests.support.internals import open_questions, runtime_of, stalled
 from tests.support.nodes import WAIT_S, joined, nodes, until
 
 

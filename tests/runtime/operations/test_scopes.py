@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from crdtpubsub import (
-    ClosedError,
-)
+from crdtpubsub import ClosedError
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of, expecting
 from tests.support.nodes import WAIT_S, nodes, until

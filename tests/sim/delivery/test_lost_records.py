@@ -17,12 +17,7 @@ from crdtpubsub.sim.process import CLUSTER, SimulatedLink
 from crdtpubsub.wire.decode import Decoder
 from crdtpubsub.wire.encode import Encoder, frame
 from crdtpubsub.wire.messages import Deltas, Header, Hello, Message, NodeInfo, NodeInfos
-from tests.sim.helpers import (
-    changes,
-    first_seeds,
-    inject,
-    sent_messages,
-)
+from tests.sim.helpers import changes, first_seeds, inject, sent_messages
 from tests.support.frames import header_bytes
 
 

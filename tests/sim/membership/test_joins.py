@@ -3,13 +3,7 @@
 from __future__ import annotations
 
 from crdtpubsub.sim import World
-from tests.sim.helpers import (
-    Changes,
-    changes,
-    channels,
-    local_members,
-    member_changes,
-)
+from tests.sim.helpers import Changes, changes, channels, local_members, member_changes
 
 
 # P01 of Erlang's pg

@@ -9,12 +9,7 @@ import pytest
 from crdtpubsub.config import Config
 from crdtpubsub.sim import World
 from crdtpubsub.wire.messages import Deltas
-from tests.sim.helpers import (
-    channels,
-    member_changes,
-    metadata,
-    sent_messages,
-)
+from tests.sim.helpers import channels, member_changes, metadata, sent_messages
 
 
 # P04 of Erlang's pg

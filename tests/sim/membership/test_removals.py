@@ -157,7 +157,7 @@ def test_job_goes_to_another_worker_while_a_removal_waits():
 
 
 def test_removal_goes_ahead_after_its_limit_with_a_warning(monkeypatch):
-    monkeypatch.setattr(removals, "WAIT_MAX_S", 1.0)
+    monkeypatch.setattr(removals, "ACKNOWLEDGE_MAX_S", 1.0)
     world = room()
     world.pause(OWNER)
     world.publish(REMOVER, "room", b"before")

@@ -5,10 +5,7 @@ from __future__ import annotations
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.sim import World
 from crdtpubsub.wire.messages import Deltas
-from tests.sim.helpers import (
-    channels,
-    inject,
-)
+from tests.sim.helpers import channels, inject
 
 
 # P02 of Erlang's pg

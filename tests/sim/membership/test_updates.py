@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 from crdtpubsub.sim import World
-from tests.sim.helpers import (
-    member_changes,
-    metadata,
-)
+from tests.sim.helpers import member_changes, metadata
 
 
 # T11 of Phoenix.Tracker

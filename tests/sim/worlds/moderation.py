@@ -10,7 +10,6 @@ from random import Random
 from typing import Final, NamedTuple
 
 from crdtpubsub.crdt.token import Token
-from crdtpubsub.delivery.ordering.removals import WAIT_MAX_S
 from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.delivery.responses.requests import PendingRequest
 from crdtpubsub.errors import NotSeenError
@@ -20,6 +19,7 @@ from crdtpubsub.waits.changes import ahead_of_messages, seen_here
 from crdtpubsub.waits.removal import RemovalCall
 from tests.sim.worlds.programs import MAIN, Program, Programs
 
+TOKEN_WAIT_S: Final = 10.0
 _ROOMS: Final = 8
 _USERS: Final = "users"
 _LARGE_TOKEN: Final = 300
@@ -176,7 +176,7 @@ class Moderation(Programs):
 
     def _publish_after(self, process: Process, token: Token, payload: bytes) -> Program:
         try:
-            yield from self._await(process, seen_here(process.dispatcher, token, WAIT_MAX_S))
+            yield from self._await(process, seen_here(process.dispatcher, token, TOKEN_WAIT_S))
         except NotSeenError:
             return
         fits = process.engine.seen_tokens.fits_into_message(token, MAIN)
