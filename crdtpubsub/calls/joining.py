@@ -7,7 +7,7 @@ from typing import Final, Literal, NamedTuple
 
 from crdtpubsub.arguments.validation import check_flag, check_timeout, check_wait
 from crdtpubsub.calls.waits import run_steps, wait_for_members
-from crdtpubsub.crdt.delta import HIDDEN, UNLISTED
+from crdtpubsub.crdt.delta import INVISIBLE, UNLISTED
 from crdtpubsub.errors import ClosedError, ConfigError, short_repr
 from crdtpubsub.names import NodeId, check_channel, check_group
 from crdtpubsub.runtime.clients.mailbox import Inbox
@@ -19,7 +19,7 @@ from crdtpubsub.wire.payload import pack, unpack
 class JoinOptions(NamedTuple):
     """The checked arguments of `join`."""
 
-    meta: bytes | None = None  # packed, or `HIDDEN`
+    meta: bytes | None = None  # packed, or `INVISIBLE`
     group: str = ""
     wait: Literal["all"] | int | None = None
     timeout: float | None = None
@@ -91,13 +91,13 @@ class Joining:
     # ---------------------------------------------------------------- metadata
 
     def membership_meta(self, meta: object, *, visible: bool) -> bytes | None:
-        """Return the metadata to replicate: packed `meta`, None, or the `HIDDEN` marker."""
+        """Return the metadata to replicate: packed `meta`, None, or the `INVISIBLE` marker."""
         if visible is True:
             return None if meta is None else self.pack_meta(meta)
         check_flag("visible", visible)
         if meta is not None:
             raise ConfigError("meta cannot be combined with visible=False, which hides the member")
-        return HIDDEN
+        return INVISIBLE
 
     def pack_meta(self, meta: object) -> bytes:
         """Pack metadata with the node's codec, within `Config.meta_bytes_max`."""

@@ -281,11 +281,7 @@ async def _wait_for_peers(node: Node, addresses: Collection[str], within_s: floa
 
 def _answers(node: Node) -> _Answers:
     """Return the nodes by the endpoints that they advertise, and by the seeds that led to them."""
-    core = runtime_of(node).core
-    cluster = core.engine.cluster
-    with core.lock:
-        peers = {peer.endpoint: peer.node for peer in cluster.peers.values()}
-        return peers | cluster.links.aliases | dict.fromkeys(cluster.links.mine, node.id)
+    return runtime_of(node).queries.nodes_by_endpoint()
 
 
 async def _check_peers(

@@ -24,7 +24,7 @@ Extra = tuple[int, str, bytes]
 PLAIN: Final[Extra] = (0, "", b"")
 """The extra of nearly every membership; it is not stored."""
 
-HIDDEN: Final = b"\xde\x00\x01\xa7visible\xc2"
+INVISIBLE: Final = b"\xde\x00\x01\xa7visible\xc2"
 """The metadata that marks a member that receives messages and is not listed.
 
 The bytes unpack to `{"visible": False}` but use msgpack's map 16, which no packer chooses for one
@@ -33,9 +33,9 @@ the member with this metadata.
 """
 
 PATTERN: Final = b"\xde\x00\x01\xa7pattern\xc3"
-"""Like `HIDDEN`, for a member whose channel is a pattern."""
+"""Like `INVISIBLE`, for a member whose channel is a pattern."""
 
-UNLISTED: Final = frozenset((HIDDEN, PATTERN))
+UNLISTED: Final = frozenset((INVISIBLE, PATTERN))
 """Members with these metadata are in no list. A membership keeps such a mark until it ends."""
 
 GAP: Final = 4

@@ -79,7 +79,9 @@ class Owner:
         # Derived from the three fields above; `MemberSet._rebuild` recomputes them.
         self.seqs = SeqIndex()
         self.grouped: dict[str, Groups] = {}  # by channel; only channels with queue groups
-        self.unlisted: dict[str, dict[str, bytes]] = {}  # by channel: client id -> HIDDEN, PATTERN
+        self.unlisted: dict[
+            str, dict[str, bytes]
+        ] = {}  # by channel: client id -> INVISIBLE, PATTERN
 
     def put_extra(self, channel: str, client: str, seq: int, extra: Extra) -> None:
         self.extras[seq] = extra
@@ -119,8 +121,8 @@ class Owner:
         """Return the channels with a declaration or a listed member. May be a live view."""
         if not self.unlisted:
             return self.channels.keys()
-        hidden = {c for c, marks in self.unlisted.items() if len(marks) == len(self.channels[c])}
-        return self.channels.keys() - hidden
+        unlisted = {c for c, marks in self.unlisted.items() if len(marks) == len(self.channels[c])}
+        return self.channels.keys() - unlisted
 
     def derive(self, seqs: SeqIndex) -> None:
         """Install the rebuilt index `seqs`, and recompute the groups and marks."""

@@ -14,7 +14,7 @@ from crdtpubsub.calls.waits import (
     wait_for_round,
     wait_until_replicated,
 )
-from crdtpubsub.crdt.delta import HIDDEN
+from crdtpubsub.crdt.delta import INVISIBLE
 from crdtpubsub.internal.access import inside_client, name_of, runtime_of, sending_of
 from crdtpubsub.names import NodeId, check_channel
 from crdtpubsub.runtime.operations.consistency import SILENT_S
@@ -26,7 +26,7 @@ async def join_and_wait(
 ) -> None:
     """Join, and wait until the peers know this member. A cancelled call has joined."""
     runtime, mailbox = inside_client(client)
-    rows = [(check_channel(channel), None if visible else HIDDEN)]
+    rows = [(check_channel(channel), None if visible else INVISIBLE)]
     awaited = runtime.memberships.subscribe(mailbox, rows, queue, listed=True)
     await wait_for_round(runtime, awaited)
 

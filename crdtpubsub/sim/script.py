@@ -8,7 +8,7 @@ from random import Random
 from typing import Final
 
 from crdtpubsub.config import Config
-from crdtpubsub.crdt.delta import HIDDEN, PATTERN
+from crdtpubsub.crdt.delta import INVISIBLE, PATTERN
 from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.sim.checks import Violation
@@ -62,7 +62,7 @@ class _Script(FaultInjector):
         if roll < 0.45:
             meta = rng.randbytes(3) if rng.random() < 0.3 else None
             if meta is not None and meta[0] < 64:  # a quarter of these joins are unlisted
-                meta = HIDDEN if meta[1] < 128 else PATTERN
+                meta = INVISIBLE if meta[1] < 128 else PATTERN
             world.join(i, channel, client, meta=meta, scope=scope)
         elif roll < 0.62:
             world.leave(i, channel, client, scope=scope)

@@ -8,7 +8,7 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from crdtpubsub.crdt.delta import HIDDEN, PATTERN, Delta, Extra
+from crdtpubsub.crdt.delta import INVISIBLE, PATTERN, Delta, Extra
 from crdtpubsub.crdt.intervals import Ranges, pairs
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.names import DECLARATION, NodeId
@@ -23,7 +23,7 @@ nodes = st.sampled_from(REPLICAS)
 channels = st.sampled_from(CHANNELS)
 clients = st.sampled_from(CLIENTS)
 groups = st.sampled_from(("", "g", "h"))
-metas = st.sampled_from((None, b"", b"1", b"2", HIDDEN, PATTERN))
+metas = st.sampled_from((None, b"", b"1", b"2", INVISIBLE, PATTERN))
 
 
 def flatten(seqs: set[int]) -> Ranges:

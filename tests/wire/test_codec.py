@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crdtpubsub.crdt.delta import HIDDEN, PATTERN, Delta
+from crdtpubsub.crdt.delta import INVISIBLE, PATTERN, Delta
 from crdtpubsub.crdt.token import Writes
 from crdtpubsub.errors import WireError
 from crdtpubsub.wire.decode import Decoder, decode
@@ -353,7 +353,7 @@ def test_each_kind_has_an_example() -> None:
 
 def test_marks_of_members_that_are_not_listed() -> None:
     """Nodes that do not know them show plain metadata, and no metadata of a user are equal."""
-    for mark, meant in ((HIDDEN, {"visible": False}), (PATTERN, {"pattern": True})):
+    for mark, meant in ((INVISIBLE, {"visible": False}), (PATTERN, {"pattern": True})):
         assert mark == b"\xde\x00\x01" + pack_payload(meant)[1:]
         assert unpack_payload(mark) == meant
         assert pack_payload(meant) != mark

@@ -74,9 +74,8 @@ def _add_peer(
     cluster: Cluster, info: NodeInfo, now: float, welcome: Welcome | None = None
 ) -> KnownPeer:
     cluster.growth.admissions += 1
-    peer = cluster.peers[info.node] = KnownPeer(
-        info.node, info, Admitted(cluster.growth.admissions)
-    )
+    admitted = Admitted(cluster.growth.admissions)
+    peer = cluster.peers[info.node] = KnownPeer(info.node, info, admitted)
     if welcome is not None:
         peer.process = welcome.process
         if welcome.capabilities & KNOWS_VIEW:
