@@ -217,7 +217,11 @@ class RemovalCall:
         elif self._skips_silent:
             for owner, since in silent.items():  # the engine's timer may be due a moment later
                 join_acks.skip([owner], since)
-            self._warn_of(silent.keys() & join_acks.silent)  # the others are only busy
+            # An owner that still sends frames is only busy. One that has stopped may not count as
+            # silent yet: its last frame arrived during the wait, or load has added patience.
+            peers, quiet_since = self._engine.cluster.peers, clock() - self._confirm_s / 2
+            stopped = {owner for owner in silent if peers[owner].heard_at < quiet_since}
+            self._warn_of(stopped | (silent.keys() & join_acks.silent))
 
     def _warn_of(self, silent_owners: set[NodeId]) -> None:
         cluster = self._engine.cluster

@@ -211,6 +211,22 @@ def test_calls_end_and_hold_while_members_keep_changing(seed):
     run_site(seed, partition=NIGHTLY or seed in (1, 2))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("is_paused", [True, False])
+def test_brief_removal_warns_of_an_owner_whose_last_frame_arrives_during_the_call(is_paused):
+    site = Site(0)
+    world, (remover, owner) = site.world, site.pair()
+    site.join(owner, "room")
+    world.run_for(0.2)
+    site.join(owner, "hall")
+    owner.push_pending_changes(SCOPE)
+    if is_paused:
+        world.pause(owner.index)
+    call = remover.call(RemovalCall(remover.dispatcher, SCOPE, "room", confirm_s=0.5).steps())
+    world.run_until(lambda: call.is_done, within=BOUND_S, what="del_channel")
+    assert [note.kind for note in remover.notes] == ["removal_unconfirmed"] * is_paused
+
+
 # ---------------------------------------------------------------- the cost of waiting
 
 
