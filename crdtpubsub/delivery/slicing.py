@@ -83,9 +83,7 @@ def _merge_cost(message: Message) -> int:
     """Estimate the cost of merging `message`, in sequence numbers added or removed."""
     if not isinstance(message, Deltas):
         return max(_DELTA_SEQS, count(message.ranges)) if isinstance(message, Removal) else 0
-    return sum(
-        [
-            max(_DELTA_SEQS, sum(map(len, delta.entries.values())), delta.width // GAP)
-            for delta in message.deltas
-        ]
-    )
+    cost = 0
+    for delta in message.deltas:
+        cost += max(_DELTA_SEQS, sum(map(len, delta.entries.values())), delta.width // GAP)
+    return cost

@@ -10,12 +10,12 @@ import pytest
 
 from crdtpubsub import Config
 from crdtpubsub.delivery.buffers.window import WINDOW_MIN_BYTES
-from crdtpubsub.support.speedups import FREE_THREADED
 from tests.chaos.helpers import QUICK, assert_read_all, heard, streaming_arena, subscribed
 from tests.chaos.schedule import Rules, between
 from tests.chaos.streaming import MODULE
 from tests.cluster.cluster import Cluster, Process, equals, rss_bytes, suspend, until, until_down
 from tests.support.coroutines import async_test
+from tests.support.systems import FREE_THREADED
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(400), pytest.mark.slow]
 

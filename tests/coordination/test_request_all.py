@@ -30,7 +30,6 @@ from crdtpubsub import (
 from crdtpubsub.coordination import request_all, request_each
 from crdtpubsub.engine.legacy import confirmed_sender
 from crdtpubsub.internal import scatter
-from crdtpubsub.support.speedups import FREE_THREADED
 from tests.api.adapters import KINDS, Awaited, create_node, scope_of, scopes
 from tests.conftest import NIGHTLY
 from tests.support.cancelling import cancelled_everywhere
@@ -38,6 +37,7 @@ from tests.support.coroutines import async_test
 from tests.support.internals import core_of, open_questions, stalled, use_legacy_protocol
 from tests.support.interrupts import interrupted
 from tests.support.nodes import PATIENT, WAIT_S, joined, message, nodes, until
+from tests.support.systems import FREE_THREADED
 
 pytestmark = pytest.mark.net
 

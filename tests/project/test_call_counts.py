@@ -6,7 +6,7 @@ import pytest
 
 from benchmarks import calls
 
-CALLS_MAX = {"join": 200, "message": 80, "subscribe": 440}
+CALLS_MAX = {"join": 200, "message": 80, "subscribe": 430}
 
 
 @pytest.mark.slow

@@ -48,6 +48,7 @@ def assemble(directory: str, place: Path, tmp_path_factory: pytest.TempPathFacto
     """Fill `place` with the release, but with today's package and helpers."""
     extract(RELEASES[-1], place)
     released = {path: path.read_bytes() for path in (place / directory).glob("test_*.py")}
+    released.pop(place / "tests/api/test_layout.py", None)  # it tests the test files' imports
     for name in ("crdtpubsub", "tests"):
         shutil.rmtree(place / name)
     (place / "crdtpubsub").symlink_to(ROOT / "crdtpubsub")  # child processes import it from here

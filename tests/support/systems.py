@@ -15,6 +15,7 @@ import pytest
 from crdtpubsub import system
 
 WINDOWS: Final = sys.platform == "win32"
+FREE_THREADED: Final = "free-threading" in sys.version
 
 
 def needs_unix(what: str) -> pytest.MarkDecorator:
