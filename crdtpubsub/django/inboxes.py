@@ -14,7 +14,7 @@ from crdtpubsub.django.addressing import GROUP, GROUP_OF_LAPSED, SERVERS, lapsed
 from crdtpubsub.django.inbox import ChannelInbox
 from crdtpubsub.django.isolation import log
 from crdtpubsub.django.kept import Kept
-from crdtpubsub.internal import Throttle, gap_warning
+from crdtpubsub.internal import Throttle, gap_warning, open_client
 from crdtpubsub.system import monotonic
 
 LAPSED_MAX: Final = 10_000
@@ -62,8 +62,11 @@ class Inboxes:
 
     def _create(self, channel: str, capacity: int) -> ChannelInbox:
         scope, is_specific = self._scope, "!" in channel
-        client = scope.client(
+        client = open_client(
+            scope,
             channel if is_specific else None,
+            # An open socket must get its logout. A draining node still refuses new consumers.
+            outlives_drain=is_specific and not scope.node.draining,
             max_pending=capacity,
             overflow="drop_newest",
             max_age_s=self._expiry_s,

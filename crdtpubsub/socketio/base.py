@@ -43,6 +43,7 @@ from crdtpubsub.internal import (
     has_receivers,
     job_flusher_of,
     join_and_wait,
+    open_client,
     publish_and_flush,
 )
 from crdtpubsub.names import quote
@@ -84,7 +85,10 @@ class NodeState:
         """Without `on_gap`, the manager does not listen."""
         self.node = node.node
         self.emits = node if isinstance(node, Scope) else node.scope(quote(f"socketio.{channel}"))
-        self.inbox = None if on_gap is None else self.emits.client(on_gap=on_gap)
+        # Open sockets must get their events, and their logouts, while the node drains.
+        self.inbox = (
+            None if on_gap is None else open_client(self.emits, on_gap=on_gap, outlives_drain=True)
+        )
         self.has_met = False
         self.knows_sessions = False
 

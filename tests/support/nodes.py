@@ -75,6 +75,20 @@ async def nodes(count: int, **options: Any) -> AsyncIterator[list[Node]]:
             await node.close()
 
 
+@asynccontextmanager
+async def draining(node: Node) -> AsyncIterator[None]:
+    """Start a drain that has left its channels, and that waits for the end of the block."""
+    async with node.subscribe("jobs") as jobs:
+        await node.publish("jobs", "keeps the drain from ending")
+        async for _ in jobs:
+            # A new thread, since a drain does not wait for the loops of its caller.
+            thread = threading.Thread(target=asyncio.run, args=(node.drain(timeout=60),))
+            thread.start()
+            await until(lambda: not jobs.client.channels)
+            yield
+    await asyncio.to_thread(thread.join)
+
+
 async def message(client: Client) -> Message:
     """Return the next item, which must be a message."""
     item = await client.get(timeout=WAIT_S)

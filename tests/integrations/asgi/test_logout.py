@@ -2,7 +2,6 @@
 
 import asyncio
 import pickle
-import threading
 from contextlib import AsyncExitStack, asynccontextmanager
 from contextvars import Context
 from dataclasses import replace
@@ -22,7 +21,7 @@ from tests.integrations.pauses import paused
 from tests.support.brokers import Broker, brokered
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of
-from tests.support.nodes import PATIENT, WAIT_S, nodes, until
+from tests.support.nodes import PATIENT, WAIT_S, draining, nodes, until
 from tests.support.releases import unpack_release
 from tests.support.systems import suspends
 
@@ -531,16 +530,9 @@ async def test_draining_worker_serves_its_browsers_and_their_logouts():
         TestClient(one, token="eve") as eve,
     ):
         await eve.join("room")
-        node = (await one._service.node()).node
-        async with node.subscribe("jobs") as jobs:
-            await node.publish("jobs", "keeps the drain from ending")
-            async for _ in jobs:
-                draining = threading.Thread(target=asyncio.run, args=(node.drain(timeout=60),))
-                draining.start()
-                await until(lambda: not jobs.client.channels)
-                with pytest.raises(PushError, match="shutting down"):
-                    await eve.join("lobby")
-                assert [*await script.presences("room")] == ["eve"]
-                await script.disconnect("eve")
-                assert await eve.disconnected() == 3000
-        await asyncio.to_thread(draining.join)
+        async with draining((await one._service.node()).node):
+            with pytest.raises(PushError, match="shutting down"):
+                await eve.join("lobby")
+            assert [*await script.presences("room")] == ["eve"]
+            await script.disconnect("eve")
+            assert await eve.disconnected() == 3000

@@ -31,7 +31,7 @@ from tests.integrations.django.helpers import (
     wait_until_empty,
 )
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, forked, until
+from tests.support.nodes import WAIT_S, draining, forked, until
 
 pytestmark = pytest.mark.net
 
@@ -518,3 +518,15 @@ async def test_given_node_keeps_prefixes_apart_and_given_scope_does_not() -> Non
                 server(node=invalid)
     with pytest.raises(ClosedError):
         await a.group_send("room", HELLO)
+
+
+@async_test
+async def test_consumer_on_a_draining_node_gets_the_messages_of_its_groups() -> None:
+    here, there = server(0), server(1)
+    channel = await joined(here, "eve")
+    async with draining(node := await Node.shared()):
+        await node.synced(timeout=WAIT_S)
+        await there.group_send("eve", {"type": "logout"})
+        assert await got(here, channel) == {"type": "logout"}
+        with pytest.raises(ClosedError, match="drain"):
+            await here.new_channel()

@@ -18,7 +18,7 @@ import pytest
 from crdtpubsub import BindError, ConfigError, Node, SyncNode
 from tests.integrations.gaps import signal_gap
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, Resources, forked, until
+from tests.support.nodes import WAIT_S, Resources, draining, forked, until
 
 pytest.importorskip("socketio", reason="python-socketio is not installed: pip install -e '.[dev]'")
 
@@ -116,6 +116,18 @@ async def test_first_emit_reaches_a_server_that_listens() -> None:
         await a.emit("news", 2)
         await until(lambda: len(b.sent) == 2)
         assert b.sent == [("client", '2["news",1]'), ("client", '2["news",2]')]
+
+
+@async_test
+async def test_server_on_a_draining_node_gets_emits() -> None:
+    async with servers("a", "b") as (a, b):
+        await b.connected("client")
+        await a.emit("news")
+        await until(lambda: b.sent)
+        async with draining(node := await Node.shared(name="b")):
+            await node.synced(timeout=WAIT_S)
+            await a.emit("logout")
+            await until(lambda: b.sent[1:] == [("client", '2["logout"]')])
 
 
 @async_test
