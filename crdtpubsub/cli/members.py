@@ -64,8 +64,8 @@ async def _run(args: argparse.Namespace) -> int:
 
 def _row(member: Member, names: Mapping[NodeId, str]) -> list[object]:
     node = names.get(member.node, "?"), member.node[:8]
-    meta = "" if (found := meta_of(member)) is None else found
-    return [member.id, *node, member.group, meta, "no" if member.down else "yes"]
+    meta, is_up = meta_of(member), "no" if member.down else "yes"
+    return [member.id, *node, member.group, "" if meta is None else meta, is_up]
 
 
 def meta_of(member: Member) -> object:

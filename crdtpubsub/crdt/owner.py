@@ -64,14 +64,21 @@ class Owner:
     """One node's live memberships and seen seqs."""
 
     __slots__ = (
-        "channels", "extras", "group_owners", "grouped", "node", "patterns", "seen", "seqs",
+        "channels",
+        "extras",
+        "grouped",
+        "grouped_channels",
+        "node",
+        "patterns",
+        "seen",
+        "seqs",
         "unlisted",
-    )  # fmt: skip
+    )
 
-    def __init__(self, node: NodeId, patterns: Patterns, group_owners: dict[str, int]) -> None:
+    def __init__(self, node: NodeId, patterns: Patterns, grouped_channels: dict[str, int]) -> None:
         self.node = node
         self.patterns = patterns  # shared by all owners
-        self.group_owners = group_owners  # likewise; see `MemberSet.grouped_channels`
+        self.grouped_channels = grouped_channels  # likewise: channel -> owners with queue groups
         self.seen: Ranges = EMPTY
         self.channels: dict[str, Clients] = {}
         self.extras: dict[int, Extra] = {}
@@ -98,7 +105,7 @@ class Owner:
     def _set_group(self, channel: str, client: str, group: str) -> None:
         if group:
             if channel not in self.grouped:
-                self.group_owners[channel] = self.group_owners.get(channel, 0) + 1
+                self.grouped_channels[channel] = self.grouped_channels.get(channel, 0) + 1
             self.grouped.setdefault(channel, {})[client] = group
         elif (groups := self.grouped.get(channel)) is not None:
             groups.pop(client, None)
@@ -107,9 +114,9 @@ class Owner:
 
     def drop_groups(self, channel: str) -> None:
         if self.grouped.pop(channel, None) is not None:
-            self.group_owners[channel] -= 1
-            if not self.group_owners[channel]:
-                del self.group_owners[channel]
+            self.grouped_channels[channel] -= 1
+            if not self.grouped_channels[channel]:
+                del self.grouped_channels[channel]
 
     def _set_mark(self, channel: str, client: str, mark: bytes) -> None:
         """Record whether the member is listed. `mark` is its metadata, or empty if it left."""

@@ -363,7 +363,8 @@ class Process(NoClients):
             return self.step()
         frames_sent = self.frames_sent - frames_before
         size_bytes = self.bytes_sent - bytes_before + (len(item) if type(item) is bytes else 0)
-        return frames_sent * SEND_S + size_bytes * BYTE_S + isinstance(item, LinkUp) * HANDSHAKE_S
+        handshake_s = HANDSHAKE_S if isinstance(item, LinkUp) else 0.0
+        return frames_sent * SEND_S + size_bytes * BYTE_S + handshake_s
 
     def tick(self, when: float) -> None:
         """Run the timer that was scheduled for `when`."""

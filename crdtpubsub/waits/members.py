@@ -80,7 +80,7 @@ def _never(_wait: MemberWait) -> bool:
     return False
 
 
-def _has_a_transport(wait: MemberWait) -> bool:
+def _can_reach_peers(wait: MemberWait) -> bool:
     return not wait.engine.brokered.is_cut_off
 
 
@@ -135,7 +135,7 @@ def _follows_held_messages(wait: MemberWait) -> bool:
 
 # fmt: off
 # Calls                     need                         skip silent nodes   have enough
-NODES: Final         = Rule(Need.NODES,                  _has_a_transport,   _never)
+NODES: Final         = Rule(Need.NODES,                  _can_reach_peers,   _never)
 """`synced` and `join(wait="all")`, before they ask the peers."""
 MEMBERS: Final       = Rule(Need.MEMBERS,                _always,            _never)
 """A join with `replace=True`, and the integrations."""
