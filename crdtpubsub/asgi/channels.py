@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import inspect
 from collections.abc import Callable, Iterable, Mapping, MutableMapping
@@ -285,6 +286,9 @@ class Channels:
     async def _carry_out(self, removal: Removal) -> None:
         expect_reply()
         await removals.carry_out(await self._service.node(), removal)
+        # With a single worker, nothing above suspends. Let `Rooms` apply the removal, or the caller
+        # would go on to handle the user's next frame.
+        await asyncio.sleep(0)
 
     def wrap(self, app: Application, path: str) -> Application:
         """Return an application that serves WebSockets under `path`, and passes the rest to `app`.

@@ -109,6 +109,6 @@ def test_extras_of_the_readme_and_of_earlier_releases_exist() -> None:
     released = {"bench", "broadcaster", "cli", "dev", "django", "docs", "examples", "metrics"}
     released |= {"nightly", "portable", "schemas", "socketio"}
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
-    named = set(re.findall(r"`(\w+)`", SECTION.partition("Extras")[2]))
+    named = set(re.findall(r"`(\w+)`", SECTION.partition(" extras ")[2]))
     assert named
     assert named | released <= project["optional-dependencies"].keys()

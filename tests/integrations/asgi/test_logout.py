@@ -339,7 +339,7 @@ async def test_a_handler_that_removes_its_own_user_is_answered_first(call, monke
 
         @sockets.on("quit")
         async def quit_room(push):
-            await asyncio.gather(CALLS[call](sockets))
+            await CALLS[call](sockets)
             await until(lambda: not node.count("web:room"))
             await sockets.publish("room", {"text": "later"}, confirm=WAIT_S)
             return {"done": True}
