@@ -55,7 +55,7 @@ _CAUSES: Final = (
         "allow this user to publish and subscribe to all subjects that begin with 'crdtpubsub.'",
     ),
     _LOGIN,
-    _Cause("json parse error|^protocol error: b", True, "check the scheme and the port"),
+    _Cause("json parse error|^protocol error(: b|, got)", True, "check the scheme and the port"),
     _Cause(
         "certificate verify failed",
         True,

@@ -110,6 +110,18 @@ def test_script_that_exits_while_cut_off_must_warn(warns: bool, expected: set[st
     assert broken_rules(builder) == expected
 
 
+@pytest.mark.parametrize(("changes", "expected"), [(1, {"silent_loss"}), (3, set())])
+def test_script_overlooks_nodes_only_from_the_old_primary(changes: int, expected: set[str]) -> None:
+    builder = Builder()
+    builder.add(DRIVER, records.Fault("primary_pause", 28, at=30))
+    builder.start("script0", at=30)
+    builder.add("script0", *[records.Event("BrokerChanged", "", at=30.1)] * changes)
+    builder.add("h2", records.Event("BrokerChanged", "", at=31))
+    builder.send("script0", ALL, 32, lost_at=["h2"])
+    builder.add("script0", records.Closing(at=32.1))
+    assert broken_rules(builder) == expected
+
+
 def test_first_sharded_job_must_survive_a_short_pause() -> None:
     builder = Builder()
     builder.pause("h2", 30, 33)

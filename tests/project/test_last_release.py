@@ -7,6 +7,7 @@ because they adapt to the internals. `public_tests.py` removes the tests that us
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -30,11 +31,12 @@ PASSED_MIN: Final = {
 }
 """About three quarters of the tests that pass in each directory, without its subdirectories."""
 
-CORRECTED: Final[dict[str, str]] = {}
-"""The tests that must fail, because a result was changed on purpose, and the reason for each.
-
-For example: `"tests/api/test_age.py::test_name[parameter]": "the age includes the send queue"`.
-"""
+CORRECTED: Final[dict[str, str]] = {
+    "tests/api/test_after_close.py::test_tables_name_every_public_method[kinds0-table0]": (
+        "it lists the methods of `Node`, which has gained `set_shared_config`"
+    ),
+}
+"""The tests that must fail, because a result was changed on purpose, and the reason for each."""
 
 PACKAGE_CHECK: Final = f"""
 import pathlib, crdtpubsub
@@ -47,6 +49,9 @@ def test_package_is_the_current_one():
 def assemble(directory: str, place: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
     """Fill `place` with the release, but with today's package and helpers."""
     extract(RELEASES[-1], place)
+    for page in (place / "docs").rglob("*.md"):  # today's helpers expect a file name as the title
+        text = re.sub(r"(?m)^```python (\S+)$", r'```python title="\1"', page.read_text("utf-8"))
+        page.write_text(text, "utf-8")
     released = {path: path.read_bytes() for path in (place / directory).glob("test_*.py")}
     released.pop(place / "tests/api/test_layout.py", None)  # it tests the test files' imports
     for name in ("crdtpubsub", "tests"):

@@ -250,11 +250,15 @@ def _is_undiscoverable(miss: Miss, outages: Outages) -> bool:
 
     failures.md, if a seed refuses connections: "You can miss messages from publishers that your
     node could discover only through this seed." A new node "keeps its first messages for
-    `resume_s`", and no longer.
+    `resume_s`", and no longer. "A script that starts on the old primary may exit before it
+    discovers the nodes on the new one."
     """
     if miss.publisher_knew:
         return False
     opened, at = miss.subscription.opened, miss.call.at
+    lost_its_primary = len([*miss.publisher.events("BrokerChanged")]) > 1  # the first is its start
+    if lost_its_primary and started_in_failover(miss.publisher, miss.subscriber, at, outages):
+        return True
     faults = outages.of_discovery(miss.publisher, miss.subscriber)
     if not faults or at > max(fault.at for fault in faults) + RECONNECT_S:
         return False
