@@ -167,6 +167,11 @@ class Ledger:
         self.fresh.by_owner[self._members.me].update(seq, version)
         self._count(1)
 
+    def forget(self, owner: NodeId) -> None:
+        """Drop the removals of a purged owner's members. If it returns, they may return too."""
+        for page in (self.fresh, self.sealed, self._missed):
+            page.by_owner.pop(owner, None)
+
     def _count(self, changes: int) -> None:
         fresh = self.fresh
         if not fresh.count:

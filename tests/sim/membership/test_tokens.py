@@ -510,3 +510,23 @@ def test_planted_bug_in_publish_after_is_noticed(pinned):
             third_parties(seed, patch=patch)
 
     pinned(lambda patch: patch.setattr(SeenTokens, "deltas", lambda *_: ()), run)
+
+
+def test_removal_that_was_forgotten_with_its_owner_is_no_longer_awaited():
+    """The member returns with its owner, so no peer can ever confirm that removal."""
+    world = World(1, nodes=3, settle=True, config=Config(forget_after_s=80.0))
+    remover, owner, _ = world.slots
+    world.join(1, "room", "ann")
+    world.run_until_quiet()
+    world.partition(1)
+    world.run_for(70.0)
+    world.cut(0, 2)
+    assert world.remove(0, "room", owner.node, "ann") == 1
+    world.run_until(lambda: owner.node not in remover.engine.cluster.peers, within=30.0)
+    world.heal()
+    world.cut(0, 2)  # the owner returns first
+    world.run_until(lambda: world.members(0, "room"), within=30.0)
+    world.heal()
+    world.run_for(30.0)
+    assert world.members(0, "room") == world.members(2, "room") == {"ann@1"}
+    assert not remover.engine.replication.scopes[DEFAULT_SCOPE].ledger
