@@ -138,6 +138,10 @@ class Checks:
     def opening(self, process: Process, scope: str) -> None:
         if scope not in self.scopes[process.node]:
             self._open(process.node, scope)
+            # A scope skips the numbers that any closed scope has used. They count as removed.
+            history = self.journal.history(scope, process.node)
+            history.added |= (1 << process.engine.replication.first_seq) - 2
+            self.journal.closed(scope, process.node)
 
     def closing(self, process: Process, scope: str) -> None:
         if scope in self.scopes[process.node]:

@@ -153,7 +153,7 @@ class Victim:
                     self.links[endpoint].stream.set_resumes(resumes)
             case ef.FramesAcked(endpoint, link, seq, resend_from):
                 if endpoint in self.links:
-                    self.links[endpoint].release(link, seq, self.now, resend_from)
+                    self.links[endpoint].on_acknowledged(link, seq, self.now, resend_from)
             case ef.Deliver() | ef.Invited() if effect.legacy_counter:
                 counter = effect.legacy_counter
                 self.engine.legacy.receiver.answered(effect.sender, counter, counter % 2)

@@ -11,6 +11,7 @@ from crdtpubsub.config import Config
 from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.engine.replication import ledger
 from crdtpubsub.engine.replication.join_acks import SILENT_S
+from crdtpubsub.engine.replication.ledger import PEERS_PER_SEAL, SEAL_BUSY_S
 from crdtpubsub.engine.replication.pace import INTERVAL_MAX_S, ROUNDS_PER_S
 from crdtpubsub.sim import Weather, World
 from crdtpubsub.waits.digests import Convergence
@@ -93,7 +94,10 @@ def test_frames_of_a_node_have_a_bound_whatever_the_rate(nodes, rooms_per_s, sha
     world.run_for(2.0)
     frames_per_s = (sum(process.frames_sent for process in world.slots) - before) / nodes / 2.0
     rounds_per_s = max(ROUNDS_PER_S, nodes / INTERVAL_MAX_S)
-    assert frames_per_s < 2.5 * rounds_per_s  # a question, an answer, and the idle traffic
+    # At the highest rate, the ledger's pages fill up, and it asks as often as it may.
+    seals_per_s = PEERS_PER_SEAL / SEAL_BUSY_S if rooms_per_s > 2000 else 0
+    # Each is a question and an answer. The rest is idle traffic.
+    assert frames_per_s < 2.5 * rounds_per_s + 2 * seals_per_s
 
 
 @pytest.mark.slow

@@ -182,7 +182,7 @@ class Site:
             return is_linked and not any(self.lacks(x, each) for x in running for each in snapshots)
 
         world.run_until(is_repaired, within=REPAIR_S, what="repaired")
-        self.met(cut_off)
+        self.met(cut_off, bound_s=2 * BOUND_S)  # the links are new, as those of a newcomer
 
 
 def versions(reader, owner):

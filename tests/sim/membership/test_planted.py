@@ -334,6 +334,8 @@ def _unfillable_gap() -> None:
     world.run_for(5.0)  # fill every gap that can be filled
     world.cut(1, 2, one_way=True)
     assert world.remove(1, "room", dead, "both1") == 1
+    # The remover would repeat the removal by itself. Leave it to gossip.
+    world.slots[1].engine.replication.scopes[DEFAULT_SCOPE].ledger.forget(dead)
     world.run_for(0.05)
     assert "both1@0" in world.members(2, "room", include_down=True)
     world.heal()

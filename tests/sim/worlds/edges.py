@@ -133,8 +133,9 @@ class _Script:
                 history.cut_off.add(process)
         elif isinstance(world, _Mesh):
             seed = world.slots[world.seed_index]
-            # A seed of release 0.3 does not report that it has yet to find its cluster.
-            misleads = seed.is_earlier and seed in history.new and history.since > 0
+            # Release 0.3 neither reports nor learns that a seed has yet to find its cluster.
+            has_earlier = seed.is_earlier or process.is_earlier
+            misleads = has_earlier and seed in history.new and history.since > 0
             if not seed.running or seed in history.cut_off or misleads:
                 history.cut_off.add(process)
         # `subscribe` does not cover the publishers behind a seed that refuses connections.
