@@ -156,9 +156,12 @@ async def test_sharded_scope_waits_for_the_first_lists_and_for_no_later_one(
 ) -> None:
     async with scopes("sharded", 2, config=PATIENT) as (seed, other):
         worker = await joined(seed, "worker", "jobs")
+        # `other` never sends its list: a late answer to an early request would count as one.
+        followers = engine_of(other.node).sharded_state(other.name)._followers
+        monkeypatch.setattr(followers, "take", lambda *_: None)
         async with AsyncExitStack() as stack:
             with monkeypatch.context() as patch:
-                patch.setattr(Followers, "take", lambda *_: None)  # no node sends its list
+                patch.setattr(Followers, "take", lambda *_: None)  # nor does the seed, for now
                 async with stalled(seed.node):
                     node = Node(BIND, seeds=[seed.node.endpoint], config=PATIENT)
                     new = scope_of("sharded", await stack.enter_async_context(node))
@@ -171,9 +174,7 @@ async def test_sharded_scope_waits_for_the_first_lists_and_for_no_later_one(
                 with pytest.raises(QueueFullError, match="no answer from node 'n0'"):
                     new.publish_nowait("jobs", "refused", key=1)
             await new.publish("jobs", "waits", key=1)
-            for method in ("take", "announce"):  # `late` would own the key
-                monkeypatch.setattr(Followers, method, lambda *_: None)
-            await other.client("late").join("jobs")
+            await other.client("late").join("jobs")  # it would own the key
             await until(
                 lambda: engine_of(new.node).sharded_state(new.name).lists.unanswered("jobs")
             )
