@@ -32,8 +32,11 @@ BUSY_CHANGES: Final = 128
 """A page is sealed after `SEAL_S`, or after `SEAL_BUSY_S` if it has `BUSY_CHANGES` changes."""
 
 PEERS_PER_SEAL: Final = 4
-"""With more peers, both times grow in proportion, which bounds the answers a second. So does the
-pause between repeats: no caller waits for these questions, and they must not flood a slow peer."""
+"""With more peers, both times grow in proportion, which bounds the answers a second."""
+
+PAUSE_PER_PEER_S: Final = 1.0
+"""Each further peer adds this to the pause between repeats. A slow peer then gets about one repeat
+a second from all nodes together, and can catch up. No caller waits for these questions."""
 
 SEALED_MAX_S: Final = 10.0
 """A linked peer that has not confirmed by then, or after two pauses, is treated as unlinked."""
@@ -187,7 +190,7 @@ class Ledger:
         return max(1.0, len(self._cluster.peers) / PEERS_PER_SEAL)
 
     def _pause_s(self) -> float:
-        return SEAL_S * (self._slowdown() - 1)
+        return PAUSE_PER_PEER_S * max(0, len(self._cluster.peers) - PEERS_PER_SEAL)
 
     # ---------------------------------------------------------------- confirming
 
