@@ -85,10 +85,10 @@ class NodeState:
         """Without `on_gap`, the manager does not listen."""
         self.node = node.node
         self.emits = node if isinstance(node, Scope) else node.scope(quote(f"socketio.{channel}"))
-        # Open sockets must get their events, and their logouts, while the node drains.
-        self.inbox = (
-            None if on_gap is None else open_client(self.emits, on_gap=on_gap, outlives_drain=True)
-        )
+        self.inbox = None
+        if on_gap is not None:
+            # Open sockets must get their events, and their logouts, while the node drains.
+            self.inbox = open_client(self.emits, on_gap=on_gap, outlives_drain=True)
         self.has_met = False
         self.knows_sessions = False
 

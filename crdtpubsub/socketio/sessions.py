@@ -9,6 +9,7 @@ from typing import Any, Final
 from crdtpubsub import SyncClient, SyncScope
 from crdtpubsub.concurrency.forks import after_fork_in_child
 from crdtpubsub.concurrency.native import RLock, cooperative_rlock
+from crdtpubsub.internal import asyncio_version, open_client
 from crdtpubsub.names import quote
 
 _json: Final = JSONEncoder(ensure_ascii=False, default=repr).encode
@@ -59,7 +60,7 @@ class Sessions:
         session = namespace, sid
         self._clients[session] = None
         if self._scope is not None:
-            client = self._clients[session] = self._scope.client(sid, max_pending=0)
+            client = self._clients[session] = _open_session(self._scope, sid)
             for room in tuple(self._rooms.get(session, ())):
                 client.join(_channel_of(namespace, room))
         if session not in self._rooms:  # another thread ended it meanwhile
@@ -84,6 +85,12 @@ class Sessions:
             rooms.discard(room)
             if (client := self._clients.get((namespace, sid))) is not None:
                 client.leave(_channel_of(namespace, room))
+
+
+def _open_session(scope: SyncScope, sid: str) -> SyncClient:
+    """Return the client of a session. A drain keeps it listed, or a logout would not find it."""
+    client = open_client(asyncio_version(scope), sid, max_pending=0, outlives_drain=True)
+    return SyncClient(scope.node, client)
 
 
 def _channel_of(namespace: str, room: Hashable) -> str:

@@ -119,14 +119,18 @@ async def test_first_emit_reaches_a_server_that_listens() -> None:
 
 
 @async_test
-async def test_server_on_a_draining_node_gets_emits() -> None:
+async def test_server_on_a_draining_node_lists_its_sessions_and_gets_emits() -> None:
     async with servers("a", "b") as (a, b):
-        await b.connected("client")
+        sid = await b.connected("client")
         await a.emit("news")
         await until(lambda: b.sent)
         async with draining(node := await Node.shared(name="b")):
+            late_sid = await b.connected("late client")
+            await b.enter_room(late_sid, "user:ann")
             await node.synced(timeout=WAIT_S)
-            await a.emit("logout")
+            assert {*await a.manager.participants()} == {sid, late_sid}
+            assert await a.manager.participants("/", "user:ann") == [late_sid]
+            await a.emit("logout", to=sid)
             await until(lambda: b.sent[1:] == [("client", '2["logout"]')])
 
 
