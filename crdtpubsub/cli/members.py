@@ -63,9 +63,10 @@ async def _run(args: argparse.Namespace) -> int:
 
 
 def _row(member: Member, names: Mapping[NodeId, str]) -> list[object]:
-    node = names.get(member.node, "?"), member.node[:8]
-    meta, is_up = meta_of(member), "no" if member.down else "yes"
-    return [member.id, *node, member.group, "" if meta is None else meta, is_up]
+    name = names.get(member.node, "?")
+    meta = meta_of(member)
+    is_up = "no" if member.down else "yes"
+    return [member.id, name, member.node[:8], member.group, "" if meta is None else meta, is_up]
 
 
 def meta_of(member: Member) -> object:

@@ -158,6 +158,6 @@ def batch_in(entry: QueueEntry) -> Batch | None:
 
 def jobs_in(entry: QueueEntry) -> int:
     """Count the unconfirmed messages for queue groups. One with a key looks like a `send`."""
-    batch = batch_in(entry) if entry.publications else None
-    envelopes = [] if batch is None else [row[0] for row in batch.rows()]
-    return len([to for to in envelopes if to.kind == MESSAGE and to.group])
+    if not entry.publications or (batch := batch_in(entry)) is None:
+        return 0
+    return sum(1 for to, *_ in batch.rows() if to.kind == MESSAGE and to.group)

@@ -86,7 +86,7 @@ class Link:
     endpoint: str
     order: int  # among the links of this node
     state: LinkState = LinkState.DIALLING
-    node_id: NodeId | None = None  # the node verified at the far end
+    node_id: NodeId | None = None  # the node verified at the far end; None if none has answered
     link: int = 0  # the number of the connection, as in the header of its frames
 
     # This node's HELLO on the current connection.
@@ -98,7 +98,7 @@ class Link:
     warned: bool = False  # that it stays unanswered
 
     # Why the endpoint is dialled.
-    until: float | None = None  # the deadline of a trial dial
+    trial_ends_at: float | None = None  # without an answer by then, an idle link is dropped
     spare: bool = False  # dialled speculatively, in case a node has returned
     reported_until: float | None = None  # a SILENT has named it: see `silent_nodes.py`
 
@@ -164,7 +164,7 @@ class Links(dict[str, Link]):
         return sorted(links, key=attrgetter("order"))
 
     def is_settled(self, link: Link) -> bool:
-        if not link.up or link.until is not None or link.node_id is None:
+        if not link.up or link.trial_ends_at is not None or link.node_id is None:
             return False
         peer = self._peers.get(link.node_id)
         return peer is not None and peer.is_healthy and peer.endpoint == link.endpoint

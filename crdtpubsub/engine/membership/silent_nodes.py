@@ -37,7 +37,7 @@ def on_silent(cluster: Cluster, silent: Silent, sender: NodeId) -> None:
             continue
         has_room = len(cluster.links) < len(cluster.peers) + cluster.config.candidates_max
         if endpoint not in cluster.links and has_room and (new := cluster.links.connect(endpoint)):
-            new.until, new.spare = cluster.clock.now + cluster.config.resume_s, True
+            new.trial_ends_at, new.spare = cluster.clock.now + cluster.config.resume_s, True
         if (link := cluster.links.get(endpoint)) is not None and link.reported_until is None:
             link.reported_until = cluster.clock.now + cluster.config.resume_s
 

@@ -35,8 +35,8 @@ PEERS_PER_SEAL: Final = 4
 """With more peers, both times grow in proportion, which bounds the answers a second."""
 
 PAUSE_PER_PEER_S: Final = 1.0
-"""Each further peer adds this to the pause between repeats. A slow peer then gets about one repeat
-a second from all nodes together, and can catch up. No caller waits for these questions."""
+"""Each peer beyond `PEERS_PER_SEAL` adds this to the pause before an ASK is repeated. A slow peer
+then gets about one repeat a second from all nodes together. No caller waits for these ASKs."""
 
 SEALED_MAX_S: Final = 10.0
 """A linked peer that has not confirmed by then, or after two pauses, is treated as unlinked."""
