@@ -144,6 +144,16 @@ def test_job_may_die_with_its_publisher_or_worker(killed: str, is_allowed: bool)
     assert ("silent_job_loss" not in broken_rules(builder)) == is_allowed
 
 
+@pytest.mark.parametrize(("found_at", "is_allowed"), [(30.05, False), (30.2, True), (39, False)])
+def test_first_job_may_die_with_the_worker_found_next(found_at: float, is_allowed: bool) -> None:
+    builder = Builder()
+    builder.start("script0", at=30)
+    builder.call("script0", "job", 30.1, {"target": JOBS}, owners={"h2": "queued"})
+    builder.add("script0", records.Event("PeerUp", "h3", at=found_at))
+    builder.add(DRIVER, records.Fault("kill", 31, "h3", at=31.1))
+    assert ("silent_job_loss" not in broken_rules(builder)) == is_allowed
+
+
 @pytest.mark.parametrize(("paused", "expected"), [("h3", set()), ("h2", {"wrong_order"})])
 def test_first_job_may_be_overtaken_only_if_rerouted(paused: str, expected: set[str]) -> None:
     builder = Builder()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Final
 
 from tests.histories.history import Call, History, Process
@@ -56,7 +57,8 @@ def _lost_jobs(history: History, outages: Outages) -> Iterator[tuple[Call, list[
         candidates = call.chosen_workers or [
             worker for worker, at in joined_at.items() if at < call.at + RECONNECT_S
         ]
-        if any(_ends_soon(worker, call, history, outages) for worker in candidates):
+        found_next = [worker for worker in joined_at if _is_found_next(worker, call)]
+        if any(_ends_soon(worker, call, history, outages) for worker in candidates + found_next):
             continue
         workers = call.chosen_workers or [
             worker
@@ -65,6 +67,12 @@ def _lost_jobs(history: History, outages: Outages) -> Iterator[tuple[Call, list[
         ]
         if workers:
             yield call, workers
+
+
+def _is_found_next(worker: Process, call: Call) -> bool:
+    """failures.md: a new publisher spreads its first jobs "over the workers that it discovers"."""
+    is_known = partial(call.process.has_discovered, worker)
+    return not is_known(call.at) and is_known(call.at + PROPAGATION_S)
 
 
 def _ends_soon(worker: Process, call: Call, history: History, outages: Outages) -> bool:
