@@ -52,7 +52,7 @@ class _RefusingProcess(ProxiedProcess):
 
     async def address(self) -> dict[str, object]:
         options = await super().address()
-        self.proxy.refuse()
+        await self.proxy.refuse()
         return options
 
 
@@ -230,7 +230,7 @@ class _Driver:
         process = self._hosts[host]
         try:
             await process.ask(last_command, patience_s=PATIENCE_S, **arguments)
-            process.proxy.refuse()  # as the closed node does, although its process still runs
+            await process.proxy.refuse()  # as the closed node does, while its process still runs
             await process.close()
         except (AssertionError, TimeoutError) as error:
             self._record(records.Crashed(self._names[host], str(error) or "it does not exit"))

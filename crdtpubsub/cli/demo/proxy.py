@@ -104,11 +104,21 @@ class Proxy:
             self.port = server.sockets[0].getsockname()[1]
             await server.start_serving()  # if Ctrl-C cancels this, `refuse` finds the server
 
-    def refuse(self) -> None:
+    async def refuse(self) -> None:
         """Refuse new connections, as a host does for a process that is gone. Links stay."""
-        if self._server is not None:
-            self._server.close()
-            self._server = None
+        if (server := self._server) is None:
+            return
+        self._server = None
+        # asyncio leaks a connection that it has accepted, but not yet set up, when its server
+        # closes. So stop accepting first; the set-up takes three turns of the loop.
+        try:
+            for listener in server.sockets:
+                with contextlib.suppress(NotImplementedError):  # a proactor has no readers
+                    asyncio.get_running_loop().remove_reader(listener)
+            for _ in range(3):
+                await asyncio.sleep(0)
+        finally:
+            server.close()
 
     async def drop(self, others: Iterable[str] = ()) -> None:
         """Close the connections from these nodes, and all unidentified connections."""
@@ -116,16 +126,7 @@ class Proxy:
         await _cancel_all([task for task, link in self._links.items() if link.dialler in wanted])
 
     async def close(self) -> None:
-        # asyncio leaks a connection that it has accepted, but not yet set up, when its server
-        # closes. So stop accepting first; the set-up takes three turns of the loop.
-        try:
-            for listener in self._server.sockets if self._server else ():
-                with contextlib.suppress(NotImplementedError):  # a proactor has no readers
-                    asyncio.get_running_loop().remove_reader(listener)
-            for _ in range(3):
-                await asyncio.sleep(0)
-        finally:
-            self.refuse()
+        await self.refuse()
         await _cancel_all(list(self._links))
 
     async def pass_on(self, link: ProxiedConnection, data: bytes, *, inward: bool) -> bytes | None:

@@ -142,7 +142,7 @@ async def test_nodes_that_start_with_their_seed_and_reach_it_in_turn_lose_nothin
     port = free_port()
     endpoint = f"tcp://127.0.0.1:{port}"
     async with Line(port) as line:
-        line.refuse()
+        await line.refuse()
         async with (
             Node(seeds=[line.endpoint], name="slow") as slow,
             Node(endpoint, seeds=[endpoint]),
