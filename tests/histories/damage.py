@@ -499,6 +499,9 @@ def _remove_all(history: History, process: Process, kind: type[Record]) -> None:
 def _remove_faults(history: History) -> None:
     for own in history.records.values():
         own[:] = [each for each in own if not isinstance(each, records.Fault | records.Stalled)]
+        for each in own:
+            if isinstance(each, records.Called | records.Replying):
+                each.size_bytes = 0  # a full send buffer excuses as much as a fault
     for process in history.processes.values():
         if process.was_killed:
             _add(history, process, records.Closing(at=process.killed_at))
