@@ -174,10 +174,16 @@ class Run:
     async def _segment(self, steps: Sequence[Step], seconds: float, number: int) -> None:
         self._work.set()
         began_s = time.monotonic()
+        last_harm: dict[str, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
             for step in steps:
                 await asyncio.sleep(began_s + step.at_s - time.monotonic())
-                group.create_task(self._fault(step))
+                if step.kind not in PROCESS_KINDS:
+                    group.create_task(self._fault(step))
+                    continue
+                if (earlier := last_harm.get(step.who[0])) is not None:
+                    await earlier  # a goodbye and a restart can take longer than planned
+                last_harm[step.who[0]] = group.create_task(self._fault(step))
             await asyncio.sleep(began_s + seconds - time.monotonic())
         await self.arena.calm()
         self._work.clear()
