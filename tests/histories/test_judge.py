@@ -17,6 +17,7 @@ from tests.histories.settings import (
     ALL,
     HOSTS,
     JOBS,
+    KEYS,
     NEWS,
     OUTBOX_BYTES,
     RESUME_S,
@@ -142,6 +143,17 @@ def test_job_may_die_with_its_publisher_or_worker(killed: str, is_allowed: bool)
     builder.send("h1", JOBS, 30, to=["h2"], lost_at=["h2"])
     builder.add(DRIVER, records.Fault("kill", 30.005, killed, at=30.1))
     assert ("silent_job_loss" not in broken_rules(builder)) == is_allowed
+
+
+@pytest.mark.parametrize(("warns", "expected"), [(True, set()), (False, {"silent_job_loss"})])
+def test_key_may_lack_an_owner_before_the_seed_runs(warns: bool, expected: set[str]) -> None:
+    builder = Builder()
+    builder.start("script0", at=0.3)
+    builder.call("script0", "job", 0.4, {"target": KEYS})
+    builder.add("script0", records.Closing(at=20))
+    if warns:
+        builder.warn("script0", "key_without_owner", 0.41)
+    assert broken_rules(builder) == expected
 
 
 @pytest.mark.parametrize(("found_at", "is_allowed"), [(30.05, False), (30.2, True), (39, False)])

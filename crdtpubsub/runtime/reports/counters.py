@@ -20,13 +20,13 @@ _EVENTS: Final = (
     "confirmed_received", "confirmed_repeated", "confirmed_said_again", "confirmed_without_terms",
     "delivered", "endpoints_refused", "expired", "fact_refused", "fact_undone", "foreign_claim",
     "frames", "from_stranger", "gap_link", "gaps_signalled", "goodbye_relayed", "indirect",
-    "internal_errors", "invites_accepted", "invites_nobody", "jobs_rerouted", "lagging_repaired",
-    "late_frame", "link_stalls", "links_freed", "lookups_hung", "loopback_refused", "marks_misfit",
-    "marks_of_others", "misdirected", "picked_again", "publications", "publications_late",
-    "publications_lost", "publications_nobody", "publications_received", "publications_refused",
-    "purged", "records_unknown", "recovered", "redialled", "refutation_heard", "refuted",
-    "relay_admitted", "relayed_on", "removal_incomplete", "removal_overtakes",
-    "removal_unconfirmed", "removal_unsent",
+    "internal_errors", "invites_accepted", "invites_nobody", "jobs_rerouted", "key_without_owner",
+    "lagging_repaired", "late_frame", "link_stalls", "links_freed", "lookups_hung",
+    "loopback_refused", "marks_misfit", "marks_of_others", "misdirected", "picked_again",
+    "publications", "publications_late", "publications_lost", "publications_nobody",
+    "publications_received", "publications_refused", "purged", "records_unknown", "recovered",
+    "redialled", "refutation_heard", "refuted", "relay_admitted", "relayed_on",
+    "removal_incomplete", "removal_overtakes", "removal_unconfirmed", "removal_unsent",
     "replies", "replies_for_nobody", "replies_late", "replies_sent", "requests",
     "requests_discarded", "requests_read_late",
     "requests_received", "restored", "returned", "same_name",
@@ -46,11 +46,11 @@ _STEPS: Final = (
 
 _LOGGED: Final = (
     "address_lost", "claimed", "foreign_claim", "forgotten_await", "handshake_failed",
-    "invites_full", "key_refused", "link_stalls", "meta_ignored", "owner_full", "peers_full",
-    "postponed_call_failed", "receive_interrupted", "removal_incomplete", "removal_overtakes",
-    "removal_unconfirmed", "removal_unsent", "same_name", "scope_large", "stranger_refused",
-    "subscribe_overtaken", "subscribe_skipped", "subscription_dropped", "token_unconfirmed",
-    "unanswered", "unnamed_cluster", "unresolved",
+    "invites_full", "key_refused", "key_without_owner", "link_stalls", "meta_ignored", "owner_full",
+    "peers_full", "postponed_call_failed", "receive_interrupted", "removal_incomplete",
+    "removal_overtakes", "removal_unconfirmed", "removal_unsent", "same_name", "scope_large",
+    "stranger_refused", "subscribe_overtaken", "subscribe_skipped", "subscription_dropped",
+    "token_unconfirmed", "unanswered", "unnamed_cluster", "unresolved",
 )  # fmt: skip
 """The kinds of reports that have a text for the log."""
 

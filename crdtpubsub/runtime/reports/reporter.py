@@ -46,6 +46,7 @@ REMEDIES: Final[Mapping[str, str]] = {
     "foreign_claim": "give each node its own advertise= or CRDTPUBSUB_ADVERTISE",
     "handshake_failed": _HANDSHAKE,
     "invites_full": "raise that limit",
+    "key_without_owner": "wait for a member with wait_for before you publish with key=",
     "owner_full": "raise that limit",
     "peers_full": "raise that limit",
     "postponed_call_failed": "correct that call, which a signal handler or a finalizer has made",

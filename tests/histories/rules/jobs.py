@@ -9,8 +9,9 @@ from typing import Final
 from tests.histories.history import Call, History, Process
 from tests.histories.outages import Outages, near
 from tests.histories.rules import Violations
+from tests.histories.rules.logs import REPEAT_S
 from tests.histories.rules.losses import warned_at_exit, was_hidden_at_start
-from tests.histories.settings import PROPAGATION_S, RECONNECT_S, SETTLE_S
+from tests.histories.settings import KEYS, PROPAGATION_S, RECONNECT_S, SETTLE_S
 
 
 def silent_job_loss(history: History, outages: Outages) -> Violations:
@@ -49,6 +50,8 @@ def _lost_jobs(history: History, outages: Outages) -> Iterator[tuple[Call, list[
     for call in history.calls("job"):
         if call.deliveries or call.wait_s or not call.succeeded or call.process.was_killed:
             continue
+        if _had_no_owner(call, outages):
+            continue
         joined_at = {
             subscription.process: subscription.groups[call.target]
             for subscription in history.subscriptions()
@@ -67,6 +70,18 @@ def _lost_jobs(history: History, outages: Outages) -> Iterator[tuple[Call, list[
         ]
         if workers:
             yield call, workers
+
+
+def _had_no_owner(call: Call, outages: Outages) -> bool:
+    """failures.md: "If all seeds refuse connections and no member is known, the node drops such a
+    message, and logs `key_without_owner`."
+    """
+    return (
+        call.target == KEYS
+        and not call.outcomes
+        and bool(near(outages.seed_absences, call.at, call.ended_at, RECONNECT_S))
+        and bool(call.process.warnings("key_without_owner", call.at - REPEAT_S, call.ended_at + 1))
+    )
 
 
 def _is_found_next(worker: Process, call: Call) -> bool:

@@ -40,6 +40,8 @@ def needless_warning(history: History, outages: Outages) -> Violations:
             continue
         if _is_about_late_request(log, history):
             continue
+        if "key_without_owner" in log.text and near(outages.seed_absences, log.at, log.at):
+            continue
         if not (process and _is_documented_at_exit(process, log, outages)):
             yield log.at, f"{name}: {log.text}"
 

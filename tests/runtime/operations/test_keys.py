@@ -205,6 +205,27 @@ async def test_interrupt_anywhere_in_a_publication_leaves_the_key_with_its_owner
 
 
 @pytest.mark.nightly
+@pytest.mark.parametrize("call", ["publish", "publish_nowait"])
+@async_test
+async def test_key_that_is_dropped_before_a_seed_runs_is_logged(call: str, caplog) -> None:
+    async with Node(BIND, seeds=[f"tcp://127.0.0.1:{free_port()}"]) as new:
+        await joined(new, "worker", "served")
+        await new.publish("served", "has an owner", key=1)  # waits for the seed's refusal
+        await new.publish("jobs", "is kept")
+        receipt = getattr(new, call)("jobs", "is dropped", key=1)
+        assert (await receipt if call == "publish" else receipt).members == 0
+    (warning,) = [text for text in caplog.messages if "key_without_owner" in text]
+    assert "'jobs'" in warning
+
+
+@async_test
+async def test_key_of_an_empty_channel_is_not_logged_in_a_known_cluster(caplog) -> None:
+    async with nodes(2) as cluster:
+        for node in cluster:
+            assert (await node.publish("jobs", "for nobody", key=1)).members == 0
+    assert "key_without_owner" not in caplog.text
+
+
 @async_test
 async def test_hung_seed_is_left_out_only_if_other_members_are_known(monkeypatch) -> None:
     monkeypatch.setattr(Holds, "paused", lambda *_: None)  # or the seed assumes a gap by itself
