@@ -159,11 +159,6 @@ class Dispatcher:
             picks = _promised(route, groups, refused)
         else:
             picks = self.jobs.publish_to_groups(message, groups, after, refused, waits)
-        if not picks and message.key is not None and self._discovery.expects_nodes:
-            # A message with a key is not kept for the nodes that are found later.
-            text = f"dropped a message for {message.channel!r}: the cluster has not answered yet"
-            self.engine.cluster.report("key_without_owner", text, subject=message.channel)
-            self.perform()
         return self._report(message, route, target, picks, refused)
 
     def _broadcast(
@@ -202,7 +197,12 @@ class Dispatcher:
         picks: tuple[Pick, ...],
         refused: dict[NodeId, Outcome],
     ) -> Receipt:
-        """Report the refusals, and return the receipt. A receipt without refusals is cached."""
+        """Report any loss, and return the receipt. A receipt without refusals is cached."""
+        if not picks and message.key is not None and self._discovery.expects_nodes:
+            # A message with a key is not kept for the nodes that are found later.
+            text = f"dropped a message for {message.channel!r}: the cluster has not answered yet"
+            self.engine.cluster.report("key_without_owner", text, subject=message.channel)
+            self.perform()
         if not refused and message.exclude is None and (receipt := target.receipts.get(picks)):
             return receipt
         receipt = self._receipt(message, route, picks, refused)
