@@ -106,9 +106,9 @@ class Proxy:
 
     async def refuse(self) -> None:
         """Refuse new connections, as a host does for a process that is gone. Links stay."""
-        if (server := self._server) is None:
+        server, self._server = self._server, None
+        if server is None:
             return
-        self._server = None
         # asyncio leaks a connection that it has accepted, but not yet set up, when its server
         # closes. So stop accepting first; the set-up takes three turns of the loop.
         try:

@@ -157,7 +157,10 @@ def batch_in(entry: QueueEntry) -> Batch | None:
 
 
 def jobs_in(entry: QueueEntry) -> int:
-    """Count the unconfirmed messages for queue groups. One with a key looks like a `send`."""
+    """Count the unconfirmed messages for queue groups.
+
+    Messages with a key are left out: they are addressed to one member, like those of `send`.
+    """
     if not entry.publications or (batch := batch_in(entry)) is None:
         return 0
-    return sum(1 for to, *_ in batch.rows() if to.kind == MESSAGE and to.group)
+    return sum(1 for envelope, *_ in batch.rows() if envelope.kind == MESSAGE and envelope.group)

@@ -164,10 +164,14 @@ class Links(dict[str, Link]):
         return sorted(links, key=attrgetter("order"))
 
     def is_settled(self, link: Link) -> bool:
-        if not link.up or link.trial_ends_at is not None or link.node_id is None:
+        if not link.up or link.trial_ends_at is not None:
             return False
-        peer = self._peers.get(link.node_id)
+        peer = self.peer_of(link)
         return peer is not None and peer.is_healthy and peer.endpoint == link.endpoint
+
+    def peer_of(self, link: Link) -> KnownPeer | None:
+        """Return the peer that has answered on `link`; None if none has, or if it is purged."""
+        return None if link.node_id is None else self._peers.get(link.node_id)
 
     def disconnect(self, endpoint: str) -> None:
         """Drop the link, unless it leads to a seed: seeds are dialled for ever."""
