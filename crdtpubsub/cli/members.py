@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Mapping
 from typing import Final
 
 from crdtpubsub import Member, PayloadError
@@ -11,7 +10,6 @@ from crdtpubsub.cli.options import Subparsers
 from crdtpubsub.cli.output import notify, print_json, table
 from crdtpubsub.cli.scopes import add_scope, joined_scope
 from crdtpubsub.cli.session import add_verb, wait_for_peers, warn_of_silent
-from crdtpubsub.names import NodeId
 
 COLUMNS: Final = ("member", "node", "node id", "queue", "meta", "reachable")
 
@@ -58,12 +56,11 @@ async def _run(args: argparse.Namespace) -> int:
     elif not members:
         notify(f"members: {args.channel!r} has no members")
     else:
-        table(COLUMNS, [_row(member, names) for member in members])
+        table(COLUMNS, [_row(member, names.get(member.node, "?")) for member in members])
     return 0
 
 
-def _row(member: Member, names: Mapping[NodeId, str]) -> list[object]:
-    name = names.get(member.node, "?")
+def _row(member: Member, name: str) -> list[object]:
     meta = meta_of(member)
     is_up = "no" if member.down else "yes"
     return [member.id, name, member.node[:8], member.group, "" if meta is None else meta, is_up]
