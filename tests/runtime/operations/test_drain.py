@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from crdtpubsub import ClosedError, DrainError, Message, Node, UnreachableError
+from crdtpubsub import Address, ClosedError, DrainError, Exit, Message, Node, UnreachableError
 from crdtpubsub.runtime.operations.flush import FinalFlush
 from tests.support.cancelling import Outcome, cancelled_everywhere
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of, open_questions, runtime_of, stalled
-from tests.support.nodes import PATIENT, WAIT_S, Resources, message, nodes, until
+from tests.support.nodes import PATIENT, WAIT_S, Resources, joined, message, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -52,6 +52,33 @@ async def test_drain_delivers_earlier_messages_and_refuses_new_ones() -> None:
         await until(lambda: not other.peers())  # a goodbye
         with pytest.raises(ClosedError):
             await node.drain()
+
+
+@pytest.mark.parametrize("is_removed", [True, False])
+@async_test
+async def test_membership_that_ends_between_the_steps_of_a_drain_gets_no_messages(
+    *,
+    is_removed: bool,
+) -> None:
+    async with nodes(3, config=PATIENT) as (node, other, _):
+        await joined(node, "first", "lobby")
+        scope, theirs = node.scope("last"), other.scope("last")
+        guest = await joined(scope, "guest", "room")
+        witness = await scope.subscribe("room", outlives_drain=True)
+        await theirs.wait_for("room", 2, timeout=WAIT_S)
+        steps = runtime_of(node).drain.leave_channels()
+        next(steps)  # has listed all scopes, and left the default one
+        assert len(scope.local_members("room")) == 2
+        if is_removed:
+            await theirs.leave("room", Address(node.id, "guest"))
+            assert await guest.get(timeout=WAIT_S) == Exit("room", "removed")
+        else:
+            await guest.leave("room")
+        for _ in steps:
+            pass
+        await theirs.publish("room", "secret")
+        assert (await message(witness)).data == "secret"
+        assert not guest.pending
 
 
 @async_test
