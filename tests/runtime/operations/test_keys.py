@@ -204,7 +204,6 @@ async def test_interrupt_anywhere_in_a_publication_leaves_the_key_with_its_owner
         assert not any(worker.pending for worker in workers.values())
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("call", ["publish", "publish_nowait"])
 @async_test
 async def test_key_that_is_dropped_before_a_seed_runs_is_logged(call: str, caplog) -> None:
@@ -212,8 +211,10 @@ async def test_key_that_is_dropped_before_a_seed_runs_is_logged(call: str, caplo
         await joined(new, "worker", "served")
         await new.publish("served", "has an owner", key=1)  # waits for the seed's refusal
         await new.publish("jobs", "is kept")
-        receipt = getattr(new, call)("jobs", "is dropped", key=1)
-        assert (await receipt if call == "publish" else receipt).members == 0
+        if call == "publish":
+            assert (await new.publish("jobs", "is dropped", key=1)).members == 0
+        else:
+            assert new.publish_nowait("jobs", "is dropped", key=1) == 0
     (warning,) = [text for text in caplog.messages if "key_without_owner" in text]
     assert "'jobs'" in warning
 
@@ -226,6 +227,7 @@ async def test_key_of_an_empty_channel_is_not_logged_in_a_known_cluster(caplog) 
     assert "key_without_owner" not in caplog.text
 
 
+@pytest.mark.nightly
 @async_test
 async def test_hung_seed_is_left_out_only_if_other_members_are_known(monkeypatch) -> None:
     monkeypatch.setattr(Holds, "paused", lambda *_: None)  # or the seed assumes a gap by itself
