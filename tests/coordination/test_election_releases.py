@@ -54,10 +54,9 @@ def test_old_candidate_suspends_the_grace_period(versions: str, start: Start) ->
     if len(others) > 1:  # the leader names the old candidate
         votes = "[x.meta[1] for x in node.members('election:cron') if x.meta[0] == 'leading']"
         wait_until(lambda: others[0].ask(votes) != [""], timeout=60)
-    leader.signal(signal.SIGSTOP)
-    leader.send_command(LEADS)
-    wait_until(lambda: any(x.ask(LEADS) for x in others), timeout=60)
-    leader.signal(signal.SIGCONT)
+    with leader.paused():
+        leader.send_command(LEADS)
+        wait_until(lambda: any(x.ask(LEADS) for x in others), timeout=60)
     assert leader.answer() is False
 
 

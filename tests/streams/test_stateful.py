@@ -16,6 +16,7 @@ from itertools import cycle
 
 import pytest
 
+from tests.cluster.cluster import suspend
 from tests.conftest import NIGHTLY, scaled
 from tests.streams.child import Child
 from tests.streams.helpers import WAIT_S
@@ -134,7 +135,7 @@ class Machine:
     def pause(self) -> None:
         self.resume()
         self.paused = self.running()
-        self.paused.process.send_signal(signal.SIGSTOP)
+        suspend(self.paused.process.pid)
 
     def resume(self) -> None:
         if self.paused is not None:
@@ -276,7 +277,7 @@ def test_reader_waits_for_a_hung_writer_until_its_timeout() -> None:
         patient = reader("read", "s", None, 600)
         until(lambda: len(reader("state", patient)["data"]) == 5, "the first entries")
         until(lambda: reader("held") == rival("held") == {"s": 5, "taken": 5}, "the copies")
-        writer.process.send_signal(signal.SIGSTOP)
+        suspend(writer.process.pid)
         until(lambda: not reader("sees_writer", "s"), "failure detection")
         hasty = reader("read", "s", None, 5)
         until(lambda: reader("state", hasty)["end"] == "lost", "the timeout")
@@ -301,7 +302,7 @@ def test_new_reader_waits_for_a_paused_writer_that_it_has_never_met() -> None:
         writer("open", "s")
         writer("append", "s", 0, 5)
         until(lambda: keeper("held") == {"s": 5}, "the copy")
-        writer.process.send_signal(signal.SIGSTOP)
+        suspend(writer.process.pid)
         reader = Child(keeps=True)
         stack.callback(reader.kill)
         began_at, reading = time.monotonic(), reader("read", "s", None, 20)
@@ -324,7 +325,7 @@ def test_reader_waits_for_the_only_keeper_of_a_finished_stream() -> None:
         writer("end", "s", "finished")
         writer.begin_stopping(drains=False)
         writer.wait()
-        keeper.process.send_signal(signal.SIGSTOP)
+        suspend(keeper.process.pid)
         began_at, hasty = time.monotonic(), reader("read", "s", None, 10)
         until(lambda: reader("state", hasty)["end"], "the timeout")
         assert time.monotonic() > began_at + 10
