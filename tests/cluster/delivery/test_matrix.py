@@ -52,7 +52,7 @@ NETWORKS = pytest.mark.parametrize(
 NEED_A_VISIBLE_NODE = {"confirmed direct"}
 NEED_A_HOST = {kind for kind in KINDS if "request" in kind}
 NEED_QUEUE_GROUPS = {kind for kind, (_, channel, _) in KINDS.items() if channel == "jobs"}
-"""A sharded scope asks a node for its groups again when that returns."""
+"""A sharded scope asks a node for its groups again when that node returns."""
 PARTITION = Rules(drop=between(["sender"], ["receiver"]))
 
 
@@ -142,6 +142,10 @@ async def check(calls, receiver, *, gaps=True, **allowed):
     assert gaps or not any(GAP in log for log in (await receiver.ask("logs")).values())
 
 
+check_return = partial(check, may_wait=NEED_QUEUE_GROUPS)
+"""For the faults in which a node is hidden, and then returns."""
+
+
 @pytest.mark.parametrize(
     ("verdict", "log", "violation"),
     [
@@ -158,6 +162,16 @@ def test_checker_finds_each_violation(verdict, log, violation):
     assert violations(calls, logs, may_fail=KINDS, may_lose=True) == {f"full job: {violation}": 1}
 
 
+@pytest.mark.parametrize(
+    ("scope", "log", "is_allowed"),
+    [("sharded", [0, 2, 1], True), ("sharded", [0, 1, 2, 1], False), ("full", [0, 2, 1], False)],
+)
+def test_checker_lets_only_a_sharded_job_wait_and_none_repeat(scope, log, is_allowed):
+    calls, logs = {scope: [["job", "queued"]] * 3}, {scope: [[scope, x] for x in log]}
+    found = violations(calls, logs, may_wait=NEED_QUEUE_GROUPS)
+    assert found == ({} if is_allowed else {f"{scope} job: late or repeated": 1})
+
+
 @OUTAGES
 @TRANSPORTS
 @async_test
@@ -167,7 +181,8 @@ async def test_paused_receiver(network, hidden_s, config):
         await until_down(sender, receiver.id)
         await asyncio.gather(more_rounds(sender), asyncio.sleep(hidden_s))
         receiver.signal(signal.SIGCONT)
-        await check(await recover(arena, sender, receiver), receiver, may_fail=NEED_A_VISIBLE_NODE)
+        calls = await recover(arena, sender, receiver)
+        await check_return(calls, receiver, may_fail=NEED_A_VISIBLE_NODE)
 
 
 @pytest.mark.slow
@@ -183,7 +198,7 @@ async def test_paused_sender(network, hidden_s, config):
         await until_down(receiver, sender.id)
         await asyncio.sleep(hidden_s)
         sender.signal(signal.SIGCONT)
-        await check(await recover(arena, sender, receiver), receiver)
+        await check_return(await recover(arena, sender, receiver), receiver)
 
 
 @pytest.mark.slow
@@ -214,7 +229,7 @@ async def test_partition(network, hidden_s, config):
         await asyncio.gather(more_rounds(sender), asyncio.sleep(hidden_s))
         await arena.calm()
         calls = await recover(arena, sender, receiver)
-        await check(calls, receiver, may_fail=NEED_A_VISIBLE_NODE | NEED_A_HOST)
+        await check_return(calls, receiver, may_fail=NEED_A_VISIBLE_NODE | NEED_A_HOST)
         if isinstance(arena, Namespaces):  # a request does not wait for a lost host
             assert ["request", "unknown"] in calls["full stream"]
 
@@ -233,7 +248,7 @@ async def test_partition_beyond_resume_s(network):
         await more_rounds(sender)
         await arena.calm()
         calls = await recover(arena, sender, receiver)
-        await check(calls, receiver, may_fail=KINDS, may_lose=True)
+        await check_return(calls, receiver, may_fail=KINDS, may_lose=True)
         assert violations(calls, await receiver.ask("logs"), may_fail=KINDS), "nothing was lost"
         logs = await receiver.ask("logs")
         for lane, told in calls.items():
@@ -310,7 +325,7 @@ async def test_restart_of_the_broker(network, outage_s):
         arena.broker.kill()
         await asyncio.gather(more_rounds(sender), asyncio.sleep(outage_s))
         arena.broker.start()
-        await check(await recover(arena, sender, receiver), receiver)
+        await check_return(await recover(arena, sender, receiver), receiver)
 
 
 @pytest.mark.parametrize("network", NIGHTLY_BROKERS)
@@ -325,5 +340,4 @@ async def test_half_open_connection_to_the_broker(network, who):
         arena.processes[who].proxy.forget_connections()
         await until(reconnected, poll_s=0.1)
         calls = await recover(arena, sender, receiver)
-        allowed = {"may_fail": NEED_A_VISIBLE_NODE, "may_wait": NEED_QUEUE_GROUPS}
-        await check(calls, receiver, gaps=who == "receiver", **allowed)
+        await check_return(calls, receiver, gaps=who == "receiver", may_fail=NEED_A_VISIBLE_NODE)
