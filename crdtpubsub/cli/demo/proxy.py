@@ -107,7 +107,7 @@ class Proxy:
     async def refuse(self) -> None:
         """Refuse new connections, as a host does for a process that is gone. Links stay."""
         server, self._server = self._server, None
-        if server is None:
+        if server is None:  # not listening
             return
         # asyncio leaks a connection that it has accepted, but not yet set up, when its server
         # closes. So stop accepting first; the set-up takes three turns of the loop.

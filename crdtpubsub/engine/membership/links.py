@@ -170,7 +170,7 @@ class Links(dict[str, Link]):
         return peer is not None and peer.is_healthy and peer.endpoint == link.endpoint
 
     def peer_of(self, link: Link) -> KnownPeer | None:
-        """Return the peer that has answered on `link`; None if none has, or if it is purged."""
+        """Return the peer that has answered on `link`, or None if nobody has or it is purged."""
         return None if link.node_id is None else self._peers.get(link.node_id)
 
     def disconnect(self, endpoint: str) -> None:

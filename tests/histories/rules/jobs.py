@@ -73,8 +73,8 @@ def _lost_jobs(history: History, outages: Outages) -> Iterator[tuple[Call, list[
 
 
 def _had_no_owner(call: Call, outages: Outages) -> bool:
-    """failures.md: "If all seeds refuse connections and no member is known, the node drops such a
-    message, and logs `key_without_owner`."
+    """failures.md: a new node "drops the message, and logs `key_without_owner`" if all seeds
+    refuse connections.
     """
     return (
         call.target == KEYS
