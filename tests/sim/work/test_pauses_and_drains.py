@@ -8,6 +8,8 @@ from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.delivery.receipt import Receipt
 from crdtpubsub.engine.legacy.confirmed_sender import ConfirmedSender
 from crdtpubsub.engine.replication.scopes import ScopeState
+from crdtpubsub.engine.replication.unknown import Need
+from crdtpubsub.engine.sharding.follows import REPEAT_S
 from crdtpubsub.errors import NoMembersError, UnreachableError
 from tests.sim.confirmed import RELEASES, ReleaseWorld
 from tests.sim.helpers import numbers, roomy
@@ -52,6 +54,25 @@ def test_jobs_of_a_hidden_worker_go_to_the_first_available_one(sharded, key, rep
     world.run_for(5)
     assert numbers(other if replaced else worker) == [*range(50)]
     assert numbers(worker if replaced else other) == []
+
+
+@pytest.mark.parametrize("sharded", [False, True])
+def test_only_a_sharded_scope_waits_for_the_groups_of_a_returning_worker(sharded):
+    """A follow that is renewed while an owner is hidden forgets that owner's answer."""
+    world, caller, worker, _ = crew(1, sharded=sharded)
+    hide(world, 1)
+    world.run_for(REPEAT_S)
+    world.resume(1)
+    for _ in range(100):
+        world.run_for(0.0005)  # less than a round trip
+        if world.states(0)[1] != "down":
+            break
+    awaited = caller.engine.unknown("app", "jobs", Need.GROUPS).awaited
+    assert awaited == ([worker.node] if sharded else [])
+    caller.publish(*map(job, range(3)))
+    world.run_for(1)
+    assert not caller.engine.unknown("app", "jobs", Need.GROUPS).awaited
+    assert numbers(worker) == [0, 1, 2]
 
 
 @pytest.mark.parametrize("sharded", [False, True])
@@ -157,6 +178,19 @@ def test_draining_node_receives_what_is_in_flight():
     worker.drain("app")
     world.run_for(1)
     assert numbers(worker) == [0, 2]
+
+
+@pytest.mark.parametrize("sharded", [False, True])
+def test_drain_routes_nothing_to_a_member_that_was_removed_after_its_listing(sharded):
+    world, caller, worker, _ = crew(1, group="", sharded=sharded)
+    worker.feed(lambda writer: writer.join("app", "jobs", "witness"))
+    rows = [*worker.engine.member_set("app").listing(worker.node)]
+    caller.remove("app", [(worker.node, "jobs", "worker")])
+    world.run_for(1)
+    worker.engine.replication.scopes["app"].depart(rows)
+    caller.publish(job(0))
+    world.run_for(1)
+    assert worker.delivered == [("witness", "jobs", b"0")]
 
 
 @pytest.mark.parametrize("starting", [False, True])
