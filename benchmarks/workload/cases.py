@@ -94,7 +94,7 @@ CASES: Final = {
     "churn-2-nodes": Case(churn, 2, 500, NATS, tasks=1),
     "churn-10-tasks": Case(churn, 8, 1000, NATS, tasks=10),
     "churn-10k-idle": Case(partial(churn, idle_channels=10_000), 8, 500, NATS, tasks=1),
-    # The window keeps a stream below a consumer's default capacity of 100.
+    # The window keeps the consumers' queues short.
     "django-stream": Case(django, 2, 1000, LAYERS, tasks=1, window=90),
     "django-stream-10": Case(django, 2, 1000, PUBSUB, tasks=1, window=90, copies=10),
     "django-group": Case(django, 2, 1000, LAYERS, tasks=40, window=90, copies=100),

@@ -7,19 +7,24 @@ import gc
 import json
 from functools import cache, partial
 from importlib import import_module
-from typing import Any
+from typing import Any, Final
 
 from benchmarks.workload.buses import WAIT_S, spawn
 from benchmarks.workload.shapes import event
 from benchmarks.workload.worker import Operation, Worker
 
+CAPACITY: Final = 100_000
+"""A case's window limits the average backlog of the consumers. One of them can fall further behind
+than the default capacity of 100, and would then lose messages."""
+
 
 def _layer(worker: Worker) -> Any:
     if worker.is_ours:
-        return import_module("crdtpubsub.django").ChannelLayer(secret_key="workloads")
+        new_layer = import_module("crdtpubsub.django").ChannelLayer
+        return new_layer(secret_key="workloads", capacity=CAPACITY)
     hosts = [{"address": worker.url, "socket_timeout": None}]
     if worker.system == "redis-core":
-        return import_module("channels_redis.core").RedisChannelLayer(hosts=hosts)
+        return import_module("channels_redis.core").RedisChannelLayer(hosts, capacity=CAPACITY)
     return import_module("channels_redis.pubsub").RedisPubSubChannelLayer(hosts=hosts)
 
 
