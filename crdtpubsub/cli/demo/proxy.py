@@ -106,19 +106,19 @@ class Proxy:
 
     async def refuse(self) -> None:
         """Refuse new connections, as a host does for a process that is gone. Links stay."""
-        server, self._server = self._server, None
-        if server is None:  # not listening
+        listening_server, self._server = self._server, None
+        if listening_server is None:
             return
         # asyncio leaks a connection that it has accepted, but not yet set up, when its server
         # closes. So stop accepting first; the set-up takes three turns of the loop.
         try:
-            for listener in server.sockets:
+            for listener in listening_server.sockets:
                 with contextlib.suppress(NotImplementedError):  # a proactor has no readers
                     asyncio.get_running_loop().remove_reader(listener)
             for _ in range(3):
                 await asyncio.sleep(0)
         finally:
-            server.close()
+            listening_server.close()
 
     async def drop(self, others: Iterable[str] = ()) -> None:
         """Close the connections from these nodes, and all unidentified connections."""
