@@ -5,26 +5,26 @@ The rule: an error names the option, the path and the cause, and never shows the
 
 from __future__ import annotations
 
-import os
 import re
 from pathlib import Path
 from stat import S_ISDIR, S_ISREG
-from typing import Final
+from typing import Final, NamedTuple
 
 from crdtpubsub.broker.causes import PLUS_ADVICE
 from crdtpubsub.broker.client import UnusableError
 from crdtpubsub.support.text import encoding_of, trim
 
-_LOGIN_BYTES_MAX: Final = 256 * 1024
-_PEM_BYTES_MAX: Final = 16 * 1024 * 1024
-FILE_OPTIONS: Final = {
-    "password_file": _LOGIN_BYTES_MAX,
-    "user_credentials": _LOGIN_BYTES_MAX,
-    "ssl_ca_certs": _PEM_BYTES_MAX,
-    "ssl_certfile": _PEM_BYTES_MAX,
-    "ssl_keyfile": _PEM_BYTES_MAX,
-}
-"""The options that name a file, and the size limit of each file."""
+FILE_OPTIONS: Final = (
+    "password_file",
+    "user_credentials",
+    "ssl_ca_certs",
+    "ssl_certfile",
+    "ssl_keyfile",
+)
+"""The options that name a file."""
+
+LOGIN_BYTES_MAX: Final = 256 * 1024
+"""The size limit of a password file or a `.creds` file."""
 
 _MAYBE_SECRET: Final = re.compile(r"-----|\AeyJ|\A[A-Za-z0-9 =]{24,}\Z")
 """A key, a token or a password that was given instead of a path."""
@@ -34,12 +34,20 @@ _CREDENTIALS: Final = {
 }
 
 
+class FileVersion(NamedTuple):
+    """Changes with the content of a file."""
+
+    inode: int
+    modified_ns: int
+    size_bytes: int
+
+
 def file_error(option: str, path: str, cause: str) -> UnusableError:
     return UnusableError(f"cannot read {option}={path!r}: {cause}")
 
 
-def check_file(option: str, path: str) -> tuple[int, ...]:
-    """Check that the file can be read, and return a value that changes with its content."""
+def check_file(option: str, path: str) -> FileVersion:
+    """Check that the file can be read, and return its version."""
     try:
         status = Path(path).stat()
     except (OSError, ValueError) as error:
@@ -52,15 +60,16 @@ def check_file(option: str, path: str) -> tuple[int, ...]:
     if not S_ISREG(status.st_mode):  # a pipe would block the I/O thread
         cause = "it is a directory" if S_ISDIR(status.st_mode) else "it is not a regular file"
         raise file_error(option, path, cause)
-    if not os.access(path, os.R_OK):
-        raise file_error(option, path, "Permission denied")
-    if status.st_size > FILE_OPTIONS[option]:
-        raise file_error(option, path, f"it is larger than {FILE_OPTIONS[option]:,} bytes")
-    return status.st_ino, status.st_mtime_ns, status.st_size
+    try:
+        Path(path).open("rb").close()  # `os.access` would ignore the capabilities of the process
+    except OSError as error:
+        raise file_error(option, path, str(error.strerror)) from None
+    return FileVersion(status.st_ino, status.st_mtime_ns, status.st_size)
 
 
-def _read_text(option: str, path: str, errors: str) -> str:
-    check_file(option, path)
+def _read_text(option: str, path: str, errors: str, bytes_max: int = LOGIN_BYTES_MAX) -> str:
+    if check_file(option, path).size_bytes > bytes_max:
+        raise file_error(option, path, f"it is larger than {bytes_max:,} bytes")
     try:
         data = Path(path).read_bytes()
         text = trim(data.decode(encoding_of(data), errors))
@@ -73,9 +82,10 @@ def _read_text(option: str, path: str, errors: str) -> str:
     return text
 
 
-def read_lines(option: str, path: str) -> str:
+def read_lines(option: str, path: str, bytes_max: int = LOGIN_BYTES_MAX) -> str:
     """Return the text with Unix line ends, without empty lines or white space around a line."""
-    lines = _read_text(option, path, "replace").splitlines()  # a comment may have any encoding
+    text = _read_text(option, path, "replace", bytes_max)  # a comment may have any encoding
+    lines = text.splitlines()
     return "\n".join(filter(None, map(trim, filter(None, lines)))) + "\n"
 
 

@@ -3,23 +3,16 @@
 from __future__ import annotations
 
 import os
-import re
 import ssl
 from collections.abc import Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from functools import lru_cache
-from pathlib import Path
-from tempfile import TemporaryDirectory
-from typing import Final
 
 from crdtpubsub.broker.causes import PLUS_ADVICE
 from crdtpubsub.broker.client import UnusableError
-from crdtpubsub.broker.files import FILE_OPTIONS, check_file, file_error, read_lines
+from crdtpubsub.broker.files import FILE_OPTIONS, check_file, file_error
+from crdtpubsub.broker.pem import check_kinds, loadable_path
 from crdtpubsub.broker.urls import BrokerUrl, verify_flags
-
-_PEM_BLOCK: Final = re.compile(
-    r"^-----BEGIN ([A-Z0-9 ]+)-----\n(?:(?!-----).*\n)*+-----END \1-----", re.MULTILINE
-)
 
 
 def tls_context(url: BrokerUrl) -> ssl.SSLContext | None:
@@ -64,11 +57,12 @@ def _trusting(options: Mapping[str, str], copies: ExitStack) -> ssl.SSLContext:
     file, directory, data = map(options.get, ("ssl_ca_certs", "ssl_ca_path", "ssl_ca_data"))
     if directory and not any(map(os.path.isdir, directory.split(os.pathsep))):
         raise file_error("ssl_ca_path", directory, "it is not a directory")
-    kinds = [] if directory or data else ["CERTIFICATE"]  # else revocation lists are enough
-    clean = file and _pem_file("ssl_ca_certs", file, kinds, copies)
+    clean = file and loadable_path("ssl_ca_certs", file, copies)
     try:
         return ssl.create_default_context(cafile=clean, capath=directory, cadata=data)
     except (OSError, TypeError):  # `TypeError`: the data is not ASCII
+        if file and not data:  # beside `data`, a file of revocation lists is not at fault
+            check_kinds("ssl_ca_certs", file, ["CERTIFICATE"])
         sources = [f"ssl_ca_certs={file!r}"] if file else []
         sources += [f"ssl_ca_data ({PLUS_ADVICE})"] if data else []
         raise UnusableError(f"a certificate is damaged in {' or '.join(sources)}") from None
@@ -78,9 +72,8 @@ def _load_certificate(
     context: ssl.SSLContext, options: Mapping[str, str], copies: ExitStack
 ) -> None:
     path, key_path = options["ssl_certfile"], options.get("ssl_keyfile")
-    kinds = ["CERTIFICATE"] if key_path else ["CERTIFICATE", "PRIVATE KEY"]
-    certificate = _pem_file("ssl_certfile", path, kinds, copies)
-    key = key_path and _pem_file("ssl_keyfile", key_path, ["PRIVATE KEY"], copies)
+    certificate = loadable_path("ssl_certfile", path, copies)
+    key = key_path and loadable_path("ssl_keyfile", key_path, copies)
     is_encrypted = False
 
     def password() -> str:
@@ -91,6 +84,11 @@ def _load_certificate(
     try:
         context.load_cert_chain(certificate, key, password)
     except (OSError, ValueError) as error:
+        check_kinds("ssl_certfile", path, ["CERTIFICATE"])
+        if key_path:
+            check_kinds("ssl_keyfile", key_path, ["PRIVATE KEY"])
+        else:
+            check_kinds("ssl_certfile", path, ["PRIVATE KEY"])
         reason = getattr(error, "reason", None) or "PEM_LIB"
         if reason in ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
             cause = "the key belongs to another certificate"
@@ -103,25 +101,3 @@ def _load_certificate(
             cause = "the certificate or its key is damaged"
         files = f"ssl_certfile={path!r}" + (f" with ssl_keyfile={key_path!r}" if key_path else "")
         raise UnusableError(f"cannot use {files}: {cause}") from None
-
-
-def _pem_file(option: str, path: str, kinds: list[str], copies: ExitStack) -> str:
-    """Check that the file has these kinds of block, and return a path that OpenSSL can read.
-
-    `ssl` loads keys and revocation lists only from files. So if OpenSSL would miss a block, this
-    writes a clean copy to a private directory, which lasts until `copies` is closed.
-    """
-    # An empty line must follow the headers of an encrypted key.
-    text = re.sub(r"(?m)^DEK-Info:.*\n", r"\g<0>\n", read_lines(option, path))
-    blocks = [*_PEM_BLOCK.finditer(text)]
-    for kind in kinds:
-        if not any(block[1].endswith(kind) for block in blocks):
-            raise file_error(option, path, f"it contains no {kind.lower()} in PEM format")
-    texts = [block[0].encode() for block in blocks]
-    with suppress(OSError):  # without a temporary directory, OpenSSL may still read the original
-        original = Path(path).read_bytes().replace(b"\r\n", b"\n").decode("latin-1")
-        if [block[0].encode() for block in _PEM_BLOCK.finditer(original)] != texts:
-            copy = Path(copies.enter_context(TemporaryDirectory()), "clean.pem")
-            copy.write_bytes(b"\n".join([*texts, b""]))
-            return str(copy)
-    return path

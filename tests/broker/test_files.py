@@ -4,6 +4,7 @@ import os
 import random
 import ssl
 import subprocess
+import sys
 import tempfile
 import traceback
 from urllib.parse import quote
@@ -11,7 +12,8 @@ from urllib.parse import quote
 import pytest
 
 from crdtpubsub import ConfigError, Node, SyncNode
-from crdtpubsub.broker.files import FILE_OPTIONS, read_password
+from crdtpubsub.broker.files import FILE_OPTIONS, LOGIN_BYTES_MAX, read_password
+from crdtpubsub.broker.pem import REPAIRED_BYTES_MAX
 from crdtpubsub.broker.tls import tls_context
 from crdtpubsub.broker.urls import read_broker
 from tests.broker.helpers import (
@@ -26,7 +28,7 @@ from tests.support.brokers import KINDS, Broker
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, until
 from tests.support.ports import free_port
-from tests.support.systems import needs_unix
+from tests.support.systems import needs_linux, needs_unix
 
 pytestmark = pytest.mark.net
 
@@ -115,6 +117,89 @@ def test_each_authority_of_a_bundle_counts(tmp_path):
     assert len(context_of(f"ssl_ca_certs={path}").get_ca_certs()) == len(forms)
 
 
+@pytest.mark.parametrize("form", ["no last line end", "indented"])
+def test_files_that_were_joined_without_a_line_end_count(form, tmp_path):
+    parts = [FORMS[form](split(write_certificate(tmp_path))[0].rstrip()) for _ in range(3)]
+    (path := tmp_path / "bundle").write_bytes(b"".join(parts))
+    assert len(context_of(f"ssl_ca_certs={path}").get_ca_certs()) == 3
+
+
+@pytest.mark.parametrize("form", ["crlf", "indented", "utf-16"])
+@pytest.mark.parametrize("cut", [0, 1])
+def test_certificate_that_is_cut_short_is_never_dropped_silently(form, cut, tmp_path):
+    parts = [split(write_certificate(tmp_path))[0] for _ in range(2)]
+    parts[cut] = parts[cut].partition("-----END")[0]
+    (path := tmp_path / "bundle").write_bytes(FORMS[form]("".join(parts)))
+    assert len(context_of(f"ssl_ca_certs={path}").get_ca_certs()) == 2
+    parts[cut] = "".join(parts[cut].splitlines(keepends=True)[:-2])
+    path.write_bytes(FORMS[form]("".join(parts)))
+    assert f"damaged in ssl_ca_certs={str(path)!r}" in refusal(f"ssl_ca_certs={path}")
+
+
+ODD_BUT_VALID = {
+    "plain": lambda pem: pem,
+    "a comment that looks like UTF-16": lambda pem: 2000 * "x".encode("utf-16-le") + b"\n" + pem,
+    "a comment with the mark of UTF-16": lambda pem: b"\xff\xfe\n" + pem,
+    "a comment that quotes a header": lambda pem: b"-----BEGIN lines open a block\n" + pem,
+    "dashes": lambda pem: b"-----\n" + pem + b"----------\n",
+    "another kind of block": lambda pem: (
+        b"-----BEGIN X9.42 DH PARAMETERS-----\nAAAA\n-----END X9.42 DH PARAMETERS-----\n" + pem
+    ),
+    "an old label": lambda pem: pem.replace(b" CERTIFICATE-", b" X509 CERTIFICATE-"),
+    "large": lambda pem: pem + (REPAIRED_BYTES_MAX // 200 + 1) * (199 * b"#" + b"\n"),
+}
+
+
+@pytest.mark.parametrize("form", ODD_BUT_VALID)
+def test_file_that_openssl_loads_is_accepted(form, tmp_path):
+    pem = write_certificate(tmp_path)
+    pem.write_bytes(ODD_BUT_VALID[form](pem.read_bytes()))
+    direct = ssl.create_default_context(cafile=pem)
+    direct.load_cert_chain(pem)
+    context = context_of(f"ssl_ca_certs={pem}&ssl_certfile={pem}")
+    assert context.get_ca_certs() == direct.get_ca_certs() != []
+
+
+def test_file_of_revocation_lists_alone_is_accepted(tmp_path):
+    pem = write_certificate(tmp_path)
+    (tmp_path / "index").touch()
+    (tmp_path / "ca.cnf").write_text("[ca]\ndefault_ca=x\n[x]\ndatabase=index\ndefault_md=sha256\n")
+    command = f"openssl ca -gencrl -crldays 1 -config ca.cnf -cert {pem} -keyfile {pem} -out crl"
+    subprocess.run(command.split(), cwd=tmp_path, check=True, capture_output=True)
+    assert context_of(f"ssl_ca_certs={tmp_path}/crl").cert_store_stats()["crl"] == 1
+
+
+AS_SERVICE = """
+import os, sys
+from crdtpubsub import ConfigError, SyncNode
+try:
+    SyncNode(broker=f"redis://127.0.0.1?password_file={sys.argv[1]}")
+    if sys.argv[2] == "without":
+        os.seteuid(65534)  # only now: the imports may need root
+        SyncNode(broker=f"redis://127.0.0.1?password_file={sys.argv[1]}")
+    print("accepted")
+except ConfigError as error:
+    print(str(error).rpartition(": ")[2])
+"""
+
+
+@needs_linux("capabilities")
+@pytest.mark.parametrize(
+    ("capability", "output"), [("with", "accepted"), ("without", "Permission denied")]
+)
+def test_file_of_root_is_read_as_open_reads_it(capability, output):
+    pytest.importorskip("redis")
+    if os.geteuid():
+        pytest.skip("needs root")
+    service = "setpriv --reuid=65534 --regid=65534 --clear-groups"
+    service += " --inh-caps=+dac_read_search --ambient-caps=+dac_read_search"
+    with tempfile.NamedTemporaryFile("w", dir="/tmp") as file:
+        print(PASSWORD, file=file, flush=True)
+        command = [sys.executable, "-c", AS_SERVICE, file.name, capability]
+        prefix = service.split() if capability == "with" else []
+        assert subprocess.check_output([*prefix, *command], text=True) == f"{output}\n"
+
+
 @pytest.mark.parametrize("form", ["crlf", "bom"])
 def test_file_that_openssl_reads_needs_no_temporary_directory(form, tmp_path, monkeypatch):
     pem = write_certificate(tmp_path)
@@ -185,8 +270,12 @@ def test_unusable_file_is_refused_with_its_path_and_cause(option, tmp_path):
     for data, cause in causes.items():
         path.write_bytes(data)
         assert refusal(options).startswith(start + cause)
-    os.truncate(path, FILE_OPTIONS[option] + 1)
-    assert refusal(options) == f"{start}it is larger than {FILE_OPTIONS[option]:,} bytes"
+    if option.startswith("ssl_"):
+        os.truncate(path, REPAIRED_BYTES_MAX + 1)
+        assert "is damaged" in refusal(options)
+    else:
+        os.truncate(path, LOGIN_BYTES_MAX + 1)
+        assert refusal(options) == f"{start}it is larger than {LOGIN_BYTES_MAX:,} bytes"
     path.unlink()
     assert refusal(options).startswith(start)
     path.mkdir()
