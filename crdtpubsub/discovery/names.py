@@ -24,8 +24,13 @@ THREADS_MAX: Final = 64
 HUNG_AFTER_S: Final = 5.0
 """A look-up counts as hung after this time: one resolver's timeout in resolv.conf(5)."""
 
+FIRST_RETRY_S: Final = 0.25
+"""The wait after a first failure, which then doubles. On a first deploy, a name has no address
+until a replica is registered, and that takes only a moment."""
+
 BACK_OFF_MAX: Final = 8
-"""The longest back-off for a name that fails to resolve, in intervals."""
+"""The longest wait, in intervals, for a name that is resolved on demand: peers choose those names.
+Any other name waits for one interval at most."""
 
 
 def resolve(host: str) -> tuple[str, ...]:
@@ -52,7 +57,7 @@ class Names:
     addresses: dict[str, tuple[str, ...]] = field(default_factory=dict)  # the last good result
     failed: dict[str, str] = field(default_factory=dict)  # the error of a failed last look-up
     hung: int = 0  # look-ups that took longer than `HUNG_AFTER_S`, so far
-    _tries: dict[str, int] = field(default_factory=dict)
+    _retry_s: dict[str, float] = field(default_factory=dict)  # the wait after the next failure
     _running: dict[str, float] = field(default_factory=dict)  # host -> start time
     _hanging: set[str] = field(default_factory=set)  # a subset of `_running`
     _found: deque[tuple[str, tuple[str, ...], str]] = field(default_factory=deque)
@@ -62,13 +67,17 @@ class Names:
 
     @property
     def busy(self) -> bool:
-        """Whether a look-up is running for a name that has no address yet."""
-        return any(host not in self.addresses for host in self._running)
+        """Whether the first look-up of a name has yet to end."""
+        return any(host not in self.addresses and host not in self.failed for host in self._due)
 
     @property
     def has_answers(self) -> bool:
         """Whether results are waiting for `poll`."""
         return bool(self._found)
+
+    def is_due(self, now: float) -> bool:
+        """Return whether `poll` has results to collect, or a look-up to start."""
+        return self.has_answers or any(due <= now for due in self._due.values())
 
     def ask(self, host: str) -> None:
         """Schedule a look-up of `host` for the next `poll`. A failed name keeps its back-off."""
@@ -78,7 +87,7 @@ class Names:
     def forget(self, host: str) -> None:
         """Stop resolving `host`. A hung look-up keeps its thread."""
         self._due.pop(host, None)
-        self._tries.pop(host, None)
+        self._retry_s.pop(host, None)
         self.addresses.pop(host, None)
         self.failed.pop(host, None)
 
@@ -101,7 +110,7 @@ class Names:
             if reason:
                 self._fail(host, reason, now)
             else:
-                self._tries.pop(host, None)
+                self._retry_s.pop(host, None)
                 self.failed.pop(host, None)
                 self.addresses[host] = addresses
                 self._due[host] = float("inf") if self.on_demand else now + self._interval_s
@@ -118,8 +127,10 @@ class Names:
         return updated
 
     def _fail(self, host: str, reason: str, now: float) -> None:
-        tries = self._tries[host] = self._tries.get(host, 0) + 1
-        self._due[host] = now + min(2 ** min(tries, 8), BACK_OFF_MAX) * self._interval_s
+        longest_s = self._interval_s * (BACK_OFF_MAX if self.on_demand else 1)
+        wait_s = min(self._retry_s.get(host, FIRST_RETRY_S), longest_s)
+        self._retry_s[host] = 2 * wait_s
+        self._due[host] = now + wait_s
         self.failed[host] = reason
 
     def _can_start_lookup(self) -> bool:

@@ -213,6 +213,15 @@ def test_errors_can_be_pickled(error: CrdtPubSubError) -> None:
 
 
 @async_test
+async def test_pickling_a_node_names_the_remedy() -> None:
+    """Under `spawn` and `forkserver`, `multiprocessing` pickles the arguments of a process."""
+    async with Node() as node, node.subscribe("room") as messages:
+        for live in (node, messages):
+            with pytest.raises(TypeError, match="create a node in that process"):
+                pickle.dumps(live)
+
+
+@async_test
 async def test_stats_can_be_pickled_and_copied() -> None:
     async with Node() as node:
         stats = node.stats()

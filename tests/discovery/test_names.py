@@ -17,7 +17,7 @@ from typing import Final
 
 import pytest
 
-from crdtpubsub import Config, ConfigError, Node
+from crdtpubsub import Config, ConfigError, DrainError, Node
 from crdtpubsub.discovery import names
 from crdtpubsub.discovery.names import Names
 from crdtpubsub.engine.membership import handshake
@@ -146,7 +146,14 @@ def test_hanging_name_delays_no_other_and_is_resolved_once(
     assert woken.wait(10)
 
 
-def test_failing_names_are_resolved_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("on_demand", "later_s"),
+    [(False, [12.75, 17.75, 22.75, 27.75, 32.75]), (True, [15.75, 31.75])],
+    ids=["a seed", "the name of a peer"],
+)
+def test_failing_name_is_retried_soon_and_then_less_often(
+    on_demand: bool, later_s: list[float], monkeypatch: pytest.MonkeyPatch
+) -> None:
     asked: list[float] = []
     woken = threading.Event()
     now_s = 0.0
@@ -156,16 +163,83 @@ def test_failing_names_are_resolved_less_often(monkeypatch: pytest.MonkeyPatch) 
         raise OSError("no")
 
     monkeypatch.setattr(names, "resolve", resolve)
-    known = Names(["nowhere"], 1.0, woken.set)
-    while now_s < 40:
+    known = Names(["nowhere"], 5.0, woken.set, on_demand=on_demand)
+    while now_s < 35:
         before = len(known._running)
         known.poll(now_s)
         if len(known._running) > before:
             assert woken.wait(10)
             woken.clear()
             known.poll(now_s)
-        now_s += 1.0
-    assert asked == [0.0, 2.0, 6.0, 14.0, 22.0, 30.0, 38.0]
+        now_s += 0.25
+    assert asked == [0.0, 0.25, 0.75, 1.75, 3.75, 7.75, *later_s]
+
+
+@async_test
+async def test_replicas_meet_soon_after_their_name_appears(table: Table) -> None:
+    """The interval is longer than the test, so only the early retries can find the name."""
+    port, config = free_port(), Config(discovery_interval_s=600)
+    hosts = "127.0.0.2", "127.0.0.3", "127.0.0.4"
+    async with contextlib.AsyncExitStack() as stack:
+        replicas = [
+            Node(f"tcp://{host}:{port}", seeds=[f"dns://fleet:{port}"], config=config)
+            for host in hosts
+        ]
+        for replica in replicas:
+            await stack.enter_async_context(replica)
+        await until(lambda: all(x.stats().counters.get("noted_unresolved") for x in replicas))
+        table["fleet"] = hosts
+        await until(lambda: all(len(linked(replica)) == 2 for replica in replicas))
+
+
+@pytest.mark.parametrize("bind", [LOOPBACK, "tcp://*:*"])  # the second resolves before it starts
+@pytest.mark.parametrize("call", ["flush", "drain", "confirm", "request", "key"])
+@async_test
+async def test_call_of_a_script_waits_for_a_lookup_that_failed(
+    call: str, bind: str, table: Table
+) -> None:
+    async with Node(LOOPBACK) as seed, seed.subscribe("news") as news:
+        seeds = [f"dns://fleet:{seed.endpoint.rpartition(':')[2]}"]
+        async with Node(bind, seeds=seeds, insecure=True) as script:
+            await until(lambda: script.stats().counters.get("noted_unresolved"))
+
+            async def send() -> None:
+                if call == "request":
+                    assert (await script.request("news", "prices", timeout=30)).data == "read"
+                elif call == "confirm":
+                    assert (await script.publish("news", "prices", confirm=30)).members == 1
+                else:
+                    await script.publish("news", "prices", key="a" if call == "key" else None)
+                    await (script.drain if call == "drain" else script.flush)(timeout=30)
+
+            async def serve() -> None:
+                table["fleet"] = ("127.0.0.1",)
+                message = await news.get(timeout=30)
+                assert message.data == "prices"
+                if message.wants_reply:
+                    await message.reply("read")
+
+            await asyncio.gather(send(), serve())
+
+
+@pytest.mark.parametrize("call", ["flush", "drain"])
+@async_test
+async def test_flush_names_a_seed_that_never_resolves(call: str, table: Table) -> None:
+    async with Node(LOOPBACK, seeds=["dns://fleet:7400"]) as script:
+        await until(lambda: script.stats().counters.get("noted_unresolved"))
+        await script.publish("news", "prices")
+        with pytest.raises(DrainError, match="dns://fleet:7400"):
+            await getattr(script, call)(timeout=0.2)
+
+
+@async_test
+async def test_unresolved_seed_is_not_awaited_once_another_has_answered(table: Table) -> None:
+    """With Docker Compose, the name of a service that is not running does not resolve."""
+    async with Node(LOOPBACK) as seed, Node(LOOPBACK, seeds=[seed.endpoint, "dns://off:1"]) as node:
+        await until(lambda: node.stats().counters.get("noted_unresolved"))
+        await until(lambda: runtime_of(node).core.engine.cluster.discovery.complete)
+        await node.publish("news", "prices")
+        await node.flush(timeout=10)
 
 
 def test_hanging_names_do_not_delay_others_and_are_limited(
