@@ -34,6 +34,8 @@ Warn = Callable[[str], object]
 PREFIX: Final = "CRDTPUBSUB_"
 SECRET: Final = f"{PREFIX}SECRET"
 SECRET_FILE: Final = f"{PREFIX}SECRET_FILE"
+ISOLATED: Final = f"{PREFIX}TEST_ISOLATED"
+"""Set by `private_cluster`, which empties the variables of addresses on purpose."""
 
 _KNOWN: Final = ("BIND", "SEEDS", "ADVERTISE", "NAME", "CLUSTER", "SECRET", "SECRET_FILE", "BROKER")
 
@@ -70,6 +72,12 @@ class NodeOptions(TypedDict, total=False):
     config: Config | None
     codec: Codec | None
     broker: str | None
+
+
+def unless_emptied(address: str | None) -> str | None:
+    """Return None for the empty text that a program reads from a variable in `private_cluster`."""
+    is_emptied = isinstance(address, str) and not address and ISOLATED in os.environ
+    return None if is_emptied else address
 
 
 def warn_of_ignored(*, name: str | None, cluster: str, has_secret: bool) -> None:
@@ -116,7 +124,8 @@ def read_environment(environ: Mapping[str, str], warn: Warn) -> dict[str, Any]:
             given[name] = value
         elif name == "seeds":
             warn(f"{variable} contains no endpoint")
-    if f"{PREFIX}BROKER" in environ and given.keys().isdisjoint(("broker", "bind", "seeds")):
+    expects_broker = f"{PREFIX}BROKER" in environ and ISOLATED not in environ
+    if expects_broker and given.keys().isdisjoint(("broker", "bind", "seeds")):
         warn(f"{PREFIX}BROKER is empty: this node discovers only the nodes on its own host")
     if (cluster := given.get("cluster", "")) != (meant := unquote(cluster.partition(" # ")[0])):
         warn(

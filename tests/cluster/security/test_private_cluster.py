@@ -15,9 +15,10 @@ from typing import Final
 import pytest
 
 import pytest_crdtpubsub
-from crdtpubsub import Node, SyncNode
+from crdtpubsub import ConfigError, Node, SyncNode
 from crdtpubsub.testing import private_cluster
 from tests.cluster.cluster import ROOT
+from tests.support.systems import needs_unix
 
 pytestmark = pytest.mark.net
 
@@ -144,3 +145,77 @@ def test_a_private_cluster_has_its_own_shared_nodes() -> None:
         assert not node.healthy
     assert SyncNode.shared().id == outside.id
     outside.close()
+
+
+@pytest.mark.parametrize("name", ["bind", "advertise", "broker"])
+def test_program_may_pass_an_emptied_variable_to_its_node(name: str) -> None:
+    with private_cluster(), SyncNode() as other:
+        address = os.environ.get(f"CRDTPUBSUB_{name.upper()}")
+        with SyncNode(**{name: address}) as program:
+            assert [peer.node for peer in other.met(timeout=10)] == [program.id]
+    with pytest.raises(ConfigError, match=name):
+        SyncNode(**{name: ""})
+
+
+def test_environment_is_restored() -> None:
+    before = dict(os.environ)
+    with private_cluster():
+        os.environ["CRDTPUBSUB_SEEDS"] = "tcp://127.0.0.1:1"
+    assert dict(os.environ) == before
+
+
+CHILDREN: Final = """
+import multiprocessing, os, sys
+from dotenv import load_dotenv
+from crdtpubsub import SyncNode
+from crdtpubsub.testing import private_cluster
+
+def greet(text, dotenv):
+    if dotenv:
+        load_dotenv(".env")
+    with SyncNode.from_env() as node:
+        node.publish("greetings", text, confirm=30)
+
+def in_child(text, dotenv=False):
+    child = context.Process(target=greet, args=(text, dotenv))
+    child.start()
+    child.join()
+    assert child.exitcode == 0, text
+
+if __name__ == "__main__":
+    context = multiprocessing.get_context(sys.argv[1])
+    with SyncNode() as application, application.subscribe("greetings") as outside:
+        with open(".env", "w") as file:
+            print(f"CRDTPUBSUB_SEEDS={application.endpoint}", file=file)
+            print(f"CRDTPUBSUB_BIND=ipc://{os.environ['XDG_RUNTIME_DIR']}/child", file=file)
+        in_child("before")
+        for test in ("first", "second"):
+            with private_cluster(), SyncNode() as node, node.subscribe("greetings") as inside:
+                in_child(test, dotenv=test == "second")
+                assert inside.get(timeout=30).data == test
+        with private_cluster(), SyncNode(cluster="own") as node:
+            with node.subscribe("greetings") as inside:
+                in_child("to nobody")
+                os.environ["CRDTPUBSUB_CLUSTER"] = "own"
+                in_child("own variable")
+                del os.environ["CRDTPUBSUB_CLUSTER"]
+                assert inside.get(timeout=30).data == "own variable"
+        in_child("after")
+        assert [outside.get(timeout=30).data for _ in range(2)] == ["before", "after"]
+"""
+
+
+@needs_unix("fork and forkserver")
+@pytest.mark.parametrize(
+    "method", ["fork", "forkserver", pytest.param("spawn", marks=pytest.mark.slow)]
+)
+def test_children_stay_in_the_private_cluster(method: str, tmp_path: Path) -> None:
+    pytest.importorskip("dotenv")
+    (tmp_path / "children.py").write_text(CHILDREN)
+    ran = subprocess.run(
+        [sys.executable, "-Werror::UserWarning", "children.py", method],
+        cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(ROOT)}, capture_output=True, text=True,
+        timeout=110, check=False,
+    )  # fmt: skip
+    assert ran.returncode == 0, ran.stderr
+    assert "crdtpubsub:" not in ran.stderr
