@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import sys
 import tracemalloc
+from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgpack
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from crdtpubsub import Codec
 from crdtpubsub.errors import PayloadError, PayloadTooLargeError
 from crdtpubsub.wire import payload as module
 from crdtpubsub.wire.payload import PayloadPacker, pack, unpack, unpack_many
@@ -53,6 +56,11 @@ def _nested(levels: int, inside: object) -> object:
     return inside
 
 
+class Pair(NamedTuple):
+    first: object
+    second: object
+
+
 EXTENSIONS = (msgpack.Timestamp(1, 5), msgpack.ExtType(5, b"x"), msgpack.ExtType(5, b"x" * 300))
 PLACES: dict[str, Callable[[object], object]] = {
     "alone": lambda it: it,
@@ -62,6 +70,10 @@ PLACES: dict[str, Callable[[object], object]] = {
     "in a key": lambda it: {(1, it): 1},
     "in a row of many": lambda it: [*({"id": n} for n in range(500)), {"id": 500, "at": it}],
     "behind many numbers": lambda it: {"series": [*range(1000), it]},
+    "in a dict subclass": lambda it: [*([] for _ in range(50)), OrderedDict(at=[it])],
+    "in a named tuple": lambda it: [*([] for _ in range(50)), Pair(1, {"at": it})],
+    "beside a named tuple": lambda it: [Pair(1, 2), {"at": [it]}],
+    "as a key of many rows": lambda it: [{it: n} for n in range(50)],
     "beside long bytes": lambda it: {"image": b"x" * 5000, "more": ({"at": [it]},)},
 }
 
@@ -73,6 +85,46 @@ def test_unreadable_extensions_are_refused_by_name(place: str, extension: object
     with pytest.raises(PayloadError, match=f"msgpack.{type(extension).__name__}"):
         packer.pack(PLACES[place](extension))
     assert packer.pack(1) == b"\x01"
+
+
+def _lines_run(data: object) -> int:
+    lines = 0
+
+    def trace(*_: object) -> Any:
+        nonlocal lines
+        lines += 1
+        return trace
+
+    packer, before = PayloadPacker(), sys.gettrace()
+    sys.settrace(trace)
+    try:
+        packer.pack(data)
+    finally:
+        sys.settrace(before)
+    return lines
+
+
+@pytest.mark.parametrize("row", [{"name": "apple"}, {"tags": ["a"]}, [1, 2], 1.5], ids=repr)
+def test_plain_rows_are_not_visited_in_python(row: object) -> None:
+    assert _lines_run([msgpack.unpackb(pack(row)) for _ in range(2000)]) < 100
+
+
+def test_packing_does_not_compute_with_the_payload() -> None:
+    added: list[object] = []
+
+    class Number(int):
+        def __radd__(self, other: object) -> int:
+            added.append(other)
+            return 0
+
+    assert unpack(pack([1.5, *map(Number, range(2000))])) == [1.5, *range(2000)]
+    assert added == []
+
+
+def test_numpy_scalars_cause_no_warning(recwarn: pytest.WarningsRecorder) -> None:
+    samples = list(pytest.importorskip("numpy").full(1000, 3000, "int16"))
+    assert unpack(pack(samples, codec=Codec.standard())) == [3000] * 1000
+    assert recwarn.list == []
 
 
 @pytest.mark.parametrize("inside", [[], {}, 1, {"a": 1}], ids=repr)
