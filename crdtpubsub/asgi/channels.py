@@ -340,7 +340,7 @@ class Channels:
                 log.warning("rejected a WebSocket connection: %s", reason)
             await send({"type": "websocket.close", "code": 1008})
             return
-        offered = scope.get("subprotocols") or []
+        offered = _subprotocols(scope)
         protocol = {"subprotocol": SUBPROTOCOL} if SUBPROTOCOL in offered else {}
         await send({"type": "websocket.accept", **protocol})
         await Connection(self._service, scope, send, query, _token(offered)).run(receive)
@@ -394,6 +394,12 @@ async def _explain(scope: Mapping[str, Any], send: Send) -> None:
     headers.append((b"content-length", str(len(text)).encode()))
     await send({"type": "http.response.start", "status": status, "headers": headers})
     await send({"type": "http.response.body", "body": text})
+
+
+def _subprotocols(scope: Mapping[str, Any]) -> list[str]:
+    """Return the offered subprotocols. uvicorn 0.50.0 and granian before 2.7.2 pass one string."""
+    entries = scope.get("subprotocols") or []
+    return [protocol.strip() for entry in entries for protocol in entry.split(",")]
 
 
 def _token(offered: Iterable[str]) -> str | None:

@@ -695,3 +695,24 @@ async def test_a_star_allows_all_origins(origins: Any) -> None:
         TestClient(sockets, token="ann", headers={"origin": "https://other.example"}) as ann,
     ):
         await ann.join("room:1")
+
+
+@pytest.mark.parametrize("separator", [", ", ","])
+@async_test
+async def test_token_arrives_if_the_server_does_not_split_the_subprotocols(separator: str) -> None:
+    accepted = []
+
+    async with site() as (sockets, _):
+
+        async def server(scope: Any, receive: Any, send: Any) -> None:
+            async def record(event: Any) -> None:
+                accepted.append(event.get("subprotocol"))
+                await send(event)
+
+            joined = [separator.join(scope["subprotocols"])]
+            await sockets({**scope, "subprotocols": joined}, receive, record)
+
+        async with TestClient(server, token="ann") as ann:
+            await ann.join("room")
+            assert [*await sockets.presences("room")] == ["ann"]
+    assert accepted[0] == "phoenix"
