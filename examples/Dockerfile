@@ -1,9 +1,12 @@
 # In the root of a clone: docker build -f examples/Dockerfile -t fleet .
 FROM python:3.13-slim
+RUN apt-get update && apt-get install -y --no-install-recommends tini && rm -rf /var/lib/apt/lists
 COPY pyproject.toml LICENSE pytest_crdtpubsub.py /src/
 COPY crdtpubsub /src/crdtpubsub
 RUN pip install --no-cache-dir '/src[cli]'
 COPY examples/app.py /app.py
 USER 10001
+# An init process: as process 1, Python would ignore SIGTERM until the program has set a handler.
+ENTRYPOINT ["tini", "--"]
 # The exec form: a shell would not pass SIGTERM on to Python.
 CMD ["python", "/app.py"]

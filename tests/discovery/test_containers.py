@@ -16,10 +16,13 @@ from typing import Any, Final
 
 import pytest
 
+from crdtpubsub import ConfigError, SyncNode
+from tests.cli.helpers import run
 from tests.project.pages import compose_recipe
 from tests.support import tools
 from tests.support.nodes import WAIT_S
 from tests.support.releases import RELEASES, ROOT, unpack_release
+from tests.support.systems import short_directory
 
 pytestmark = pytest.mark.net
 
@@ -122,6 +125,25 @@ def test_containers_that_share_a_volume_need_no_other_setting(
     assert restarted.ask(f"node.publish('room', 'hello', confirm={WAIT_S}).members") == 3
     assert worker.ask(f"client.get(timeout={WAIT_S}).data") == "hello"
     assert len([*volume.glob("*/*/*.sock")]) == 3, "the socket of the killed one is removed"
+
+
+@pytest.mark.parametrize("command", ["peers", "doctor", "members room", "pub room hello"])
+def test_command_leaves_nothing_in_a_shared_volume(command: str) -> None:
+    """Run as root, it would otherwise lock the service's user out."""
+    with short_directory() as volume:
+        run(volume, *command.split(), "--timeout=0.1", CRDTPUBSUB_RUNTIME_DIR=volume)
+        assert [*Path(volume).iterdir()] == []
+
+
+def test_volume_that_another_user_has_taken_names_the_remedy(monkeypatch) -> None:
+    with short_directory() as volume:
+        monkeypatch.setenv("CRDTPUBSUB_RUNTIME_DIR", volume)
+        with SyncNode():
+            if os.geteuid():
+                pytest.skip("needs root")
+            os.chown(Path(volume, "crdtpubsub"), 10001, 10001)
+            with pytest.raises(ConfigError, match="Run this process as user 10001; or, if no node"):
+                SyncNode().start()
 
 
 @pytest.mark.slow

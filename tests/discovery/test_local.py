@@ -28,6 +28,7 @@ from tests.cluster.cluster import ROOT, STRICT, WAIT_S, equals, until
 from tests.support.coroutines import async_test
 from tests.support.forking import python
 from tests.support.internals import core_of
+from tests.support.nodes import forked
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
 
@@ -381,10 +382,7 @@ def test_forked_child_does_not_keep_the_lock_of_its_parent() -> None:
     path.touch()
     assert local.others() == (f"ipc://{path}",)
     reader, writer = os.pipe()
-    if (child := os.fork()) == 0:
-        os.write(writer, b"!")
-        signal.pause()
-        os._exit(0)
+    child = forked(lambda: (os.write(writer, b"!"), signal.pause()))
     try:
         assert os.read(reader, 1) == b"!"
         lock.close()  # as the kernel does for a killed process
@@ -551,6 +549,7 @@ def test_node_that_is_about_to_take_its_lock_is_not_removed() -> None:
     assert not lock.exists()
 
 
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 def test_node_made_before_a_fork_has_another_id_in_each_child() -> None:
     """With gunicorn's `preload_app` all workers would share one id and lose members."""
     node = Node()

@@ -12,6 +12,7 @@ import os
 import re
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable
@@ -27,6 +28,7 @@ from crdtpubsub import Node
 from examples import app
 from tests.chaos import netns
 from tests.project.pages import ROOT, compose_recipe, page
+from tests.support import tools
 from tests.support.coroutines import async_test
 from tests.support.nodes import until
 
@@ -47,7 +49,8 @@ def find(pattern: str, text: str) -> str:
 
 
 def image_command() -> list[str]:
-    return json.loads(find(r"^CMD (.+)$", example("Dockerfile")))
+    parts = [find(rf"^{word} (.+)$", example("Dockerfile")) for word in ("ENTRYPOINT", "CMD")]
+    return [word for part in parts for word in json.loads(part)]
 
 
 @dataclass
@@ -142,7 +145,8 @@ def kubernetes(address: str) -> Instance:
 
 def ecs(address: str) -> Instance:
     task = json.loads(example("ecs/task-definition.json"))
-    assert json.loads(example("ecs/service.json"))["taskDefinition"] == task["family"]
+    service = json.loads(example("ecs/service.json"))
+    assert (service["taskDefinition"], service["enableExecuteCommand"]) == (task["family"], True)
     (container,) = task["containerDefinitions"]
     namespace = find(r"DNS namespace `(.+?)`", page("ecs"))
     return Instance(
@@ -150,7 +154,7 @@ def ecs(address: str) -> Instance:
         {entry["name"]: entry["value"] for entry in container["environment"]}
         | {entry["name"]: SECRET for entry in container["secrets"]},
         grace_s=container["stopTimeout"],
-        peers=find(r"^(crdtpubsub peers.*)$", page("ecs")),
+        peers=find(r'--command "(.+)"$', page("ecs")),
         dns_name=f"{json.loads(example('ecs/discovery.json'))['Name']}.{namespace}",
         probes=[container["healthCheck"]["command"][1:]],
     )
@@ -227,6 +231,7 @@ class Host:
                 "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
                 "PYTHONPATH": str(ROOT),
                 "PYTHONWARNINGS": "error",
+                "TINI_SUBREAPER": "1",  # it is not process 1 here
                 **self.instance.environment,
             },
             stdout=subprocess.PIPE,
@@ -235,7 +240,7 @@ class Host:
             yield process
         finally:
             if process.returncode is None:
-                process.kill()
+                process.terminate()  # the init process forwards this signal, but not SIGKILL
             await process.communicate()
 
     async def run(self, *command: str) -> str:
@@ -274,8 +279,32 @@ async def read_fleet(process: asyncio.subprocess.Process, size: int) -> list[str
     raise AssertionError("app.py has ended")
 
 
+def test_services_with_a_shared_volume_have_an_init_process() -> None:
+    services = yaml.safe_load(compose_recipe())["services"].values()
+    assert {service["init"] for service in services} == {True}
+
+
+@pytest.mark.net
+@pytest.mark.skipif(tools.missing("tini") is not None, reason=tools.missing("tini") or "")
+def test_sigterm_ends_a_container_whose_program_has_no_handler_yet() -> None:
+    container = ["unshare", "--pid", "--kill-child"]
+    if os.geteuid() or subprocess.run([*container, "true"], check=False).returncode:
+        pytest.skip("namespaces need root")
+    program = "import signal; print(flush=True); signal.pause()"
+    command = [*container, *image_command()[:-2], sys.executable, "-c", program]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        try:
+            process.stdout.readline()
+            first = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text("ascii")
+            os.kill(int(first), signal.SIGTERM)
+            assert process.wait(WAIT_S) == 128 + signal.SIGTERM
+        finally:
+            process.kill()
+
+
 @pytest.mark.nightly
 @pytest.mark.net
+@pytest.mark.skipif(tools.missing("tini") is not None, reason=tools.missing("tini") or "")
 @pytest.mark.skipif(netns.missing() is not None, reason=netns.missing() or "")
 @pytest.mark.parametrize("platform", PLATFORMS)
 @async_test
