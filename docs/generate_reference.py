@@ -166,7 +166,7 @@ def cli() -> Iterator[str]:
     """Every verb with its options and examples."""
     parser = command_line()
     yield from heading(
-        "Command line", "Run `crdtpubsub COMMAND`, or `python -m crdtpubsub.cli COMMAND`."
+        "Command line", "Run `crdtpubsub COMMAND`, or `python -m crdtpubsub COMMAND`."
     )
     yield from (
         "Results go to stdout, and everything else to stderr.",

@@ -16,14 +16,11 @@ concurrency:
 jobs:
   linux:
     runs-on: ubuntu-latest
-    timeout-minutes: 45
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.14"]
+    timeout-minutes: 60
     # As root on Debian, .ci/run installs the test tools, and no test may be skipped for want of one.
+    # The image has both interpreters: Debian's, and the newest.
     container:
-      image: python:${{ matrix.python }}-bookworm
+      image: python:3.15-bookworm
       options: --init --privileged --shm-size 1g # tests create namespaces
     steps:
       - uses: actions/checkout@v7

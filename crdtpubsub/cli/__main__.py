@@ -1,4 +1,4 @@
-"""`crdtpubsub COMMAND`, or `python -m crdtpubsub.cli COMMAND`. Each command has its own module."""
+"""`crdtpubsub COMMAND`, or `python -m crdtpubsub COMMAND`. Each command has its own module."""
 
 from __future__ import annotations
 

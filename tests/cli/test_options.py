@@ -388,3 +388,11 @@ def test_invalid_port_of_the_service_names_its_variable(world: str, port: str) -
     done = run(world, "peers", CRDTPUBSUB_BIND=f"tcp://127.0.0.1:{port}")
     assert done.returncode == 2
     assert done.stderr.startswith("crdtpubsub: peers: CRDTPUBSUB_BIND must be ")
+
+
+@pytest.mark.parametrize("module", ["crdtpubsub", "crdtpubsub.cli"])
+def test_package_runs_as_a_module(module: str) -> None:
+    command = [sys.executable, "-m", module]
+    ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert ran.returncode == 2
+    assert ran.stderr.startswith("usage: crdtpubsub ")

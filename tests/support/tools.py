@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
 from pathlib import Path
 from typing import Final
 
 import pytest
 
+from tests.support.interpreters import from_conda_forge
 from tests.support.network import in_machine_network
 
 MISSING: Final = ("is not installed", "could not import")  # ours, and that of `importorskip`
@@ -30,6 +30,7 @@ PACKAGES: Final = {
     "redis-server": "apt-get install redis-server",
     "promtool": "apt-get download prometheus, dpkg -x it, and put its usr/bin on PATH",
     "ss": "apt-get install iproute2",
+    "tini": "apt-get install tini",
     "unshare": "apt-get install util-linux",
     "uwsgi_python3": "apt-get install uwsgi-plugin-python3",
     "wine": "apt-get install wine wine64",
@@ -51,13 +52,17 @@ def missing(*tools: str) -> str | None:
     return None
 
 
-def install_from_conda_forge(directory: Path, *arguments: str) -> None:
-    """Install packages in `directory`, or skip the test if micromamba is missing.
+def require_micromamba(purpose: str) -> None:
+    """Skip the test if micromamba is missing.
 
     Debian has no micromamba for `.ci/run` to install, so `--require-tools` accepts this skip.
     """
     if shutil.which("micromamba") is None:
-        pytest.skip(f"micromamba is missing, which would fetch {arguments[-1]} from conda-forge")
-    create = ["micromamba", "create", "-yq", "-p", str(directory), "--override-channels"]
+        pytest.skip(f"micromamba is missing, which would fetch {purpose} from conda-forge")
+
+
+def install_from_conda_forge(directory: Path, *arguments: str) -> None:
+    """Install packages in `directory`, or skip the test if micromamba is missing."""
+    require_micromamba(arguments[-1])
     with in_machine_network():
-        subprocess.run([*create, "-c", "conda-forge", *arguments], check=True)
+        from_conda_forge(directory, *arguments)

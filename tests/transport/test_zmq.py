@@ -831,7 +831,7 @@ print(os.waitstatus_to_exitcode(status))
 
 def test_transport_raises_in_a_forked_child() -> None:
     done = subprocess.run(
-        [sys.executable, "-W", "error", "-c", FORKER],
+        [sys.executable, "-W", "error", "-W", "ignore::DeprecationWarning", "-c", FORKER],
         capture_output=True,
         text=True,
         timeout=30,

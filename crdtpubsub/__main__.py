@@ -1,0 +1,8 @@
+"""`python -m crdtpubsub COMMAND`, for an environment whose scripts are not on PATH."""
+
+import sys
+
+from crdtpubsub.cli.__main__ import main
+
+if __name__ == "__main__":
+    sys.exit(main())
