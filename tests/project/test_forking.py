@@ -15,6 +15,7 @@ pytestmark = needs_linux("the fork server")
 
 PROGRAM = """
 import atexit, os, sys, warnings
+os.urandom(1)  # some builds keep /dev/urandom open from its first use
 atexit.register(print, "exit handler", file=sys.stderr)
 print(__name__, sys.argv, sys.path[:2], os.getcwd(), os.environ["GREETING"], sys.flags.dev_mode)
 print(input(), os.getppid(), os.getsid(0) == os.getpid(), sys.stdout.seekable())
