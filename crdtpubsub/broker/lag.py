@@ -19,6 +19,13 @@ SILENT_LAG_MAX_S: Final = 4.0
 """Timeouts alone raise the lag only this far: the server may hang, and its name move to another."""
 DECAY: Final = 0.75
 """The share of the lag that remains after a prompt answer."""
+RETRY_S: Final = 0.2
+RETRY_JITTER: Final = (0.6, 1.4)
+"""The pause between two attempts to connect, and the range of its random factor. A node that lacked
+the broker for 1.5 s must be back before its peers' suspicion of 2 s runs out."""
+RETRY_SLOW_S: Final = 1.0
+"""The pause grows with the broker's lag, but only this far: a node that returns seconds after the
+others is hidden by them."""
 PAIR_S: Final = 0.001
 """The work for each node that a call leads to. When a fleet starts at once, the calls announce the
 overload before any answer is late."""
@@ -38,6 +45,10 @@ class BrokerLag:
     def patience_s(self) -> float:
         """The silence after which the server is given up."""
         return max(SILENT_S, MARGIN * self.expected_s)
+
+    @property
+    def retry_s(self) -> float:
+        return min(max(RETRY_S, self.expected_s), RETRY_SLOW_S)
 
     def on_answer(self, took_s: float) -> None:
         self._lag_s = max(took_s, DECAY * min(self._lag_s, LAG_MAX_S))

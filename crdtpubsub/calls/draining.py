@@ -9,17 +9,14 @@ from crdtpubsub.calls.waits import run_steps
 from crdtpubsub.concurrency.native import thread
 from crdtpubsub.concurrency.threads import run
 from crdtpubsub.concurrency.waits import pause, wait_until, yield_gil
-from crdtpubsub.errors import ClosedError, DrainError, NotSeenError
+from crdtpubsub.errors import ClosedError, DrainError
 from crdtpubsub.runtime.reports.logs import log
 from crdtpubsub.runtime.runtime import Runtime
 from crdtpubsub.system import monotonic
-from crdtpubsub.waits.changes import seen_by_linked
+from crdtpubsub.waits.departure import leaves_confirmed
 
 POLL_S: Final = 0.02
 """The interval at which `drain` checks the application's loops. A wake-up would slow each item."""
-
-LEAVE_CONFIRM_S: Final = 1.0
-"""The wait for peers to confirm that this node's clients have left. A broker outage extends it."""
 
 FLUSH_SHARE: Final = 0.25
 FLUSH_MAX_S: Final = 2.0
@@ -65,21 +62,8 @@ async def _leave_channels(runtime: Runtime, until: float) -> None:
         await yield_gil()
     await pause()  # a task that was just created enters its loop
     runtime.request_acks()
-    for scope in runtime.consistency.scopes():
-        # A peer's answer arrives after all messages that the peer sent to these clients.
-        while not await _is_confirmed(runtime, scope, min(LEAVE_CONFIRM_S, until - monotonic())):
-            if monotonic() >= until or not runtime.drain.expects_queued_jobs():
-                break
-
-
-async def _is_confirmed(runtime: Runtime, scope: str, timeout_s: float) -> bool:
-    try:
-        with suppress(ClosedError):
-            token = runtime.consistency.all_changes(scope)
-            await run_steps(runtime, seen_by_linked(runtime.dispatcher, token, max(timeout_s, 0.0)))
-    except NotSeenError:
-        return False
-    return True
+    steps = leaves_confirmed(runtime.dispatcher, until, has_workers=runtime.drain.has_workers)
+    await run_steps(runtime, steps)
 
 
 def drain_in_background(runtime: Runtime, timeout_s: float) -> None:

@@ -110,6 +110,27 @@ class Lease:
         return not self.ended
 
 
+class Meeting:
+    """How long a candidate looks for the others before it stands, if some node does not answer.
+
+    Behind a slow broker, each step of discovery takes seconds. So the wait ends only `patience_s`
+    after the last progress, or after `limit_s` in all.
+    """
+
+    def __init__(self, now: float, patience_s: float, limit_s: float) -> None:
+        self._patience_s = patience_s
+        self._limit_at = now + max(patience_s, limit_s)
+        self._progress = -inf
+        self._progress_at = now
+
+    def ends_at(self, now: float, progress: int) -> float:
+        """Record the `Engine.discovery_progress` at this time, and return when the wait ends."""
+        if progress > self._progress:
+            self._progress = progress
+            self._progress_at = now
+        return min(self._progress_at + self._patience_s, self._limit_at)
+
+
 class Candidate:
     """The state of this process's candidate. Call `step` after each change, and regularly."""
 

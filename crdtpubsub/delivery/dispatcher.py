@@ -232,7 +232,12 @@ class Dispatcher:
         if (audience := target.audiences.get((groups_only, deferred))) is None:
             groups, none = frozenset(target.groups), frozenset[str]()
             served, promised = (none, groups) if deferred else (groups, none)
-            audience = Audience(message.scope, message.channel, served, promised, None, groups_only)
+            scope, channel = message.scope, message.channel
+            state = self.engine.sharded_state(scope)
+            expects_worker = state is not None and bool(state.group_owners(channel))
+            audience = Audience(
+                scope, channel, served, promised, None, groups_only, expects_worker=expects_worker
+            )
             target.audiences[groups_only, deferred] = audience
         return audience if message.key is None else audience._replace(key=message.key)
 

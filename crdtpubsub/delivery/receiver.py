@@ -67,7 +67,8 @@ class Receiver:
             origin, seq, published, count, size_bytes, now
         ):
             return False
-        self._deliver(origin.sender, columns, engine.arrivals.route(envelopes, count))
+        peer = origin.sender
+        self._deliver(peer, columns, engine.arrivals.route(envelopes, count, peer))
         return True
 
     def deliver(self, effect: Deliver) -> None:

@@ -78,7 +78,8 @@ class RecordHandler:
             case msg.Ask():
                 self._seen_tokens.on_ask(message, sender)
             case msg.Seen():
-                self._seen_tokens.on_seen(message, sender, now)
+                overtakes = late or self._cluster.inbound.has_hole(sender)
+                self._seen_tokens.on_seen(message, sender, now, overtakes=overtakes)
             case msg.Probe():
                 live.on_probe(message, sender, clock.now)
             case msg.Ack():

@@ -28,6 +28,7 @@ from crdtpubsub.hosts.lifecycle import install_uvicorn_hook
 from crdtpubsub.internal.access import (
     asyncio_version,
     blocking_version,
+    discovery_progress,
     job_flusher_of,
     known_members,
     may_miss_members,

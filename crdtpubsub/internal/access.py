@@ -44,6 +44,11 @@ def may_miss_members(scope: ScopeBase, channel: str) -> bool:
     return runtime_of(scope).queries.may_miss_members(name_of(scope), channel)
 
 
+def discovery_progress(scope: ScopeBase, channel: str) -> int:
+    """Return a number that grows with each new peer, and each list of this channel's members."""
+    return runtime_of(scope).queries.discovery_progress(name_of(scope), channel)
+
+
 def known_members(scope: ScopeBase, channel: str) -> list[Member]:
     """Return the visible members that have arrived, even if a sharded scope lacks some."""
     return [member for member in scope._views.members_so_far(channel) if not member.down]

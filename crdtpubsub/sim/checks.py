@@ -423,7 +423,7 @@ class Suspicions:
 
     def _excused(self, process: Process, node_id: NodeId) -> bool:
         accused = next((p for p in self._world.processes if p.node == node_id), None)
-        if accused is None or not accused.running or self.disconnected & {node_id, process.node}:
+        if accused is None or not accused.running or process.node in self.disconnected:
             return True
         if any(p is not accused and p.endpoint == accused.endpoint for p in self._world.processes):
             return True

@@ -48,9 +48,10 @@ from crdtpubsub.engine.messaging.queue_groups import GroupMember
 from crdtpubsub.engine.replication.writer import LocalWriter
 from crdtpubsub.errors import WireError
 from crdtpubsub.names import NodeId
-from crdtpubsub.sim.callers import TURN_S, Callers
+from crdtpubsub.sim.callers import TURN_S, Callers, Operation
 from crdtpubsub.sim.cpu import BYTE_S, HANDSHAKE_S, SEND_S, Cpu
 from crdtpubsub.support.version import VERSION
+from crdtpubsub.waits.departure import leaves_confirmed
 from crdtpubsub.waits.removal import MemberName, RemovalCall
 from crdtpubsub.wire.assembly import Assemblies
 from crdtpubsub.wire.decode import Bodies, Decoder, frame_of
@@ -538,12 +539,15 @@ class Process(NoClients):
         self.call(removal.steps())
         return removal.count
 
-    def drain(self, scope: str) -> None:
-        """End the local memberships of a scope as `Node.drain` does."""
+    def drain(self, scope: str, timeout_s: float = 30.0) -> Operation:
+        """End the local memberships of a scope, and wait for the peers, as `Node.drain` does."""
         rows = [*self.engine.member_set(scope).listing(self.node)]
         self.engine.replication.scopes[scope].depart(rows)
         leaving = [(self.node, row[0], row[1]) for row in rows]
         self.feed(lambda writer: writer.remove(scope, leaving, by_client=True))
+        has_workers = any(group for _, _, _, (_, group, _) in rows)
+        until = self.clock() + timeout_s
+        return self.call(leaves_confirmed(self.dispatcher, until, has_workers=has_workers))
 
     def push_pending_changes(self, scope: str) -> None:
         self.feed(lambda writer: writer.pushes.push_pending(scope))

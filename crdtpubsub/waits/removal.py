@@ -5,11 +5,14 @@
     confirm  wait until the owner has applied it, so that a later join there is a new membership
 
 If the call is cancelled, what it has sent still takes effect.
+
+A sharded owner that the broker has lost was probably killed, so no phase waits for it. It gets the
+removal by name, which is held like a message, in case it returns.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final
 
 from crdtpubsub.crdt.delta import PATTERN
@@ -20,8 +23,8 @@ from crdtpubsub.delivery.ordering.removals import ACKNOWLEDGE_MAX_S, PendingRemo
 from crdtpubsub.engine.replication.queries import Query
 from crdtpubsub.engine.replication.unknown import Need
 from crdtpubsub.names import DECLARATION, NodeId
-from crdtpubsub.waits.steps import CONTINUE, Steps, wait_until
-from crdtpubsub.wire.messages import KNOWS_REMOVAL
+from crdtpubsub.waits.steps import CONTINUE, Steps
+from crdtpubsub.wire.messages import KNOWS_CHANNEL_REVOKE, KNOWS_REMOVAL, KNOWS_REVOKE
 
 LEARN_MAX_S: Final = 10.0
 CONFIRM_MAX_S: Final = ACKNOWLEDGE_MAX_S
@@ -64,6 +67,7 @@ class RemovalCall:
         for row in self._rows or ():
             self._by_owner.setdefault(row[0], []).append(row)
         self._done: set[NodeId] = set()  # finished owners: clients that join there from now on stay
+        self._lost: set[NodeId] = set()  # owners that are not awaited: see `_give_up_on_lost`
         self._room = self._engine.config.transfer_births  # for work until the next pause
         self._channels: list[str] = []  # sharded: the channels whose member lists the call needs
         self._pending: dict[NodeId, PendingRemoval] = {}  # the last for each owner
@@ -118,6 +122,7 @@ class RemovalCall:
                 engine.writer(clock()).follow(self._scope, channel)
         self._dispatcher.seal()  # gives the earlier messages a time before `since`
         since = clock()
+        self._give_up_on_lost(self._find_unanswered())
         if awaited := self._awaited(since):
             self._dispatcher.late_routing.end_spreading(self._scope)
         while awaited:
@@ -130,6 +135,7 @@ class RemovalCall:
                 return
             if self._awaited(since) == awaited:
                 yield since + self._learn_s
+            self._give_up_on_lost(self._find_unanswered())
             awaited = self._awaited(since)
 
     def _awaited(self, since: float) -> set[NodeId]:
@@ -149,16 +155,35 @@ class RemovalCall:
             nodes = {
                 x for x in self._by_owner if x in nodes or (has_dials and not cluster.has_met(x))
             }
-        return nodes - self._done
+        return nodes - self._done - self._lost
 
     def _find_unanswered(self) -> set[NodeId]:
         """Return the sharded owners whose member lists have not arrived, unless they have ended."""
         state, may_run = self._engine.sharded_state(self._scope), self._engine.cluster.may_run
         owners = {x: state.lists.unanswered(x) for x in self._channels} if state is not None else {}
-        self.unanswered = set(filter(may_run, set[NodeId]().union(*owners.values()))) - self._done
+        self.unanswered = set(filter(may_run, set[NodeId]().union(*owners.values())))
+        self.unanswered -= self._done | self._lost
         if self._rows is not None:
             self.unanswered &= self._by_owner.keys()
         return self.unanswered
+
+    def _give_up_on_lost(self, owners: Iterable[NodeId]) -> None:
+        """Send the removal by name to those of these sharded owners that the broker has lost."""
+        engine, revocations = self._engine, self._dispatcher.requests.revocations
+        needed = KNOWS_CHANNEL_REVOKE if self._rows is None else KNOWS_REVOKE
+        for owner in sorted({*owners} - self._lost):
+            if not (engine.brokered.has_lost(owner) and engine.knows(owner, needed)):
+                continue
+            self._lost.add(owner)
+            rows = [(owner, self.channel, "")] if self._rows is None else self._by_owner[owner]
+            for _, channel, client in rows:
+                revocations.send(owner, (self._scope, channel, client), reports_loss=False)
+            text = (
+                f"{engine.cluster.peers[owner].name} has lost the broker, or was killed; its "
+                f"members are removed from {self.channel!r} only if it returns within "
+                f"{engine.config.resume_s:g} s of that, which may undo a join that follows there"
+            )
+            engine.cluster.report("removal_unconfirmed", text, subject=owner)
 
     # ---------------------------------------------------------------- send
 
@@ -207,12 +232,16 @@ class RemovalCall:
         clock, join_acks = self._dispatcher.clock, self._engine.replication.join_acks
         if self._can_wait:
             until = clock() + (CONFIRM_MAX_S if self._confirm_s is None else self._confirm_s)
-            yield from wait_until(clock, until, self._is_confirmed)
+            while True:
+                self._give_up_on_lost(self._owners_still_listing())
+                if self._is_confirmed() or clock() >= until:
+                    break
+                yield until
         silent = {owner: query.since for owner, _, query in self._queries if query.lacking()}
         if self._confirm_s is None:
             if late := [owner for owner, last in self._pending.items() if not last.is_committed]:
                 self._dispatcher.removals.stop_waiting(self._scope, late)
-            self.unanswered |= {x for x, seqs, _ in self._queries if self._still_lists(x, seqs)}
+            self.unanswered |= self._owners_still_listing()
             self._warn_of(silent.keys() - self.unanswered)
         elif self._skips_silent:
             for owner, since in silent.items():  # the engine's timer may be due a moment later
@@ -232,11 +261,14 @@ class RemovalCall:
             )
             cluster.report("removal_unconfirmed", text, subject=owner)
 
+    def _owners_still_listing(self) -> set[NodeId]:
+        return {owner for owner, ranges, _ in self._queries if self._still_lists(owner, ranges)}
+
     def _still_lists(self, owner: NodeId, ranges: Ranges) -> bool:
         """Return whether a sharded owner has yet to report that it has removed these members."""
         members = self._engine.member_set(self._scope)
         is_asked = not members.holds(owner) and self._engine.cluster.may_run(owner)
-        return is_asked and members.any_live(owner, ranges)
+        return is_asked and owner not in self._lost and members.any_live(owner, ranges)
 
     def _is_confirmed(self) -> bool:
         engine = self._engine

@@ -21,6 +21,7 @@ from crdtpubsub.wire.messages import (
     MESSAGE,
     REPLY,
     REQUEST,
+    REVOKE,
     Batch,
     Columns,
     Envelope,
@@ -36,8 +37,10 @@ def _has_right_names(kind: int, scope: str, channel: str, client: str, group: st
         return not (scope or channel or client or group)
     if kind == REQUEST:
         return bool(scope and client) and not group
-    if group or kind == INVITE:
+    if group:
         return bool(scope and channel and client)
+    if kind == INVITE:
+        return bool(scope and channel)
     return bool(scope and (channel or client))
 
 
@@ -117,6 +120,8 @@ def read_columns(record: tuple[Any, ...]) -> Columns:
             refuse(f"a message of kind {envelope.kind} needs a number")
         if envelope.kind == INVITE and (count > 1 or len(payloads[0]) > META_BYTES_MAX):
             refuse(f"an invitation travels alone, with up to {META_BYTES_MAX} bytes of metadata")
+        if envelope.kind == INVITE and not envelope.client and values[0] != REVOKE:
+            refuse("an invitation needs a client")
     return envelopes, payloads, headers, numbers, values
 
 

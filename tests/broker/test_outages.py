@@ -6,11 +6,11 @@ from contextlib import asynccontextmanager
 import pytest
 
 from crdtpubsub import DrainError, Exit, Node, NotSeenError, Outcome
-from crdtpubsub.calls import draining
 from crdtpubsub.coordination import request_all
 from crdtpubsub.engine.membership import brokered as brokered_module
 from crdtpubsub.engine.membership import discovery
 from crdtpubsub.runtime.status import CLOSE_MAX_S
+from crdtpubsub.waits import departure
 from tests.support.brokers import brokered
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of
@@ -214,7 +214,7 @@ async def test_wait_for_delivery_outlasts_a_peer_that_is_hidden_meanwhile(broker
 async def test_draining_worker_waits_for_the_jobs_of_a_publisher_that_reconnects_later(
     broker, monkeypatch
 ):
-    monkeypatch.setattr(draining, "LEAVE_CONFIRM_S", 0.02)
+    monkeypatch.setattr(departure, "SILENT_S", 0.02)
     monkeypatch.setattr(brokered_module, "BROKER_RETURN_S", WAIT_S)
 
     async def work():

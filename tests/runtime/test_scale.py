@@ -109,7 +109,7 @@ async def test_join_wakes_only_the_waiters_of_its_channel(
 def deliver_job(node: Node, record: Batch) -> None:
     """Deliver a job as if it came from another node."""
     core = core_of(node)
-    segments = core.engine.arrivals.route(record.envelopes, len(record.payloads))
+    segments = core.engine.arrivals.route(record.envelopes, len(record.payloads), node.id)
     core.receiver.deliver(Deliver(node.id, record, segments))
 
 

@@ -44,6 +44,7 @@ class Audience(NamedTuple):
     key: bytes | None = None
     groups_only: frozenset[NodeId] = _NONE  # nodes whose ungrouped members must not get it
     owner: NodeId | None = None  # for a message to one client, its node
+    expects_worker: bool = False  # a sharded peer has announced a queue group, but no members yet
 
 
 class Unrouted(QueueEntry):

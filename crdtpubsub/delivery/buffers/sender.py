@@ -82,6 +82,7 @@ class Sender(Queues):
     ) -> None:
         super().__init__(engine, cluster, encoder, clock, sent)
         engine.queries.has_backlog = self.has_backlog
+        engine.queries.holds_messages = self.holds_messages
         self.backpressure = Backpressure(engine, self)
         self.lock = lock
         self.direct: Callable[[], FrameSink | None] = lambda: None
@@ -146,6 +147,10 @@ class Sender(Queues):
             for link in waiting
             if max(link.outbox.unacknowledged_since, link.progress_at) <= now - OVERDUE_S
         ]
+
+    def holds_messages(self, node_id: NodeId) -> bool:
+        """Return whether messages for a node are held or in line, where gossip overtakes them."""
+        return node_id in self.held or node_id in self.lines
 
     def has_backlog(self, node_id: NodeId) -> bool:
         link = self.link_of(node_id)

@@ -219,6 +219,8 @@ class Requests:
             return False
         if not peer.up:
             return cluster.is_paused(owner)
+        if peer.off_broker:  # it returns, or its suspicion runs out
+            return True
         recent = not peer.new and cluster.clock.now - peer.unlinked_at < RECONNECT_S
         return recent and not cluster.has_refused(owner)
 

@@ -1,10 +1,12 @@
-"""Lets a removal end a membership that this node has asked for, and has not seen yet.
+"""Lets a removal end a membership that this node has not seen yet.
 
 A removal names a sequence number, which an unanswered invitation does not have yet. So the removal
 names the client instead, and travels behind the invitation:
 
     B is paused    join(client of B) times out; leave(client of B)
     B resumes      INVITE adds the membership; INVITE with `REVOKE` ends it
+
+A sharded owner that the broker has lost cannot list its members. It gets such a message too.
 """
 
 from __future__ import annotations
@@ -87,13 +89,15 @@ class Revocations:
             if invitations and not self._is_answered(owner, invitations[-1].number):
                 for invitation in invitations:
                     invitation.is_revoked = True
-                envelope = envelope_of(INVITE, scope, channel, client)
-                record = self._queues.encoder.row(
-                    (envelope, b"", NO_HEADERS, self._next_number(), REVOKE)
-                )
-                # A loss is reported.
-                entry = QueueEntry(record, MESSAGES, self._queues.clock(), 0, 1, 1)
-                self._admission.put_unlimited(owner, entry)
+                self.send(owner, (scope, channel, client), reports_loss=True)
+
+    def send(self, owner: NodeId, membership: Membership, *, reports_loss: bool) -> None:
+        """Queue a `REVOKE` behind the earlier messages. The client "" stands for all."""
+        envelope = envelope_of(INVITE, *membership)
+        record = self._queues.encoder.row((envelope, b"", NO_HEADERS, self._next_number(), REVOKE))
+        entry = QueueEntry(record, MESSAGES, self._queues.clock(), messages=1)
+        entry.publications = 1 if reports_loss else 0
+        self._admission.put_unlimited(owner, entry)
 
     def of_channel(self, scope: str, channel: str) -> list[tuple[NodeId, str, str]]:
         return [

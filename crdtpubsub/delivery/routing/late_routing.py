@@ -178,6 +178,20 @@ class LateRouting:
                 held.replace(replaced)
             if replaced or (held.linked and not held.unrouted):
                 self._sender.resume(node_id)
+        self._report_missed_workers(receivers)
+
+    def _report_missed_workers(self, routed: dict[Unrouted, list[NodeId]]) -> None:
+        """Report the jobs whose announced workers have all left before they could be named."""
+        sender = self._sender
+        missed = [x for x in routed if x.audience.expects_worker and not x.served]
+        if not missed:
+            return
+        waiting = set[Unrouted](sender.replay.entries)
+        waiting.update(*[held.unrouted for held in sender.held.values()])
+        for entry in missed:
+            if entry not in waiting and entry.audience.scope in self._scopes:
+                stream = sender.sent.stream(routed[entry][0])
+                sender.sent.lose(stream, unsent=[stand_in(entry.publications, entry.since)])
 
     def _blocked(self, routable: dict[NodeId, list[Unrouted]]) -> dict[Unrouted, list[NodeId]]:
         """Return the visible nodes that keep an entry with promised jobs, while others route it."""

@@ -32,6 +32,7 @@ def goodbye(cluster: Cluster, node_id: NodeId, now: float) -> None:
         put_bounded(cluster.former.left, node_id, until, 2 * LEFT_MAX)
     if peer is not None:
         put_bounded(cluster.former.departed, node_id, now, LEFT_MAX)
+        peer.off_broker = False  # it may have returned only to say goodbye
         cluster.transition(peer, PeerEvent.GOODBYE, now)
         purge(cluster, peer, remember=False)
     elif candidate is not None and candidate.info is not None:

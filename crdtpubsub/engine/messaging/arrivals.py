@@ -68,10 +68,10 @@ class Arrivals:
         else:
             age = cluster.inbound.ages.get(sender)
             ages_ms = 0 if age is None else age.waited_ms, self.unread_ms
-            segments = self.route(batch.envelopes, len(batch.payloads))
+            segments = self.route(batch.envelopes, len(batch.payloads), sender)
             cluster.out.append(Deliver(sender, batch, segments, *ages_ms, legacy_counter))
 
-    def route(self, envelopes: Sequence[Envelope], count: int) -> list[Segment]:
+    def route(self, envelopes: Sequence[Envelope], count: int, sender: NodeId) -> list[Segment]:
         """Split `count` messages where their envelope changes, and count them."""
         counters, segments, start, received = self._counters, [], 0, count
         for end in (count,) if len(envelopes) == 1 else _ends_of_runs(envelopes):
@@ -82,7 +82,8 @@ class Arrivals:
                     if state.departed is not None and kind == MESSAGE:
                         # Include the members that a drain has removed. The sender of an unconfirmed
                         # message learns of no refusal, and so sends it to no other member.
-                        clients = (*dict.fromkeys(clients + state.departed.clients_for(envelope)),)
+                        departed = state.departed_clients(envelope, sender)
+                        clients = (*dict.fromkeys(clients + departed),)
                 if not clients:
                     counters["publications_nobody"] += end - start
             if kind not in _PUBLISHED:

@@ -3,6 +3,10 @@
 A query follows its changes on the same link, so the first answer is usually yes. The rule: a query
 names a fixed set of changes, so later changes cannot delay the yes. Until a peer confirms, the
 query is repeated with a backoff, and at once on a link that may have lost it.
+
+A yes never overtakes the messages that its sender has sent: while those have to be resent, the
+answer is ignored. For an *ordered* query, it also follows the messages that the peer still holds.
+Not every query can be ordered: a peer may hold messages until its own query is answered.
 """
 
 from __future__ import annotations
@@ -17,7 +21,7 @@ from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.peers import KnownPeer
 from crdtpubsub.engine.replication.backoff import Backoff
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import ROUND_IDS, Ask, Seen
+from crdtpubsub.wire.messages import ORDERED_IDS, Ask, Seen
 
 REPEATS_IN_PATIENCE: Final = 5
 """The first pause is the patience with a silent peer divided by this: 0.1 s in a calm cluster."""
@@ -91,6 +95,7 @@ class Queries:
         """`push` sends the pending changes of a scope."""
         self.due_at = inf
         self.has_backlog: Callable[[NodeId], bool] = lambda _: False  # set by the send buffers
+        self.holds_messages: Callable[[NodeId], bool] = lambda _: False  # likewise
         self._cluster = cluster
         self._push = push
         self._patience = patience
@@ -103,6 +108,7 @@ class Queries:
         peers: Iterable[NodeId] | None,
         *,
         skips_silent: bool = False,
+        is_ordered: bool = False,
         pause_min_s: float = 0.0,
     ) -> Query:
         """Ask these peers; with None, all, also those that come later.
@@ -111,8 +117,11 @@ class Queries:
         """
         pause_s = max(pause_min_s, self._patience.patience_s() / REPEATS_IN_PATIENCE)
         backoff = Backoff(self._cluster.clock.monotonic, pause_s, PAUSE_MAX_S, self.has_backlog)
-        query = Query(self._cluster, token, peers, self._next_id, backoff)
-        self._next_id = query.ids.stop if query.ids.stop < ROUND_IDS // 2 else 1
+        first_id = self._next_id + (ORDERED_IDS if is_ordered else 0)
+        query = Query(self._cluster, token, peers, first_id, backoff)
+        self._next_id += len(query.ids)
+        if self._next_id >= ORDERED_IDS // 2:  # leaves room for the parts of the last query
+            self._next_id = 1
         query.skips_silent = skips_silent
         if query.is_open:
             self.ask(query, [peer.node for peer in query.lacking()])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from crdtpubsub.engine.membership.peers import KnownPeer
 from crdtpubsub.support.dataclass import mutable_dataclass
 
 _RUNS_MAX: Final = 64
@@ -18,9 +19,9 @@ class _SkippedRun:
 class Skips:
     """The rounds of one scope that have skipped one peer."""
 
-    def __init__(self, since: int, number: int) -> None:
+    def __init__(self, peer: KnownPeer, since: int, number: int) -> None:
+        self.peer = peer  # also after it was purged
         self._runs = [_SkippedRun(since, number)]
-        self.is_gone = False  # the broker has lost the peer, so it publishes nothing more
 
     def add(self, since: int, number: int, *, is_asked: bool) -> bool:
         """Record a round; return False if it is known. Only an asked round gets an answer."""

@@ -33,9 +33,6 @@ class Consistency:
         self._core.status.check()
         return self._core.read(lambda: self._core.engine.seen_tokens.all_changes(scope))
 
-    def scopes(self) -> tuple[str, ...]:
-        return self._core.read(self._core.engine.scopes)
-
     def membership_token(self, scope: str, channel: str, owner: NodeId, client: str) -> Token:
         with self._core.lock:
             return self._core.engine.seen_tokens.membership(scope, channel, owner, client)

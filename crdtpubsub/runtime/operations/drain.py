@@ -70,9 +70,10 @@ class Drain:
         self._workers.update([client for _, client, _, (_, group, _) in rows if group])
         return self._core.leave(scope, [row[:2] for row in rows])
 
-    def expects_queued_jobs(self) -> bool:
-        """Return whether peers may hold jobs for this node because of an outage of the broker."""
-        return bool(self._workers) and self._core.engine.brokered.is_recovering
+    @property
+    def has_workers(self) -> bool:
+        """Whether members of queue groups have left, for which peers may still have jobs."""
+        return bool(self._workers)
 
     def seal_if_idle(self) -> bool:
         """Once accepted work is finished, stop the services, and then refuse new messages.

@@ -70,7 +70,7 @@ pushes = st.builds(
 @given(st.lists(st.sampled_from("ab"), min_size=1, max_size=30))
 def test_segments_keep_the_order_and_have_one_envelope_each(channels: list[str]) -> None:
     to = [envelope_of(MESSAGE, DEFAULT_SCOPE, channel) for channel in channels]
-    segments = engine().arrivals.route(to, len(to))
+    segments = engine().arrivals.route(to, len(to), "peer")
     assert [(at, x) for x, start, end, _ in segments for at in range(start, end)] == [
         *enumerate(to)
     ]

@@ -291,8 +291,8 @@ def test_subscriber_without_on_gap_that_had_no_wait_is_warned_of_too(is_hidden):
     assert "subscribe_skipped" in [x.kind for x in world.slots[0].notes]
 
 
-@pytest.mark.parametrize(("gone_s", "gaps"), [(0.0, 1), (8.0, 0)])
-def test_killed_peer_behind_a_broker_causes_no_gap_when_it_is_forgotten(gone_s, gaps):
+@pytest.mark.parametrize("gone_s", [0.0, 8.0])
+def test_killed_peer_behind_a_broker_causes_no_gap_when_it_is_forgotten(gone_s):
     world = BrokerWorld(1, 3, config=Config(forget_after_s=20, suspicion_max_mult=1))
     world.run_for(3.0)
     world.pause(2)
@@ -302,9 +302,8 @@ def test_killed_peer_behind_a_broker_causes_no_gap_when_it_is_forgotten(gone_s, 
     world.run_for(8.0)
     if gone_s:
         subscribe(world, 0, "news")
-    assert len(world.slots[0].gap_times) == gaps
     world.run_for(40.0)
-    assert (len(world.slots[0].engine.peers()), len(world.slots[0].gap_times)) == (1, gaps)
+    assert (len(world.slots[0].engine.peers()), world.slots[0].gap_times) == (1, [])
     assert not received(world, 0)
 
 

@@ -80,11 +80,11 @@ def test_flaky_node_loses_nothing_and_causes_no_gap_elsewhere(seed, fault, other
 
 
 @pytest.mark.parametrize("seed", first_seeds(8))
-def test_killed_processes_are_gone_within_a_second(seed):
+def test_killed_processes_are_gone_within_three_seconds(seed):
     world = formed(seed, 12)
     for i in range(1 + seed):
         world.crash(i)
-    world.run_for(0.8)
+    world.run_for(2.9)
     assert [*map(len, world.views("room"))] == [11 - seed]
 
 

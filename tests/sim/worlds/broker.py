@@ -8,6 +8,7 @@ from functools import partial
 from math import inf
 from typing import Any, Final
 
+from crdtpubsub.broker.lag import RETRY_JITTER
 from crdtpubsub.broker.roster import ALL, CHECK, FIRST, Roster, address_of, for_engine
 from crdtpubsub.engine.effects import Connect, Disconnect, Redial
 from crdtpubsub.engine.events import LinkDown, LinkUp
@@ -16,7 +17,6 @@ from crdtpubsub.sim.process import Process
 from crdtpubsub.sim.world import World
 from crdtpubsub.transport import base
 
-_RETRY_S: Final = 0.25
 _SILENT_S: Final = 5.0  # until a node notices a half-open connection
 
 
@@ -93,7 +93,8 @@ class BrokeredProcess(Process):
         world = self.world
         if world.now < max(world.down_until, self.rejected_until):
             self.roster.on_lost("refused")
-            world.later(_RETRY_S * (0.5 + world.rng.random()), self._read, self._connect)
+            pause_s = self.roster.lag.retry_s * world.rng.uniform(*RETRY_JITTER)
+            world.later(pause_s, self._read, self._connect)
             return
 
         def subscribe() -> None:

@@ -1,0 +1,350 @@
+"""To its peers, a node that loses the broker for a moment has only paused."""
+
+from dataclasses import replace
+
+import pytest
+
+from crdtpubsub import Config
+from crdtpubsub.delivery.buffers.entry import Barrier
+from crdtpubsub.delivery.outgoing import Outgoing
+from crdtpubsub.sim.faults import CALM
+from crdtpubsub.waits.changes import seen_by_all
+from crdtpubsub.waits.removal import RemovalCall
+from tests.sim.helpers import first_seeds, numbers
+from tests.sim.worlds.broker import BrokerWorld
+from tests.sim.worlds.elections import SimulatedCandidate
+
+APP = "app"
+each_kind_of_scope = pytest.mark.parametrize("sharded", [False, True], ids=["full", "sharded"])
+
+
+class Roomy(BrokerWorld):
+    outbox_bytes_max = 2**20
+
+
+def site(sharded, seed=1, nodes=5, **options):
+    world = Roomy(seed, nodes, **options)
+    for process in world.slots:
+        open_scope(process, sharded)
+    world.run_for(15 + world.rng.random())
+    return world, *world.slots
+
+
+def open_scope(process, sharded):
+    process.feed(lambda writer: writer.open_scope(APP, sharded=sharded))
+
+
+def join(process, channel, client="ann", group=""):
+    process.feed(lambda writer: writer.join(APP, channel, client, group))
+
+
+def follow(process, channel):
+    process.feed(lambda writer: writer.follow(APP, channel))
+
+
+def subscribe(process, channel):
+    """Join, and return the round that the subscriber waits for."""
+    rounds = []
+
+    def command(writer):
+        writer.join(APP, channel, "ann")
+        rounds.append(writer.join_acks.request(APP, writer.scopes[APP].members.next_seq - 1))
+
+    process.feed(command)
+    return rounds[0]
+
+
+def message(channel, number, **options):
+    return Outgoing(APP, channel, b"%d" % number, **options)
+
+
+def seconds_until(world, condition):
+    began_at = world.now
+    while not condition():
+        assert world.now < began_at + 30
+        world.run_for(0.01)
+    return world.now - began_at
+
+
+# ---------------------------------------------------------------- members, keys and replies
+
+
+@each_kind_of_scope
+@pytest.mark.parametrize("outage_s", [0.15, 0.7, 1.5])
+@pytest.mark.parametrize("seed", first_seeds(8))
+def test_members_keys_and_replies_outlast_a_short_outage(sharded, outage_s, seed):
+    world, caller, worker, other, *_ = site(sharded, seed)
+    for process in (worker, other):
+        join(process, "jobs", "worker", "workers")
+    follow(caller, "jobs")
+    world.run_for(1)
+    keys = [b"key %d" % n for n in range(20)]
+    caller.publish(*[message("jobs", n, key=key) for n, key in enumerate(keys)])
+    before = caller.request(message("jobs", 100, owner=worker.node, client="worker"), 20)
+    world.run_for(1)
+    own_keys = [keys[n] for n in numbers(worker) if n < len(keys)]
+    worker.delivered.clear()
+    caller.changes.clear()
+
+    world.evict(worker.index, outage_s)
+    during = []
+    for n in range(30):
+        caller.publish(message("jobs", n, key=own_keys[0]))
+        during.append(caller.request(message("jobs", 100, key=own_keys[0]), 20))
+        world.run_for(0.1)
+    for asker, row in worker.asked:
+        worker.reply(asker, row, b"done")
+    world.run_for(2)
+
+    assert not [change for change in caller.changes if change.left]
+    assert [n for n in numbers(worker) if n < 100] == [*range(30)]
+    assert {request.reply[1] for request in (before, *during)} == {b"done"}
+    assert not world.counters().get("returned")
+
+
+@each_kind_of_scope
+def test_new_jobs_avoid_an_absent_worker_that_is_still_listed(sharded):
+    world, caller, worker, other, *_ = site(sharded)
+    for process in (worker, other):
+        join(process, "jobs", "worker", "workers")
+    follow(caller, "jobs")
+    world.run_for(1)
+    world.evict(worker.index, 1.5)
+    world.run_for(1)
+    caller.publish(*[message("jobs", n) for n in range(10)])
+    world.run_for(0.1)
+    assert numbers(other) == [*range(10)]
+    assert len(world.members(0, "jobs", scope=APP)) == 2
+
+
+@pytest.mark.parametrize("seed", first_seeds(8))
+@pytest.mark.parametrize(
+    ("config", "earliest_s", "latest_s"),
+    [(Config(), 2.3, 3.0), (Config(probe_interval_s=5, gossip_interval_s=10), 20.3, 25.0)],
+    ids=["default", "slow timers"],
+)
+def test_killed_process_vanishes_after_the_shortest_suspicion(seed, config, earliest_s, latest_s):
+    world, *_ = site(False, seed, config=config)
+    world.crash(4)
+    others = range(4)
+    first_s = seconds_until(world, lambda: any(world.states(i)[4] == "down" for i in others))
+    last_s = seconds_until(world, lambda: all(world.states(i)[4] == "down" for i in others))
+    assert earliest_s <= first_s <= first_s + last_s <= latest_s
+
+
+@each_kind_of_scope
+@pytest.mark.parametrize("after_s", [0.0, 1.0, 2.0])
+def test_calls_beside_a_killed_process_are_no_slower_than_beside_a_paused_one(sharded, after_s):
+    def durations(fault):
+        world, node, *_ = site(sharded)
+        getattr(world, fault)(4)
+        world.run_for(after_s)
+        first = subscribe(node, "one")
+        first_s = seconds_until(world, lambda: first.done)
+        second = subscribe(node, "two")
+        second_s = seconds_until(world, lambda: second is None or second.done)
+        token = node.engine.seen_tokens.all_changes(APP)
+        synced = node.call(seen_by_all(node.dispatcher, token, 20))
+        return first_s, second_s, seconds_until(world, lambda: synced.is_done)
+
+    for killed_s, paused_s in zip(durations("crash"), durations("pause"), strict=True):
+        assert killed_s <= paused_s + 0.02
+
+
+# ---------------------------------------------------------------- drains
+
+
+@each_kind_of_scope
+@pytest.mark.parametrize("outage_s", [0.1, 0.7, 4.0])
+@pytest.mark.parametrize("seed", first_seeds(8, quick=2))
+def test_drain_right_after_a_reconnect_waits_for_the_resent_jobs(sharded, outage_s, seed):
+    world, boss, worker, *_ = site(sharded, seed, 3, weather=replace(CALM, delay_s=0.01))
+    join(worker, "jobs", "worker", "workers")
+    follow(boss, "jobs")
+    world.run_for(1)
+    world.evict(worker.index, outage_s)
+    boss.publish(*[message("jobs", n) for n in range(20)])
+    world.run_for(0.01)
+    while not worker.engine.brokered.connected:
+        world.run_for(0.001)
+    drain = worker.drain(APP)
+    while not drain.is_done:
+        world.run_for(0.001)
+    assert numbers(worker) == [*range(20)]
+
+
+@each_kind_of_scope
+def test_confirmation_of_a_leave_follows_the_jobs_that_a_peer_holds(sharded):
+    world, boss, worker, *_ = site(sharded, nodes=3)
+    join(worker, "jobs", "worker", "workers")
+    follow(boss, "jobs")
+    world.run_for(1)
+    boss.sender.add_unlimited(worker.node, barrier := Barrier(APP, boss.clock()))
+    boss.publish(message("jobs", 1))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(boss.dispatcher.late_routing, "tick", lambda: None)  # the barrier stays
+        drain = worker.drain(APP)
+        world.run_for(0.5)
+    assert not drain.is_done
+    boss.sender.held[worker.node].replace({barrier: []})
+    boss.sender.resume(worker.node)
+    assert seconds_until(world, lambda: drain.is_done) < 1
+    assert numbers(worker) == [1]
+
+
+@pytest.mark.parametrize("has_other_worker", [False, True])
+def test_job_whose_sharded_worker_leaves_before_it_is_named_is_reported(has_other_worker):
+    world, boss, worker, other = site(sharded=True, nodes=3)
+    for process in (worker, other) if has_other_worker else (worker,):
+        join(process, "jobs", "worker", "workers")
+    world.run_for(1)
+    world.evict(boss.index, 0.3)
+    boss.publish(*[message("jobs", n) for n in range(5)])
+    worker.drain(APP)
+    world.run_for(5)
+    outcome = numbers(other), len(boss.losses)
+    assert outcome == (([*range(5)], 0) if has_other_worker else ([], 5))
+
+
+@each_kind_of_scope
+def test_draining_member_gets_nothing_from_a_peer_that_has_confirmed_its_leave(sharded):
+    world, admin, web, paused, *_ = site(sharded)
+    join(web, "room")
+    world.run_for(1)
+    world.pause(paused.index)
+    admin.publish(message("room", 1))
+    drain = web.drain(APP)
+    join(web, "room", "listener")  # as with `outlives_drain`, the messages keep coming
+    seconds_until(world, lambda: drain.is_done)
+    admin.publish(message("room", 2))
+    world.run_for(0.1)
+    world.resume(paused.index)
+    world.run_for(2)
+    paused.publish(message("room", 3))  # its confirmation came after the wait
+    newcomer = world.slots[world.add_node()]
+    open_scope(newcomer, sharded)
+    newcomer.publish(message("room", 4))
+    world.run_for(2)
+    assert [int(x) for client, _, x in web.delivered if client == "ann"] == [1]
+    assert [int(x) for client, _, x in web.delivered if client == "listener"] == [1, 2, 3, 4]
+
+
+# ---------------------------------------------------------------- elections
+
+
+def never_two_leaders(world, candidates, seconds):
+    for _ in range(int(seconds / 0.02)):
+        world.run_for(0.02)
+        assert sum(x.leads for x in candidates) <= 1
+
+
+@each_kind_of_scope
+@pytest.mark.parametrize("grace_s", [0.0, 4.0])
+@pytest.mark.parametrize("seed", first_seeds(4))
+def test_leader_without_the_broker_ends_before_its_successor_begins(sharded, grace_s, seed):
+    world, *processes = site(sharded, seed, 3)
+    candidates = [SimulatedCandidate(world, processes[0], APP, grace_s)]
+    world.run_for(6)
+    candidates += [SimulatedCandidate(world, x, APP, grace_s) for x in processes[1:]]
+    world.run_for(6)
+    assert candidates[0].leads
+    world.evict(0, 20)
+    never_two_leaders(world, candidates, 10)
+    assert any(x.leads for x in candidates[1:])
+
+
+@each_kind_of_scope
+def test_newcomer_behind_a_slow_broker_waits_while_its_discovery_makes_progress(sharded):
+    world, *processes = site(sharded, nodes=2)
+    candidates = [SimulatedCandidate(world, x, APP, 0.0) for x in processes]
+    world.run_for(6)
+    world.network.weather = replace(CALM, delay_s=0.6)
+    newcomer = world.slots[world.add_node()]
+    seconds_until(world, lambda: newcomer.engine.brokered.connected)
+    open_scope(newcomer, sharded)
+    candidates.append(SimulatedCandidate(world, newcomer, APP, 0.0))
+    never_two_leaders(world, candidates, 20)
+    assert [x.leads for x in candidates[:2]].count(True) == 1
+
+
+# ---------------------------------------------------------------- gaps
+
+
+@each_kind_of_scope
+@pytest.mark.parametrize("returns", [False, True])
+@pytest.mark.parametrize("after_s", [0.0, 0.3, 1.0, 5.0])
+@pytest.mark.parametrize("seed", first_seeds(4))
+def test_join_that_skipped_an_absent_peer_causes_a_gap_only_if_it_returns(
+    sharded, returns, after_s, seed
+):
+    config = Config(forget_after_s=20, suspicion_max_mult=1)
+    world, node, *_ = site(sharded, seed, config=config)
+    world.pause(4)  # so the join skips it before the broker has lost it
+    world.later(0.4, world.evict, 4, 8.0)
+    world.later(0.4, world.resume if returns else world.crash, 4)
+    world.run_for(after_s)
+    subscribe(node, "news")
+    world.run_for(7 - after_s)
+    assert node.gap_times == []
+    world.run_for(40)
+    assert len(node.gap_times) == (1 if returns else 0)
+
+
+# ---------------------------------------------------------------- removals in a sharded scope
+
+
+def remove_after(fault, *, whole, followed=False):
+    """Remove Ann, or her channel, just after this fault of her node; then publish there."""
+    world, admin, owner, web, *_ = site(sharded=True)
+    join(owner, "room")
+    join(owner, "room", "bob")
+    join(web, "room", "eve")
+    if followed:
+        follow(admin, "room")
+    world.run_for(1)
+    fault(world)
+    admin.publish(message("room", 1))
+    what = "room" if whole else [(owner.node, "room", "ann")]
+    removal = RemovalCall(admin.dispatcher, APP, what)
+    call = admin.call(removal.steps())
+    took_s = seconds_until(world, lambda: call.is_done)
+    admin.publish(message("room", 2))
+    return world, removal, took_s
+
+
+@pytest.mark.parametrize("whole", [True, False], ids=["del_channel", "leave"])
+@pytest.mark.parametrize("followed", [False, True])
+@pytest.mark.parametrize("hidden_for_s", [0, 5, 100])
+def test_removal_does_not_wait_for_a_killed_owner(whole, followed, hidden_for_s):
+    def kill(world):
+        world.crash(1)
+        world.run_for(hidden_for_s)
+
+    world, removal, took_s = remove_after(kill, whole=whole, followed=followed)
+    assert took_s < (0.1 if hidden_for_s else 3.0)
+    assert not removal.unanswered
+    assert world.exits("room") == (["eve@2"] if whole else [])
+    warnings = [x.text for x in world.slots[0].notes if x.kind == "removal_unconfirmed"]
+    assert len(warnings) == 1
+    assert warnings[0].startswith("node-1 has lost the broker")
+
+
+@pytest.mark.parametrize("whole", [True, False], ids=["del_channel", "leave"])
+@pytest.mark.parametrize("followed", [False, True])
+def test_removal_is_finished_in_its_place_when_the_owner_returns(whole, followed):
+    world, removal, _ = remove_after(lambda x: x.evict(1, 30), whole=whole, followed=followed)
+    assert not removal.unanswered
+    world.run_for(35)
+    assert world.exits("room") == (["ann@1", "bob@1", "eve@2"] if whole else ["ann@1"])
+    assert [int(x) for client, _, x in world.slots[1].delivered if client == "ann"] == [1]
+
+
+@pytest.mark.parametrize("whole", [True, False], ids=["del_channel", "leave"])
+@pytest.mark.parametrize(
+    "fault",
+    [lambda world: world.pause(1), lambda world: world.evict(0, 100)],
+    ids=["the owner is paused", "the caller is cut off"],
+)
+def test_removal_still_names_an_owner_that_may_run(whole, fault):
+    world, removal, _ = remove_after(fault, whole=whole)
+    assert world.slots[1].node in removal.unanswered
