@@ -9,6 +9,7 @@ from typing import Any, Final, NoReturn
 
 from crdtpubsub.config import Config
 from crdtpubsub.delivery.buffers.batch import entries_of
+from crdtpubsub.delivery.buffers.entry import QueueEntry
 from crdtpubsub.delivery.buffers.sender import Sender
 from crdtpubsub.engine.messaging.accounting import Inbound
 from crdtpubsub.names import NodeId
@@ -32,7 +33,7 @@ class Publisher:
     def __init__(self, config: Config) -> None:
         self.now = 0.0
         self.peers: dict[str, Peer] = {}
-        engine: Any = SimpleNamespace(
+        self.engine: Any = SimpleNamespace(
             config=config,
             me=ME,
             counters=Counter(),
@@ -41,9 +42,10 @@ class Publisher:
             knows=lambda *_: True,
             is_visible=lambda node_id: self.peers[node_id].visible,
             cluster=SimpleNamespace(peers={}),
+            set_alarm=lambda _at: None,
         )
         self.sender = Sender(
-            engine, nullcontext(), CLUSTER, Encoder(), lambda: self.now, send_counters()
+            self.engine, nullcontext(), CLUSTER, Encoder(), lambda: self.now, send_counters()
         )
         self.count = 0
         self.waits: list[str] = []  # the queues that `publish` was to wait for
@@ -51,17 +53,24 @@ class Publisher:
     def add_peer(self) -> Peer:
         peer = Peer(self, NodeId(f"{len(self.peers) + 2:032x}"))
         self.peers[peer.id] = self.peers[peer.endpoint] = peer
+        self.engine.cluster.peers[peer.id] = SimpleNamespace(ended=False)
         self.sender.add(peer.endpoint)
         peer.link()
         return peer
 
+    def next_entry(self, *, size: int, count: int, max_age_ms: int) -> tuple[range, QueueEntry]:
+        """Return the next `count` numbers, and one record that holds them."""
+        numbers = range(self.count, self.count + count)
+        self.count += count
+        envelope = envelope_of(msg.MESSAGE, "s", "c", max_age_ms=max_age_ms)
+        rows: list[msg.Row] = [(envelope, (b"%d" % x).ljust(size), {}, 0, 0) for x in numbers]
+        (entry,) = entries_of(self.sender.encoder, rows, self.now)
+        return numbers, entry
+
     def publish(self, *to: Peer, size: int = 0, count: int = 1, max_age_ms: int = 0) -> range:
         """Publish the next `count` numbers in one record, and return them."""
-        sender, numbers = self.sender, range(self.count, self.count + count)
-        self.count += count
-        payloads = [(b"%d" % number).ljust(size) for number in numbers]
-        envelope = envelope_of(msg.MESSAGE, "s", "c", max_age_ms=max_age_ms)
-        (entry,) = entries_of(sender.encoder, [(envelope, x, {}, 0, 0) for x in payloads], self.now)
+        sender = self.sender
+        numbers, entry = self.next_entry(size=size, count=count, max_age_ms=max_age_ms)
         for peer in to:
             if not sender.backpressure.publish(peer.id, entry, self.waits):
                 peer.refused += numbers

@@ -3,92 +3,52 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from random import Random
+from itertools import count
 from typing import Any
 
 import pytest
 
 from crdtpubsub.config import Config
 from crdtpubsub.delivery.buffers.budget import ENTRY_BYTES
-from crdtpubsub.delivery.buffers.entry import MESSAGES, QueueEntry
+from crdtpubsub.delivery.buffers.entry import MESSAGES, Barrier, QueueEntry
 from crdtpubsub.delivery.buffers.held import Held
 from crdtpubsub.delivery.buffers.outbox import RESENDS_MAX
 from crdtpubsub.wire.assembly import Assemblies
 from crdtpubsub.wire.decode import Decoder
 from tests.conftest import NIGHTLY, scaled
 from tests.delivery.helpers import send_counters
+from tests.delivery.history import QUICK_SEEDS, Mode, State, run_histories
 from tests.delivery.pair import CLUSTER, GAP, MIB, Publisher
 from tests.engine.helpers import ME
 
-
-def run_history(seed: int, *, lossy: bool) -> None:
-    """With `lossy`, the sender also refuses, expires and gives up publications."""
-    rng = Random(seed)
-    limit_bytes = 30_000 if lossy else 16 * MIB
-    config = Config(outbox_bytes_max=limit_bytes, outbox_high_water_bytes=9000, frame_bytes=2000)
-    publisher = Publisher(config)
-    peer, sender = publisher.add_peer(), publisher.sender
-    published_at: dict[int, int] = {}  # number without an age limit -> `len(peer.got)` then
-
-    def publish() -> None:
-        max_age_ms = rng.choice((0, 0, 0, 50)) if lossy else 0
-        size, count = rng.choice((0, 0, 300, 4500)), rng.choice((1, 1, 3))
-        numbers = publisher.publish(peer, size=size, count=count, max_age_ms=max_age_ms)
-        published_at.update(dict.fromkeys(() if max_age_ms else numbers, len(peer.got)))
-
-    def give_up() -> None:
-        if lossy and not peer.linked:
-            sender.give_up(peer.id)
-
-    def stall() -> None:
-        sender.backpressure.stall(peer.id)
-        if lossy and peer.linked and rng.random() < 0.5:
-            sender.links[peer.endpoint].outbox.shed(rng.choice((1, 1000, 1 << 30)))
-
-    steps: dict[Any, float] = {
-        publish: 10,
-        publisher.drain: 6,
-        lambda: peer.frames and peer.receive(peer.frames.popleft()): 14,
-        lambda: peer.acks and peer.acknowledge(): 10,
-        lambda: peer.frames and peer.frames.popleft(): rng.choice((0, 0.5)),
-        lambda: peer.acks and peer.acks.popleft(): rng.choice((0, 2)),
-        lambda: peer.stray and peer.receive(peer.stray.pop(0)): 3,
-        lambda: peer.linked and peer.unlink(visible=rng.random() < 0.5): rng.choice((0, 1)),
-        peer.link: 2,
-        peer.settle: 0.5,
-        give_up: 0.5,
-        stall: 0.3,
-        sender.recover: 0.3,
-    }
-    for step in rng.choices([*steps], [*steps.values()], k=250):
-        publisher.now += rng.random() * 0.01
-        step()
-    peer.settle()
-
-    sent, numbers = sender.sent, [number for number in peer.got if number != GAP]
-    assert numbers == sorted({*numbers}), "once and in order"
-    if not lossy:
-        assert peer.got == [*range(publisher.count)]
-    for number in sorted(published_at.keys() - {*numbers}):
-        later = next((n for n, other in enumerate(peer.got) if other > number), len(peer.got))
-        assert GAP in peer.got[published_at[number] : later], f"no gap for {number}"
-    queued = publisher.count - len(peer.refused)
-    assert queued == sent.acknowledged + sent.unknown + sent.unsent + sent.expired
-    assert sent.acknowledged <= len(numbers) <= sent.acknowledged + sent.unknown
-    assert peer.lost <= sent.unknown + sent.unsent
-    assert (sender.budget.bytes, sender.spare.bytes, sender.held) == (0, 0, {})
-    assert sender.links[peer.endpoint].outbox.in_flight_bytes == 0
+LINK_BREAKS = {
+    State.ROUTED_WITHOUT_LINK,
+    State.LINK_BROKE_WITH_QUEUED_AND_HELD,
+    State.LINK_BROKE_WITH_QUEUED_GAP,
+    State.LINK_BROKE_WITH_LINE,
+}
+EXPECTED_STATES = {
+    Mode.LOSSLESS: {
+        State.HELD_BEHIND_BARRIER,
+        State.HELD_BEHIND_UNROUTED,
+        State.PARTLY_ROUTED,
+        State.ROUTED_WITHOUT_LINK,
+        State.LINK_BROKE_WITH_QUEUED_AND_HELD,
+    },
+    Mode.LOSSY: {*State},
+    Mode.STABLE_LINK: {*State} - LINK_BREAKS,
+}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("lossy", [False, True])
-def test_publications_arrive_once_and_in_order_or_a_gap_is_signalled(lossy: bool) -> None:
-    for seed in range(scaled(2500) if NIGHTLY else 100):
-        try:
-            run_history(seed, lossy=lossy)
-        except AssertionError as error:
-            error.add_note(f"seed {seed}")
-            raise
+@pytest.mark.parametrize("mode", [*Mode], ids=lambda mode: mode.name.lower())
+@pytest.mark.parametrize("quick", [True, pytest.param(False, marks=pytest.mark.slow)])
+def test_publications_arrive_once_and_in_order_or_a_gap_is_signalled(
+    quick: bool, mode: Mode
+) -> None:
+    seeds = QUICK_SEEDS[mode] if quick else range(max(scaled(2500) if NIGHTLY else 0, 300))
+    reached = run_histories(seeds, mode)
+    rare = {state.name for state in EXPECTED_STATES[mode] if reached[state] < 3}
+    assert not rare, "too few seeds reach these states"
 
 
 @pytest.mark.parametrize("reconnect", [False, True])
@@ -162,6 +122,72 @@ def test_expired_publications_are_no_loss_when_a_hold_ends() -> None:
     assert (sent.expired, sent.unsent, publisher.memory_bytes) == (2, 3, 0)
     peer.settle()
     assert (peer.got, peer.lost) == ([GAP], 3)
+
+
+def test_queued_gap_survives_a_broken_link() -> None:
+    publisher = Publisher(Config(outbox_bytes_max=MIB, outbox_high_water_bytes=MIB // 4))
+    peer = publisher.add_peer()
+    while not peer.refused:
+        publisher.publish(peer, size=100_000)
+    peer.unlink(visible=True)
+    peer.settle()
+    (last,) = publisher.publish(peer)
+    peer.settle()
+    assert peer.got[-3:] == [peer.refused[0] - 1, GAP, last]
+
+
+# ---------------------------------------------------------------- barriers
+
+
+def test_messages_of_a_broken_link_stay_ahead_of_a_barrier() -> None:
+    publisher = Publisher(Config())
+    peer = publisher.add_peer()
+    sender = publisher.sender
+    barrier = Barrier("s", 0.0)
+    publisher.publish(peer)
+    publisher.drain()
+    sender.add_unlimited(peer.id, barrier)
+    publisher.publish(peer)
+    peer.unlink(visible=True)
+    sender.held[peer.id].replace({barrier: []})
+    peer.settle()
+    assert peer.got == [0, 1]
+
+
+def test_overflow_behind_a_barrier_is_a_gap() -> None:
+    publisher = Publisher(Config())
+    peer = publisher.add_peer()
+    sender = publisher.sender
+    sender.add_unlimited(peer.id, Barrier("s", 0.0))
+    publisher.publish(peer)
+    sender.held[peer.id].shrink(0, publisher.now)  # as `Queues.trim` does
+    sender.resume(peer.id)
+    publisher.publish(peer)
+    peer.settle()
+    assert peer.got == [GAP, 1]
+
+
+@pytest.mark.xfail(raises=TimeoutError, reason="`Held.shrink` drops the barrier and puts it back")
+def test_trim_ends_with_a_short_queue_behind_a_barrier(monkeypatch: pytest.MonkeyPatch) -> None:
+    shrink = Held.shrink
+    calls = count()
+
+    def counted_shrink(held: Held, bytes_max: int, now: float) -> list[QueueEntry]:
+        if next(calls) > 1000:
+            raise TimeoutError("`Queues.trim` makes no progress")
+        return shrink(held, bytes_max, now)
+
+    monkeypatch.setattr(Held, "shrink", counted_shrink)
+    publisher = Publisher(Config(outboxes_bytes_max=17 * MIB))
+    live, stalled, blocked = [publisher.add_peer() for _ in range(3)]
+    publisher.sender.backpressure.stall(stalled.id)
+    for _ in range(150):
+        publisher.publish(stalled, size=100_000)
+    publisher.sender.add_unlimited(blocked.id, Barrier("s", 0.0))
+    publisher.publish(blocked)
+    for _ in range(70):
+        publisher.publish(live, size=100_000)
+    assert publisher.memory_bytes <= 17 * MIB
 
 
 # ---------------------------------------------------------------- memory
