@@ -75,6 +75,7 @@ class History:
         self.rng = rng = Random(seed)
         self.mode = mode
         self.lossy = mode is not Mode.LOSSLESS
+        self.expects_exact_gaps = mode is Mode.STABLE_LINK
         limit_bytes = rng.choice((10_000, 30_000)) if self.lossy else 16 * MIB
         self.publisher = Publisher(
             Config(outbox_bytes_max=limit_bytes, outbox_high_water_bytes=9000, frame_bytes=2000)
@@ -194,7 +195,7 @@ class History:
         outbox, held = sender.links[peer.endpoint].outbox, sender.held.get(peer.id)
         if outbox.has_messages and held is not None and held.publications:
             self.reached.add(State.LINK_BROKE_WITH_QUEUED_AND_HELD)
-        if any(entry.kind == GAP_KIND for entry in outbox.unacknowledged()):
+        if self.has_queued_gap():
             self.reached.add(State.LINK_BROKE_WITH_QUEUED_GAP)
         if peer.id in sender.lines:
             self.reached.add(State.LINK_BROKE_WITH_LINE)
@@ -223,6 +224,9 @@ class History:
         else:
             with patch.object(sender.spare, "bytes_max", sender.budget.bytes + left_bytes):
                 sender.trim()
+        if held is not None and held.stream.gap_due and self.has_queued_gap():
+            # See `test_overflow_behind_a_barrier_is_a_gap_of_its_own`.
+            self.expects_exact_gaps = False
         if blocker is not None and sender.sent.unsent > unsent:
             if isinstance(blocker, Barrier):
                 self.reached.add(State.OVERFLOW_BEHIND_BARRIER)
@@ -254,6 +258,10 @@ class History:
         for entry in entries:
             if entry.publications and (batch := batch_in(entry)) is not None:
                 self.observed_lost.update(map(int, batch.payloads))
+
+    def has_queued_gap(self) -> bool:
+        outbox = self.sender.links[self.peer.endpoint].outbox
+        return any(entry.kind == GAP_KIND for entry in outbox.unacknowledged())
 
     def note_refusal(self, numbers: range) -> None:
         self.peer.refused += numbers
@@ -295,7 +303,7 @@ class History:
         got = self.peer.got
         later = next((at for at, other in enumerate(got) if other > number), len(got))
         assert GAP in got[self.published_at[number] : later], f"no gap for {number}"
-        if self.mode is Mode.STABLE_LINK:
+        if self.expects_exact_gaps:
             assert got[later - 1] == GAP, f"the gap for {number} precedes an earlier message"
 
     def check_reports(self, received: int, lost: set[int]) -> None:

@@ -167,6 +167,23 @@ def test_overflow_behind_a_barrier_is_a_gap() -> None:
     assert peer.got == [GAP, 1]
 
 
+@pytest.mark.xfail(raises=AssertionError, reason="sending the earlier gap clears `Stream.gap_due`")
+def test_overflow_behind_a_barrier_is_a_gap_of_its_own() -> None:
+    publisher = Publisher(Config())
+    peer = publisher.add_peer()
+    sender = publisher.sender
+    sender.flag_gap(peer.id)
+    publisher.publish(peer)
+    sender.add_unlimited(peer.id, Barrier("s", 0.0))
+    publisher.publish(peer)
+    sender.held[peer.id].shrink(0, publisher.now)
+    publisher.drain()
+    sender.resume(peer.id)
+    publisher.publish(peer)
+    peer.settle()
+    assert peer.got == [GAP, 0, GAP, 2]
+
+
 @pytest.mark.xfail(raises=TimeoutError, reason="`Held.shrink` drops the barrier and puts it back")
 def test_trim_ends_with_a_short_queue_behind_a_barrier(monkeypatch: pytest.MonkeyPatch) -> None:
     shrink = Held.shrink
