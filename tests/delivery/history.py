@@ -218,15 +218,8 @@ class History:
         blocker = held.unrouted[0] if held and held.linked and held.unrouted else None
         unsent = sender.sent.unsent
         left_bytes = self.rng.choice((0, 1000, 10_000))
-        if held is not None and any(isinstance(entry, Barrier) for entry in held.unrouted):
-            # `trim` may not return: see `test_trim_ends_with_a_short_queue_behind_a_barrier`.
-            held.shrink(left_bytes, self.publisher.now)
-        else:
-            with patch.object(sender.spare, "bytes_max", sender.budget.bytes + left_bytes):
-                sender.trim()
-        if held is not None and held.stream.gap_due and self.has_queued_gap():
-            # See `test_overflow_behind_a_barrier_is_a_gap_of_its_own`.
-            self.expects_exact_gaps = False
+        with patch.object(sender.spare, "bytes_max", sender.budget.bytes + left_bytes):
+            sender.trim()
         if blocker is not None and sender.sent.unsent > unsent:
             if isinstance(blocker, Barrier):
                 self.reached.add(State.OVERFLOW_BEHIND_BARRIER)

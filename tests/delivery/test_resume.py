@@ -167,7 +167,6 @@ def test_overflow_behind_a_barrier_is_a_gap() -> None:
     assert peer.got == [GAP, 1]
 
 
-@pytest.mark.xfail(raises=AssertionError, reason="sending the earlier gap clears `Stream.gap_due`")
 def test_overflow_behind_a_barrier_is_a_gap_of_its_own() -> None:
     publisher = Publisher(Config())
     peer = publisher.add_peer()
@@ -184,7 +183,6 @@ def test_overflow_behind_a_barrier_is_a_gap_of_its_own() -> None:
     assert peer.got == [GAP, 0, GAP, 2]
 
 
-@pytest.mark.xfail(raises=TimeoutError, reason="`Held.shrink` drops the barrier and puts it back")
 def test_trim_ends_with_a_short_queue_behind_a_barrier(monkeypatch: pytest.MonkeyPatch) -> None:
     shrink = Held.shrink
     calls = count()

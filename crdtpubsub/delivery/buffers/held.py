@@ -127,7 +127,8 @@ class Held:
         stream, position = self.stream, self._first_number()
         lost: list[QueueEntry] = []
         barriers: dict[str, Unrouted] = {}
-        while self.entries and self.bytes > bytes_max:
+        barrier_bytes = 0  # the barriers are put back, so they count against the limit
+        while self.entries and self.bytes + barrier_bytes > bytes_max:
             entry = self.entries.popleft()
             self._uncount(entry)
             is_owed = entry.kind != GAP
@@ -138,6 +139,8 @@ class Held:
                 stream.removals.append(entry)
                 position += 1
             elif isinstance(entry, Barrier):
+                if entry.audience.scope not in barriers:
+                    barrier_bytes += len(entry.record)
                 barriers[entry.audience.scope] = entry
             elif not is_owed:
                 stream.gap_due = True

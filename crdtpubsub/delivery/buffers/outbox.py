@@ -331,7 +331,7 @@ class Outbox:
             if kind == GAP:  # the header counts it, so it begins a frame
                 if size:
                     break
-                self.stream.flag_gap()
+                self.stream.count_gap()
             elif kind != GOSSIP:
                 waited_s = now - entry.since
                 waited_ms = int(1000 * waited_s) if waited_s >= STAMP_EVERY_S else 0

@@ -235,6 +235,7 @@ class Queues:
         outbox, held = link.outbox, self.held.get(node_id)
         if held is not None and held.linked and outbox.stream.gap_due and outbox.stream.resumes:
             outbox.add(GAP_ENTRY)
+            outbox.stream.gap_due = False
         if outbox.stream.removals:
             outbox.extend(outbox.stream.take_removals())
             self.to_drain.add(link.endpoint)

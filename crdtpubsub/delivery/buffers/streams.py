@@ -52,7 +52,12 @@ class Stream:
         self.flags = RESUMES + GAP_STEP * self.gaps % 256 if resumes else 0
 
     def flag_gap(self) -> None:
-        self.gaps, self.gap_due = self.gaps + 1, False
+        self.count_gap()
+        self.gap_due = False
+
+    def count_gap(self) -> None:
+        """Count a queued gap. A gap that is due may belong to a later loss, so it stays due."""
+        self.gaps += 1
         self.set_resumes(self.resumes)
 
     def take_removals(self) -> list[QueueEntry]:
