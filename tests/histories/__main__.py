@@ -6,20 +6,16 @@ Exit 0: every rule holds in every run. 1: one does not, and the history of that 
 from __future__ import annotations
 
 import argparse
-import os
-import shutil
 import sys
 import tempfile
-import traceback
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from pathlib import Path
 
 from tests.histories import records
 from tests.histories.damage import check_judge
-from tests.histories.driver import run_plan
 from tests.histories.judge import judge
-from tests.histories.plan import FAULTS, SECONDS, TRANSPORTS, Plan, make_plan
-from tests.support.network import isolate
+from tests.histories.plan import FAULTS, SECONDS, TRANSPORTS, make_plan
+from tests.histories.run import run_and_judge
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -37,7 +33,7 @@ def main(arguments: list[str] | None = None) -> int:
     parent.mkdir(parents=True, exist_ok=True)
     failures = 0
     with ProcessPoolExecutor(options.jobs) as pool:
-        runs = [pool.submit(_run, plan, parent.resolve(), options.keep) for plan in plans]
+        runs = [pool.submit(run_and_judge, plan, parent.resolve(), options.keep) for plan in plans]
         try:
             for run in as_completed(runs):
                 holds, line = run.result()
@@ -49,24 +45,6 @@ def main(arguments: list[str] | None = None) -> int:
     if not any(parent.iterdir()):
         parent.rmdir()
     return int(failures > 0)
-
-
-def _run(plan: Plan, parent: Path, keep: bool) -> tuple[bool, str]:
-    """Return whether all rules hold, and the line to print."""
-    isolate()
-    directory = Path(tempfile.mkdtemp(prefix=f"{plan.transport}-{plan.seed}-", dir=parent))
-    try:
-        run_plan(plan, directory)
-        verdict = judge(records.load(directory))
-    except Exception:  # noqa: BLE001 - the other runs continue
-        (directory / "error.txt").write_text(traceback.format_exc())
-        load = f"the load average is {os.getloadavg()[0]:.0f}"  # a starved process may not start
-        return False, f"{plan.transport} seed {plan.seed}: ERROR; {load}; {directory}/error.txt"
-    if not verdict.violations and not keep:
-        shutil.rmtree(directory)
-        return True, verdict.summary()
-    (directory / "verdict.txt").write_text(f"{verdict.summary()}\n{verdict.details(100)}\n")
-    return not verdict.violations, f"{verdict.summary()}; {directory}"
 
 
 def _judge_again(directory: Path, examples: int) -> int:
