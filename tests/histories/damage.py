@@ -16,7 +16,7 @@ from tests.histories import records
 from tests.histories.history import Call, Delivery, History, Membership, Process
 from tests.histories.judge import judge
 from tests.histories.records import DRIVER, Record, Records
-from tests.histories.settings import ALL, JOBS, NEWS, TASKS, is_sharded
+from tests.histories.settings import ALL, JOBS, KEYS, NEWS, RESUME_S, TASKS, UPLINK, is_sharded
 
 T = TypeVar("T")
 Damage = Callable[[History], None]
@@ -196,6 +196,86 @@ def lose_job_with_event(history: History) -> None:
     _drop(history, job)
     lost = records.Event("Lost", job.subscription.process.node_id, at=job.at)
     _add(history, job.call.process, lost)
+
+
+@noticed_by("silent_job_loss", without_faults=True)
+def drop_job_before_its_publisher_is_killed(history: History) -> None:
+    job = _last_delivery(history, JOBS, before_s=10)
+    _drop_silently(history, job)
+    killed_at = job.at + 8
+    history.records[DRIVER].append(
+        records.Fault("kill", killed_at, job.call.process.name, at=killed_at)
+    )
+
+
+@noticed_by("silent_job_loss", without_faults=True)
+def drop_job_before_its_worker_drains(history: History) -> None:
+    job = _last_delivery(history, JOBS)
+    _drop_silently(history, job)
+    _add(history, job.subscription.process, records.Closing(at=job.at + 0.5))
+
+
+@noticed_by("needless_job_loss", without_faults=True)
+def lose_job_in_drain_after_short_outage(history: History) -> None:
+    job = _last_delivery(history, JOBS)
+    worker = job.subscription.process
+    outage = _add_short_outage(history, worker, job.call.at)
+    _drop(history, job)
+    _add(history, worker, records.Closing(at=outage.at + 0.1))
+    _add(history, job.call.process, records.Event("Lost", worker.node_id, at=outage.at + 0.2))
+
+
+@noticed_by("silent_job_loss", without_faults=True)
+def report_too_few_jobs(history: History) -> None:
+    job = _last_delivery(history, JOBS)
+    call, worker = job.call, job.subscription.process
+    _drop_silently(history, job)
+    second_job = (replace(call.called, number=-1), replace(call.returned, number=-1))
+    lost = records.Event("Lost", worker.node_id, count=1, at=job.at)
+    _add(history, call.process, *second_job, lost)
+
+
+@noticed_by("silent_job_loss", without_faults=True)
+def report_job_too_late(history: History) -> None:
+    job = _last_delivery(history, JOBS, before_s=7)
+    _drop_silently(history, job)
+    lost = records.Event("Lost", job.subscription.process.node_id, at=job.at + 3 * RESUME_S)
+    _add(history, job.call.process, lost)
+
+
+# ---------------------------------------------------------------- short outages
+
+
+@noticed_by("hidden_in_short_outage", without_faults=True)
+def hide_node_in_short_outage(history: History) -> None:
+    job = _last_delivery(history, JOBS)
+    worker = job.subscription.process
+    _add_short_outage(history, worker, job.at)
+    _add(history, job.call.process, records.Event("PeerDown", worker.node_id, at=job.at))
+
+
+@noticed_by("key_moved_in_short_outage", without_faults=True)
+def move_key_in_short_outage(history: History) -> None:
+    job = _last_delivery(history, KEYS)
+    call, owner = job.call, job.subscription.process
+    _add_short_outage(history, owner, call.at)
+    inbox = next(each for each in call.process.subscriptions.values() if KEYS in each.groups)
+    moved = replace(job.received, subscription=inbox.opened.subscription, number=-1)
+    second_job = (replace(call.called, number=-1), replace(call.returned, number=-1))
+    _add(history, call.process, *second_job, moved)
+
+
+@noticed_by("request_failed_in_short_outage", without_faults=True)
+def fail_request_in_short_outage(history: History) -> None:
+    call = _last(
+        call
+        for call in history.calls("request")
+        if call.succeeded and call.wait_s >= 12
+        if call.process not in call.receivers
+        if {call.process, *call.receivers} <= {*history.survivors}
+    )
+    _add_short_outage(history, call.receivers[0], call.at)
+    call.returned.error = "UnreachableError"
 
 
 # ---------------------------------------------------------------- calls
@@ -513,8 +593,21 @@ def _drop(history: History, delivery: Delivery) -> None:
 
 def _drop_silently(history: History, job: Delivery) -> None:
     _drop(history, job)
-    _remove_all(history, job.call.process, records.Logged)
-    _remove_all(history, job.call.process, records.Event)
+    _remove_reports(history, job.call.process)
+
+
+def _remove_reports(history: History, publisher: Process) -> None:
+    reports = publisher.events("Lost", "Refused") + publisher.all(records.Logged)
+    own = history.records[publisher.name]
+    own[:] = [record for record in own if record not in reports]
+
+
+def _add_short_outage(history: History, process: Process, around: float) -> records.Fault:
+    host = process.host
+    ways = [[host, UPLINK], [UPLINK, host]]
+    outage = records.Fault("short_outage", around - 0.5, ways=ways, host=host, at=around + 0.5)
+    history.records[DRIVER].append(outage)
+    return outage
 
 
 def _replace_by_gap(history: History, delivery: Delivery, at: float) -> None:

@@ -7,7 +7,9 @@ import os
 import signal
 import time
 from collections import Counter
-from contextlib import closing, suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing, suppress
+from dataclasses import replace
 from itertools import count
 from pathlib import Path
 from random import Random
@@ -74,6 +76,7 @@ class _Driver:
         """The hosts whose service has started, and is not about to end."""
         self._pauses: Counter[int] = Counter()
         self._broker_lock = asyncio.Lock()
+        self._outage_locks = {host: asyncio.Lock() for host in HOSTS}
         self._began_at = 0.0
 
     async def run(self) -> None:
@@ -118,6 +121,10 @@ class _Driver:
                 await self._finish(host, "run_script", node_ids=node_ids)
             case "flood" | "end_meetings" if host in self._serving:
                 await self._ask(host, step.kind)
+            case "send_work" if host in self._serving:
+                await self._ask(host, step.kind, to=step.who[1], lasting_s=step.lasting_s)
+            case "short_outage" | "short_outage_and_drain" if host in self._serving:
+                await self._disconnect_briefly(host, step)
             case "kill" | "drain" if host in self._serving:
                 await self._restart(host, step)
             case "pause" if host in self._serving:
@@ -134,11 +141,11 @@ class _Driver:
     async def _wait_until(self, at_s: float) -> None:
         await asyncio.sleep(self._began_at + at_s - time.monotonic())
 
-    async def _restart(self, host: str, step: Step) -> None:
+    async def _restart(self, host: str, step: Step, drain_command: str = "drain") -> None:
         self._serving.remove(host)
         since, process = time.monotonic(), self._hosts[host]
         if step.kind == "drain":
-            await self._finish(host, "drain")
+            await self._finish(host, drain_command)
         else:
             await process.stop()
         self._record(records.Fault(step.kind, since, self._names[host]))
@@ -169,6 +176,41 @@ class _Driver:
             await asyncio.sleep(step.lasting_s)
             await self._arena.lift(handle)
         self._record(records.Fault(step.kind, since, ways=[list(way) for way in ways]))
+
+    async def _disconnect_briefly(self, host: str, step: Step) -> None:
+        since = time.monotonic()
+        outage = self._without_peers(step) if self._plan.seed_hosts else self._without_broker(host)
+        async with outage:
+            await asyncio.sleep(since + step.lasting_s - time.monotonic())
+        ways = [list(way) for way in sorted(step.rules.drop)]
+        self._record(records.Fault("short_outage", since, ways=ways, host=host))
+        if step.kind == "short_outage_and_drain" and host in self._serving:
+            drain = replace(step, kind="drain", lasting_s=step.lasting_s + RESTART_MIN_S)
+            await self._restart(host, drain, "drain_after_reconnect")
+
+    @asynccontextmanager
+    async def _without_broker(self, host: str) -> AsyncIterator[None]:
+        """Break the connections of a host to all servers, and refuse new ones."""
+        first = self._hosts[host].proxy
+        proxies = (first, *first.others)
+        async with self._outage_locks[host]:
+            for proxy in proxies:
+                await proxy.refuse()
+            await first.reset()
+            yield
+            for proxy in proxies:
+                await proxy.listen()
+
+    @asynccontextmanager
+    async def _without_peers(self, step: Step) -> AsyncIterator[None]:
+        """Break the connections of a host, and block new ones: a refusal would mean its death."""
+        (host,) = step.who
+        handle = await self._arena.impose(step.rules)
+        for other in self._hosts:
+            if other != host:
+                await self._arena.reset(host, other)
+        yield
+        await self._arena.lift(handle)
 
     async def _break_broker(self, step: Step) -> None:
         since, broker = time.monotonic(), self._arena.broker
@@ -236,11 +278,11 @@ class _Driver:
             self._record(records.Crashed(self._names[host], str(error) or "it does not exit"))
         await process.stop()
 
-    async def _ask(self, host: str, command: str) -> dict | None:
+    async def _ask(self, host: str, command: str, **arguments: object) -> dict | None:
         """Return the answer, or None if the process has ended or hangs."""
         name = self._names[host]
         try:
-            return await self._hosts[host].ask(command, patience_s=PATIENCE_S)
+            return await self._hosts[host].ask(command, patience_s=PATIENCE_S, **arguments)
         except (Gone, TimeoutError, ValueError) as error:  # the last: `stop` has closed stderr
             if host in self._serving and name == self._names[host]:
                 self._record(records.Crashed(name, f"{command}: {error!r}"))

@@ -17,13 +17,17 @@ from tests.histories.rules import (
     losses,
     membership,
     removals,
+    short_outages,
     streams,
     tokens,
 )
 
 RULES: Final = {
     rule.__name__: rule
-    for module in (deliveries, losses, jobs, calls, membership, removals, tokens, streams, logs)
+    for module in (
+        *(deliveries, losses, jobs, calls, membership),
+        *(short_outages, removals, tokens, streams, logs),
+    )
     for rule in module.RULES
 }
 
@@ -35,6 +39,8 @@ class Verdict:
     """By the name of the rule. A rule that holds is absent."""
     stalls: list[records.Fault]
     """The waits for a CPU. A run with any is starved: the judge has excused more than usual."""
+    short_outages: list[records.Fault]
+    """Those that no other fault overlaps, and that therefore have to be harmless."""
 
     def summary(self) -> str:
         history = self.history
@@ -44,6 +50,7 @@ class Verdict:
         deliveries = sum(len(each.deliveries) for each in history.subscriptions())
         entries = len(list(history.all(records.EntryRead)))
         line += f"; {len(history.faults)} faults, {len(history.processes)} processes, "
+        line += f"{len(self.short_outages)} short outages alone, "
         line += f"{deliveries} deliveries, {entries} stream entries, "
         line += f"{len(list(history.all(records.Exited)))} exits"
         if self.stalls:
@@ -57,8 +64,9 @@ class Verdict:
         lines = [f"seed hosts: {history.run.seed_hosts}", "faults:"]
         for fault in sorted(history.faults + self.stalls, key=lambda fault: fault.since):
             ways = [">".join(way) for way in fault.ways if "script" not in "".join(way)]
+            affected = fault.process or fault.host or " ".join(ways)
             period = f"{fault.since - zero:6.2f} to {fault.at - zero:5.2f}"
-            lines.append(f"  {period}  {fault.name} {fault.process or ' '.join(ways)}")
+            lines.append(f"  {period}  {fault.name} {affected}")
         lines.append("processes:")
         for process in sorted(history.processes.values(), key=lambda each: each.started.since):
             period = f"{process.started.since - zero:6.2f} to {process.gone_at - zero:5.2f}"
@@ -74,4 +82,5 @@ def judge(all_records: records.Records, rules: Iterable[str] = RULES) -> Verdict
     history = History(all_records)
     outages = Outages(history)
     found = {name: list(RULES[name](history, outages)) for name in rules}
-    return Verdict(history, {name: each for name, each in found.items() if each}, outages.stalls)
+    violations = {name: each for name, each in found.items() if each}
+    return Verdict(history, violations, outages.stalls, outages.short)

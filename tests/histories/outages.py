@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from functools import cached_property
 from itertools import pairwise
 from math import inf
@@ -12,10 +13,22 @@ from crdtpubsub import Config
 from tests.histories import records
 from tests.histories.history import History, Process
 from tests.histories.records import DRIVER, Fault
-from tests.histories.settings import OUTBOX_BYTES, RECONNECT_S, RESUME_S, SETTLE_S, UPLINK
+from tests.histories.settings import (
+    KILL_DETECTION_S,
+    OUTAGES_APART_S,
+    OUTBOX_BYTES,
+    RECONNECT_S,
+    RECOVERY_S,
+    RESUME_S,
+    SETTLE_S,
+    SHORT_OUTAGE_S,
+    UPLINK,
+)
 
 IN_FLIGHT_S: Final = 1.0
 """A fault can affect a message that was sent this long before it."""
+READ_S: Final = 2.0
+"""Without a fault, a worker has read a message this long after it was sent."""
 STALL_S: Final = Config().publish_stall_s
 HARMLESS_PAUSE_S: Final = 1.5
 """No node is hidden, and no leader resigns, during a pause of up to this length."""
@@ -24,8 +37,21 @@ HARMLESS_PAUSE_S: Final = 1.5
 def near(
     faults: Iterable[Fault], since: float, until: float, after_s: float = SETTLE_S
 ) -> list[Fault]:
-    """Return the faults that overlap the period, or ended at most `after_s` before it."""
-    return [fault for fault in faults if fault.since <= until and since <= fault.at + after_s]
+    """Return the faults that overlap the period, or ended at most `after_s` before it.
+
+    A short outage counts for at most `RECOVERY_S` after its end.
+    """
+    return [
+        fault
+        for fault in faults
+        if fault.since <= until
+        and since <= fault.at + (min(after_s, RECOVERY_S) if is_short(fault) else after_s)
+    ]
+
+
+def is_short(fault: Fault) -> bool:
+    """Whether a fault of `Outages` is a short outage of one node that no other fault overlaps."""
+    return fault.name == "short_outage"
 
 
 def is_global(fault: Fault) -> bool:
@@ -35,15 +61,18 @@ def is_global(fault: Fault) -> bool:
 class Outages:
     def __init__(self, history: History) -> None:
         self._history = history
-        self.endings = [fault for fault in history.faults if fault.name in ("kill", "drain")]
+        endings = [fault for fault in history.faults if fault.name in ("kill", "drain")]
+        self.endings = [_until_detected(fault, history) for fault in endings]
         self.stalls = [
             Fault("stall", stall.since, None if name == DRIVER else name, at=stall.at)
             for name, stall in history.all(records.Stalled)
             if _is_starvation(name, stall, history)
         ]
         """Waits for a CPU. They excuse lateness, but never silence."""
-        self.all = [fault for fault in history.faults if fault not in self.endings]
+        faults = [fault for fault in history.faults if fault not in endings]
+        self.all = [_cut_unless_alone(fault, faults + self.stalls) for fault in faults]
         """Everything that kept running nodes from communicating."""
+        self.short = [fault for fault in self.all if is_short(fault)]
         self.all += [stall for stall in self.stalls if stall.at - stall.since > HARMLESS_PAUSE_S]
         self._spans: dict[tuple[Process, Process], list[tuple[float, float]]] = {}
 
@@ -92,13 +121,23 @@ class Outages:
         return found
 
     def around(self, one: Process, other: Process, at: float) -> tuple[float, float] | None:
-        """Return the start and end of the outage that affects a message which is sent `at`.
+        """Return the start and end of the outage that affects a message which is sent `at`."""
+        if span := self.long_outage_around(one, other, at):
+            return span
+        for fault in near(self.between(one, other), at, at + IN_FLIGHT_S):
+            if is_short(fault):
+                return fault.since, fault.at
+        return None
 
-        Faults that are too close for a reconnect count as one outage.
+    def long_outage_around(
+        self, one: Process, other: Process, at: float
+    ) -> tuple[float, float] | None:
+        """Like `around`, without short outages. Faults that are too close for a reconnect count as
+        one outage.
         """
         if (one, other) not in self._spans:
             faults = self.between(one, other) + self.of_discovery(one, other)
-            self._spans[one, other] = _merge(faults)
+            self._spans[one, other] = _merge([fault for fault in faults if not is_short(fault)])
         for since, until in self._spans[one, other]:
             if since - IN_FLIGHT_S <= at <= until + RECONNECT_S:
                 return since, until
@@ -108,6 +147,23 @@ class Outages:
         """Return `at`, or the end of the outage around it if that is later."""
         span = self.around(one, other, at)
         return max(at, span[1]) if span else at
+
+    def read_by(self, sender: Process, receiver: Process, at: float) -> float:
+        """Return the time by which a running receiver has read a message that is sent `at`."""
+        if span := self.long_outage_around(sender, receiver, at):
+            return max(at, span[1]) + RECONNECT_S
+        is_new = sender is not receiver and not sender.has_discovered(receiver, at)
+        is_starved = near(self.stalls, at, at + READ_S, READ_S)
+        if is_new or is_starved or sent_much(sender, at - RECONNECT_S, at):
+            return at + RECONNECT_S
+        if span := self.around(sender, receiver, at):
+            return max(at + READ_S, span[1] + RECOVERY_S)
+        return at + READ_S
+
+    def dead_at(self, process: Process) -> float:
+        """Return when a killed process had surely ended, which is just after `killed_at`."""
+        kills = [x for x in self._history.faults if x.name == "kill" and x.process == process.name]
+        return min((kill.at for kill in kills), default=inf)
 
     def outlasts_resume(self, one: Process, other: Process, at: float) -> bool:
         span = self.around(one, other, at)
@@ -123,11 +179,15 @@ class Outages:
             return False
         if self.outlasts_resume(sender, receiver, at) or self.may_overflow(sender, receiver, at):
             return True
-        span = self.around(sender, receiver, at)
+        span = self.long_outage_around(sender, receiver, at)
         ends_at = min(sender.gone_at, receiver.gone_at)
         if near(self.stalls, at, ends_at, 0) and ends_at < at + SETTLE_S:
             return True
-        return span is not None and ends_at < span[1] + RECONNECT_S
+        if span is not None:
+            return ends_at < span[1] + RECONNECT_S
+        # A closing sender waits for longer than a short outage.
+        span = self.around(sender, receiver, at)
+        return span is not None and min(sender.killed_at, receiver.gone_at) < span[1] + RECOVERY_S
 
     def may_overflow(self, sender: Process, receiver: Process, at: float) -> bool:
         """Whether the send buffer may have been full while the receiver did not empty it."""
@@ -171,6 +231,29 @@ def _is_starvation(name: str, stall: records.Stalled, history: History) -> bool:
     process, faults = history.processes.get(name), near(history.faults, stall.since, stall.at, 0)
     is_paused = any(fault.name == "pause" and fault.process == name for fault in faults)
     return process is not None and stall.at > process.started.since and not is_paused
+
+
+def _until_detected(ending: Fault, history: History) -> Fault:
+    """Over a broker, a kill lasts until the other nodes have hidden the process."""
+    if ending.name == "kill" and not history.run.seed_hosts:
+        return replace(ending, at=ending.at + KILL_DETECTION_S)
+    return ending
+
+
+def _cut_unless_alone(fault: Fault, faults: list[Fault]) -> Fault:
+    """Return a short outage as an ordinary cut if it took too long, or another fault overlaps."""
+    if not is_short(fault):
+        return fault
+    is_too_long = fault.at - fault.since > SHORT_OUTAGE_S
+    is_overlapped = any(_overlaps(other, fault) for other in faults if other is not fault)
+    return replace(fault, name="cut") if is_too_long or is_overlapped else fault
+
+
+def _overlaps(other: Fault, short: Fault) -> bool:
+    if is_short(other):
+        return bool(near([other], short.since, short.at + OUTAGES_APART_S, OUTAGES_APART_S))
+    after_s = IN_FLIGHT_S if other.name == "stall" else RECONNECT_S
+    return bool(near([other], short.since, short.at + RECOVERY_S, after_s))
 
 
 def _merge(faults: list[Fault]) -> list[tuple[float, float]]:

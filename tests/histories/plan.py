@@ -8,12 +8,22 @@ from random import Random
 from typing import Final
 
 from tests.chaos.schedule import Rules, Step, between
-from tests.histories.settings import HOSTS, RESUME_S, SCRIPTS, UPLINK
+from tests.histories.settings import (
+    HOSTS,
+    OUTAGES_APART_S,
+    RECOVERY_S,
+    RESUME_S,
+    SCRIPTS,
+    SHORT_OUTAGE_S,
+    UPLINK,
+)
 
-SECONDS: Final = 45.0
+SECONDS: Final = 55.0
+SHORT_OUTAGES: Final = ("short_outage", "short_outage_and_drain")
 COMMON_FAULTS: Final = (
     *("pause", "kill", "drain", "reset", "cut", "split"),
     *("full_buffer", "cut_off_start", "cold_start"),
+    *SHORT_OUTAGES,
 )
 MESH_FAULTS: Final = (*COMMON_FAULTS, "one_way", "seed_restart")
 BROKER_FAULTS: Final = (*COMMON_FAULTS, "broker_restart", "broker_pause")
@@ -28,6 +38,10 @@ FAULTS: Final = {
 TRANSPORTS: Final = tuple(FAULTS)
 RESTART_MIN_S: Final = 1.5
 """Enough to load the next process, so that it starts on time."""
+WORK_LEAD_S: Final = 0.3
+"""Work begins this long before a short outage, so that the outage interrupts open requests."""
+MARGIN_S: Final = 0.3
+"""Keeps two faults apart even if the driver is late."""
 
 
 @dataclass(frozen=True)
@@ -42,7 +56,9 @@ class Plan:
 def make_plan(
     transport: str, seed: int, seconds: float = SECONDS, faults: Sequence[str] = ()
 ) -> Plan:
-    """Without `faults`, the seed chooses a few kinds, because faults can mask each other."""
+    """Without `faults`, the seed chooses a few kinds, because faults can mask each other. For the
+    same reason, the plan then begins with short outages that no other fault overlaps.
+    """
     rng = Random(f"{transport} {seed}")
     is_mesh = transport == "mesh"
     kinds = rng.sample(FAULTS[transport], rng.randint(2, 6))
@@ -51,15 +67,18 @@ def make_plan(
     planner.steps += [Step(rng.uniform(0, spread_s), "start", (host,), 0) for host in HOSTS]
     for at_s in (rng.uniform(0, 3), *[rng.uniform(0, seconds) for _ in range(4)]):
         planner.add_script(at_s)
-    at_s, long_share = 4.0, rng.choice([0, 0.2, 0.4])
+    first_at_s = 4.0 if faults else planner.add_opening(4.0)
+    at_s = first_at_s
+    long_share = rng.choice([0, 0.2, 0.4])
     while at_s < seconds - 3:
         is_long = rng.random() < long_share
         lasting_s = rng.uniform(RESUME_S - 2, RESUME_S + 12) if is_long else rng.uniform(0.2, 9)
         planner.add_fault(rng.choice(faults or kinds), at_s, min(lasting_s, seconds - at_s))
         at_s += rng.choice([0.3, 2, 5, 10, 15])
     if not faults and "failover" in FAULTS[transport]:  # each of their runs has one or two
-        for at_s in (rng.uniform(0, 12), rng.uniform(25, 40)):
-            planner.add_fault(rng.choice(FAILOVERS), at_s * seconds / SECONDS, rng.uniform(3, 8))
+        for share in (rng.uniform(0, 0.25), rng.uniform(0.55, 0.85)):
+            at_s = first_at_s + share * (seconds - first_at_s)
+            planner.add_fault(rng.choice(FAILOVERS), at_s, rng.uniform(3, 8))
     steps = sorted(planner.steps, key=lambda step: step.at_s)
     return Plan(transport, seed, seconds, planner.seed_hosts, tuple(steps))
 
@@ -75,6 +94,14 @@ class _Planner:
         if self._unused_scripts:
             self.steps.append(Step(at_s, "script", (self._unused_scripts.pop(0),), 0))
 
+    def add_opening(self, at_s: float) -> float:
+        """Add three short outages, and return the time at which other faults may begin."""
+        kinds = ("short_outage", self._rng.choice(SHORT_OUTAGES), "short_outage_and_drain")
+        for kind, host in zip(kinds, self._rng.sample(HOSTS, len(kinds)), strict=True):
+            ends_at_s = self._short_outage(kind, host, at_s)
+            at_s = ends_at_s + OUTAGES_APART_S + MARGIN_S
+        return ends_at_s + RECOVERY_S + MARGIN_S
+
     def add_fault(self, kind: str, at_s: float, lasting_s: float) -> None:
         rng = self._rng
         host, other = rng.sample(HOSTS, 2)
@@ -84,6 +111,8 @@ class _Planner:
                 self.steps.append(Step(at_s, kind, (host,), lasting_s))
             case "reset":
                 self.steps.append(Step(at_s, kind, (host, other), 0))
+            case _ if kind in SHORT_OUTAGES:
+                self._short_outage(kind, host, at_s)
             case "kill" | "drain":
                 self._restart([host], at_s, kind)
             case "seed_restart" | "cold_start":
@@ -116,6 +145,21 @@ class _Planner:
         if rng.random() < 0.6:
             self.add_script(script_at_s)
 
+    def _short_outage(self, kind: str, host: str, at_s: float) -> float:
+        """Disconnect a host while it and a peer send each other work. Return when that ends."""
+        lasting_s = self._rng.uniform(0.1, SHORT_OUTAGE_S)
+        peer = self._rng.choice([each for each in HOSTS if each != host])
+        for pair in ((peer, host), (host, peer)):
+            self.steps.append(Step(at_s - WORK_LEAD_S, "send_work", pair, WORK_LEAD_S + lasting_s))
+        ways = between([host], self._reachable_from([host]))
+        self.steps.append(Step(at_s, kind, (host,), lasting_s, Rules(drop=ways)))
+        return at_s + lasting_s
+
+    def _reachable_from(self, side: list[str]) -> list[str]:
+        if not self.seed_hosts:
+            return [UPLINK]
+        return [host for host in HOSTS + SCRIPTS if host not in side]
+
     def _restart(self, hosts: Sequence[str], at_s: float, kind: str) -> float:
         """End these services, and return the time at which they start again together."""
         absent_s = RESTART_MIN_S + self._rng.uniform(0, 2)
@@ -128,8 +172,8 @@ class _Planner:
         self, kind: str, side: list[str], at_s: float, lasting_s: float, only: str | None = None
     ) -> None:
         """Cut `side` off from the broker, from the host `only`, or from all other hosts."""
-        others = [only] if only else [host for host in HOSTS + SCRIPTS if host not in side]
-        ways = between(side, others if self.seed_hosts else [UPLINK])
+        others = [only] if only and self.seed_hosts else self._reachable_from(side)
+        ways = between(side, others)
         if kind == "one_way":
             end = self._rng.randrange(2)
             ways = frozenset(way for way in ways if way[end] in side)

@@ -48,6 +48,8 @@ class Fault(Record):
     process: str | None = None
     ways: list[list[str]] = field(default_factory=list)
     """The directions that it blocked, as pairs of hosts."""
+    host: str = ""
+    """Of a short outage: the host that lost its connections."""
 
 
 @dataclass
@@ -98,6 +100,8 @@ class Event(Record):
 
     name: str
     node_id: str
+    count: int = 1
+    """The number of messages that a `Lost`, `Refused` or `Gap` reports."""
 
 
 # ---------------------------------------------------------------- calls and messages
@@ -123,6 +127,7 @@ class Called(Record):
     """The nodes whose guests it adds or removes. `del_channel` names none."""
     token: str = ""
     """The name of the token in `after`."""
+    key: int | None = None
 
 
 @dataclass

@@ -19,6 +19,14 @@ CONFIG: Final = {
 
 RECONNECT_S: Final = 6.0
 """The `resume_s` period "includes a few seconds for reconnecting"."""
+SHORT_OUTAGE_S: Final = 1.5
+"""An outage of one node is only a pause up to this length."""
+RECOVERY_S: Final = 3.0
+"""A short outage has no effects later than this after its end."""
+OUTAGES_APART_S: Final = 2.0
+"""Short outages that are closer than this count as overlapping."""
+KILL_DETECTION_S: Final = 4.0
+"""Over a broker, the members of a killed process disappear within this time."""
 SETTLE_S: Final = 12.0
 """A fault has no effects later than this after its end."""
 PROPAGATION_S: Final = 1.0

@@ -19,6 +19,7 @@ from tests.histories.settings import (
     RPC,
     SCOPES,
     TASKS,
+    UPLINK,
     meeting,
     scope_name,
 )
@@ -68,6 +69,22 @@ class Builder:
     def pause(self, process: str, since: float, until: float) -> None:
         self.add(DRIVER, records.Fault("pause", since, process, at=until))
 
+    def short_outage(self, host: str, since: float, until: float) -> None:
+        ways = [[host, UPLINK], [UPLINK, host]]
+        self.add(DRIVER, records.Fault("short_outage", since, ways=ways, host=host, at=until))
+
+    def kill(self, process: str, at: float) -> None:
+        self._end(process, at)
+        self.add(DRIVER, records.Fault("kill", at, process, at=at + 0.05))
+
+    def drain(self, process: str, at: float) -> None:
+        self._end(process, at)
+        self.add(process, records.Closing(at=at))
+        self.add(DRIVER, records.Fault("drain", at, process, at=at + 0.5))
+
+    def _end(self, process: str, at: float) -> None:
+        self._records[process] = [each for each in self._records[process] if each.at < at]
+
     def call(
         self, process: str, operation: str, at: float, called: dict | None = None, **returned
     ) -> int:
@@ -89,13 +106,14 @@ class Builder:
         lost_at: Iterable[str] = (),
         delay_s: float = 0.01,
         size_bytes: int = 0,
+        key: int | None = None,
     ) -> int:
         """Add a broadcast or job. The receipt names `to`, except in a script."""
         operation = "broadcast" if channel in (ALL, NEWS) else "job"
         owners = dict.fromkeys(to, "queued") if process in HOSTS else {}
-        called = {"target": channel, "size_bytes": size_bytes}
+        called = {"target": channel, "size_bytes": size_bytes, "key": key}
         number = self.call(process, operation, at, called, owners=owners)
-        inbox = INBOX if channel in (ALL, JOBS) else SHARDED_INBOX
+        inbox = INBOX if channel in (ALL, JOBS, KEYS) else SHARDED_INBOX
         for receiver in sorted({*to} - {*lost_at}):
             self.add(receiver, records.Received(inbox, process, number, at=at + delay_s))
         return number
@@ -150,6 +168,8 @@ def healthy_history() -> Records:
     builder.call("h1", "token", 43.0)
     builder.call("h1", "met", 44.0)
     builder.call("h1", "members", 44.1, members=[f"{host}.inbox" for host in HOSTS])
+    builder.send("h1", KEYS, 45.0, to=["h2"], key=7)
+    builder.send("h3", KEYS, 46.0, to=["h2"], key=7)
     _add_request(builder, at=50.0)
     _add_stream(builder, at=60.0)
     return builder.build()

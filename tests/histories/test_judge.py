@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from pathlib import Path
 
 import pytest
@@ -27,9 +28,38 @@ from tests.histories.settings import (
 )
 from tests.histories.synthetic import GUESTS, INBOX, Builder, healthy_history
 
+SILENT = {"silent_job_loss"}
+NEEDLESS = {"needless_job_loss"}
+
 
 def broken_rules(builder: Builder) -> set[str]:
     return set(judge(builder.build()).violations)
+
+
+def broken_job_rules(builder: Builder) -> set[str]:
+    return set(judge(builder.build(), ["silent_job_loss", "needless_job_loss"]).violations)
+
+
+def lose_jobs(builder: Builder, at: float, count: int = 1) -> None:
+    """Add jobs of `h1` for `h2` that never arrive."""
+    for index in range(count):
+        builder.send("h1", JOBS, at + index / 100, to=["h2"], lost_at=["h2"])
+
+
+def plain_words(text: str) -> str:
+    without_links = re.sub(r"\]\([^)]*\)", "", text)
+    return " ".join(re.findall(r"\w+", without_links.lower()))
+
+
+@pytest.mark.parametrize("rule", RULES)
+def test_rule_quotes_the_manual(rule: str) -> None:
+    root = Path(__file__).parents[2]
+    sources = [*root.glob("docs/**/*.md"), *root.glob("crdtpubsub/api/*.py")]
+    manual = plain_words(" ".join(path.read_text("utf-8") for path in sources))
+    for quote in re.findall(r'"([^"]+)"', RULES[rule].__doc__):
+        for part in quote.split("[...]"):
+            is_in_manual = plain_words(part) in manual
+            assert is_in_manual, part
 
 
 def test_healthy_history_obeys_all_rules() -> None:
@@ -143,6 +173,175 @@ def test_job_may_die_with_its_publisher_or_worker(killed: str, is_allowed: bool)
     builder.send("h1", JOBS, 30, to=["h2"], lost_at=["h2"])
     builder.add(DRIVER, records.Fault("kill", 30.005, killed, at=30.1))
     assert ("silent_job_loss" not in broken_rules(builder)) == is_allowed
+
+
+@pytest.mark.parametrize("killed", ["h1", "h2"])
+@pytest.mark.parametrize(
+    ("pause_s", "killed_after_s", "expected"),
+    [(0, 0.5, set()), (0, 5, SILENT), (0, 32, SILENT), (8, 7, set()), (8, 32, SILENT)],
+)
+def test_kill_excuses_only_a_job_that_was_on_its_way(killed, pause_s, killed_after_s, expected):
+    builder = Builder()
+    if pause_s:
+        builder.pause("h2", 11, 11 + pause_s)
+    lose_jobs(builder, 12)
+    builder.kill(killed, 12 + killed_after_s)
+    assert broken_job_rules(builder) == expected
+
+
+@pytest.mark.parametrize(
+    ("reported_at", "publisher_killed_at", "expected"),
+    [(33, None, set()), (None, None, SILENT), (70, None, SILENT), (None, 20, set())],
+)
+def test_job_for_a_dead_worker_needs_a_report(reported_at, publisher_killed_at, expected):
+    builder = Builder()
+    builder.kill("h2", 11)
+    lose_jobs(builder, 12)
+    if reported_at:
+        builder.add("h1", records.Event("Lost", "h2", at=reported_at))
+    if publisher_killed_at:
+        builder.kill("h1", publisher_killed_at)
+    assert broken_job_rules(builder) == expected
+
+
+@pytest.mark.parametrize(
+    ("drains_after_s", "is_reported", "expected"),
+    [
+        (7, False, SILENT),
+        (5, False, SILENT),
+        (0.1, False, SILENT),
+        (0.1, True, NEEDLESS),
+        (-0.1, False, SILENT),
+        (-0.1, True, set()),
+        (-5, True, NEEDLESS),
+    ],
+)
+def test_drain_excuses_only_a_reported_job_just_after_it(drains_after_s, is_reported, expected):
+    builder = Builder()
+    lose_jobs(builder, 12)
+    builder.drain("h2", 12 + drains_after_s)
+    if is_reported:
+        builder.add("h1", records.Event("Lost", "h2", at=13))
+    assert broken_job_rules(builder) == expected
+
+
+@pytest.mark.parametrize(("disconnected", "expected"), [("h1", set()), ("h2", NEEDLESS)])
+def test_drain_may_miss_jobs_only_of_a_disconnected_publisher(disconnected, expected):
+    builder = Builder()
+    builder.short_outage(disconnected, 11, 12.4)
+    lose_jobs(builder, 12)
+    builder.drain("h2", 12.5)
+    builder.add("h1", records.Event("Lost", "h2", at=13))
+    assert broken_job_rules(builder) == expected
+
+
+@pytest.mark.parametrize(
+    ("reports", "expected"),
+    [
+        ([("Lost", 90, 1)], SILENT),
+        ([("Lost", 30, 1)], SILENT),
+        ([("Lost", 30, 49)], SILENT),
+        ([("Lost", 90, 50)], SILENT),
+        ([("Lost", 10.5, 50)], SILENT),
+        ([("Refused", 30, 50)], SILENT),
+        ([("Lost", 30, 50)], set()),
+        ([("Lost", 30, 20), ("Lost", 31, 30)], set()),
+    ],
+)
+def test_events_must_count_the_lost_jobs_in_time(reports, expected):
+    builder = Builder()
+    builder.pause("h2", 10, 35)
+    lose_jobs(builder, 11, count=50)
+    builder.add("h1", *[records.Event(name, "h2", count, at=at) for name, at, count in reports])
+    assert broken_job_rules(builder) == expected
+
+
+@pytest.mark.parametrize(
+    ("in_event", "warning", "drain_error", "expected"),
+    [
+        (0, "closed, and dropped messages: 1 for h3, 3 for h2", "", set()),
+        (0, "closed, and dropped messages: 3 for h3, 2 for h2", "", SILENT),
+        (2, "closed, and dropped messages: 2 for h2", "", SILENT),
+        (0, "a warning about something else", "", SILENT),
+        (0, "", "messages not acknowledged after 5.0 s: 3 by h2; the node is closed", set()),
+        (0, "", "messages not acknowledged after 5.0 s: 2 by h2; the node is closed", SILENT),
+    ],
+)
+def test_reports_at_exit_must_count_the_lost_jobs(in_event, warning, drain_error, expected):
+    builder = Builder()
+    builder.pause("h2", 10, 18)
+    lose_jobs(builder, 11, count=3)
+    builder.drain("h1", 12)
+    builder.add("h1", records.Event("Lost", "h2", in_event, at=16))
+    builder.warn("h1", warning, 16)
+    builder.call("h1", "drain", 16, error="DrainError" if drain_error else "", text=drain_error)
+    assert broken_job_rules(builder) == expected
+
+
+@pytest.mark.parametrize(("killed_at", "is_allowed"), [(12.5, True), (44, False)])
+def test_confirmed_job_dies_only_with_a_worker_that_had_no_time_to_read(killed_at, is_allowed):
+    builder = Builder()
+    builder.call("h1", "job", 12, {"target": JOBS, "wait_s": 5}, owners={"h2": "delivered"})
+    builder.kill("h2", killed_at)
+    assert ("delivered_but_missing" not in broken_rules(builder)) == is_allowed
+
+
+@pytest.mark.parametrize(
+    ("lasting_s", "other_fault", "is_allowed"),
+    [
+        (1.4, None, False),
+        (1.6, None, True),
+        (1.4, records.Fault("pause", 29, "h3", at=33), True),
+        (1.4, records.Fault("pause", 15, "h3", at=20), False),
+        (1.4, records.Fault("short_outage", 32, host="h3", at=33), True),
+        (1.4, records.Fault("short_outage", 34, host="h3", at=35), False),
+        (1.4, records.Stalled(30.5, at=31), True),
+    ],
+)
+def test_short_outage_is_harmless_unless_another_fault_overlaps(lasting_s, other_fault, is_allowed):
+    builder = Builder()
+    builder.short_outage("h2", 30, 30 + lasting_s)
+    if other_fault:
+        builder.add(DRIVER, other_fault)
+    builder.add("h1", records.Event("PeerDown", "h2", at=30.5))
+    builder.call("h1", "request", 30.5, {"target": "h2", "wait_s": 12}, error="UnreachableError")
+    builder.call("h1", "list", 30.5, {"target": NEWS}, members=["h0", "h1", "h3", "h4"])
+    builder.send("h1", KEYS, 30.5, to=["h3"], key=7)
+    builder.send("h1", KEYS, 60, to=["h2"], key=7)
+    harms = {
+        "hidden_in_short_outage",
+        "key_moved_in_short_outage",
+        "request_failed_in_short_outage",
+        "partial_list",
+    }
+    assert broken_rules(builder) == (set() if is_allowed else harms)
+
+
+@pytest.mark.parametrize("is_worker_killed", [True, False])
+def test_disconnected_caller_gets_a_reply_from_a_channel(is_worker_killed: bool) -> None:
+    builder = Builder()
+    builder.short_outage("h1", 30, 31)
+    if is_worker_killed:
+        builder.kill("h3", 30.5)
+    builder.call("h1", "request", 30.5, {"target": RPC, "wait_s": 12}, error="UnreachableError")
+    assert ("request_failed_in_short_outage" not in broken_rules(builder)) == is_worker_killed
+
+
+@pytest.mark.parametrize(("gap_at", "expected"), [(31.2, set()), (40, {"needless_gap"})])
+def test_short_outage_causes_a_gap_only_at_the_reconnect(gap_at, expected):
+    builder = Builder()
+    builder.short_outage("h2", 30, 31)
+    builder.add("h2", records.GapSignalled(INBOX, at=gap_at))
+    assert broken_rules(builder) == expected
+
+
+def test_short_outages_do_not_add_up_to_a_long_one() -> None:
+    builder = Builder()
+    for since in range(30, 50, 4):
+        builder.short_outage("h2", since, since + 1)
+    builder.send("h1", ALL, 38.5, lost_at=["h2"])
+    builder.add("h2", records.GapSignalled(INBOX, at=39.1))
+    assert broken_rules(builder) == {"needless_loss"}
 
 
 @pytest.mark.parametrize(("warns", "expected"), [(True, set()), (False, {"silent_job_loss"})])

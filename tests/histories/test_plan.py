@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.histories.plan import FAULTS, SECONDS, TRANSPORTS, make_plan
+from tests.histories.plan import FAULTS, SECONDS, SHORT_OUTAGES, TRANSPORTS, make_plan
 
 STEPS = {"start", "script", "pause", "kill", "drain", "reset", "cut", "flood", "end_meetings"}
+STEPS |= {"send_work", *SHORT_OUTAGES}
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
@@ -17,3 +18,13 @@ def test_plans(transport: str) -> None:
     broker_steps = {*FAULTS[transport]} - {*FAULTS["mesh"]}
     assert {step.kind for step in steps} == STEPS | broker_steps
     assert max(step.at_s + step.lasting_s for step in steps) < SECONDS + 4
+
+
+@pytest.mark.parametrize("transport", TRANSPORTS)
+def test_each_plan_begins_with_short_outages_and_a_drain(transport: str) -> None:
+    for seed in range(1, 21):
+        steps = make_plan(transport, seed).steps
+        faults = [step for step in steps if step.kind not in ("start", "script", "send_work")]
+        assert {step.kind for step in faults[:2]} <= {*SHORT_OUTAGES}
+        assert faults[2].kind == "short_outage_and_drain"
+        assert all(0.1 <= step.lasting_s <= 1.5 for step in faults[:3])

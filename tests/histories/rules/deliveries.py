@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from math import inf
 from typing import Final
 
 from tests.histories.history import MESSAGE_OPERATIONS, Call, Delivery, History
@@ -110,7 +111,10 @@ def delivered_but_missing(history: History, outages: Outages) -> Violations:
         if call.operation == "broadcast" and call.target not in (ALL, NEWS) and not call.wait_s:
             continue  # the receipt of a sharded room can count a member that has just left
         for node, outcome in call.outcomes.items():
-            is_reading = not node.was_killed and any(
+            # A job has one queue, whose reader does not lag. Other messages may have a slow one.
+            is_job = call.operation == "job"
+            read_by = outages.read_by(node, node, call.ended_at) if is_job else inf
+            is_reading = node.killed_at >= read_by and any(
                 each.is_addressed_by(call) or call.target in each.groups
                 for each in node.subscriptions.values()
             )

@@ -3,73 +3,136 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
 from tests.histories.history import Call, History, Process
-from tests.histories.outages import Outages, near
+from tests.histories.outages import Outages, is_short, near
 from tests.histories.rules import Violations
 from tests.histories.rules.logs import REPEAT_S
-from tests.histories.rules.losses import warned_at_exit, was_hidden_at_start
+from tests.histories.rules.loss_reports import LossReports, report_deadline
+from tests.histories.rules.losses import was_hidden_at_start
 from tests.histories.settings import KEYS, PROPAGATION_S, RECONNECT_S, SETTLE_S
+
+
+@dataclass
+class LostJob:
+    """An unconfirmed job that was due at a worker, and never arrived."""
+
+    call: Call
+    workers: list[Process]
+    """The workers that should have received it."""
+    alternatives: list[Process]
+    """Further workers to which the publisher may have sent it."""
+    is_reported: bool = False
+
+    @property
+    def possible_workers(self) -> list[Process]:
+        return self.workers + self.alternatives
+
+    def __str__(self) -> str:
+        return f"{' or '.join(map(str, self.workers))} lacks {self.call}"
 
 
 def silent_job_loss(history: History, outages: Outages) -> Violations:
     """Enforces "One member of each queue group receives a message", and "Losses are reported as
-    events: `Lost` or `Refused` at the publisher".
+    events: `Lost` or `Refused` at the publisher". The reports must count each job, and be timely.
 
     failures.md: "All workers are hidden. Jobs are held".
     """
-    for call, workers in _lost_jobs(history, outages):
-        if _is_reported(call, workers, history, outages):
+    for job in _lost_jobs(history, outages):
+        if job.is_reported or _had_no_reachable_worker(job, outages):
             continue
-        # A receipt without members is true if no worker could be reached for long.
-        if call.chosen_workers or not all(_may_be_unknown(each, call, outages) for each in workers):
-            yield call.at, str(call)
+        if not _was_killed_before_reporting(job, outages):
+            yield job.call.at, str(job)
 
 
 def needless_job_loss(history: History, outages: Outages) -> Violations:
     """Enforces "Messages survive pauses, broken connections and partitions of up to `resume_s` (60
     s), as long as they fit in the buffers", for jobs whose loss was reported.
+
+    guide/work-queues.md: "To stop a worker without losing jobs, call `drain`."
     """
-    for call, workers in _lost_jobs(history, outages):
-        if _is_reported(call, workers, history, outages) and not any(
-            outages.may_lose(call.process, worker, call.at)
-            or (not call.chosen_workers and _may_be_unknown(worker, call, outages))
-            for worker in workers
-        ):
-            yield call.at, str(call)
+    for job in _lost_jobs(history, outages):
+        if job.is_reported and not _has_cause(job, outages):
+            yield job.call.at, str(job)
 
 
-def _lost_jobs(history: History, outages: Outages) -> Iterator[tuple[Call, list[Process]]]:
-    """Yield each unconfirmed job that was due and never arrived, with its possible workers.
+def _lost_jobs(history: History, outages: Outages) -> list[LostJob]:
+    """Return the lost jobs. The oldest ones use up the counts in the publishers' reports first."""
+    jobs = sorted(_undelivered_jobs(history, outages), key=lambda job: job.call.at)
+    reports = LossReports(history, outages)
+    for job in jobs:
+        outcomes = [job.call.outcomes.get(worker, "") for worker in job.workers]
+        is_refused = any(outcome.startswith("refused") for outcome in outcomes)
+        job.is_reported = is_refused or reports.claim(job.call, job.possible_workers)
+    return jobs
 
-    guide/work-queues.md allows the loss for "A worker that dies", and failures.md if "The worker
-    has just left".
-    """
+
+def _undelivered_jobs(history: History, outages: Outages) -> Iterator[LostJob]:
     for call in history.calls("job"):
-        if call.deliveries or call.wait_s or not call.succeeded or call.process.was_killed:
+        is_receipt_binding = call.succeeded and not call.wait_s
+        if call.deliveries or not is_receipt_binding or _had_no_owner(call, outages):
             continue
-        if _had_no_owner(call, outages):
-            continue
-        joined_at = {
-            subscription.process: subscription.groups[call.target]
-            for subscription in history.subscriptions()
-            if call.target in subscription.groups and subscription.left_at > call.at - SETTLE_S
-        }
-        candidates = call.chosen_workers or [
-            worker for worker, at in joined_at.items() if at < call.at + RECONNECT_S
-        ]
-        found_next = [worker for worker in joined_at if _is_found_next(worker, call)]
-        if any(_ends_soon(worker, call, history, outages) for worker in candidates + found_next):
-            continue
-        workers = call.chosen_workers or [
+        job = _with_workers(call, history, outages)
+        if job.workers and not any(
+            _was_unsent_at_kill(call, worker, outages) or _may_have_died_with(worker, call, outages)
+            for worker in job.possible_workers
+        ):
+            yield job
+
+
+def _with_workers(call: Call, history: History, outages: Outages) -> LostJob:
+    """failures.md: "The receipt of a delayed job may name another node than the one that gets the
+    job." If a receipt names no worker, the job was due at those that the publisher had to know.
+    """
+    joined_at = {
+        subscription.process: subscription.groups[call.target]
+        for subscription in history.subscriptions()
+        if call.target in subscription.groups and subscription.left_at > call.at - SETTLE_S
+    }
+    candidates = [worker for worker in joined_at if _is_found_next(worker, call)]
+    workers = call.chosen_workers
+    if not workers:
+        joined = [worker for worker, at in joined_at.items() if at < call.at + RECONNECT_S]
+        candidates += [worker for worker in joined if worker.gone_at > call.at]
+        workers = [
             worker
             for worker in candidates
             if _join_is_known(worker, joined_at[worker], call, outages)
+            and not _may_be_replaced_unseen(worker, call, outages)
         ]
-        if workers:
-            yield call, workers
+    workers = list(dict.fromkeys(workers))
+    alternatives = [worker for worker in dict.fromkeys(candidates) if worker not in workers]
+    return LostJob(call, workers, alternatives)
+
+
+# ---------------------------------------------------------------- losses that need no report
+
+
+def _was_unsent_at_kill(call: Call, worker: Process, outages: Outages) -> bool:
+    """guarantees.md: "A killed publisher loses its unsent messages"."""
+    return call.process.killed_at < outages.read_by(call.process, worker, call.ended_at)
+
+
+def _may_have_died_with(worker: Process, call: Call, outages: Outages) -> bool:
+    """guide/work-queues.md: "A worker that dies loses its current job and its queued jobs".
+
+    A worker that was dead before the call has acknowledged nothing, so that loss needs a report.
+    """
+    read_by = outages.read_by(call.process, worker, call.ended_at)
+    return call.at < outages.dead_at(worker) and worker.killed_at < read_by
+
+
+def _was_killed_before_reporting(job: LostJob, outages: Outages) -> bool:
+    """Whether the publisher was killed while it still held the job for a worker that had ended."""
+    call = job.call
+    return any(
+        _has_ended_first(worker, call, outages)
+        and call.process.killed_at < report_deadline(call, worker, outages)
+        for worker in job.possible_workers
+    )
 
 
 def _had_no_owner(call: Call, outages: Outages) -> bool:
@@ -84,15 +147,81 @@ def _had_no_owner(call: Call, outages: Outages) -> bool:
     )
 
 
+def _had_no_reachable_worker(job: LostJob, outages: Outages) -> bool:
+    """A receipt without members is true if no worker could be reached for long."""
+    call = job.call
+    return not call.chosen_workers and all(_may_be_unknown(x, call, outages) for x in job.workers)
+
+
+def _may_be_replaced_unseen(worker: Process, call: Call, outages: Outages) -> bool:
+    """failures.md: if "You replace a group's only worker just as a publisher starts", the job is
+    "lost without a report". A publisher also has no worker to name once that has begun to leave.
+    """
+    publisher = call.process
+    if worker.closing_at > outages.read_by(publisher, worker, call.ended_at):
+        return False
+    is_new = not publisher.has_discovered(worker, call.at - PROPAGATION_S)
+    has_left = worker.closing_at < call.ended_at + PROPAGATION_S
+    return is_new or has_left or _may_have_missed_drain(worker, call, outages)
+
+
+# ---------------------------------------------------------------- losses that need a report
+
+
+def _has_cause(job: LostJob, outages: Outages) -> bool:
+    call, publisher = job.call, job.call.process
+    return any(
+        outages.outlasts_resume(publisher, worker, call.at)
+        or (worker is not publisher and outages.may_overflow(publisher, worker, call.at))
+        or _has_ended_first(worker, call, outages)
+        or _exited_while_disconnected(call, worker, outages)
+        or (not call.chosen_workers and _may_be_unknown(worker, call, outages))
+        for worker in job.possible_workers
+    )
+
+
+def _has_ended_first(worker: Process, call: Call, outages: Outages) -> bool:
+    """failures.md: "The worker's node dies while a job without `confirm=` is on its way"."""
+    was_killed = worker.killed_at < outages.read_by(call.process, worker, call.ended_at)
+    return was_killed or _may_have_missed_drain(worker, call, outages)
+
+
+def _may_have_missed_drain(worker: Process, call: Call, outages: Outages) -> bool:
+    """Whether the worker may have drained without waiting for the job.
+
+    failures.md allows that if "The worker has just left when the job arrives", if "The publisher is
+    paused for more than a second while a worker drains", and for "a publisher that reconnects
+    later". A short outage of the worker itself is no such case: "`drain` waits for the broker".
+    """
+    publisher, closing_at = call.process, worker.closing_at
+    if closing_at > outages.read_by(publisher, worker, call.ended_at):
+        return False
+    faults = outages.between(publisher, worker) + outages.of_discovery(publisher, worker)
+    faults = [fault for fault in faults if not (is_short(fault) and fault.host == worker.host)]
+    if near(faults + outages.stalls, min(call.at, closing_at), worker.last_record_at, RECONNECT_S):
+        return True
+    return closing_at < call.ended_at and call.at < outages.read_by(worker, publisher, closing_at)
+
+
+def _exited_while_disconnected(call: Call, worker: Process, outages: Outages) -> bool:
+    """guarantees.md: "So does a publisher that exits while disconnected, but it logs a warning."
+
+    A closing node waits for longer than a short outage.
+    """
+    publisher = call.process
+    if publisher.closing_at > outages.read_by(publisher, worker, call.ended_at):
+        return False
+    is_starved = bool(near(outages.stalls, call.at, publisher.last_record_at, 0))
+    return is_starved or outages.long_outage_around(publisher, worker, call.at) is not None
+
+
+# ---------------------------------------------------------------- what the publisher knew
+
+
 def _is_found_next(worker: Process, call: Call) -> bool:
     """failures.md: a new publisher spreads its first jobs "over the workers that it discovers"."""
     is_known = partial(call.process.has_discovered, worker)
     return not is_known(call.at) and is_known(call.at + PROPAGATION_S)
-
-
-def _ends_soon(worker: Process, call: Call, history: History, outages: Outages) -> bool:
-    healed_at = outages.healed_at(call.process, worker, call.at)
-    return worker.gone_at < min(healed_at + RECONNECT_S, history.ended_at)
 
 
 def _join_is_known(worker: Process, joined_at: float, call: Call, outages: Outages) -> bool:
@@ -110,16 +239,6 @@ def _may_be_unknown(worker: Process, call: Call, outages: Outages) -> bool:
     publisher = call.process
     return outages.outlasts_resume(publisher, worker, call.at) or was_hidden_at_start(
         worker, publisher, call.at, outages
-    )
-
-
-def _is_reported(call: Call, workers: list[Process], history: History, outages: Outages) -> bool:
-    if any(call.outcomes.get(worker, "").startswith("refused") for worker in workers):
-        return True
-    return any(
-        any(event.at > call.at for event in call.process.events("Lost", "Refused", about=worker))
-        or warned_at_exit(call, worker, history, outages)
-        for worker in workers
     )
 
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from tests.histories import records
 from tests.histories.history import Call, History, Process, Subscription
-from tests.histories.outages import HARMLESS_PAUSE_S, Outages, near, sent_much
+from tests.histories.outages import HARMLESS_PAUSE_S, Outages, is_short, near, sent_much
 from tests.histories.rules import Violations
 from tests.histories.settings import HOSTS, NEWS, PROPAGATION_S, RECONNECT_S, RPC
 
@@ -76,6 +76,7 @@ def _must_list(call: Call, inbox: Subscription, outages: Outages) -> bool:
     faults = outages.between(reader, owner) + outages.touching(owner) + outages.touching(reader)
     faults += [each for each in outages.of_discovery(reader, owner) if each.name != "no seed"]
     hiding = [each for each in faults if each.ways or each.at - each.since > HARMLESS_PAUSE_S]
+    hiding = [x for x in hiding if not (is_short(x) and reader.has_discovered(owner, x.since))]
     if near(hiding, call.at, call.ended_at, RECONNECT_S):
         return False
     # A node whose seed refuses connections waits for nobody, and is found a little later.
@@ -130,10 +131,10 @@ def wrong_leader_count(history: History, outages: Outages) -> Violations:
     leaders = [node.name for node, view in _final_views(history).items() if view.leads]
     if len(leaders) != 1:
         yield history.ended_at, f"the leaders at the end are {leaders}"
-    partitions = [fault for fault in outages.all if fault.name != "pause"] + outages.stalls
+    partitions = [x for x in outages.all if x.name != "pause" and not is_short(x)] + outages.stalls
     for (one, since, until), (other, other_since, other_until) in combinations(_terms(history), 2):
         at = min(until, other_until) - POLLING_S
-        pauses = outages.between(one, other)
+        pauses = [fault for fault in outages.between(one, other) if not is_short(fault)]
         if at > max(since, other_since) and not (
             near(partitions + outages.seed_absences, at, at) or near(pauses, at, at, POLLING_S)
         ):

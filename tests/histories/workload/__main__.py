@@ -22,6 +22,8 @@ async def obey(actor):
                 result = None
             case "run_script":
                 result = await run_script(actor, command["node_ids"])
+            case "send_work":
+                result = await service.send_work(command["to"], command["lasting_s"])
             case name:
                 result = await getattr(service, name)()
         print(json.dumps({"serial": command["serial"], "result": result}), flush=True)

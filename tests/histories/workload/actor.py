@@ -54,6 +54,14 @@ class Actor:
         await self.style.result(self.node.start())
         self.record(records.Started(since, self.node.id, self.host, self.style.is_asyncio))
 
+    async def wait_for_broker(self):
+        events = self.node.events()
+        if self.node.connected:
+            return
+        async for _ in self.style.iterate(events):
+            if self.node.connected:
+                return
+
     async def flush(self, timeout_s):
         await self.call("flush", timeout_s, lambda _: self.node.flush(timeout=timeout_s))
 
@@ -102,7 +110,9 @@ class Actor:
 
     async def _record_events(self, events):
         async for event in self.style.iterate(events):
-            self.record(records.Event(type(event).__name__, getattr(event, "node", "")))
+            node_id = getattr(event, "node", "")
+            messages = getattr(event, "publications", 1)
+            self.record(records.Event(type(event).__name__, node_id, messages))
             logging.getLogger("crdtpubsub.histories").info("%r", event)
 
     def _capture_logs(self, path):

@@ -13,6 +13,8 @@ BURSTS: Final = (1, 1, 1, 4)
 LONG_SHARE: Final = 0.008
 LONG_BYTES: Final = (70_000, 300_000, 1_200_000)
 FLOOD_MESSAGE_BYTES: Final = 50_000
+KEY_COUNT: Final = 20
+WORK_INTERVAL_S: Final = 0.1
 UNCONFIRMED_LIMIT_S: Final = 10.0
 """`publish` waits this long for the members of a key, unless a send buffer is full."""
 
@@ -46,12 +48,24 @@ class Sender:
         for _ in range(2 * settings.OUTBOX_BYTES // FLOOD_MESSAGE_BYTES):
             await self.send("broadcast", ALL, pad=b"x" * FLOOD_MESSAGE_BYTES)
 
+    async def send_work(self, host, lasting_s):
+        """Send jobs and requests in quick succession, most of them to the service of `host`."""
+        actor = self._actor
+        until = time.monotonic() + lasting_s
+        while actor.is_working and time.monotonic() < until:
+            actor.spawn(self.send("request", self._members.get(host, RPC), wait_s=12))
+            actor.spawn(self.send("job", settings.TASKS[host]))
+            await self.send("job", JOBS)
+            for key in self._rng.sample(range(KEY_COUNT), 3):
+                await self.send("job", KEYS, key=key)
+            await actor.style.sleep(WORK_INTERVAL_S)
+
     async def send_random(self, *, waits_s, concurrently=False):
         actor, rng = self._actor, self._rng
         operation, target = self._choose_target()
         options = {"pad": padding(rng)}
         if target == KEYS:
-            options["key"] = rng.randrange(20)
+            options["key"] = rng.randrange(KEY_COUNT)
         if operation == "request" or rng.random() < 0.25:
             options["wait_s"] = rng.choice(waits_s)
             if actor.style.is_asyncio and rng.random() < 0.15:
@@ -98,4 +112,5 @@ class Sender:
             wait_s=wait_s,
             size_bytes=len(pad),
             token=token,
+            key=options.get("key"),
         )

@@ -57,6 +57,9 @@ class Service:
     async def flood(self):
         self._actor.spawn(self._sender.flood())
 
+    async def send_work(self, host, lasting_s):
+        self._actor.spawn(self._sender.send_work(host, lasting_s))
+
     async def end_meetings(self):
         self._actor.hurried_at = time.monotonic()
 
@@ -71,6 +74,10 @@ class Service:
         await self._actor.drain()
         await self._stack.aclose()
         await self._receiver.finish_reading()
+
+    async def drain_after_reconnect(self):
+        await self._actor.wait_for_broker()
+        await self.drain()
 
     async def _enter(self, manager):
         return await self._stack.enter_async_context(self._actor.style.enter(manager))
