@@ -11,6 +11,7 @@ import pytest
 from crdtpubsub import BrokerChanged, Config, Node
 from crdtpubsub.broker.roster import address_of
 from crdtpubsub.coordination import Election
+from crdtpubsub.engine.membership.handshake import Handshake
 from crdtpubsub.runtime.io import isolation
 from tests.chaos.brokered import Brokered
 from tests.cluster.cluster import NO_SUSPICION, until_down
@@ -208,3 +209,23 @@ async def test_nodes_that_list_each_other_without_a_path_warn(broker, caplog, mo
     ):
         warning = "{}: a peer is running, but it shares no transport with this node".format
         await until(lambda: all(warning(x) in caplog.text for x in ("mesh", "laptop")), timeout=30)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("listener", "advice"), [("a busy node", "Check the CPU load"), ("a wildcard", "same secret")]
+)
+@async_test
+async def test_node_without_a_roll_names_the_likely_cause(listener, advice, caplog, monkeypatch):
+    monkeypatch.setattr(isolation, "PATIENCE_S", 2.5)
+    async with AsyncExitStack() as stack:
+        broker = stack.enter_context(Broker("redis"))
+        observer = stack.enter_context(socket.create_connection((broker.host, broker.port)))
+        observer.sendall(b"PSUBSCRIBE *\r\n")
+        observer.recv(100)
+        await stack.enter_async_context(Node(broker=broker.url, name="first"))
+        if listener == "a busy node":  # it calls, but answers no call and no greeting
+            monkeypatch.setattr(Handshake, "hello", lambda *_: None)
+            await stack.enter_async_context(Node(broker=broker.url))
+        await until(lambda: advice in caplog.text, timeout=30)
+    assert ("same secret" in caplog.text) == (listener == "a wildcard")

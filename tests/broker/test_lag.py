@@ -29,6 +29,14 @@ def test_patience_is_shortest_until_the_broker_is_slow_and_again_afterwards():
     assert slowness.patience_s == SILENT_S
 
 
+def test_node_retries_within_0_3_s_unless_the_broker_is_slow():
+    slowness = BrokerLag("a")
+    slowness.on_answer(0.05)
+    assert slowness.retry_s * max(lag.RETRY_JITTER) < 0.3
+    slowness.on_answer(3.0)
+    assert slowness.retry_s == lag.RETRY_SLOW_S
+
+
 def test_timeouts_double_the_patience_twice():
     slowness = BrokerLag("a")
     for least_s in (8, 16, 16):

@@ -256,3 +256,21 @@ async def test_publisher_that_reconnects_after_the_drain_learns_of_its_lost_jobs
         await publishers_line.listen()
         await until(lambda: not publisher.count("jobs"))
     assert f"1 for {worker.name}" in caplog.text
+
+
+@pytest.mark.slow
+@async_test
+async def test_request_is_answered_although_its_worker_was_absent_at_the_broker(broker):
+    async with (
+        Node(broker=broker.url, config=PATIENT) as caller,
+        behind_a_line(broker) as (worker, line),
+        worker.subscribe("pay", queue="workers") as jobs,
+    ):
+        call = asyncio.create_task(caller.request("pay", None, timeout=3 * WAIT_S))
+        job = await jobs.get(timeout=WAIT_S)
+        await line.close()
+        await until(lambda: core_of(caller).engine.cluster.peers[worker.id].off_broker)
+        assert ([peer.state for peer in caller.peers()], caller.count("pay")) == (["suspect"], 1)
+        await job.reply("paid")
+        await line.listen()
+        assert (await call).data == "paid"

@@ -61,3 +61,10 @@ def test_cache_of_envelopes_is_bounded(monkeypatch):
         to = envelope_of(msg.MESSAGE, "s", str(number))
         assert cache[to.packed] == to
         assert len(cache) <= 100
+
+
+@pytest.mark.parametrize("value", [0, 1, msg.REVOKE, msg.RENEW])
+def test_only_a_revocation_may_lack_a_client(value):
+    to = envelope_of(msg.INVITE, "s", "c")
+    record = [msg.Kind.BATCH, [to.packed], [b""], [], [1], [value], []]
+    assert bool(refused(raw(record))) == (value != msg.REVOKE)
