@@ -31,6 +31,7 @@ async def wait_until_drained(runtime: Runtime, timeout_s: float) -> None:
         ClosedError: the node was closed meanwhile, and not by another drain.
     """
     began_at, drain = monotonic(), runtime.drain
+    timeout_s = max(timeout_s, 0.0)
     flush_at = began_at + timeout_s - min(FLUSH_SHARE * timeout_s, FLUSH_MAX_S)
     try:
         await _leave_channels(runtime, flush_at)

@@ -45,6 +45,7 @@ class _Call:
     last: bool  # sent after the faults stopped
     at: float
     losses: int  # that the node had reported before
+    listed: frozenset[NodeId]  # the nodes on which the caller's node knew of members
     receipt: Receipt | None = None
     owed: list[tuple[NodeId | None, str]] = field(default_factory=list)  # see `_owed`
     ticket: Ticket | None = None
@@ -154,9 +155,11 @@ class Work:
 
     def _call(self, process: Process, size_bytes: int = 0, *, last: bool = False) -> _Call:
         payload = (b"work %d" % len(self._calls)).ljust(size_bytes)
-        learning = process.engine.route(_SCOPE, _CHANNEL).learning
+        route = process.engine.route(_SCOPE, _CHANNEL)
+        listed = frozenset([owner for owner, _ in route.counts])
         message, now = Outgoing(_SCOPE, _CHANNEL, payload), self._world.now
-        self._calls[payload] = _Call(process, message, learning, last, now, len(process.losses))
+        losses = len(process.losses)
+        self._calls[payload] = _Call(process, message, route.learning, last, now, losses, listed)
         self._order[payload] = process, len(self._order)
         return self._calls[payload]
 
@@ -312,6 +315,9 @@ class Work:
             return
         since, members = self._drained[process.node]
         for to, payload, clients in process.routed[since:]:
+            call = self._calls.get(payload)
+            if not to.client and call is not None and process.node not in call.listed:
+                continue  # its publisher knew that the members had left, or never knew them
             due = {
                 client
                 for client in members

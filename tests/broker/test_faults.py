@@ -14,7 +14,7 @@ from crdtpubsub.coordination import Election
 from crdtpubsub.engine.membership.handshake import Handshake
 from crdtpubsub.runtime.io import isolation
 from tests.chaos.brokered import Brokered
-from tests.cluster.cluster import NO_SUSPICION, until_down
+from tests.cluster.cluster import until_down
 from tests.support.brokers import KINDS, Broker, brokered, linked
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of, stalled
@@ -139,12 +139,16 @@ async def test_failure_of_one_of_three_nats_servers_loses_nothing(fault, caplog)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @async_test
-async def test_killed_process_is_gone_without_a_suspicion(kind):
-    async with Brokered(["a", "b"], kind=kind, flags=()) as arena:
-        survivor, victim = await arena.start_all("a", "b", config=NO_SUSPICION)
-        victim.signal(signal.SIGKILL)
-        await until_down(survivor, victim.id)
-        await victim.stop()
+async def test_killed_processes_need_no_other_node_to_confirm_it(kind):
+    async with Brokered(["a", "b", "c"], kind=kind, flags=()) as arena:
+        # An unconfirmed suspicion would outlast the test.
+        config = {"suspicion_max_mult": 100, "forget_after_s": 100_000.0}
+        survivor, *victims = await arena.start_all("a", "b", "c", config=config)
+        for victim in victims:
+            victim.signal(signal.SIGKILL)
+        for victim in victims:
+            await until_down(survivor, victim.id)
+            await victim.stop()
 
 
 @pytest.mark.slow

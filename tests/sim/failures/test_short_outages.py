@@ -132,6 +132,17 @@ def test_killed_process_vanishes_after_the_shortest_suspicion(seed, config, earl
     assert earliest_s <= first_s <= first_s + last_s <= latest_s
 
 
+def test_messages_for_a_killed_process_do_not_postpone_its_absence():
+    world, node, *_ = site(False, nodes=3, weather=replace(CALM, delay_s=0.01))
+    join(world.slots[2], "room")
+    world.run_for(1)
+    world.crash(2)
+    for n in range(100):
+        node.publish(message("room", n))
+        world.run_for(0.005)
+    assert node.engine.cluster.peers[world.slots[2].node].off_broker
+
+
 @each_kind_of_scope
 @pytest.mark.parametrize("after_s", [0.0, 1.0, 2.0])
 def test_calls_beside_a_killed_process_are_no_slower_than_beside_a_paused_one(sharded, after_s):
