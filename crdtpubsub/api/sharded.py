@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
 from crdtpubsub.api.client import Client
+from crdtpubsub.api.requests import INVITE_S
 from crdtpubsub.api.scope import Scope
 from crdtpubsub.api.types import Address, Member
-from crdtpubsub.api.watch import Change, Snapshot, Watch, WatchReader
-from crdtpubsub.arguments.validation import check_flag, check_timeout
+from crdtpubsub.api.watch import Watch, WatchReader
+from crdtpubsub.arguments.validation import check_flag, check_prefix, check_timeout
+from crdtpubsub.calls.joining import JoinOptions
 from crdtpubsub.calls.waits import seconds_left, wait_for_nodes
-from crdtpubsub.errors import ConfigError
+from crdtpubsub.errors import ConfigError, OwnerTimeoutError, TimeoutTypeError, short_repr
 from crdtpubsub.names import NodeId, check_channel
 from crdtpubsub.runtime.operations.views import Views
 from crdtpubsub.system import monotonic
@@ -50,6 +51,7 @@ class ShardedScope(Scope):
 
     def channels(self, prefix: str = "") -> tuple[str, ...]:
         """Raise: this node does not know the channels of others."""
+        check_prefix(prefix)
         raise ConfigError(
             f"scope {self._scope_name!r} is sharded, so it has no list of all channels: use "
             f"local_channels({prefix!r}), or a node that has opened the scope without sharded=True"
@@ -62,7 +64,7 @@ class ShardedScope(Scope):
                 f"channel is required because scope {self._scope_name!r} is sharded: this node "
                 "does not know the channels of other nodes"
             )
-        return _ShardedWatch(reader, partial(self._follow, channel))
+        return Watch(reader, partial(self._follow, channel))
 
     async def wait_for(
         self, channel: str, count: int = 1, *, timeout: float | None = None
@@ -87,11 +89,25 @@ class ShardedScope(Scope):
         timeout: float | None = None,
     ) -> None:
         """See `Node.join`."""
-        if isinstance(client, Member | Address):
-            await self._follow(channel, timeout, client.node)
+        unchecked: object = timeout
+        if not isinstance(unchecked, int | float | None):
+            raise TimeoutTypeError(
+                f"timeout must be a number of seconds or None, got {short_repr(timeout)}"
+            )
         await super().join(
             channel, client, meta=meta, queue=queue, visible=visible, wait=wait, timeout=timeout
         )
+
+    async def _invite(self, member: Member, options: JoinOptions) -> float | None:
+        """First follow the channel at the client's node, so that the new membership arrives."""
+        timeout_s = INVITE_S if options.timeout is None else options.timeout
+        until = monotonic() + timeout_s
+        try:
+            await self._follow(member.channel, timeout_s, member.node)
+        except TimeoutError as error:
+            raise OwnerTimeoutError(f"{error}; nothing was changed") from None
+        left_s = await super()._invite(member, options._replace(timeout=seconds_left(until)))
+        return None if options.timeout is None else left_s
 
     def _open_client(self, *args: Any, replace: bool = False, **options: Any) -> Client:
         """Clients of other nodes cannot be replaced."""
@@ -102,16 +118,3 @@ class ShardedScope(Scope):
                 "does not know the clients of other nodes"
             )
         return super()._open_client(*args, **options)
-
-
-class _ShardedWatch(Watch):
-    """A watch that follows its channel before taking the first snapshot."""
-
-    def __init__(self, reader: WatchReader, follow: Callable[[], Awaitable[None]]) -> None:
-        super().__init__(reader)
-        self._follow = follow
-
-    async def __anext__(self) -> Snapshot | Change:
-        if not self._reader.feed.registered and not self._reader.ended:
-            await self._follow()
-        return await super().__anext__()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Generator, Iterable
+from collections.abc import Awaitable, Callable, Collection, Generator, Iterable
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
@@ -232,9 +232,10 @@ class Watch:
     the block; closing is optional.
     """
 
-    def __init__(self, reader: WatchReader) -> None:
+    def __init__(self, reader: WatchReader, fetch_members: Callable[[], Awaitable[None]]) -> None:
         """Use `Node.watch` instead."""
         self._reader = reader
+        self._fetch_members = fetch_members
 
     async def __aenter__(self) -> Self:
         return self
@@ -256,6 +257,8 @@ class Watch:
             ForkedError: the node runs in the parent of this process.
         """
         reader = self._reader
+        if not (reader.feed.registered or reader.ended):  # a snapshot is next
+            await self._fetch_members()
         while (item := reader.advance()) is None:
             if reader.ended:
                 raise StopAsyncIteration

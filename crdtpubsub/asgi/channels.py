@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 from urllib.parse import parse_qsl
 from uuid import UUID
 
-from crdtpubsub import ConfigError, Member, Node, NoMembersError, Scope, names
+from crdtpubsub import ConfigError, Member, Node, NoMembersError, Scope, UnreachableError, names
 from crdtpubsub.asgi import frames, removals
 from crdtpubsub.asgi.connection import Connection, Receive
 from crdtpubsub.asgi.lifespan import Application, serve_lifespan
@@ -26,7 +26,7 @@ from crdtpubsub.asgi.service import MET_S, BrowserService
 from crdtpubsub.asgi.tasks import log
 from crdtpubsub.asgi.types import Authorize, Handler, OnLeave, Push, check_key
 from crdtpubsub.errors import short_repr
-from crdtpubsub.internal import Throttle, check_interval, check_node
+from crdtpubsub.internal import Throttle, check_interval, check_node, check_seconds
 from crdtpubsub.support.text import text_of
 
 H = TypeVar("H", bound=Handler)
@@ -187,7 +187,8 @@ class Channels:
             ConfigError: only the server itself may send `event`, or an argument is not valid.
             PayloadError: `payload` is not JSON-serializable; nothing was sent.
             InvalidNameError, PayloadTooLargeError: nothing was sent.
-            UnreachableError: with `confirm`: some processes did not answer; the others have it.
+            UnreachableError: with `confirm`: some processes did not answer, or their queues were
+                full; the others have it. Browsers that leave meanwhile cause no error.
         """
         headers = _headers(_check_event(event))
         if exclude is not None:
@@ -197,6 +198,8 @@ class Channels:
         node, channel = await self._service.started(), self._channel(topic)
         await check_payload(node, "payload", event, payload)
         receipt = await node.publish(channel, payload, headers=headers or None, confirm=confirm)
+        if not receipt.members:
+            await self._service.warn_if_alone(node, f"an event for {topic!r}")
         if confirm is not None:
             with suppress(NoMembersError):  # nobody is online
                 receipt.check()
@@ -218,24 +221,30 @@ class Channels:
                 found.setdefault(person.key, []).append(person.meta)
         return found
 
-    async def remove(self, topic: str, key: object, *, reason: str | None = None) -> None:
+    async def remove(
+        self, topic: str, key: object, *, reason: str | None = None, confirm: float | None = None
+    ) -> None:
         """Remove a user from a topic, with all connections, on all nodes.
 
         The user gets what this process has published before the call, then `phx_close`, and
         nothing later. A handler that removes its own user is answered first.
 
         The client does not rejoin automatically, but the user can: `authorize` decides. So store a
-        ban first. If the user is joining meanwhile, on any node, `authorize` runs again. A node
-        that does not confirm the removal within 2 seconds is named in the log.
+        ban first. If the user is joining meanwhile, on any node, `authorize` runs again. A worker
+        that does not confirm the removal is named in the log.
 
         Args:
             topic: the topic, such as `room:1`.
             key: the key of the user, as in `Presence`.
             reason: up to 4,096 characters, which `channel.onClose` gets as `{"reason": reason}`.
+            confirm: seconds to wait for the workers, before the call raises. None: wait 2 seconds,
+                and only log.
 
         Raises:
-            ConfigError: `reason` is not valid.
+            ConfigError: `reason` or `confirm` is not valid.
             InvalidNameError: `topic` has control characters, or over 255 bytes with the prefix.
+            UnreachableError: with `confirm`: a worker has not confirmed the removal, which is in
+                effect on the others. If that worker recovers, it applies the removal too.
         """
         removal = Removal(self._channel(topic), text_of(key), reason=_check_reason(reason))
         # Unlike `disconnect`, it cannot raise: the text of a user object may be the right key.
@@ -246,9 +255,11 @@ class Channels:
                 type(key).__name__,
                 short_repr(removal.key),
             )
-        await self._carry_out(removal)
+        await self._carry_out(removal, confirm)
 
-    async def close_topic(self, topic: str, reason: str | None = None) -> None:
+    async def close_topic(
+        self, topic: str, reason: str | None = None, *, confirm: float | None = None
+    ) -> None:
         """Remove all users from a topic, as `remove` does for one.
 
         Store the closure first, since `authorize` decides about later joins and those under way.
@@ -257,13 +268,15 @@ class Channels:
         Args:
             topic: the topic, such as `room:1`.
             reason: as for `remove`.
+            confirm: as for `remove`.
 
         Raises:
-            ConfigError, InvalidNameError: as for `remove`.
+            ConfigError, InvalidNameError, UnreachableError: as for `remove`.
         """
-        await self._carry_out(Removal(self._channel(topic), None, reason=_check_reason(reason)))
+        removal = Removal(self._channel(topic), None, reason=_check_reason(reason))
+        await self._carry_out(removal, confirm)
 
-    async def disconnect(self, key: str | int | UUID) -> None:
+    async def disconnect(self, key: str | int | UUID, *, confirm: float | None = None) -> None:
         """Close each WebSocket on which a user has joined a topic, on all nodes, with code 3000.
 
         The user gets what this process has published before the call, and nothing later. The client
@@ -277,18 +290,28 @@ class Channels:
 
         Args:
             key: the key of the user, as in `Presence`. The user may be invisible.
+            confirm: as for `remove`.
 
         Raises:
-            ConfigError: `key` is not the id of a user.
+            ConfigError: `key` is not the id of a user, or `confirm` is not valid.
+            UnreachableError: as for `remove`.
         """
-        await self._carry_out(Removal(None, check_key(key), prefix=self._service.prefix))
+        await self._carry_out(Removal(None, check_key(key), prefix=self._service.prefix), confirm)
 
-    async def _carry_out(self, removal: Removal) -> None:
+    async def _carry_out(self, removal: Removal, confirm: float | None) -> None:
+        if confirm is not None:
+            check_seconds("confirm", confirm)
         expect_reply()
-        await removals.carry_out(await self._service.node(), removal)
+        node = await self._service.node()
+        problems = await removals.carry_out(node, removal, confirm or removals.CONFIRM_S)
+        for problem in problems:
+            log.warning("%s", problem)
+        await self._service.warn_if_alone(node, f"the notice that {removal}")
         # With a single worker, nothing above suspends. Let `Rooms` apply the removal, or the caller
         # would go on to handle the user's next frame.
         await asyncio.sleep(0)
+        if problems and confirm is not None:
+            raise UnreachableError("; ".join(problems))
 
     def wrap(self, app: Application, path: str) -> Application:
         """Return an application that serves WebSockets under `path`, and passes the rest to `app`.
@@ -343,6 +366,7 @@ class Channels:
         offered = _subprotocols(scope)
         protocol = {"subprotocol": SUBPROTOCOL} if SUBPROTOCOL in offered else {}
         await send({"type": "websocket.accept", **protocol})
+        self._service.has_served = True
         await Connection(self._service, scope, send, query, _token(offered)).run(receive)
 
     def _reason_to_reject(self, scope: Mapping[str, Any], query: Mapping[str, str]) -> str | None:

@@ -26,18 +26,19 @@ from crdtpubsub import (
     NoMembersError,
     Outcome,
     PayloadError,
+    Receipt,
     Scope,
     UnreachableError,
 )
 from crdtpubsub.asgi.people import key_of
-from crdtpubsub.asgi.tasks import log
 from crdtpubsub.internal import (
-    is_out_of_reach,
+    hidden_strangers,
     known_members,
+    may_miss_members,
+    may_return,
     names_of,
     possible_owners,
     remove_within,
-    warn_of_unknown_members,
 )
 from crdtpubsub.system import monotonic
 
@@ -48,7 +49,7 @@ KNOWS_ALL_REMOVALS: Final = f"{REMOVALS}.all"
 """Marks the workers after 0.4 by their membership. Earlier ones need a channel and a key."""
 
 CONFIRM_S: Final = 2.0
-"""The longest wait for a worker that does not answer."""
+"""Without `confirm=`, the longest wait for a worker that does not answer."""
 
 LIST_S: Final = 0.5
 """The longest wait for the members in a sharded scope, which delays the removal for all workers."""
@@ -102,8 +103,8 @@ def read(message: Message) -> Removal | None:
     return None
 
 
-async def carry_out(node: Node | Scope, removal: Removal) -> None:
-    """Send a removal to all workers, wait until they have it, and log those that do not."""
+async def carry_out(node: Node | Scope, removal: Removal, confirm_s: float) -> list[str]:
+    """Send a removal to all workers, and wait until they have it. Return what is unconfirmed."""
     old_workers: set[NodeId] = set()
     if removal.channel is None or removal.key is None:
         old_workers = possible_owners(node, REMOVALS) - possible_owners(node, KNOWS_ALL_REMOVALS)
@@ -112,19 +113,25 @@ async def carry_out(node: Node | Scope, removal: Removal) -> None:
         for member in await _listed(node, removal, old_workers)
         if (key := key_of(member)) is not None and removal.covers(key)
     ]
-    until, left_s = monotonic() + CONFIRM_S, 0.0
+    until = monotonic() + confirm_s
+    left_s = 0.0
     try:
-        await _announce(node, removal._replace(spared=next(iter(_authorizing.get()), None)))
+        announced = removal._replace(spared=next(iter(_authorizing.get()), None))
+        receipt = await node.publish(REMOVALS, [*announced], confirm=confirm_s)
         left_s = until - monotonic()
+        causes = _unconfirmed(node, removal, receipt)
     finally:
         await remove_within(node, members, left_s)
+    problems = []
+    if causes:
+        problems.append(f"a worker has not confirmed that {removal}: {'; '.join(causes)}")
     if old_workers:
-        log.warning(
-            "%s, but %s runs 0.4 or older: there only the memberships that this node lists were "
-            "removed, and the sockets stay open; finish the upgrade",
-            removal,
-            ", ".join(names_of(node, old_workers)),
+        problems.append(
+            f"{removal}, but {', '.join(names_of(node, old_workers))} runs 0.4 or older: there "
+            "only the memberships that this node lists were removed, and the sockets stay open; "
+            "finish the upgrade"
         )
+    return problems
 
 
 async def _listed(
@@ -132,7 +139,7 @@ async def _listed(
 ) -> list[Member]:
     """Return the members among which to remove memberships."""
     if removal.channel is not None:
-        with suppress(TimeoutError):  # in a sharded scope, a worker is silent: `_announce` names it
+        with suppress(TimeoutError):  # in a sharded scope, a silent worker, which is named later
             await node.wait_for(removal.channel, 0, timeout=LIST_S)
         return known_members(node, removal.channel)
     if not old_workers:
@@ -146,20 +153,25 @@ async def _listed(
     ]
 
 
-async def _announce(node: Node | Scope, removal: Removal) -> None:
-    channel = REMOVALS if removal.channel is None else removal.channel
-    receipt = await node.publish(REMOVALS, [*removal], confirm=CONFIRM_S)
-    warn_of_unknown_members(node, channel)
+def _unconfirmed(node: Node | Scope, removal: Removal, receipt: Receipt) -> list[str]:
+    """Describe the workers that may have the user, and have not confirmed the removal."""
     causes: list[str] = []
     try:
-        with suppress(NoMembersError):  # no worker has a browser
-            receipt.check()
+        receipt.check()
+    except NoMembersError:
+        pass  # no worker has a browser
     except UnreachableError as error:
-        # A worker whose last browser has just left refuses the message, and has nobody to remove.
-        if {*receipt.owners.values()} - {Outcome.DELIVERED} != {Outcome.REFUSED_NOBODY}:
+        if not _only_lacks_browsers(node, receipt):
             causes.append(str(error))
     # `check` does not name hidden nodes.
-    hidden = [owner for owner in possible_owners(node, channel) if is_out_of_reach(node, owner)]
+    owners = possible_owners(node, REMOVALS if removal.channel is None else removal.channel)
+    hidden = [x for x in owners - receipt.owners.keys() if may_return(node, x)]
     causes += [f"{name} is hidden" for name in names_of(node, hidden)]
-    if causes:
-        log.warning("a worker has not confirmed that %s: %s", removal, "; ".join(causes))
+    causes += [f"no answer from {name}" for name in hidden_strangers(node)]
+    return causes
+
+
+def _only_lacks_browsers(node: Node | Scope, receipt: Receipt) -> bool:
+    """Return whether the only failure is a worker of 0.5 whose last browser has just left."""
+    failures = {*receipt.owners.values()} - {Outcome.DELIVERED}
+    return failures == {Outcome.REFUSED_NOBODY} and not may_miss_members(node, REMOVALS)

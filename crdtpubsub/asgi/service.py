@@ -9,12 +9,17 @@ from typing import Final
 
 from crdtpubsub import Node, Scope
 from crdtpubsub.asgi.limits import Limits
+from crdtpubsub.asgi.removals import REMOVALS
 from crdtpubsub.asgi.rooms import Rooms
-from crdtpubsub.asgi.tasks import Tasks
+from crdtpubsub.asgi.tasks import Tasks, log
 from crdtpubsub.asgi.types import Authorize, Handler, OnLeave
+from crdtpubsub.internal import Reach, causes_of_isolation, finds_peers, possible_owners
 
 MET_S: Final = 2.0
 """The longest wait of the first call that reads members. Meeting them takes 20 ms on one host."""
+
+PEERS_S: Final = 0.5
+"""The longest wait of a new process for another node, after a call reached nobody."""
 
 
 @dataclass(slots=True, eq=False)
@@ -31,6 +36,9 @@ class BrowserService:
     given: Node | Scope | None
     handlers: dict[str, Handler] = field(default_factory=dict)
     tasks: Tasks = field(default_factory=Tasks)
+    has_served: bool = False  # a browser has connected
+    _reach: Reach = field(default_factory=Reach)
+    _has_waited: bool = False  # for another node
     _met: Node | Scope | None = None
     _rooms: dict[asyncio.AbstractEventLoop, Rooms] = field(default_factory=dict)
 
@@ -51,6 +59,22 @@ class BrowserService:
                 await node.met(0, timeout=MET_S)
             self._met = node
         return node
+
+    async def warn_if_alone(self, node: Node | Scope, call: str) -> None:
+        """Warn if a process without browsers, such as a script, finds no other node."""
+        if self.has_served:
+            return
+        wait_s = 0.0 if self._has_waited else PEERS_S
+        self._has_waited = True
+        reached = await finds_peers(node, wait_s) or possible_owners(node, REMOVALS)
+        if self._reach.update(reached=reached):
+            log.warning(
+                "%s: %s reached nobody: this process serves no browsers, and has found no other "
+                "node. This is expected only if no browser has connected yet. %s",
+                node.node.name,
+                call,
+                causes_of_isolation(node),
+            )
 
     async def rooms(self) -> Rooms:
         """Return the rooms of this event loop."""

@@ -33,6 +33,8 @@ limited because epochs restart when Sentinels are replaced."""
 RECHECK_S: Final = 0.1
 """The shortest interval of the failover checks that publications without a receiver cause."""
 
+_REPLACED: Final = "the Sentinels name another primary"
+
 
 def connection_to(server: Server, username: str, password: str) -> Any:
     """Return a redis-py connection that is not open yet. The loop adds TLS: see `GuestLoop.tls`."""
@@ -108,6 +110,11 @@ class Sentinels:
         await asyncio.wait(tasks)
         return self._primary()
 
+    async def check_primary(self, server: Server) -> None:
+        """Raise `OSError` unless `server` is still the primary."""
+        if await self.find_primary() != server:
+            raise OSError(_REPLACED)
+
     def follow(self, listener: BrokerListener) -> None:
         """End the connection when the Sentinels name another primary, but not when they fail."""
         for server in self.connections:
@@ -124,7 +131,7 @@ class Sentinels:
                 await asyncio.wait_for(self._doubts[server].wait(), SENTINEL_PAUSE_S)
             self._doubts[server].clear()
             await self._ask(server)
-        raise OSError("the Sentinels name another primary")
+        raise OSError(_REPLACED)
 
     async def _ask(self, server: Server) -> Exception | None:
         connection = self.connections[server]

@@ -9,12 +9,12 @@ before the close. In the opposite order, another thread could run in between:
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from crdtpubsub.concurrency import threads as blocking
 from crdtpubsub.concurrency.callers import Caller
-from crdtpubsub.concurrency.signals import wait_for_ring
-from crdtpubsub.concurrency.waits import next_signal
+from crdtpubsub.concurrency.signals import has_running_loop, wait_for_ring
+from crdtpubsub.concurrency.waits import next_signal, pause
 from crdtpubsub.errors import ClosedError
 from crdtpubsub.runtime.clients.loops import ReadLoop
 from crdtpubsub.runtime.clients.mailbox import Inbox
@@ -25,6 +25,10 @@ from crdtpubsub.runtime.status import Status
 from crdtpubsub.system import monotonic
 
 T = TypeVar("T")
+
+YIELD_INTERVAL_S: Final = 0.02
+"""An iteration that always finds an item lets its event loop run this often. Otherwise a worker
+with a backlog would notice no signal, timeout or cancellation."""
 
 
 class ReadHooks(NamedTuple):
@@ -65,6 +69,11 @@ async def next_item(
         loop.reader = Caller()
         if hooks is not None:
             await hooks.join()
+        loop.yield_at = monotonic() + YIELD_INTERVAL_S
+    elif monotonic() >= loop.yield_at:
+        if mailbox.ready() and has_running_loop():
+            await pause()  # before the next item is taken, so that a cancellation loses nothing
+        loop.yield_at = monotonic() + YIELD_INTERVAL_S
     while True:
         if status.forked:  # a call for each message is too slow
             status.check_process()
@@ -78,6 +87,7 @@ async def next_item(
                 loop.suspends = not blocking.in_blocking_call()
             if loop.suspends:
                 await wait_for_ring(mailbox.bell, mailbox.ready)
+                loop.yield_at = monotonic() + YIELD_INTERVAL_S
             else:
                 blocking.next_ring(mailbox.bell, mailbox.ready, None)
         elif hooks is not None and item.__class__ is Exit:

@@ -39,11 +39,12 @@ from crdtpubsub.cli.session import (
 )
 from crdtpubsub.discovery.local import RUNTIME_DIR
 from crdtpubsub.discovery.seeds import default_secret, rendezvous
-from crdtpubsub.internal import runtime_of
-from crdtpubsub.names import is_via
+from crdtpubsub.internal import runtime_of, survey_nodes
+from crdtpubsub.names import DEFAULT_SCOPE, is_via
 from crdtpubsub.support.spelling import spelling
 from crdtpubsub.system import monotonic
 from crdtpubsub.transport.endpoints import is_for_this_host
+from crdtpubsub.wire.messages import NodeInfo
 
 POLL_S: Final = 0.05
 PROBE_S: Final = 2.0 + system.REFUSAL_DELAY_S
@@ -62,10 +63,10 @@ def add_parser(subparsers: Subparsers) -> None:
         summary="diagnose why nodes do not discover each other",
         description="Find out why a node does not discover the others. Run the command with "
         "that node's settings. It connects to each ENDPOINT or seed, joins the cluster, and "
-        "reports every problem. With a broker, it checks that it can log in, and that all nodes "
-        "use that broker. If nodes cannot connect to a seed, stop the seed and run `doctor --bind "
-        "SEED_ADDRESS` on its host. The command then reports connections with a wrong secret, "
-        "cluster name or version. The exit code is 0 if no problem is found.",
+        "reports every problem, such as a frozen node. With a broker, it checks that it can log "
+        "in, and that all nodes use that broker. If nodes cannot connect to a seed, stop the seed "
+        "and run `doctor --bind SEED_ADDRESS` on its host. The command then reports connections "
+        "with a wrong secret, cluster name or version. The exit code is 0 if no problem is found.",
         examples="doctor\n"
         "doctor --broker redis://cache:6379\n"
         "doctor tcp://10.0.0.5:7400 dns://fleet:7400\n"
@@ -124,6 +125,7 @@ async def _run(args: argparse.Namespace) -> int:
         reader = asyncio.create_task(_read(notices, unanswered, rejections))
         answered = await _wait_for_peers(node, candidates, patience_s(args))
         reader.cancel()
+        silent_nodes = runtime_of(node).queries.silent_nodes()
         if broker is not None:
             _check_broker(findings, node, broker.label, cluster_of(args), rejections)
         linked = [peer for peer in node.peers() if peer.linked]
@@ -131,12 +133,36 @@ async def _run(args: argparse.Namespace) -> int:
         await _check_peers(findings, node, answered, own)
         await asyncio.gather(*(_check_path(findings, node, p, patience_s(args)) for p in linked))
         _check_incoming(findings, node)
+        await _check_frozen(findings, node, silent_nodes)
         await _check_silent(findings, args, node, candidates, answered, unanswered)
         if not linked and not endpoints and args.bind is None and broker is None:
             _check_directory(findings, cluster_of(args))
     is_alone = has_seeds and bool(own) and own == linked
     _report_reach(findings, args, has_peers=bool(linked), is_alone=is_alone)
     return 1 if findings.wrong else 0
+
+
+async def _check_frozen(
+    findings: _Findings, node: Node, silent: Mapping[str, NodeInfo | None]
+) -> None:
+    """Report the nodes that others know, or that have a socket here, and that do not answer."""
+    if not silent:
+        return
+    reports = await survey_nodes(node, SETTLE_S, same_host=False, census=False)
+    seeds = runtime_of(node).addresses.seeds.configured
+    processes = {report.node: report.process for report in reports}
+    for endpoint, info in sorted(silent.items()):
+        if info is None and endpoint in seeds:
+            continue  # other checks find out more
+        (place,) = runtime_of(node).queries.names_of([endpoint])
+        label = place if info is None else f"{info.name} ({info.node[:8]})"
+        if info is not None and (process := processes.get(info.node)) is not None:
+            place = f"{endpoint} ({process.program}, pid {process.pid} on {process.host})"
+        findings.report(
+            label, "silent",
+            f"the node at {place} does not answer, so its members get no messages: its process "
+            "is frozen or overloaded, its host has failed, or its secret or version differs",
+        )  # fmt: skip
 
 
 async def _check_silent(
@@ -276,6 +302,7 @@ async def _wait_for_peers(node: Node, addresses: Collection[str], within_s: floa
             quiet_since, before = now, peers
         links = [peer.linked for peer in peers if peer.state == "alive"]
         all_met = links and all(links) and answered.keys() >= {*addresses}
+        all_met = all_met and not runtime_of(node).queries.unknown(DEFAULT_SCOPE).awaited
         # Through a broker, only gossip names the direct peers of a node that also listens.
         needs_gossip = is_via(node.endpoint) and not all(is_via(peer.endpoint) for peer in peers)
         if now >= until or (all_met and not needs_gossip and now - quiet_since >= SETTLE_S):

@@ -134,8 +134,12 @@ def _report(node: Node, args: argparse.Namespace, receipt: Receipt) -> int:
         print_json({**record, "groups": groups})
     else:
         print_line(f"{args.channel}: delivered to {plural(receipt.members, 'client')}")
+    if receipt.complete:  # also if the members of a node have just left
+        return 0
     for node_id, outcome in sorted(failed.items()):
         notify(f"pub: node {names.get(node_id, node_id[:8])}: {outcome}")
     for group, outcome in sorted(missed.items()):
         notify(f"pub: queue group {group}: {outcome}")
-    return 1 if failed or missed or not receipt.members else 0
+    if receipt.members and not (failed or missed):
+        receipt.check()  # names a node where some clients have the message, and others do not
+    return 1

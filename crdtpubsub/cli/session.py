@@ -341,8 +341,8 @@ def warn_of_silent(node: Node) -> int:
         notify(f"node {peer.name!r} at {peer.endpoint} does not answer")
     named = {peer.endpoint for peer in node.peers()}
     unnamed = [x for x in runtime_of(node).queries.silent_owners() if x not in named]
-    for endpoint in unnamed:
-        notify(f"the node at {endpoint} does not answer")
+    for place in runtime_of(node).queries.names_of(unnamed):
+        notify(f"the node at {place} does not answer")
     return len(silent) + len(unnamed)
 
 

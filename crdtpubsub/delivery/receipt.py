@@ -8,7 +8,7 @@ from typing import Self
 
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.engine.messaging.routes import Route
-from crdtpubsub.errors import ConfigError, NoMembersError, UnreachableError
+from crdtpubsub.errors import ConfigError, MembersLeftError, NoMembersError, UnreachableError
 from crdtpubsub.names import NodeId
 from crdtpubsub.support.dataclass import loads_old_pickles
 
@@ -42,13 +42,15 @@ class Receipt:
     _missing: tuple[str, ...] | None = field(default=None, repr=False, compare=False)
     """With `confirm=`: a description of each node or queue group that lacks the message."""
     held: tuple[NodeId, ...] = field(default=(), kw_only=True, repr=False)
+    _all_left: bool = field(default=False, kw_only=True, repr=False, compare=False)
 
     @property
     def complete(self) -> bool:
         """Whether all members have the message, and one of each queue group.
 
-        It is False without `confirm=`, and if the channel had no members. Members on a node that is
-        down are not considered; see `held`.
+        Each node reports on the members that it has when the message arrives, so a member that has
+        left by then has missed nothing. It is False without `confirm=`, and if no member got the
+        message. Members on a node that is down are not considered; see `held`.
         """
         return self._missing == () and self.members > 0
 
@@ -58,7 +60,8 @@ class Receipt:
         `(await node.publish("orders", order, confirm=5)).check()`
 
         Raises:
-            NoMembersError: the channel had no members; nothing was sent.
+            NoMembersError: the channel had no members. If they left while the message was on its
+                way, the error is also an `UnreachableError`.
             UnreachableError: some members did not get the message, or their nodes did not answer;
                 the error names them. The others have it. Or all members are hidden, and the
                 message is held for them.
@@ -74,6 +77,8 @@ class Receipt:
             raise UnreachableError(
                 "no member is reachable; the message is held, and may still arrive"
             )
+        if self._all_left:
+            raise MembersLeftError("not delivered: all members had left when the message arrived")
         raise NoMembersError("the channel had no members; nothing was sent")
 
 

@@ -17,15 +17,22 @@ from crdtpubsub.delivery.driver import Driver
 from crdtpubsub.delivery.responses.queueless import members_with_queues
 from crdtpubsub.engine.effects import Deliver, Invited, Segment
 from crdtpubsub.engine.engine import Engine
-from crdtpubsub.engine.messaging.outcome import answer_of, read_answer
+from crdtpubsub.engine.messaging.outcome import (
+    answer_of,
+    answer_with_both_counts,
+    read_answer,
+    read_both_counts,
+)
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.decode import Arrival
 from crdtpubsub.wire.envelope import ANSWER_ENVELOPE, NO_HEADERS
 from crdtpubsub.wire.header import SEQ_MASK
 from crdtpubsub.wire.messages import (
     ANSWER,
+    BOTH_COUNTS,
     CONFIRMED,
     INVITE,
+    KNOWS_BOTH_COUNTS,
     KNOWS_QUEUES,
     MESSAGE,
     NO_QUEUE,
@@ -98,6 +105,10 @@ class Receiver:
             if kind == ANSWER:
                 self._on_answers(peer, columns, start, end)
                 continue
+            encode_answer = answer_of
+            is_batched_confirm = kind == CONFIRMED and not legacy_counter
+            if is_batched_confirm and self._engine.knows(peer, KNOWS_BOTH_COUNTS):
+                encode_answer = answer_with_both_counts
             for at in range(start, end):
                 own = headers[at] if headers else NO_HEADERS
                 row = envelope, payloads[at], own, numbers[at], values[at]
@@ -114,7 +125,7 @@ class Receiver:
                 if not took and kind == REQUEST:
                     answers.append(self._refusal(peer, row, full))
                 elif kind == CONFIRMED or legacy_counter:
-                    answer = answer_of(int(took), full)
+                    answer = encode_answer(int(took), full)
                     answers.append((ANSWER_ENVELOPE, b"", NO_HEADERS, numbers[at], answer))
         if answers:
             self._answer(peer, answers, legacy_counter)
@@ -129,6 +140,9 @@ class Receiver:
     def _on_answers(self, peer: NodeId, columns: Columns, start: int, end: int) -> None:
         _, payloads, _, numbers, answers = columns
         for at in range(start, end):
+            if answers[at] >= BOTH_COUNTS:
+                self._questions.on_answer(peer, numbers[at], *read_both_counts(answers[at]))
+                continue
             if answers[at] == NO_QUEUE:
                 self._requests.on_no_queue(peer, numbers[at], payloads[at])
             self._questions.on_answer(peer, numbers[at], *read_answer(answers[at]))

@@ -115,6 +115,10 @@ class LoopbackRendezvous:
                     return path.read_bytes().decode().partition("\n")[2]
         return ""
 
+    def describe(self, endpoint: str) -> str:
+        """Return the endpoint as it is: the system's tools find a process by its port."""
+        return endpoint
+
     def other_clusters(self) -> list[str]:
         """Return the names of the other clusters that have a running node."""
         found = set()

@@ -40,10 +40,12 @@ from crdtpubsub.internal.access import (
 from crdtpubsub.internal.joining import (
     ask_silent_peers,
     begin_join,
+    hidden_strangers,
     invite_and_wait,
     is_out_of_reach,
     join_and_wait,
     may_be_running,
+    may_return,
     remove_channel,
     remove_members,
     remove_within,
@@ -52,7 +54,6 @@ from crdtpubsub.internal.joining import (
     wait_for_changes,
     wait_for_joins,
     wait_for_owner,
-    warn_of_unknown_members,
 )
 from crdtpubsub.internal.scatter import Scatter
 from crdtpubsub.internal.starting import (
@@ -61,6 +62,7 @@ from crdtpubsub.internal.starting import (
     check_node_type,
     confirm_or_hold,
     confirmed_or_silent,
+    finds_peers,
     has_receivers,
     is_discovering,
     is_loading_members,

@@ -83,9 +83,14 @@ def is_out_of_reach(scope: ScopeBase, node_id: NodeId) -> bool:
     return not is_reached and may_be_running(scope, node_id)
 
 
-def warn_of_unknown_members(scope: ScopeBase, channel: str) -> None:
-    """Warn, as `del_channel` does, if a node was hidden before this one could learn its members."""
-    runtime_of(scope).memberships.warn_of_hidden_strangers(name_of(scope), channel)
+def may_return(scope: ScopeBase, node_id: NodeId) -> bool:
+    """Like `is_out_of_reach`, but also true for up to `resume_s` after a node left the broker."""
+    return is_out_of_reach(scope, node_id) or runtime_of(scope).queries.is_held(node_id)
+
+
+def hidden_strangers(scope: ScopeBase) -> list[str]:
+    """Return the names of the nodes that were hidden before this one could learn their members."""
+    return runtime_of(scope).queries.hidden_strangers(name_of(scope))
 
 
 async def remove_members(

@@ -128,7 +128,7 @@ class Scatter:
         skipped = {NodeId(x) for x in wait.unknown.silent + wait.unknown.hidden}
         skipped -= {member.node for member in listed if (member.node, member.id) != self._excluded}
         hidden = [x for x in sorted(skipped - {*wait.blocking}) if queries.is_held(x)]
-        missing += [*queries.silent_processes(), *queries.names_of(hidden)]
+        missing += queries.names_of([*queries.silent_processes(), *hidden])
         silent = ", ".join([*dict.fromkeys(missing)][:8])
         incomplete = f"the members of {channel!r} are incomplete: no answer from {silent}"
         if status.sealed:

@@ -93,6 +93,12 @@ async def has_receivers(scope: ScopeBase, channel: str, timeout_s: float) -> boo
     return bool(await wait_until_known(scope, timeout_s, found)) or found()
 
 
+async def finds_peers(scope: ScopeBase, timeout_s: float) -> bool:
+    """Wait for a peer; return False only if discovery has ended and there is none."""
+    has_peers = runtime_of(scope).queries.has_peers
+    return has_peers() or bool(await wait_until_known(scope, timeout_s, has_peers)) or has_peers()
+
+
 async def confirm_or_hold(
     scope: ScopeBase, to: Address, data: object, limit_s: float, *, wait_s: float
 ) -> Outcome | None:

@@ -25,6 +25,7 @@ from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.errors import NoMembersError, QueueFullError, UnreachableError
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim.process import Process
+from crdtpubsub.sim.receipts import wrong_verdict
 from crdtpubsub.sim.world import World
 
 _SCOPE: Final = "work"
@@ -45,7 +46,7 @@ class _Call:
     last: bool  # sent after the faults stopped
     at: float
     losses: int  # that the node had reported before
-    listed: frozenset[NodeId]  # the nodes on which the caller's node knew of members
+    listed: dict[NodeId, int]  # the ungrouped members that the caller's node knew of
     receipt: Receipt | None = None
     owed: list[tuple[NodeId | None, str]] = field(default_factory=list)  # see `_owed`
     ticket: Ticket | None = None
@@ -156,7 +157,7 @@ class Work:
     def _call(self, process: Process, size_bytes: int = 0, *, last: bool = False) -> _Call:
         payload = (b"work %d" % len(self._calls)).ljust(size_bytes)
         route = process.engine.route(_SCOPE, _CHANNEL)
-        listed = frozenset([owner for owner, _ in route.counts])
+        listed = dict(route.counts)
         message, now = Outgoing(_SCOPE, _CHANNEL, payload), self._world.now
         losses = len(process.losses)
         self._calls[payload] = _Call(process, message, route.learning, last, now, losses, listed)
@@ -386,6 +387,8 @@ class Work:
             return None
         groups = {_GROUP_OF.get(client) for client, _ in got}
         if wrong := self._wrong_outcome(call, receipt, got, groups):
+            return wrong
+        if ticket and (wrong := wrong_verdict(self._world, call.process, ticket, call.listed)):
             return wrong
         for group, outcome in receipt.groups.items():
             if outcome.refused and group in groups:

@@ -60,6 +60,7 @@ from crdtpubsub.wire.envelope import REPLY_ENVELOPE
 from crdtpubsub.wire.header import cluster_tag
 from crdtpubsub.wire.messages import (
     CAPABILITIES,
+    CONFIRMED,
     KNOWS_BATCH,
     KNOWS_RESUME,
     REQUEST,
@@ -197,6 +198,7 @@ class Process(NoClients):
         self.gaps: dict[NodeId, int] = {}  # publications of others that never came
         self.gaps_at: list[int] = []  # the length of `delivered` at each call of `on_gap`
         self.gap_times: list[float] = []
+        self.offered: dict[bytes, tuple[int, int]] = {}  # confirmed broadcast -> accepted, refused
         self.asked: list[tuple[NodeId, Row]] = []  # requests that local clients received
         self.worked: list[tuple[str, str, bytes]] = []  # queue group jobs: (group, client, payload)
         self.exits: list[Exited] = []
@@ -593,6 +595,8 @@ class Process(NoClients):
         if free and envelope.kind == REQUEST:
             self.asked.append((sender, row))
         took = self._record(envelope.channel, envelope.group, free, row[1])
+        if envelope.kind == CONFIRMED and not envelope.client:
+            self.offered[row[1]] = took, len(clients) - len(free)
         return took, len(clients) - len(free)
 
     offer_request = offer

@@ -15,14 +15,25 @@ from crdtpubsub.sim.checks import Checks
 from crdtpubsub.sim.faults import CALM, Weather
 from crdtpubsub.sim.medium import Medium
 from crdtpubsub.sim.process import Process
-from crdtpubsub.wire.messages import CAPABILITIES, KNOWS_AGE, KNOWS_BATCH, KNOWS_VIEW
+from crdtpubsub.wire.messages import (
+    CAPABILITIES,
+    KNOWS_AGE,
+    KNOWS_BATCH,
+    KNOWS_CHANNEL_REVOKE,
+    KNOWS_VIEW,
+)
 
 _SEEDS: Final = 2  # the first nodes are seeds of every node
 _RUNNING_SEEDS_MAX: Final = 16
 _IDLE_WINDOW_S: Final = 2.0
 _IDLE_MARGIN: Final = 1.3
 
-RELEASES: Final = {"0_1": KNOWS_AGE, "0_2": KNOWS_BATCH - 1, "0_3": KNOWS_VIEW - 1}
+RELEASES: Final = {
+    "0_1": KNOWS_AGE,
+    "0_2": KNOWS_BATCH - 1,
+    "0_3": KNOWS_VIEW - 1,
+    "0_5": KNOWS_CHANNEL_REVOKE - 1,
+}
 """The capabilities of the earlier releases."""
 
 W = TypeVar("W", bound="World")

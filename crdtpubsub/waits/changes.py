@@ -67,7 +67,8 @@ def seen_by_all(dispatcher: Dispatcher, token: Token, timeout_s: float | None) -
     discovery = MemberWait(dispatcher, NODES, token.scope)
     yield from discovery.steps(timeout_s)
     if discovery.blocking:
-        dials = {x: (x, "has not answered this new node yet") for x in discovery.blocking}
+        names = zip(discovery.blocking, engine.names_of(discovery.blocking), strict=True)
+        dials = {x: (name, "has not answered this new node yet") for x, name in names}
         raise NotSeenError(missing=dials, waited_s=timeout_s)
     left_s = timeout_s and max(timeout_s - round(dispatcher.clock() - began_at, 2), 0.0)
 

@@ -72,6 +72,20 @@ class MemberWait:
             yield min(until, self.spreads_until) if now < self.spreads_until else until
 
 
+def members_unless_silent(dispatcher: Dispatcher, scope: str, since: float) -> Steps:
+    """Wait for the members of a full scope, but for a silent node only as `subscribe` would.
+
+    Silence counts from `since`, so that a series of calls waits for a silent node only once.
+    """
+    wait = MemberWait(dispatcher, MEMBERS, scope)
+    awaited_until = dispatcher.engine.replication.join_acks.awaited_until
+    while True:
+        until = max([awaited_until(node, since) for node in wait.check()], default=-inf)
+        if dispatcher.clock() >= until:
+            return
+        yield until
+
+
 def _always(_wait: MemberWait) -> bool:
     return True
 
@@ -138,7 +152,7 @@ def _follows_held_messages(wait: MemberWait) -> bool:
 NODES: Final         = Rule(Need.NODES,                  _can_reach_peers,   _never)
 """`synced` and `join(wait="all")`, before they ask the peers."""
 MEMBERS: Final       = Rule(Need.MEMBERS,                _always,            _never)
-"""A join with `replace=True`, and the integrations."""
+"""A join with `replace=True`, the first read of a `watch`, and the integrations."""
 ALL_MEMBERS: Final   = Rule(Need.MEMBERS,                _never,             _never)
 """Opening `Streams`: a silent node may have the only copy of a stream."""
 CLIENT: Final        = Rule(Need.MEMBERS,                _never,             _reaches_owner)

@@ -292,6 +292,16 @@ def warn_of_unknown_members(
     dispatcher: Dispatcher, scope: str, channel: str, owners: Collection[NodeId] | None
 ) -> None:
     """Warn if a removal may have missed members of these owners, or of any."""
+    if nodes := owners_with_unknown_members(dispatcher, scope, owners):
+        names = ", ".join([name for _, name in sorted(nodes.items())][:8])
+        text = f"members of {channel!r} may not have been removed: no answer from {names}"
+        dispatcher.engine.cluster.report("removal_incomplete", text, subject=min(nodes))
+
+
+def owners_with_unknown_members(
+    dispatcher: Dispatcher, scope: str, owners: Collection[NodeId] | None
+) -> dict[str, str]:
+    """Return the names, by id or endpoint, of the nodes that may run and have sent no members."""
     engine, cluster = dispatcher.engine, dispatcher.engine.cluster
     unsynced = engine.replication.scopes[scope].unsynced
     discovery, peers = cluster.discovery, [*unsynced.peers, *unsynced.suspended]
@@ -304,7 +314,4 @@ def warn_of_unknown_members(
     if owners is not None:
         nodes = {x: nodes[x] for x in owners if x in nodes}
         dials = [] if all(map(cluster.has_met, owners)) else dials
-    if nodes := nodes | dict(zip(dials, engine.names_of(dials), strict=True)):
-        names = ", ".join([name for _, name in sorted(nodes.items())][:8])
-        text = f"members of {channel!r} may not have been removed: no answer from {names}"
-        cluster.report("removal_incomplete", text, subject=min(nodes))
+    return nodes | dict(zip(dials, engine.names_of(dials), strict=True))

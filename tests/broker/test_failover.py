@@ -92,6 +92,25 @@ async def test_failover_loses_no_message_and_leaves_one_leader(setup, fault):
             await until_all_use(servers.replica)
 
 
+@pytest.mark.slow
+@suspends
+@async_test
+async def test_script_that_dials_a_paused_primary_follows_the_failover():
+    with WithSentinels() as servers:
+        async with brokered(servers.url) as (reader,), reader.subscribe("room") as room:
+            await asyncio.to_thread(servers.settle)
+            servers.primary.process.send_signal(signal.SIGSTOP)
+            try:
+                starting = asyncio.ensure_future(Node(broker=servers.url).start())
+                await until_all_use(servers.replica, 1)
+            finally:
+                servers.primary.process.send_signal(signal.SIGCONT)
+            script = await starting
+            await script.publish("room", "first")
+            await script.drain(timeout=3 * WAIT_S)
+            assert (await room.get(timeout=WAIT_S)).data == "first"
+
+
 @async_test
 async def test_nodes_leave_a_demoted_primary_that_keeps_their_connections():
     with replicated() as (primary, replica):

@@ -5,22 +5,25 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import socket
 import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import pytest
 
-from crdtpubsub import SyncNode, system
+from crdtpubsub import DrainError, NotSeenError, SyncNode, UnreachableError, system
 from crdtpubsub.cli.__main__ import main
 from tests.cli.helpers import ROOT, running
-from tests.support.nodes import Handler, serving
+from tests.integrations.pauses import paused
+from tests.support.brokers import KINDS, Broker
+from tests.support.nodes import WAIT_S, Handler, serving, wait_until
 from tests.support.ports import free_port
-from tests.support.systems import needs_linux, short_directory
+from tests.support.systems import needs_linux, short_directory, suspends
 
 pytestmark = pytest.mark.net
 SECRET = "a secret for the tests of the doctor"
@@ -297,3 +300,47 @@ def test_doctor_reports_an_unreachable_advertised_address(
 def test_a_name_that_two_nodes_share(world: str, findings_of: Any) -> None:
     with node(world, name="twin"), node(world, name="twin"):
         assert "2 running nodes have this name" in findings_of()["name_shared"]
+
+
+@pytest.mark.slow
+@suspends
+@pytest.mark.parametrize("transport", ["local", "tcp", "redis", "nats"])
+def test_frozen_worker_is_named_and_a_killed_one_is_not(transport, world, findings_of):
+    with ExitStack() as stack:
+        options, flags = {}, []
+        if transport in KINDS:
+            options = {"broker": stack.enter_context(Broker(transport)).url}
+            flags = ["--broker", options["broker"]]
+        elif transport == "tcp":
+            options = {"bind": "tcp://127.0.0.1:*"}
+        healthy = stack.enter_context(SyncNode(name="healthy", **options))
+        if transport == "tcp":
+            flags = ["--seed", healthy.endpoint]
+        worker = stack.enter_context(running(world, "sub", "room", "--name", "frozen", *flags))
+        healthy.wait_for("room", timeout=3 * WAIT_S)
+        with paused(worker.process.pid):
+            assert "does not answer" in findings_of(*flags)["silent"]  # no node has hidden it yet
+            wait_until(lambda: not healthy.count("room"), timeout=3 * WAIT_S)
+            assert f"pid {worker.process.pid} on" in findings_of(*flags)["silent"]
+        healthy.wait_for("room", timeout=3 * WAIT_S)
+        worker.process.kill()
+        wait_until(lambda: not healthy.count("room"), timeout=3 * WAIT_S)
+        assert "silent" not in findings_of(*flags, code=0)
+
+
+@pytest.mark.slow
+@suspends
+def test_errors_name_the_process_of_a_socket_file(world, findings_of):
+    with running(world, "sub", "room") as worker:
+        with SyncNode() as witness:
+            witness.wait_for("room", timeout=3 * WAIT_S)
+        place = f".sock (pid {worker.process.pid})"
+        with paused(worker.process.pid):
+            with SyncNode() as script:
+                with pytest.raises(NotSeenError, match=re.escape(place)):
+                    script.synced(timeout=0.1)
+                with pytest.raises(UnreachableError, match=re.escape(place)):
+                    script.publish("room", 1, confirm=0.1).check()
+                with pytest.raises(DrainError, match=re.escape(place)):
+                    script.drain(timeout=0.1)
+            assert place in findings_of("--timeout", "1")["silent"]

@@ -113,7 +113,7 @@ RIGHT: Final[Mapping[str, Callable[[World], object]]] = {
     "bind": lambda _: "tcp://127.0.0.1:*",
     "channel": lambda _: "room",
     "channels": lambda _: "room",
-    "client": lambda w: w.mate,
+    "client": lambda w: w.strangers[2].address if w.is_sharded else w.mate,
     "cluster": lambda _: "nonsense",
     "codec": lambda _: None,
     "config": lambda _: None,
@@ -182,8 +182,10 @@ ASKED: Final = tuple(_asked())
 class World:
     """Two linked nodes with a scope each: one uses the asyncio API, one the blocking API."""
 
-    def __init__(self, here: Node, there: SyncNode) -> None:
-        self.homes: Final[list[Any]] = [here, here.scope("side"), there, there.scope("side")]
+    def __init__(self, here: Node, there: SyncNode, *, sharded: bool) -> None:
+        sides = [node.scope("side", sharded=sharded) for node in (here, there)]
+        self.homes: Final[list[Any]] = [here, sides[0], there, sides[1]]
+        self.is_sharded = sharded
         self.mates: Final[list[Any]] = [h.client(f"mate{n}") for n, h in enumerate(self.homes)]
         self.nodes: Final = [here, node_of(there)]
         self.ears: Final = [node.client("ear") for node in self.nodes]
@@ -205,6 +207,7 @@ class World:
         await self.closed.close()
         for home, mate in zip(self.homes, self.mates, strict=True):
             await _done(home.join("room", mate))
+            await _done(home.wait_for("room", timeout=WAIT_S))  # a sharded scope then follows it
         for home in self.homes[:2]:  # responders for both nodes
             desk = await home.subscribe("desk")
             self._tasks.append(asyncio.create_task(desk.handle(_answer)))
@@ -250,6 +253,8 @@ class World:
         except (CrdtPubSubError, TimeoutError) as error:
             if limit.expired():
                 return None if endless else "does not return"
+            if self.is_sharded and "is sharded" in str(error):
+                return None  # the call needs the members of all channels
             if not wrong:
                 return f"raises {error!r:.200}"
             if not _names_one(error, {name: given[name] for name in wrong}):
@@ -323,7 +328,10 @@ class World:
     def _state(self) -> object:
         """Return all state that a call could have changed."""
         stats = self.home.stats()
-        members = {channel: self.home.members(channel) for channel in self.home.channels()}
+        if self.is_sharded:  # it lists neither all channels nor all members
+            members = [mate.channels for mate in self.mates]
+        else:
+            members = {channel: self.home.members(channel) for channel in self.home.channels()}
         counters = [stats.counters.get(name, 0) for name in CAUSED]
         return members, self.home.local_channels(), stats.clients, counters, self.mate.pending
 
@@ -386,12 +394,12 @@ class _Errors(logging.Handler):
 
 
 @asynccontextmanager
-async def world() -> AsyncIterator[World]:
+async def world(*, sharded: bool = False) -> AsyncIterator[World]:
     """Provide a `World` with its members in place."""
     async with Node("tcp://127.0.0.1:*", name="here") as here:
         with SyncNode("tcp://127.0.0.1:*", name="there", seeds=[here.endpoint]) as there:
             await until(lambda: all(any(p.linked for p in n.peers()) for n in (here, there)))
-            made = World(here, there)
+            made = World(here, there, sharded=sharded)
             logging.getLogger().addHandler(made.errors)
             try:
                 await made.begin()

@@ -32,11 +32,13 @@ def invalid_values(called: Called, name: str) -> list[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("cls", CLASSES)
+@pytest.mark.parametrize(
+    ("cls", "sharded"), [*[(cls, False) for cls in CLASSES], ("Scope", True), ("SyncScope", True)]
+)
 @async_test
-async def test_calls_with_one_invalid_argument_raise_proper_errors(cls: str) -> None:
+async def test_calls_with_one_invalid_argument_raise_proper_errors(cls: str, sharded: bool) -> None:
     complaints: list[str] = []
-    async with world() as harness:
+    async with world(sharded=sharded) as harness:
         for called in [called for name, called in CALLS.items() if name.startswith(f"{cls}.")]:
             harness.patience_s = WAIT_S
             if complaint := await harness.ask(called, {}):

@@ -29,12 +29,13 @@ def newer_than_0_3(message):
             return {"Summary.ahead"}
         case msg.Batch():
             newer = {(msg.INVITE, msg.REVOKE), (msg.INVITE, msg.RENEW), (msg.ANSWER, msg.NO_QUEUE)}
-            return {"Batch.values" for row in message.rows() if (row[0].kind, row[4]) in newer}
+            values = [(envelope.kind, value) for envelope, *_, value in message.rows()]
+            return {"Batch.values" for x in values if x in newer or x[1] >= msg.BOTH_COUNTS}
     return set()
 
 
 def test_releases_have_the_capabilities_that_they_were_published_with():
-    assert RELEASES == {"0_1": 0b1, "0_2": 0b1111, "0_3": 0b11111}
+    assert RELEASES == {"0_1": 0b1, "0_2": 0b1111, "0_3": 0b11111, "0_5": 0b1111111111}
 
 
 @pytest.mark.slow

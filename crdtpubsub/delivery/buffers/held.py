@@ -118,9 +118,15 @@ class Held:
         return entries
 
     def shrink(
-        self, bytes_max: int, now: float, *, harmless: bool = False, left: bool = False
-    ) -> list[QueueEntry]:
-        """Drop the oldest entries until the rest fits `bytes_max`; return those that are lost.
+        self,
+        bytes_max: int,
+        now: float,
+        *,
+        harmless: bool = False,
+        left: bool = False,
+        counts_jobs: bool = False,
+    ) -> None:
+        """Drop the oldest entries until the rest fits `bytes_max`, and report those that are lost.
 
         Expired entries are no loss, and neither are the replies for a node that has `left`.
         """
@@ -156,11 +162,12 @@ class Held:
         stream.gap_due |= bool(lost and stream.removals)  # their numbers may hide the loss
         if self.linked:  # the outbox has the next numbers
             stream.gap_due |= bool(lost)
-            self._sent.lose(stream, unsent=lost)
+            self._sent.lose(stream, unsent=lost, counts_jobs=counts_jobs)
         else:
-            harmless = harmless and not any(map(_is_addressed, lost))
-            self._sent.skip(stream, lost, harmless=harmless or (left and all(map(_is_reply, lost))))
-        return lost
+            only_guesses = harmless and not any(map(_is_addressed, lost))
+            only_replies = left and all(map(_is_reply, lost))
+            harmless = only_guesses or only_replies
+            self._sent.skip(stream, lost, harmless=harmless, counts_jobs=counts_jobs)
 
     def recount(self) -> None:
         """Repair the counts after an interrupt. The caller clears the budget first."""

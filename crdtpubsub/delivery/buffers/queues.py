@@ -26,7 +26,7 @@ from typing import Final
 
 from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.crdt.delta import Delta
-from crdtpubsub.delivery.buffers.batch import OpenBatch, entries_of, entry_of, jobs_in
+from crdtpubsub.delivery.buffers.batch import OpenBatch, entries_of, entry_of
 from crdtpubsub.delivery.buffers.budget import Budget, SpareBudget
 from crdtpubsub.delivery.buffers.entry import LEGACY, QueueEntry, RemovalEntry, Unrouted, stand_in
 from crdtpubsub.delivery.buffers.held import Held
@@ -37,7 +37,6 @@ from crdtpubsub.delivery.buffers.replay import ReplayLog
 from crdtpubsub.delivery.buffers.streams import SendCounters, Stream
 from crdtpubsub.delivery.buffers.window import SendWindow
 from crdtpubsub.delivery.driver import Waiter
-from crdtpubsub.engine.effects import Report
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.names import NodeId
@@ -264,9 +263,7 @@ class Queues:
         if (link := self.link_of(node_id)) is not None:
             self._unbind(link)
         if (held := self.held.pop(node_id, None)) is not None:
-            lost = held.shrink(0, self.clock(), harmless=harmless, left=left)
-            if jobs := sum(map(jobs_in, lost)):
-                self.sent.report(Report("lost_jobs", node_id, jobs))
+            held.shrink(0, self.clock(), harmless=harmless, left=left, counts_jobs=True)
         stream = self.sent.stream(node_id)
         peer = self._engine.cluster.peers.get(node_id)
         # The stream of a peer must not be evicted, or its gap would be forgotten.

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import field
 from typing import Final, Protocol
 
-from crdtpubsub.delivery.buffers.batch import batch_in, discard
+from crdtpubsub.delivery.buffers.batch import batch_in, discard, jobs_in
 from crdtpubsub.delivery.buffers.entry import QueueEntry, publications_in
 from crdtpubsub.engine.effects import Report
 from crdtpubsub.names import NodeId
@@ -122,8 +122,12 @@ class SendCounters:
         unsent: Sequence[QueueEntry] = (),
         unknown: Sequence[QueueEntry] = (),
         harmless: bool = False,
+        counts_jobs: bool = False,
     ) -> None:
-        """Count the entries that are given up, and report them unless that is `harmless`."""
+        """Count the entries that are given up, and report them unless that is `harmless`.
+
+        `counts_jobs` decodes the entries, which is too slow for a buffer that keeps overflowing.
+        """
         counts = {"lost_unsent": publications_in(unsent), "lost_unknown": publications_in(unknown)}
         self.unsent += counts["lost_unsent"]
         self.dropped_publications += counts["lost_unsent"]
@@ -136,9 +140,10 @@ class SendCounters:
             return
         for backlog in self.backlogs:
             backlog.on_loss(stream, (*unknown, *unsent))
-        for kind, count in counts.items():
-            if count:
-                self.report(Report(kind, stream.node_id, count))
+        for kind, entries in (("lost_unsent", unsent), ("lost_unknown", unknown)):
+            if counts[kind]:
+                jobs = sum(map(jobs_in, entries)) if counts_jobs else 0
+                self.report(Report(kind, stream.node_id, counts[kind], jobs=jobs))
 
     def refuse(self, node_id: NodeId, entry: QueueEntry) -> None:
         """Count a publication that has waited in vain for room."""
@@ -147,7 +152,12 @@ class SendCounters:
             backlog.on_loss(self.stream(node_id), (entry,))
 
     def skip(
-        self, stream: Stream, entries: Iterable[QueueEntry], *, harmless: bool = False
+        self,
+        stream: Stream,
+        entries: Iterable[QueueEntry],
+        *,
+        harmless: bool = False,
+        counts_jobs: bool = False,
     ) -> None:
         """Give up the next entries of a stream. Its receiver can count them in any frame."""
         position, unsent, unknown = stream.published, list[QueueEntry](), list[QueueEntry]()
@@ -158,4 +168,6 @@ class SendCounters:
             stream.published, stream.sent_max = position, max(stream.sent_max, position)
         elif position > stream.published:
             stream.gap_due = True
-        self.lose(stream, unsent=unsent, unknown=unknown, harmless=harmless)
+        self.lose(
+            stream, unsent=unsent, unknown=unknown, harmless=harmless, counts_jobs=counts_jobs
+        )

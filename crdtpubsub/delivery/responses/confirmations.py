@@ -91,7 +91,7 @@ class Confirmations:
 
     def ask_local(self, ticket: Ticket) -> None:
         took, full = self._offer(ticket.message)
-        ticket.settle(self._engine.me, outcome_of(took, full), took)
+        ticket.settle(self._engine.me, outcome_of(took, full), took, refusals=full)
 
     def _offer(self, message: Outgoing, client: str = "", group: str = "") -> tuple[int, int]:
         envelope = message.envelope(CONFIRMED, client, group)
@@ -171,7 +171,7 @@ class Confirmations:
                 self._sender.flag_gap(question.owner)
         if not clients and ticket.reports_loss:
             self._report_loss(question, outcome)
-        ticket.settle(question.owner, outcome, clients, question.group)
+        ticket.settle(question.owner, outcome, clients, question.group, question.refusals)
         if not (ticket.waiting or ticket.picks or ticket.routing or ticket.overdue):
             self._wake_at.pop(ticket, None)
             self._driver.wake(ticket)

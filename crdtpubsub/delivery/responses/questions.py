@@ -46,6 +46,7 @@ class Question:
     deadline = inf
     entry: QueueEntry | None = None  # set while the message may be unsent
     legacy = False  # `Engine.legacy` sends and settles it
+    refusals: int | None = None  # the clients whose queues were full, if the answer counts them
 
     @abstractmethod
     def on_outcome(self, outcome: Outcome, clients: int) -> None:
@@ -137,8 +138,16 @@ class Questions:
         for question in refused:
             self.settle(question, self._sender.refusal(question.owner))
 
-    def on_answer(self, owner: NodeId, number: int, outcome: Outcome, clients: int) -> None:
+    def on_answer(
+        self,
+        owner: NodeId,
+        number: int,
+        outcome: Outcome,
+        clients: int,
+        refusals: int | None = None,
+    ) -> None:
         if (question := self.open.get((owner, number))) is not None and question.is_final(outcome):
+            question.refusals = refusals
             self.settle(question, outcome, clients)
 
     def settle(self, question: Question, outcome: Outcome, clients: int = 0) -> None:

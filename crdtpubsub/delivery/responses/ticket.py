@@ -1,4 +1,14 @@
-"""The outcomes of a confirmed message, while its caller waits."""
+"""The outcomes of a confirmed message, while its caller waits.
+
+The rule: the receiving node says whether a client has refused a broadcast. The publisher's member
+list cannot tell, because members join and leave while the message is on its way:
+
+    listed   accepted   refused   complete
+    2        1          0         yes: one member has left
+    1        1          1         no: a new member has it, but the listed one does not
+
+Releases up to 0.5 report only how many clients accepted it, which is compared with the list.
+"""
 
 from __future__ import annotations
 
@@ -39,18 +49,26 @@ class Ticket(Waiter):
         self.owners_maybe_empty: frozenset[NodeId] = frozenset()  # see `Route.maybe`
         self.ungrouped: dict[NodeId, Outcome] = {}  # as `owners`, without the queue groups
         self.delivered_by_owner: dict[NodeId, int] = {}  # to ungrouped members
+        self.refusals: dict[NodeId, int] = {}  # by ungrouped members, where the owner counts them
         self.held: tuple[NodeId, ...] = ()
         self.logged = False  # nodes that are found later get the message from the replay log
         self.unrouted: frozenset[NodeId] = frozenset()  # nodes whose groups get it once known
         self.unanswered: Sequence[str] = ()  # nodes whose members were not known in time
 
     def settle(
-        self, owner: NodeId, outcome: Outcome, clients: int, group: str | None = None
+        self,
+        owner: NodeId,
+        outcome: Outcome,
+        clients: int,
+        group: str | None = None,
+        refusals: int | None = None,
     ) -> None:
         """Record the outcome for an owner's ungrouped members, or for one queue group."""
         if group is None:
             self.waiting.discard(owner)
             self.delivered_by_owner[owner], self.ungrouped[owner] = clients, outcome
+            if refusals is not None and self.message.owner is None:
+                self.refusals[owner] = refusals
             if outcome is Outcome.REFUSED_NOBODY and owner in self.owners_maybe_empty:
                 self.listed.pop(owner, None)  # the owner has no members, so none missed it
                 return
@@ -72,11 +90,7 @@ class Ticket(Waiter):
 
     def receipt(self, names_of: Callable[[Iterable[NodeId]], Iterable[str]]) -> Receipt:
         """Build the receipt. `names_of` returns the names of nodes for error messages."""
-        missing = [
-            owner
-            for owner, count in self.listed.items()
-            if self.delivered_by_owner.get(owner, 0) < count
-        ]
+        missing = self._owners_that_missed()
         failures = [*map(self._shortfall, names_of(missing), missing)] if missing else []
         for group, outcome in self.groups.items():
             if outcome is not Outcome.DELIVERED:
@@ -90,11 +104,29 @@ class Ticket(Waiter):
         if self.logged and not (members or failures or self.held):
             failures.append("some are not known yet; the message is held, and may still arrive")
         groups = {group: outcome for group, outcome in self.groups.items() if group != NO_GROUP}
-        return Receipt(members, owners, self.clients, groups, tuple(failures), held=self.held)
+        all_left = not members and any(map(self.listed.get, self.refusals))
+        return Receipt(
+            members,
+            owners,
+            self.clients,
+            groups,
+            tuple(failures),
+            held=self.held,
+            _all_left=all_left and not failures,
+        )
+
+    def _owners_that_missed(self) -> list[NodeId]:
+        """Return the owners on which an ungrouped member lacks the message, or may lack it."""
+        missing = [owner for owner, count in self.refusals.items() if count]
+        for owner, count in self.listed.items():
+            if owner not in self.refusals and self.delivered_by_owner.get(owner, 0) < count:
+                missing.append(owner)
+        return sorted(missing)
 
     def _shortfall(self, name: str, owner: NodeId) -> str:
         if took := self.delivered_by_owner.get(owner):
-            return f"{name}: delivered to {took} of {self.listed[owner]} clients"
+            asked = took + self.refusals[owner] if owner in self.refusals else self.listed[owner]
+            return f"{name}: delivered to {took} of {asked} clients"
         outcome = self.ungrouped.get(owner) or self.owners.get(owner, Outcome.UNKNOWN)
         return f"{name}: {_reason(outcome)}"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Final
 
-from crdtpubsub.wire.messages import REFUSALS
+from crdtpubsub.wire.messages import BOTH_COUNTS, COUNT_BITS, REFUSALS
 
 
 class Outcome(StrEnum):
@@ -18,7 +18,8 @@ class Outcome(StrEnum):
 
     Attributes:
         QUEUED: it is in the send buffer for that node, or held for it, until it is acknowledged.
-        DELIVERED: it is in the queues of the clients on that node.
+        DELIVERED: it is in the queues of clients on that node. If the full queue of another client
+            there has refused it, `Receipt.complete` is False.
         REFUSED_NO_LINK: there is no connection to that node, and nothing is held for it.
         REFUSED_LAGGING: the send buffer for that node is full, and the node has stalled or the call
             could wait no longer.
@@ -70,7 +71,18 @@ def answer_of(took: int, full: int) -> int:
     return took or REFUSALS + bool(full)
 
 
+def answer_with_both_counts(took: int, full: int) -> int:
+    """Like `answer_of`, but also report the refusals if some clients accepted the message."""
+    return BOTH_COUNTS + (full << COUNT_BITS) + took
+
+
 def read_answer(answer: int) -> tuple[Outcome, int]:
     """Return the outcome, and the number of clients that have the message."""
     took = answer if answer < REFUSALS else 0
     return outcome_of(took, answer == REFUSALS + 1), took
+
+
+def read_both_counts(answer: int) -> tuple[Outcome, int, int]:
+    """Return the outcome, and the numbers of clients that have the message and that refused it."""
+    full, took = divmod(answer - BOTH_COUNTS, 1 << COUNT_BITS)
+    return outcome_of(took, full), took, full

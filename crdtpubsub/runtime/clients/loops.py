@@ -21,7 +21,7 @@ T = TypeVar("T")
 class ReadLoop:
     """One loop over a client. Only its reader writes `reader`, `waiting` and `request`."""
 
-    __slots__ = ("calls_drain", "mailbox", "reader", "request", "suspends", "waiting")
+    __slots__ = ("calls_drain", "mailbox", "reader", "request", "suspends", "waiting", "yield_at")
 
     def __init__(self, mailbox: Inbox) -> None:
         self.mailbox = mailbox
@@ -30,6 +30,7 @@ class ReadLoop:
         self.request: OpenRequest | None = None  # of the current item
         self.calls_drain = False  # the reader itself waits in `drain`, which must not wait for it
         self.suspends = False  # the loop has waited in a task before
+        self.yield_at = 0.0  # when the event loop has to run again
 
     def is_busy(self) -> bool:
         """Return whether the loop has a current item, or queued ones. Requires the node's lock."""

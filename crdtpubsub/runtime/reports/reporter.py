@@ -86,12 +86,15 @@ class Reporter:
         self._flaps = Throttle(FLAPS_LOGGED_MAX)
         self._losses = Losses(self._subjects)
 
-    def count(self, kind: str, subject: str, count: int = 1, text: str = "") -> None:
+    def count(self, kind: str, subject: str, count: int = 1, text: str = "", jobs: int = 0) -> None:
         """Count a report of a frequent kind, for its notice and its warning. Requires the lock."""
         if kind in notices.TALLIED:
             self.tallies.add(kind, subject, count, text)
         if kind in LOSSES and self._logs_losses:
-            self._losses.add(kind, subject, count)
+            if count > jobs:
+                self._losses.add(kind, subject, count - jobs)
+            if jobs:
+                self._losses.add("lost_jobs", subject, jobs)
 
     def warn(self, text: str) -> None:
         log.warning("%s: %s", self._status.name, text)

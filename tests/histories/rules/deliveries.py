@@ -106,7 +106,7 @@ def refused_but_arrived(history: History, outages: Outages) -> Violations:
 
 
 def delivered_but_missing(history: History, outages: Outages) -> Violations:
-    """Enforces guide/messages.md, on `DELIVERED`: "The message is in the clients' queues"."""
+    """Enforces guide/messages.md, on `DELIVERED`: "The message is in the queues of clients"."""
     for call in history.calls(*MESSAGE_OPERATIONS):
         if call.operation == "broadcast" and call.target not in (ALL, NEWS) and not call.wait_s:
             continue  # the receipt of a sharded room can count a member that has just left

@@ -2,7 +2,6 @@
 
 import asyncio
 import pickle
-from contextlib import AsyncExitStack, asynccontextmanager
 from contextvars import Context
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -15,10 +14,10 @@ from crdtpubsub import ClosedError, ConfigError, Node
 from crdtpubsub.asgi import Channels, Presence, PushError, TestClient, expiry, removals, replies
 from tests.integrations.asgi.client import browser
 from tests.integrations.asgi.direct import Database, Raw, await_in_thread, by_token, site
+from tests.integrations.asgi.logouts import CALLS, each_call, ended, three_workers
 from tests.integrations.asgi.workers import workers
 from tests.integrations.gaps import signal_gap
 from tests.integrations.pauses import paused
-from tests.support.brokers import Broker, brokered
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of
 from tests.support.nodes import PATIENT, WAIT_S, draining, nodes, until
@@ -27,32 +26,7 @@ from tests.support.systems import suspends
 
 pytestmark = pytest.mark.net
 
-CALLS = {
-    "remove": lambda sockets: sockets.remove("room", "eve"),
-    "close_topic": lambda sockets: sockets.close_topic("room"),
-    "disconnect": lambda sockets: sockets.disconnect("eve"),
-}
-each_call = pytest.mark.parametrize("call", CALLS)
 each_kind = pytest.mark.parametrize("kind", ["mesh", "sharded", "redis", "sharded over nats"])
-
-
-@asynccontextmanager
-async def three_workers(kind, authorize=by_token):
-    async with AsyncExitStack() as stack:
-        if (server := kind.split()[-1]) in {"redis", "nats"}:
-            cluster = brokered(*[stack.enter_context(Broker(server)).url] * 3)
-        else:
-            cluster = nodes(3)
-        made = await stack.enter_async_context(cluster)
-        given = [node.scope("s", sharded=True) for node in made] if "sharded" in kind else made
-        yield [Channels(authorize, relay=["message"], node=node) for node in given]
-
-
-async def ended(page, call):
-    if call == "disconnect":
-        assert await page.disconnected() == 3000
-    else:
-        assert await page.removed("room") is None
 
 
 async def is_served(page, sockets, topic="room"):

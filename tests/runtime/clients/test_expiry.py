@@ -12,9 +12,10 @@ import pytest
 from crdtpubsub import Node
 from crdtpubsub.runtime.clients import message as message_module
 from crdtpubsub.wire.messages import KNOWS_AGE
+from tests.integrations.gaps import signal_gap
 from tests.runtime.helpers import hold
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, engine_of
+from tests.support.internals import core_of, engine_of, io_thread_busy
 from tests.support.nodes import WAIT_S, message, nodes, until
 
 pytestmark = pytest.mark.net
@@ -175,3 +176,30 @@ def test_expired_messages_leave_room_in_a_full_queue(
             assert (client.pending, client.dropped) == (0, 3 + (confirm is None))
 
     run()
+
+
+@pytest.mark.parametrize("remote", [False, True])
+@pytest.mark.parametrize("overflow", ["drop_oldest", "drop_newest", "close"])
+@pytest.mark.parametrize("ahead", ["exit", "gap"])
+@async_test
+async def test_messages_expire_behind_an_exit_or_a_gap(later, ahead, overflow, remote):
+    async with nodes(2) as (here, there):
+        gaps = []
+        options = {"max_pending": 3, "overflow": overflow, "max_age_s": 60}
+        client = here.client(on_gap=lambda: gaps.append(1), **options)
+        await client.join("other")
+        await client.join("room", wait="all")
+        if ahead == "exit":
+            await here.del_channel("other")
+        else:
+            signal_gap(here)
+        publisher = there if remote else here
+        with io_thread_busy(publisher):  # so that they arrive as one batch
+            for data in range(3):
+                await publisher.publish("room", data)
+        await until(lambda: client.pending == 3 + (ahead == "exit"))
+        later(HOUR_S)
+        assert (await publisher.publish("room", "new", confirm=WAIT_S)).complete
+        *exits, last = await client.get_many(timeout=WAIT_S)
+        assert (last.data, client.dropped, client.closed) == ("new", 3, False)
+        assert (len(exits), len(gaps)) == ((1, 0) if ahead == "exit" else (0, 1))

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
 import re
 
 import pytest
 
+from crdtpubsub import Lost
 from crdtpubsub.runtime.reports import throttle
 from crdtpubsub.runtime.reports.losses import LOSSES, SETTLE_S, Losses
 from crdtpubsub.runtime.reports.notices import TALLIED
 from crdtpubsub.runtime.reports.throttle import REPEAT_S, SUBJECTS_MAX
 from tests.runtime.helpers import Subjects
+from tests.support.coroutines import async_test
+from tests.support.internals import core_of, io_thread_busy
+from tests.support.nodes import PATIENT, WAIT_S, nodes, until
 
 
 def counts(warnings: list[str]) -> list[int]:
@@ -46,3 +52,25 @@ def test_goodbye_that_arrives_after_the_loss_cancels_the_senders_warning(kind: s
     subjects.left = True
     assert counts(losses.due(SETTLE_S)) == [1] * (kind in ("gap", "lost_jobs"))
     assert not losses
+
+
+@pytest.mark.net
+@async_test
+async def test_lost_jobs_are_logged_once_and_other_messages_separately(caplog):
+    async with nodes(2, config=PATIENT) as (boss, worker):
+        await worker.client().join("jobs", queue="workers")
+        await worker.client().join("news", wait="all")
+        events = boss.events()
+        with io_thread_busy(worker):
+            for channel in ["jobs"] * 10 + ["news"] * 3:
+                await boss.publish(channel, 1)
+            with core_of(boss).lock:
+                core_of(boss).sender.give_up(worker.id)
+            lost = 0
+            while lost < 13:
+                notice = await asyncio.wait_for(anext(events), WAIT_S)
+                lost += notice.publications if isinstance(notice, Lost) else 0
+            await until(lambda: "job(s)" in caplog.text and "message(s)" in caplog.text)
+    warnings = [text for text in caplog.messages if f"(pid {os.getpid()})" in text]
+    assert counts([text for text in warnings if "job(s)" in text]) == [10]
+    assert sum(counts(warnings)) == lost == 13

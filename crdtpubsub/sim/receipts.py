@@ -1,0 +1,65 @@
+"""Checks the verdict of a confirmed broadcast against what happened on each receiving node."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from crdtpubsub.delivery.receipt import Receipt
+from crdtpubsub.delivery.responses.ticket import Ticket
+from crdtpubsub.engine.messaging.outcome import Outcome
+from crdtpubsub.errors import CrdtPubSubError, NoMembersError, UnreachableError
+from crdtpubsub.names import NodeId
+from crdtpubsub.sim.process import Process
+from crdtpubsub.sim.world import World
+
+_ANSWERS: Final = (Outcome.DELIVERED, Outcome.REFUSED_NOBODY, Outcome.REFUSED_FULL)
+
+
+def wrong_verdict(
+    world: World, publisher: Process, ticket: Ticket, listed: Mapping[NodeId, int]
+) -> str | None:
+    """Describe what `check` gets wrong. `listed` counts the members at the call, by node."""
+    receipt, message = ticket.receipt(list), ticket.message
+    error = _error_of(receipt)
+    is_flawless = not (receipt.groups or ticket.unanswered or message.key or message.owner)
+    someone_left = False
+    for there in world.processes:
+        if (outcome := ticket.ungrouped.get(there.node)) is None or message.owner:
+            continue
+        if outcome not in _ANSWERS:
+            is_flawless = False
+            continue
+        took, refused = there.offered[message.payload]
+        expected = listed.get(there.node, 0)
+        is_named = there.node in str(error)
+        may_have_members = took or refused or there.node not in ticket.owners_maybe_empty
+        if there is publisher or not (there.is_earlier or publisher.is_earlier):
+            has_missed = refused > 0
+            someone_left |= bool(expected and may_have_members and not took)
+            world.rare["left_before_arrival"] += took + refused < expected
+            world.rare["refusal_hidden_by_a_join"] += has_missed and 0 < expected <= took
+        elif message.exclude is None:
+            has_missed = bool(may_have_members and took < expected)
+        else:  # the excluded member may be among the listed ones
+            has_missed = is_named
+        if has_missed != is_named:
+            counts = f"{expected} listed, {took} accepted and {refused} refused"
+            return f"check() says {error!r}, but node {there.index} had {counts}"
+        is_flawless &= not has_missed
+    if not (is_flawless and ticket.listed.keys() <= ticket.ungrouped.keys()):
+        return None
+    if receipt.members:
+        return None if error is None else f"check() says {error!r}, but no member missed it"
+    if someone_left and not (ticket.logged or ticket.held or message.exclude):
+        is_both = isinstance(error, NoMembersError) and isinstance(error, UnreachableError)
+        return None if is_both else f"check() says {error!r}, but all members had left"
+    return None
+
+
+def _error_of(receipt: Receipt) -> CrdtPubSubError | None:
+    try:
+        receipt.check()
+    except CrdtPubSubError as error:
+        return error
+    return None

@@ -1,0 +1,67 @@
+"""The receipt of a confirmed broadcast is exact, while members keep joining and leaving."""
+
+from __future__ import annotations
+
+from collections import Counter
+from operator import methodcaller
+from random import Random
+
+import pytest
+
+from crdtpubsub.delivery import receiver
+from crdtpubsub.delivery.outgoing import Outgoing
+from crdtpubsub.engine.messaging.outcome import answer_of, answer_with_both_counts
+from crdtpubsub.sim.faults import Weather
+from crdtpubsub.sim.receipts import wrong_verdict
+from crdtpubsub.sim.world import World, with_release
+
+CLIENTS = ("ann", "bob", "cid")
+each_kind_of_scope = pytest.mark.parametrize("sharded", [False, True], ids=["full", "sharded"])
+
+
+def churn(seed, *, sharded, earlier_share=0.0):
+    """Publish among changing members. Return the wrong verdicts, and the counts of rare cases."""
+    rng = Random(seed)
+    weather = Weather(loss=rng.choice((0.0, 0.05)), delay_s=0.01)
+    world = with_release(World, "0_5")(seed, 4, weather=weather, earlier_share=earlier_share)
+    for process in world.slots:
+        process.feed(methodcaller("open_scope", "site", sharded=sharded))
+    world.run_until_quiet()
+    calls = []
+    for number in range(300):
+        there, publisher = rng.choice(world.slots), rng.choice(world.slots)
+        verb = rng.choice(("join", "leave", "leave", "leave") if seed % 2 else ("join", "leave"))
+        there.feed(methodcaller(verb, "site", "room", rng.choice(CLIENTS)))
+        there.full = set(rng.sample(CLIENTS, rng.choice((0, 0, 1))))
+        listed = dict(publisher.engine.route("site", "room").counts)
+        ticket = publisher.confirm(Outgoing("site", "room", b"%d" % number), 5.0)
+        calls.append((publisher, ticket, listed))
+        world.run_for(rng.choice((0.0, 0.005, 0.05)))
+    world.run_for(6.0)
+    assert all(ticket.ready for _, ticket, _ in calls)
+    return [wrong for call in calls if (wrong := wrong_verdict(world, *call))], world.rare
+
+
+@each_kind_of_scope
+@pytest.mark.parametrize("earlier_share", [0.0, 0.4], ids=["current", "with 0.5"])
+def test_receipts_are_exact_while_members_change(sharded, earlier_share):
+    seen = Counter()
+    for seed in range(4):
+        wrong, rare = churn(seed, sharded=sharded, earlier_share=earlier_share)
+        assert not wrong, f"seed {seed}"
+        seen += rare
+    assert seen["left_before_arrival"]
+    assert seen["refusal_hidden_by_a_join"]
+    assert bool(seen["release_0_5"]) == bool(earlier_share)
+
+
+@each_kind_of_scope
+@pytest.mark.parametrize(
+    "answer",
+    [answer_of, lambda took, full: answer_with_both_counts(took, 0 if took else full)],
+    ids=["inferred by the publisher", "partial refusal omitted"],
+)
+def test_model_detects_a_wrong_verdict(sharded, answer, monkeypatch):
+    monkeypatch.setattr(receiver, "answer_with_both_counts", answer)
+    wrong, _ = churn(0, sharded=sharded)
+    assert any("check() says None" in text for text in wrong)
