@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import signal
@@ -11,14 +12,19 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
+from itertools import chain
 from typing import Any, Final
 
 import pytest
 
+from crdtpubsub import Node
 from crdtpubsub.cli.__main__ import main
 from crdtpubsub.cli.demo import narrator as demo_narrator
+from crdtpubsub.cli.demo import process
 from tests.cli.helpers import GONE_WITHIN_S, wait_gone
 from tests.cluster.cluster import ROOT, assert_fast
+from tests.support.coroutines import async_test
+from tests.support.ports import free_port
 from tests.support.systems import WINDOWS, needs_unix, runs
 
 DEMO: Final = ("-W", "error", "-m", "crdtpubsub.cli", "demo")
@@ -55,7 +61,7 @@ def demo_after(step: str) -> Iterator[tuple[subprocess.Popen[str], list[int]]]:
             pids: list[int] = []
             for line in demo.stdout:
                 record = json.loads(line)
-                assert record["ok"], record
+                assert record["ok"], line
                 pids += record.get("pids", {}).values()
                 if record["step"] == step:
                     break
@@ -152,6 +158,25 @@ def test_ctrl_c_exits_quickly_and_silently(step: str) -> None:
         return took_s
 
     assert_fast(interrupt, 2.0, tries=5)
+
+
+@pytest.mark.slow
+@net
+@async_test
+async def test_demo_does_not_join_a_node_that_has_taken_the_port_of_its_seed(monkeypatch):
+    async with Node("tcp://127.0.0.1:*") as stranger:
+        ports = chain([int(stranger.endpoint.rpartition(":")[2])], iter(free_port, None))
+        monkeypatch.setattr(process, "_free_port", partial(next, ports))
+        cluster = process.DemoCluster()
+        try:
+            seed, other = await cluster.add("seed"), await cluster.add("other")
+            await asyncio.gather(
+                seed.start(seeds=[], config={}), other.start(seeds=[seed.proxy.endpoint], config={})
+            )
+            await cluster.until(lambda: cluster.linked("other") == {"seed"}, within_s=20)
+            assert not stranger.peers()
+        finally:
+            await cluster.close()
 
 
 @pytest.mark.slow
