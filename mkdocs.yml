@@ -144,6 +144,7 @@ nav:
       - reference/config.md
       - reference/cli.md
       - reference/limits.md
+      - reference/counters.md
   - Changelog: CHANGELOG.md
   - Development:
       - CONTRIBUTING.md

@@ -21,7 +21,14 @@ from typing import Final
 from crdtpubsub import Node, Stats, SyncNode
 from crdtpubsub.concurrency.threads import run
 from crdtpubsub.errors import ClosedError, ForkedError
-from crdtpubsub.internal import NodeReport, StatsReply, asyncio_version, check_flag, survey_nodes
+from crdtpubsub.internal import (
+    MEANINGS,
+    NodeReport,
+    StatsReply,
+    asyncio_version,
+    check_flag,
+    survey_nodes,
+)
 
 try:
     from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -43,61 +50,43 @@ SIZES: Final = {
 }
 """Attribute of `Stats` -> the name of its metric, without prefix, and the help text."""
 
-GAUGES: Final = {
-    "outbox_bytes": "Bytes in the send buffers; a message for several peers counts once for each.",
-    "outboxes_bytes": "Bytes of memory that the send buffers use; each message counts once.",
-    "publications_held": "Messages held for peers without a connection, counted once for each.",
-    "mailbox_bytes": "Bytes of messages that clients of this node have not read yet.",
-    "broker_disconnected": "Whether this node has a broker, and no connection to it: 1 or 0.",
-}
+GAUGES: Final = (
+    "outbox_bytes",
+    "outboxes_bytes",
+    "publications_held",
+    "mailbox_bytes",
+    "broker_disconnected",
+)
 """The counters of `Stats` that rise and fall."""
 
-COUNTERS: Final = {
-    "publications": "Messages published by this node.",
-    "publications_sent": (
-        "Messages sent to peers; a message for several peers counts once for each."
-    ),
-    "publications_resent": "Messages sent again after a lost frame or a broken connection.",
-    "publications_acknowledged": "Messages sent to peers and acknowledged by them.",
-    "publications_unsent": (
-        "Messages lost because they were still queued or held when this node gave up on a peer."
-    ),
-    "publications_unacknowledged": (
-        "Messages in flight when this node gave up on a peer; they may have arrived."
-    ),
-    "publications_refused": (
-        "Messages not queued for a peer, because it has no link or reads too slowly."
-    ),
-    "publications_received": "Messages received from peers.",
-    "publications_lost": "Messages that peers sent or held for this node and that never arrived.",
-    "gaps_signalled": (
-        "Times that this node may have missed messages, and called on_gap of its clients."
-    ),
-    "delivered": "Messages put into the queues of clients of this node.",
-    "mailbox_dropped": "Messages dropped because the queue of a client of this node was full.",
-    "expired": "Messages dropped because they were older than max_age_s.",
-    "confirmed": "Messages published or sent by this node with confirm=.",
-    "dropped_publications": (
-        "Messages dropped from a send buffer, because it was full or the connection broke."
-    ),
-    "dropped_gossip": (
-        "Membership changes dropped from a full send buffer; they are repaired later."
-    ),
-    "frames": "Frames received and decoded.",
-    "frames_malformed": "Frames received and dropped as malformed.",
-    "records_unknown": "Records received and skipped, because only newer versions know their kind.",
-    "internal_errors": (
-        "Errors of this library; each dropped one item of work, and the log has the traceback."
-    ),
-    "watch_resyncs": "Readers of watch() that were too slow and got a fresh snapshot.",
-    "transport_frames_out": "Frames handed to ZeroMQ or the broker.",
-    "transport_bytes_out": "Bytes handed to ZeroMQ or the broker.",
-    "transport_bytes_in": "Bytes received from ZeroMQ or the broker.",
-    "transport_strangers_refused": (
-        "Incoming connections refused, because their secret is wrong or missing."
-    ),
-}
-"""Counter of `Stats` -> the help text of its metric."""
+COUNTERS: Final = (
+    "publications",
+    "publications_sent",
+    "publications_resent",
+    "publications_acknowledged",
+    "publications_unsent",
+    "publications_unacknowledged",
+    "publications_refused",
+    "publications_received",
+    "publications_lost",
+    "gaps_signalled",
+    "delivered",
+    "mailbox_dropped",
+    "expired",
+    "confirmed",
+    "dropped_publications",
+    "dropped_gossip",
+    "frames",
+    "frames_malformed",
+    "records_unknown",
+    "internal_errors",
+    "watch_resyncs",
+    "transport_frames_out",
+    "transport_bytes_out",
+    "transport_bytes_in",
+    "transport_strangers_refused",
+)
+"""The other counters of `Stats` that have their own metric. `MEANINGS` has the help texts."""
 
 RENAMED: Final = {
     "delivered": "messages_delivered",
@@ -177,6 +166,19 @@ class NodeCollector(Collector):
         return [_workers_up(reports), *_families(WORKER_LABELS, stats)]
 
 
+def series_of(counter: str) -> str:
+    """Return the Prometheus series that exports this counter of `Stats`."""
+    if counter in GAUGES:
+        return f"crdtpubsub_{counter}"
+    if counter in COUNTERS:
+        return f"crdtpubsub_{RENAMED.get(counter, counter)}_total"
+    return f'crdtpubsub_counted_total{{counter="{counter}"}}'
+
+
+def _help(counter: str) -> str:
+    return MEANINGS[counter].replace("`", "")
+
+
 def _labels(report: NodeReport) -> Labels:
     assert report.process is not None  # its host is known
     return report.node[:8], str(report.process.pid), report.process.program
@@ -219,13 +221,13 @@ def _families(names: Labels, nodes: dict[Labels, Stats]) -> Iterator[Metric]:
     for labels, stats in nodes.items():
         for state in sorted({*STATES, *stats.peers}):
             peers.add_metric([*labels, state], stats.peers.get(state, 0))
-        for name in sorted(stats.counters.keys() - GAUGES.keys() - COUNTERS.keys()):
+        for name in sorted(stats.counters.keys() - {*GAUGES, *COUNTERS}):
             rest.add_metric([*labels, name], stats.counters[name])
     yield peers
     for attribute, (name, about) in SIZES.items():
         yield family(GaugeMetricFamily, name, about, attrgetter(attribute))
-    for name, about in GAUGES.items():
-        yield family(GaugeMetricFamily, name, about, counter(name))
-    for name, about in COUNTERS.items():
-        yield family(CounterMetricFamily, RENAMED.get(name, name), about, counter(name))
+    for name in GAUGES:
+        yield family(GaugeMetricFamily, name, _help(name), counter(name))
+    for name in COUNTERS:
+        yield family(CounterMetricFamily, RENAMED.get(name, name), _help(name), counter(name))
     yield rest

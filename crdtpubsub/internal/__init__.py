@@ -82,6 +82,7 @@ from crdtpubsub.internal.undelivered import (
 )
 from crdtpubsub.runtime.clients.leader_jobs import LeaderJob
 from crdtpubsub.runtime.operations.surveys import NodeReport
+from crdtpubsub.runtime.reports.counters import MEANINGS
 from crdtpubsub.runtime.reports.logs import child_log
 from crdtpubsub.runtime.reports.throttle import Throttle
 from crdtpubsub.wire.limits import PAYLOAD_BYTES_MAX

@@ -9,6 +9,7 @@ import threading
 import pytest
 
 from crdtpubsub import Config, Node, Stats, SyncNode
+from crdtpubsub.runtime.reports.counters import MEANINGS
 from tests.integrations.scraping import collectors, scraped
 from tests.support.coroutines import async_test
 from tests.support.nodes import message, nodes
@@ -59,7 +60,7 @@ def test_every_counter_of_a_node_is_exported_once() -> None:
 
     with SyncNode(config=Config()) as node:
         names = sorted({*node.stats().counters, "a_counter_of_tomorrow"})
-        known = metrics.COUNTERS.keys() | metrics.GAUGES.keys()
+        known = {*metrics.COUNTERS, *metrics.GAUGES}
         names = sorted({*names, *known})
         values = [
             sample.value
@@ -69,6 +70,26 @@ def test_every_counter_of_a_node_is_exported_once() -> None:
         assert sorted(value for value in values if value >= 1000) == [
             float(n) for n in range(1000, 1000 + len(names))
         ]
+
+
+def test_reference_names_the_series_and_the_help_text_of_each_counter() -> None:
+    metrics = collectors()
+    values = {name: n for n, name in enumerate(MEANINGS, 1000)}
+
+    class Counts:
+        def stats(self) -> Stats:
+            return Stats(values, {}, 0)
+
+    series, helps = {}, {}
+    for family in metrics.NodeCollector(Counts()).collect():
+        for sample in family.samples:
+            labels = "".join(f'{{{key}="{value}"}}' for key, value in sample.labels.items())
+            series[sample.value] = sample.name + labels
+            helps[sample.value] = family.documentation
+    for name, value in values.items():
+        assert series[value] == metrics.series_of(name)
+    for name in (*metrics.GAUGES, *metrics.COUNTERS):
+        assert helps[values[name]] == MEANINGS[name].replace("`", "")
 
 
 def test_scrapes_from_many_threads_beside_a_busy_node() -> None:

@@ -1,17 +1,25 @@
-"""`COUNTED` lists exactly the counters that the source increments, so all exist from the start."""
+"""`MEANINGS` explains exactly the counters that the source increments and that nodes export."""
 
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
-from typing import Final
+from typing import Final, get_args
 
 import pytest
 
 import crdtpubsub
-from crdtpubsub.runtime.reports import counters
+from crdtpubsub import Node
+from crdtpubsub.broker.transport import _STATS as BROKER_STATS
+from crdtpubsub.delivery.responses.questions import _COUNTERS as OUTCOME_COUNTERS
+from crdtpubsub.runtime.reports.counters import COUNTED, MEANINGS, TOPICS
+from crdtpubsub.wire.errors import Reason
+from tests.support.brokers import KINDS, Broker
+from tests.support.coroutines import async_test
+from tests.support.internals import core_of
 
 PACKAGE: Final = Path(crdtpubsub.__file__).parent
 LAYERS: Final = (
@@ -29,17 +37,19 @@ LAYERS: Final = (
 COMPUTED: Final = {
     # Parameters of the functions whose calls `_sites` reads.
     "kind", "label", "limit", "path", "what", "*soon.popleft()",
-    # Families that `COUNTED` derives from the same table or type.
+    # Families that `MEANINGS` derives from the same table or type.
     "_COUNTERS[outcome]", "f'frames_malformed_{error.reason}'", "f'internal_errors_{what}'",
     "f'noted_{note.kind}'",
 }  # fmt: skip
-"""The names that are no literals. A new one needs a family in `COUNTED`."""
+"""The names that are no literals. A new one needs a family in `MEANINGS`."""
 
 
 def _sites(node: ast.AST, module: str) -> Iterator[tuple[str, ast.expr]]:
     """Yield the prefix and the name of each counter that this piece of syntax increments."""
     match node:
         case ast.AugAssign(ast.Subscript(table, name)) if ast.unparse(table).endswith("counters"):
+            yield "", name
+        case ast.Assign([ast.Subscript(ast.Name("counters"), name)]) if module == "core":
             yield "", name
         case ast.Assign([ast.Name("label")], name):
             yield "internal_errors_", name
@@ -83,9 +93,44 @@ def _names() -> tuple[set[str], set[str]]:
 @pytest.mark.slow
 def test_every_counter_of_the_source_exists_from_the_start() -> None:
     literal, computed = _names()
-    assert sorted(literal - set(counters.COUNTED)) == [], "add them to runtime/reports/counters.py"
+    assert sorted(literal - set(COUNTED)) == [], "add them to runtime/reports/counters.py"
     assert sorted(computed - COMPUTED) == []
 
 
-def test_every_listed_counter_is_counted_somewhere() -> None:
-    assert sorted(set(counters.LISTED) - _names()[0]) == []
+@pytest.mark.net
+@async_test
+async def test_every_meaning_belongs_to_a_counter_of_the_source() -> None:
+    """A snapshot cannot show this: it has a 0 for each name of `COUNTED`."""
+    async with Node() as node:
+        core = core_of(node)
+        with core.lock:
+            buffers = core.sender.counters()
+        transport = [f"transport_{name}" for name in (*core.transport.stats, *BROKER_STATS)]
+    families = [*OUTCOME_COUNTERS.values(), *[f"frames_malformed_{x}" for x in get_args(Reason)]]
+    assert sorted(MEANINGS.keys() - {*_names()[0], *buffers, *transport, *families}) == []
+
+
+@pytest.mark.net
+@async_test
+async def test_mesh_node_exports_all_counters_but_those_of_a_broker() -> None:
+    async with Node() as node:
+        exported = node.stats().counters
+    assert sorted(exported) == sorted(MEANINGS.keys() - {f"transport_{x}" for x in BROKER_STATS})
+
+
+@pytest.mark.net
+@pytest.mark.parametrize("kind", KINDS)
+@async_test
+async def test_broker_node_exports_exactly_the_counters_with_a_meaning(kind: str) -> None:
+    with Broker(kind) as broker:
+        async with Node(broker=broker.url) as node:
+            assert sorted(node.stats().counters) == sorted(MEANINGS)
+
+
+def test_every_counter_is_in_one_topic() -> None:
+    assert sorted(name for topic in TOPICS.values() for name in topic) == sorted(MEANINGS)
+
+
+def test_meanings_are_distinct_sentences_that_fit_a_table_cell() -> None:
+    assert [x for x in MEANINGS.values() if not re.fullmatch(r"[A-Z][^|\n]+[^.]\.", x)] == []
+    assert len(set(MEANINGS.values())) == len(MEANINGS)
