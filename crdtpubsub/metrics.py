@@ -7,8 +7,8 @@ start_http_server(9000, addr="127.0.0.1")
 ```
 
 Names follow Prometheus conventions: `crdtpubsub_..._total` for counters, and bytes for sizes. No
-label names a channel, a client or a node of another host, so the number of series does not grow
-with the cluster.
+label names a channel, a topic, a user or a node of another host, so the number of series does not
+grow with the cluster. The only text of the application in a label is the name of an election.
 """
 
 from __future__ import annotations
@@ -22,11 +22,15 @@ from crdtpubsub import Node, Stats, SyncNode
 from crdtpubsub.concurrency.threads import run
 from crdtpubsub.errors import ClosedError, ForkedError
 from crdtpubsub.internal import (
+    BROWSER_COUNTERS,
+    BROWSER_FAMILIES,
+    BROWSER_GAUGES,
     MEANINGS,
     NodeReport,
     StatsReply,
     asyncio_version,
     check_flag,
+    leaderships,
     survey_nodes,
 )
 
@@ -56,6 +60,7 @@ GAUGES: Final = (
     "publications_held",
     "mailbox_bytes",
     "broker_disconnected",
+    *BROWSER_GAUGES,
 )
 """The counters of `Stats` that rise and fall."""
 
@@ -85,6 +90,7 @@ COUNTERS: Final = (
     "transport_bytes_out",
     "transport_bytes_in",
     "transport_strangers_refused",
+    *BROWSER_COUNTERS,
 )
 """The other counters of `Stats` that have their own metric. `MEANINGS` has the help texts."""
 
@@ -102,6 +108,13 @@ RENAMED: Final = {
     "transport_strangers_refused": "strangers_refused",
 }
 """Counter of `Stats` -> the name of its metric, without prefix and suffix, where that differs."""
+
+LABELLED: Final = {
+    f"{name}_{value}": f'crdtpubsub_{name}_total{{{family.label}="{value}"}}'
+    for name, family in BROWSER_FAMILIES.items()
+    for value in family.values
+}
+"""The counters of `Stats` that share a metric -> their series."""
 
 REST: Final = "All other counters of this node, by their names in Stats.counters."
 
@@ -172,7 +185,7 @@ def series_of(counter: str) -> str:
         return f"crdtpubsub_{counter}"
     if counter in COUNTERS:
         return f"crdtpubsub_{RENAMED.get(counter, counter)}_total"
-    return f'crdtpubsub_counted_total{{counter="{counter}"}}'
+    return LABELLED.get(counter) or f'crdtpubsub_counted_total{{counter="{counter}"}}'
 
 
 def _help(counter: str) -> str:
@@ -188,7 +201,10 @@ def _stats(reply: StatsReply, zeros: dict[str, int]) -> Stats:
     gauges = Counter(dict(reply.gauges))
     peers = {state: gauges[f"peers_{state}"] for state in STATES}
     sizes = [gauges[name] for name in ("channels", "members", "linked", "clients")]
-    return Stats(zeros | dict(reply.counters), peers, *sizes)
+    channels, members, linked, clients = sizes
+    return Stats(
+        zeros | dict(reply.counters), peers, channels, members, linked, clients, leaderships(gauges)
+    )
 
 
 def _running(*, value: bool) -> Metric:
@@ -221,7 +237,7 @@ def _families(names: Labels, nodes: dict[Labels, Stats]) -> Iterator[Metric]:
     for labels, stats in nodes.items():
         for state in sorted({*STATES, *stats.peers}):
             peers.add_metric([*labels, state], stats.peers.get(state, 0))
-        for name in sorted(stats.counters.keys() - {*GAUGES, *COUNTERS}):
+        for name in sorted(stats.counters.keys() - {*GAUGES, *COUNTERS, *LABELLED}):
             rest.add_metric([*labels, name], stats.counters[name])
     yield peers
     for attribute, (name, about) in SIZES.items():
@@ -230,4 +246,25 @@ def _families(names: Labels, nodes: dict[Labels, Stats]) -> Iterator[Metric]:
         yield family(GaugeMetricFamily, name, _help(name), counter(name))
     for name in COUNTERS:
         yield family(CounterMetricFamily, RENAMED.get(name, name), _help(name), counter(name))
+    yield from _labelled(names, nodes)
+    yield _leader(names, nodes)
     yield rest
+
+
+def _labelled(names: Labels, nodes: dict[Labels, Stats]) -> Iterator[Metric]:
+    for name, family in BROWSER_FAMILIES.items():
+        about = f"{family.about}, by {family.label}."
+        metric = CounterMetricFamily(f"crdtpubsub_{name}", about, labels=[*names, family.label])
+        for labels, stats in nodes.items():
+            for value in family.values:
+                metric.add_metric([*labels, value], stats.counters.get(f"{name}_{value}", 0))
+        yield metric
+
+
+def _leader(names: Labels, nodes: dict[Labels, Stats]) -> Metric:
+    about = "Whether this node leads an election in which it has a candidate: 1 or 0."
+    metric = GaugeMetricFamily("crdtpubsub_leader", about, labels=[*names, "election"])
+    for labels, stats in nodes.items():
+        for election, leads in sorted(stats.elections.items()):
+            metric.add_metric([*labels, election], leads)
+    return metric

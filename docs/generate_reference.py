@@ -335,7 +335,7 @@ def counters_page() -> Iterator[str]:
         "Each table lists the counters with their own metric first. A *record* is one item in a\n"
         "frame, such as a batch of messages. The [glossary](../glossary.md) has the other terms.",
     )
-    own_metric = {*metrics.GAUGES, *metrics.COUNTERS}
+    own_metric = {*metrics.GAUGES, *metrics.COUNTERS, *metrics.LABELLED}
     for title, meanings in TOPICS.items():
         yield from [f"## {title}", "", "| counter | Prometheus series | meaning |", "|---|---|---|"]
         for name in sorted(meanings, key=lambda name: name not in own_metric):

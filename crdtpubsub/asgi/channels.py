@@ -26,7 +26,14 @@ from crdtpubsub.asgi.service import MET_S, BrowserService
 from crdtpubsub.asgi.tasks import log
 from crdtpubsub.asgi.types import Authorize, Handler, OnLeave, Push, check_key
 from crdtpubsub.errors import short_repr
-from crdtpubsub.internal import Throttle, check_interval, check_node, check_seconds
+from crdtpubsub.internal import (
+    Throttle,
+    check_interval,
+    check_node,
+    check_seconds,
+    counters_of,
+    may_miss_members,
+)
 from crdtpubsub.support.text import text_of
 
 H = TypeVar("H", bound=Handler)
@@ -199,6 +206,10 @@ class Channels:
         await check_payload(node, "payload", event, payload)
         receipt = await node.publish(channel, payload, headers=headers or None, confirm=confirm)
         if not receipt.members:
+            if not (receipt.owners or receipt.held or may_miss_members(node, channel)):
+                counters = counters_of(node)
+                counters["browser_messages_not_sent_no_page"] += 1
+                log.debug("%s: event %r: no page is in %r", node.node.name, event, topic)
             await self._service.warn_if_alone(node, f"an event for {topic!r}")
         if confirm is not None:
             with suppress(NoMembersError):  # nobody is online
@@ -362,12 +373,14 @@ class Channels:
             if self._throttle.allows("rejected", reason):
                 log.warning("rejected a WebSocket connection: %s", reason)
             await send({"type": "websocket.close", "code": 1008})
+            (await self._service.monitor()).rejected()
             return
         offered = _subprotocols(scope)
         protocol = {"subprotocol": SUBPROTOCOL} if SUBPROTOCOL in offered else {}
         await send({"type": "websocket.accept", **protocol})
         self._service.has_served = True
-        await Connection(self._service, scope, send, query, _token(offered)).run(receive)
+        monitor = await self._service.monitor()
+        await Connection(self._service, scope, send, query, _token(offered), monitor).run(receive)
 
     def _reason_to_reject(self, scope: Mapping[str, Any], query: Mapping[str, str]) -> str | None:
         if not self._origins.allow(scope["headers"]):

@@ -16,6 +16,7 @@ from crdtpubsub.asgi.expiry import Expiry, has_passed
 from crdtpubsub.asgi.frames import HEARTBEATS, Incoming
 from crdtpubsub.asgi.inbox import DELAY_S, SUPERSEDED, TopicQueues
 from crdtpubsub.asgi.limits import Bucket
+from crdtpubsub.asgi.monitor import SocketMonitor
 from crdtpubsub.asgi.outbox import CLOSE_S, BrowserOutbox, Send
 from crdtpubsub.asgi.removals import REMOVALS, spared_by_own_removals
 from crdtpubsub.asgi.replies import HandlerCall, handling, wait_for_replies
@@ -66,6 +67,8 @@ GRACE_S: Final = DELAY_S + 0.1
 ATTEMPTS_MAX: Final = 3
 """A join is refused if the user was removed during so many runs of `authorize` in a row."""
 
+_NO_EVENTS: Final = frozenset({frames.JOIN, frames.LEAVE})
+
 
 @dataclass(slots=True, eq=False, repr=False)
 class Connection:
@@ -80,6 +83,7 @@ class Connection:
     send: InitVar[Send]
     _query: dict[str, str]
     _token: str | None
+    _monitor: SocketMonitor
     _context: Context = field(default_factory=copy_context)  # middleware may keep something there
     _excess: Bucket = field(default_factory=partial(Bucket, EXCESS_S))
     _joins: Bucket = field(default_factory=partial(Bucket, JOINS_S))
@@ -91,6 +95,7 @@ class Connection:
     _leaving: list[asyncio.Task[None]] = field(default_factory=list)  # calls of `on_leave`
     _close_code: int | None = IDLE  # if the deadline passes
     _closed: bool = False
+    _server_stops: bool = False  # the ASGI server has closed the socket for that reason
     _deadline: asyncio.Timeout = field(init=False)
     _inbox: TopicQueues = field(init=False)
     outbox: BrowserOutbox = field(init=False)
@@ -108,6 +113,7 @@ class Connection:
     async def run(self, receive: Receive) -> None:
         """Handle the frames of the browser until the connection is closed."""
         with shutdown.stopped_with_server(self, self._service):
+            self._monitor.opened()
             try:
                 await self._serve(receive)
             except asyncio.CancelledError:
@@ -142,8 +148,12 @@ class Connection:
             if (code := self._close_code) == UNAUTHORIZED:
                 await wait_for_replies(self._calls.values())
                 await self.outbox.flush()
+        except asyncio.CancelledError:
+            code = RESTART
+            raise
         finally:
             self._end()
+            self._monitor.closed(RESTART if self._server_stops else code)
         if code is not None:
             await self.outbox.close(code)
             await _discard(receive)
@@ -177,6 +187,7 @@ class Connection:
         while True:
             event = await receive()
             if event["type"] != "websocket.receive":
+                self._server_stops = event.get("code") == RESTART
                 return None
             now = monotonic()
             # Not for each frame: a timer costs 1 us.
@@ -206,6 +217,8 @@ class Connection:
     def _take(self, frame: Incoming, data: str | bytes, size_bytes: int, now: float) -> float:
         """Queue a frame or answer it; return how much of it counts as excess, from 0 to 1."""
         service, session = self._service, self._sessions.get(frame.topic)
+        if frame.event not in _NO_EVENTS and frame.topic != HEARTBEATS:
+            self._monitor.counters["browser_events_received"] += 1
         if frame.topic not in self._inbox.queues:
             if frame.event == frames.LEAVE or (session is None and frame.event != frames.JOIN):
                 self._answer(frame)
@@ -278,7 +291,11 @@ class Connection:
             self.outbox.put(frames.success(frame, response))
 
     def _fail(self, frame: Incoming, reason: str) -> None:
-        self.outbox.put(frames.failure(frame, reason))
+        self.outbox.put(self._failure(frame, reason))
+
+    def _failure(self, frame: Incoming, reason: str) -> frames.BrowserFrame:
+        self._monitor.failed(frame, reason)
+        return frames.failure(frame, reason)
 
     # ---------------------------------------------------------------- events of the application
 
@@ -315,14 +332,15 @@ class Connection:
         try:
             session = await self._admit(frame)
         except PushError as error:
-            reply = frames.failure(frame, error.reason)
+            reply = self._failure(frame, error.reason)
         except Exception as error:  # noqa: BLE001  (authorize can raise anything)
             if isinstance(error, ClosedError) and self._service.is_draining:
-                reply = frames.failure(frame, "shutting down")
+                reply = self._failure(frame, "shutting down")
             else:
                 log.exception("joining topic %r failed", frame.topic)
-                reply = frames.failure(frame, "internal error")
+                reply = self._failure(frame, "internal error")
         else:
+            self._monitor.counters["browser_joins_ok"] += 1
             reply = frames.success(frame, {})
         if previous is not None:
             previous.end(frames.CLOSE)
@@ -337,6 +355,7 @@ class Connection:
             session.end(frames.CLOSE, removal.reason)
         if not session.ended:
             self._sessions[frame.topic] = session
+            self._monitor.joined(frame.topic, session.presence.key)
             session.room.add(session)  # the browser first gets the list of who is online
             self._record_keys(session.rooms)
             self._schedule_expiry()
@@ -394,7 +413,10 @@ class Connection:
             presence = await self._service.authorize(join)
         if not isinstance(presence, Presence | None):
             raise TypeError(f"authorize must return a Presence or None, got {presence!r}")
-        if presence is None or has_passed(presence.expires_at):
+        if presence is None:
+            raise PushError("unauthorized")
+        if has_passed(presence.expires_at):
+            self._monitor.expired(presence.key)
             raise PushError("unauthorized")
         return presence
 
@@ -416,6 +438,7 @@ class Connection:
         if self._sessions.get(topic) is not session:
             return  # its join did not succeed
         del self._sessions[topic]
+        self._monitor.left(topic, session.presence.key, event)
         self._schedule_expiry()
         if service.on_leave is not None:
             work = _report_leave(service.on_leave, session)

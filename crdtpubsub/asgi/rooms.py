@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final, Protocol
@@ -16,7 +16,14 @@ from crdtpubsub.asgi.people import MemberId, People, identity_of
 from crdtpubsub.asgi.removals import KNOWS_ALL_REMOVALS, REMOVALS, Removal
 from crdtpubsub.asgi.tasks import Tasks, log
 from crdtpubsub.asgi.types import Presence
-from crdtpubsub.internal import Throttle, join_and_wait, open_client
+from crdtpubsub.internal import (
+    GAP_CAUSES,
+    Throttle,
+    counters_of,
+    gap_cause_of,
+    join_and_wait,
+    open_client,
+)
 
 MERGE_S: Final = 0.05
 """The window for merging presence changes: when a worker dies, all its users return at once."""
@@ -50,7 +57,7 @@ class Listener(Protocol):
 class Room:
     """One topic: its browsers on this event loop, and the users on all nodes."""
 
-    def __init__(self, topic: str, channel: str, people: People) -> None:
+    def __init__(self, topic: str, channel: str, people: People, counters: Counter[str]) -> None:
         self.topic = topic
         self.channel = channel
         self.holders = 0  # browsers that have joined, or are about to
@@ -58,6 +65,7 @@ class Room:
         self.opened: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.task: asyncio.Task[None] | None = None
         self._people = people
+        self._counters = counters
         self._throttle = Throttle()
         self._sessions: dict[Listener, None] = {}
         self._unlisted: dict[MemberId, Listener] = {}
@@ -96,12 +104,14 @@ class Room:
                 raise ValueError(f"event {event!r} is reserved")  # noqa: TRY301
             frame = frames.broadcast(self.topic, event, message.data)
         except Exception as error:  # noqa: BLE001  (any program can publish here)
+            self._counters["browser_messages_not_sent_invalid"] += 1
             if self._throttle.allows("not_sent"):
                 log.warning("a message in %r was not sent to browsers: %s", self.channel, error)
             return
-        sessions: Iterable[Listener] = self._sessions
+        sessions: Collection[Listener] = self._sessions
         if (excluded := message.headers.get("exclude")) is not None:
             sessions = [session for session in sessions if session.id != excluded]
+        self._counters["browser_messages_sent"] += len(sessions)
         await self._send(frame, sessions)
 
     async def follow(self, item: Snapshot | Change) -> None:
@@ -154,6 +164,8 @@ class Rooms:
         self._admissions = Admissions()
         self.rejoins = self._admissions.rejoins
         self._prefix = prefix
+        self._counters = counters_of(node)
+        self._throttle = Throttle()
         self._grace_s = grace_s
         self._key = identity_of if grace_s else None  # of the watches
         self._ended = ended
@@ -225,7 +237,9 @@ class Rooms:
         while self._open:
             room = self._rooms.get(channel)
             if room is None:
-                room = self._rooms[channel] = Room(topic, channel, People(self._key))
+                room = self._rooms[channel] = Room(
+                    topic, channel, People(self._key), self._counters
+                )
                 room.task = self.tasks.spawn(self._keep(room))
             room.holders += 1
             try:
@@ -266,15 +280,19 @@ class Rooms:
         self.rejoins.clear()
         for room in tuple(self._rooms.values()):
             self._shut(room)
+            self._counters["browser_rejoins_closed"] += len(room.users())
             room.end(frames.ERROR)
 
     def _rejoin_all(self) -> None:
         """Send `phx_error` after a gap: each browser joins again, and its page can reload."""
-        log.info("browsers must rejoin: this process may have missed messages")
+        cause = gap_cause_of(self._client)
+        if self._rooms and self._throttle.allows("rejoin", cause):
+            log.warning("%s: browsers must rejoin: %s", self.node.node.name, GAP_CAUSES[cause])
         for attempt in self._admissions.attempts:
             attempt.is_void = True
         for room in tuple(self._rooms.values()):
-            self.rejoins.expect(room.channel, room.users())
+            self.rejoins.expect(room.channel, users := room.users())
+            self._counters[f"browser_rejoins_{cause}"] += len(users)
             room.end(frames.ERROR)
 
     def _shut(self, room: Room) -> None:
@@ -327,11 +345,7 @@ class Rooms:
                         self._shut(room)
                         room.end(frames.CLOSE if item.reason == "removed" else frames.ERROR)
         except ClosedError:
-            if self._client.dropped:
-                log.warning(
-                    "browsers must rejoin: messages arrived faster than this process can forward "
-                    "them; publish less, or add workers"
-                )
+            pass  # the node was closed; or the queue has overflowed, which `on_gap` has reported
         finally:
             self._end()
             await self._client.close()

@@ -7,8 +7,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
-from crdtpubsub import Node, Scope
+from crdtpubsub import CrdtPubSubError, Node, Scope
 from crdtpubsub.asgi.limits import Limits
+from crdtpubsub.asgi.monitor import SocketMonitor
 from crdtpubsub.asgi.removals import REMOVALS
 from crdtpubsub.asgi.rooms import Rooms
 from crdtpubsub.asgi.tasks import Tasks, log
@@ -59,6 +60,13 @@ class BrowserService:
                 await node.met(0, timeout=MET_S)
             self._met = node
         return node
+
+    async def monitor(self) -> SocketMonitor:
+        """Return the monitor for a new WebSocket."""
+        try:
+            return SocketMonitor(await self.started())
+        except CrdtPubSubError:  # each join logs this error, and reports it to the browser
+            return SocketMonitor(None)
 
     async def warn_if_alone(self, node: Node | Scope, call: str) -> None:
         """Warn if a process without browsers, such as a script, finds no other node."""

@@ -122,6 +122,7 @@ def _node(report: NodeReport, before: StatsReply | None) -> dict[str, Any]:
     gauges = Counter(dict(reply.gauges if reply else ()))
     levels = {
         "members": gauges["own_members"],
+        "websockets": counters["browser_sockets"],
         "dropped": sum([counters[name] for name in _DROPS]),
         "queued_bytes": counters["outboxes_bytes"] + counters["mailbox_bytes"],
         "io_delay_ms": round(gauges["delay_us"] / 1000, 1),

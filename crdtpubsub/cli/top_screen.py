@@ -17,6 +17,7 @@ Row = dict[str, str]
 """Heading -> cell."""
 
 FIGURES: Final = {
+    "SOCKETS": "websockets",
     "MEMBERS": "members",
     "IN/S": "messages_in_per_s",
     "OUT/S": "messages_out_per_s",
@@ -30,7 +31,7 @@ TEXTS: Final = ("NODE", "NODE ID", "STATE", "LINK", "HOST", "PROGRAM", "VERSION"
 
 EXPENDABLE: Final = (
     ("LINK",), ("NODE ID",), ("VERSION",), ("UP",), ("PROGRAM",), ("RX/S", "TX/S"), ("MEMBERS",),
-    ("QUEUED",), ("DELAY",),
+    ("QUEUED",), ("DELAY",), ("SOCKETS",),
 )  # fmt: skip
 """The columns that a narrow terminal loses, in this order."""
 
@@ -103,6 +104,8 @@ def _node_lines(nodes: list[Sample], observers: int, width: int) -> list[Line]:
     rows = [_node_row(node, observers, width) for node in nodes]
     headings = ["NODE", "NODE ID", "STATE", "LINK", "HOST", "PID", "PROGRAM", "VERSION", "UP"]
     headings += [*FIGURES, "DELAY"]
+    if not any(node["websockets"] for node in nodes):
+        headings.remove("SOCKETS")
     gap = " " if width < 110 else "  "
     for lost in EXPENDABLE:
         if _cells(_table(headings, rows, gap)[0]) > width:

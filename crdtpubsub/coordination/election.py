@@ -7,7 +7,7 @@ import inspect
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final, Self
+from typing import Any, Self
 
 from crdtpubsub import (
     ClosedError,
@@ -26,6 +26,7 @@ from crdtpubsub.coordination.election_rules import Lease
 from crdtpubsub.coordination.election_thread import ElectionThread, log
 from crdtpubsub.errors import short_repr
 from crdtpubsub.internal import (
+    ELECTION_PREFIX,
     asyncio_version,
     check_handler,
     check_interval,
@@ -35,8 +36,6 @@ from crdtpubsub.internal import (
     is_whole,
 )
 from crdtpubsub.names import check_channel, check_label
-
-_PREFIX: Final = "election:"
 
 
 class Election:
@@ -82,7 +81,7 @@ class Election:
             raise ConfigError(f"quorum must be an integer of at least 1, got {short_repr(quorum)}")
         check_interval(grace_s, "grace_s")
         self._name = check_label(name)
-        self._thread = ElectionThread(node, check_channel(_PREFIX + name), quorum, grace_s)
+        self._thread = ElectionThread(node, check_channel(ELECTION_PREFIX + name), quorum, grace_s)
         self._pid: int | None = None  # of the process that has entered the block
 
     def __repr__(self) -> str:

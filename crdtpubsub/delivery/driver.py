@@ -77,6 +77,9 @@ class Driver(Protocol):
     def on_missed(self, effect: ef.SignalGap) -> None:
         """Signal a gap to the clients that want to know."""
 
+    def on_hold(self, effect: ef.Hold | ef.Resume | ef.Release) -> None:
+        """Log that holding the messages for a peer begins or ends. Called before that happens."""
+
     def on_progress(self, effect: ef.Progress) -> None:
         """Wake callers that wait for peers to connect, to synchronise, or to acknowledge."""
 

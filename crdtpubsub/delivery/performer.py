@@ -71,16 +71,19 @@ class Performer:
                     sender.shut(effect.endpoint)
                     driver.dial(effect)
                 case ef.Hold():
+                    driver.on_hold(effect)
                     sender.hold(effect.node_id, effect.replay_since)
                     dispatcher.jobs.on_hold(effect.node_id)
                     if effect.replay_since < inf:
                         dispatcher.barriers.on_replay(effect.node_id)
                     learned = review = True
                 case ef.Resume():
+                    driver.on_hold(effect)
                     dispatcher.questions.before_resume(effect.node_id)
                     sender.resume(effect.node_id)
                     learned, review = learned or bool(dispatcher.barriers.owed), True
                 case ef.Release():
+                    driver.on_hold(effect)
                     dispatcher.before_release(effect.node_id)
                     left = effect.node_id in engine.cluster.former.left
                     sender.give_up(effect.node_id, harmless=effect.harmless, left=left)

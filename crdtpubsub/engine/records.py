@@ -5,7 +5,7 @@ The rule: a node that is not a peer is heard only in a handshake or a goodbye.
 
 from __future__ import annotations
 
-from crdtpubsub.engine.effects import Surveyed
+from crdtpubsub.engine.effects import GapCause, Surveyed
 from crdtpubsub.engine.legacy.protocol import Legacy
 from crdtpubsub.engine.membership import departures, silent_nodes
 from crdtpubsub.engine.membership.allowance import STATS_COST
@@ -63,7 +63,7 @@ class RecordHandler:
                 handshake.echo(message.echo, sender, clock.now)
             case msg.Goodbye():
                 if self._cluster.inbound.has_hole(sender):
-                    self._cluster.holds.missed()
+                    self._cluster.holds.missed(GapCause.SENDER)
                 departures.goodbye(self._cluster, sender, clock.now)
             case _ if not known:
                 self._cluster.counters["from_stranger"] += 1

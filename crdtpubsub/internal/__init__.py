@@ -28,7 +28,9 @@ from crdtpubsub.hosts.lifecycle import install_uvicorn_hook
 from crdtpubsub.internal.access import (
     asyncio_version,
     blocking_version,
+    counters_of,
     discovery_progress,
+    gap_cause_of,
     job_flusher_of,
     known_members,
     may_miss_members,
@@ -80,9 +82,17 @@ from crdtpubsub.internal.undelivered import (
     losses_of,
     scopes_of_peers,
 )
+from crdtpubsub.runtime.clients.candidates import ELECTION_PREFIX, leaderships
 from crdtpubsub.runtime.clients.leader_jobs import LeaderJob
 from crdtpubsub.runtime.operations.surveys import NodeReport
+from crdtpubsub.runtime.reports.browser_counters import (
+    BROWSER_COUNTERS,
+    BROWSER_FAMILIES,
+    BROWSER_GAUGES,
+    CLOSE_CODES,
+)
 from crdtpubsub.runtime.reports.counters import MEANINGS
+from crdtpubsub.runtime.reports.gaps import GAP_CAUSES
 from crdtpubsub.runtime.reports.logs import child_log
 from crdtpubsub.runtime.reports.throttle import Throttle
 from crdtpubsub.wire.limits import PAYLOAD_BYTES_MAX

@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
@@ -15,7 +16,7 @@ from crdtpubsub.api.sync import SyncNode, SyncScopeBase
 from crdtpubsub.api.types import Member
 from crdtpubsub.hosts.rq import JobFlusher
 from crdtpubsub.names import NodeId
-from crdtpubsub.runtime.clients.mailbox import Inbox
+from crdtpubsub.runtime.clients.mailbox import Inbox, Mailbox
 from crdtpubsub.runtime.runtime import Runtime
 
 
@@ -32,6 +33,18 @@ def blocking_version(node: Node) -> SyncNode:
 def open_client(scope: ScopeBase, *args: Any, outlives_drain: bool, **options: Any) -> Client:
     """Like `client`, with the option `outlives_drain` of `subscribe`."""
     return scope._open_client(*args, outlives_drain=outlives_drain, **options)
+
+
+def counters_of(scope: ScopeBase) -> Counter[str]:
+    """Return the counters of a node, to which an integration adds its own. Needs no lock."""
+    return runtime_of(scope).counters
+
+
+def gap_cause_of(client: Client) -> str:
+    """In `on_gap`, return the cause of the client's latest gap: a key of `GAP_CAUSES`."""
+    _, mailbox = inside_client(client)
+    assert isinstance(mailbox, Mailbox)
+    return mailbox.gap_cause
 
 
 def job_flusher_of(node: Node) -> JobFlusher | None:

@@ -643,6 +643,9 @@ class Process(NoClients):
         self.exits.append(effect)
         self.exits_at.append(len(self.delivered))
 
+    def on_hold(self, effect: object) -> None:
+        pass
+
     def on_missed(self, effect: SignalGap) -> None:
         del effect
         self.gaps_at.append(len(self.delivered))

@@ -1,6 +1,7 @@
 """What a node reports and delivers when it starts, publishes or ends without its broker."""
 
 import asyncio
+import logging
 from contextlib import asynccontextmanager
 
 import pytest
@@ -274,3 +275,22 @@ async def test_request_is_answered_although_its_worker_was_absent_at_the_broker(
         await job.reply("paid")
         await line.listen()
         assert (await call).data == "paid"
+
+
+@pytest.mark.slow
+@async_test
+async def test_debug_log_follows_an_outage(broker, caplog):
+    caplog.set_level(logging.DEBUG, "crdtpubsub")
+    async with brokered(broker.url) as (publisher,), behind_a_line(broker) as (reader, line):
+        client = await joined(reader, "reader", "room")
+        await publisher.wait_for("room", timeout=WAIT_S)
+        caplog.clear()
+        await line.close()
+        await until(lambda: not publisher.count("room"))
+        await publisher.publish("room", "s3cret")
+        await line.listen()
+        assert (await client.get(timeout=3 * WAIT_S)).data == "s3cret"
+        await until(lambda: f"resuming with 1 held message(s) for {reader.name}" in caplog.text)
+        assert f"n0: holding messages for {reader.name}" in caplog.text
+        assert f"{reader.name}: gap (broker): all clients may have missed" in caplog.text
+    assert "s3cret" not in caplog.text

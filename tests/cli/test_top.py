@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import html
 import os
 import re
@@ -19,12 +20,14 @@ from urllib.parse import quote
 
 import pytest
 
-from crdtpubsub import NodeId, SyncNode, system
+from crdtpubsub import Node, NodeId, SyncNode, system
+from crdtpubsub.asgi import Channels, TestClient
 from crdtpubsub.cli.top import CLEAR, _node
 from crdtpubsub.cli.top_screen import BOLD, RED, RESET, YELLOW, screen
 from crdtpubsub.runtime.operations.surveys import NodeReport
 from crdtpubsub.wire.messages import StatsReply
 from tests.cli.helpers import COMMAND, ROOT, WITHIN_S, records, run
+from tests.integrations.asgi.direct import by_token
 from tests.project.examples.browser import browser, installed
 from tests.support.coroutines import async_test
 from tests.support.releases import RELEASES_0_1, unpack_release
@@ -189,12 +192,26 @@ def test_nodes_of_earlier_releases_are_shown_as_such(
             shows(r"(^stuck +alive .* earlier release\n){2}")
 
 
+@pytest.mark.slow
+@net
+@async_test
+async def test_top_shows_the_websockets_of_each_worker():
+    async with Node(name="web") as node, TestClient(Channels(by_token, node=node), token="ann"):
+        sample = await asyncio.to_thread(
+            top_json, lambda s: s["nodes"] and s["nodes"][0]["answered"]
+        )
+    assert sample["nodes"][0]["websockets"] == 1
+    assert "SOCKETS" in screen(sample, 80, 24, color=False)[2]
+    sample["nodes"][0]["websockets"] = 0
+    assert "SOCKETS" not in screen(sample, 200, 24, color=False)[2]
+
+
 # ---------------------------------------------------------------- layout
 
 
 def crowded(name: str, host: str) -> dict[str, Any]:
     """Return an update with 40 nodes, of which the last drops messages."""
-    figures = ("members", "messages_in_per_s", "messages_out_per_s", "bytes_in_per_s")
+    figures = ("websockets", "members", "messages_in_per_s", "messages_out_per_s", "bytes_in_per_s")
     node = {
         "name": name, "node": "f" * 32, "state": "alive", "linked": True, "host": host,
         "program": "gunicorn", "version": "0.1.0", "started_at": 0.0, "answered": True,

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from crdtpubsub import Node, SyncNode
+from crdtpubsub.engine.effects import GapCause
 
 
-def signal_gap(node: Node | SyncNode) -> None:
+def signal_gap(node: Node | SyncNode, cause: GapCause = GapCause.PAUSE) -> None:
     core = (node._node if isinstance(node, SyncNode) else node)._runtime.core
-    core.transaction(core.clients.signal_gap, lambda: None)
+    core.transaction(core.clients.signal_gap, lambda _: None, cause)

@@ -44,7 +44,8 @@ async def test_http_scrape_reports_the_node_counters() -> None:
             assert seen["crdtpubsub_publications_received_total", ()] == 1
             assert seen["crdtpubsub_received_bytes_total", ()] > 100
             labels = {key for _, pairs in seen for key, _ in pairs}
-            assert labels == {"counter", "state"}  # nothing that grows with the cluster
+            # Nothing that grows with the cluster.
+            assert labels == {"counter", "state", "result", "code", "cause", "reason"}
             text = " ".join(f"{name}{pairs}" for name, pairs in seen)
             assert not any(word in text for word in ("lobby42", "zoe7", a.id, b.id))
             await a.close()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import signal
@@ -14,11 +15,14 @@ import pytest
 import yaml
 
 from crdtpubsub import ConfigError, Node, SyncNode
+from crdtpubsub.asgi import Channels, TestClient
+from crdtpubsub.coordination import Election
+from tests.integrations.asgi.direct import by_token
 from tests.integrations.scraping import Samples, collectors, scraped
 from tests.support import tools
 from tests.support.coroutines import async_test
 from tests.support.internals import engine_of, silence
-from tests.support.nodes import WAIT_S, nodes, wait_until
+from tests.support.nodes import WAIT_S, nodes, until, wait_until
 from tests.support.workers import STUCK, worker
 
 PAGE: Final = Path(__file__).resolve().parents[2] / "docs/monitoring.md"
@@ -100,6 +104,38 @@ async def test_each_worker_has_the_series_of_a_single_node_and_other_hosts_have_
             assert series >= set(plain)
 
 
+@pytest.mark.net
+@async_test
+async def test_scrape_shows_the_leader_and_the_browsers_of_each_worker():
+    name = 'night "shift"'
+    async with (
+        nodes(2) as (a, b),
+        Election(b, name) as leader,
+        TestClient(Channels(by_token, node=b), token="ann") as ann,
+    ):
+        await ann.join("user:ann")
+        await leader.won(timeout=30)
+        async with Election(a, name) as standby:
+            await until(lambda: standby.leader)
+            assert (a.stats().elections, b.stats().elections) == ({name: False}, {name: True})
+            assert 'leader{election="night \\"shift\\""} 0.0' in exposition(a, all_workers=False)
+            text = ""
+            while f'leader{{election="night \\"shift\\"",node="{b.id[:8]}"' not in text:
+                text = await asyncio.to_thread(exposition, a, all_workers=True)
+        await until(lambda: not a.stats().elections)
+
+    def values(metric, label=""):
+        found = re.findall(
+            rf'^crdtpubsub_{metric}{{(.*node="(\w+)".*)}} (\S+)$', text, re.MULTILINE
+        )
+        return {node: float(value) for labels, node, value in found if label in labels}
+
+    only_b = {a.id[:8]: 0, b.id[:8]: 1}
+    assert values("leader") == values("browser_sockets") == values("browser_topics") == only_b
+    assert values("browser_joins_total", 'result="ok"') == only_b
+    assert not re.search(r"\bann\b", text)
+
+
 def test_wrong_flag_and_unstarted_node() -> None:
     with pytest.raises(ConfigError, match="all_workers must be True or False, got 'yes'"):
         collectors().NodeCollector(Node(), all_workers="yes")
@@ -128,6 +164,12 @@ FAULTS: Final = {
     "crdtpubsub_publications_lost_total": ("0+1x10", "CrdtPubSubMessagesLost"),
     "crdtpubsub_outboxes_bytes": ("9000000x10", "CrdtPubSubBacklog"),
     "crdtpubsub_mailbox_bytes": ("9000000x10", "CrdtPubSubBacklog"),
+    'result="error"': ("0+1x10", "CrdtPubSubBrowserErrors"),
+    "crdtpubsub_browser_events_failed_total": ("0+1x10", "CrdtPubSubBrowserErrors"),
+    'reason="invalid"': ("0+1x10", "CrdtPubSubBrowserMessageInvalid"),
+    'cause="pause"': ("0+1x10", "CrdtPubSubBrowsersRejoin"),
+    'code="1013"': ("0+10x10", "CrdtPubSubBrowsersClosed"),
+    "crdtpubsub_leader": ("0x10", "CrdtPubSubNoLeader"),
     "crdtpubsub_internal_errors_total": ("0+1x10", "CrdtPubSubInternalError"),
 }
 """A part of the name of a series -> its values for ten minutes, and the alert that they raise."""
@@ -141,7 +183,8 @@ FAULTS: Final = {
 async def test_promtool_accepts_a_scrape_and_each_fault_raises_its_alert(
     tmp_path: Path, all_workers: bool
 ) -> None:
-    async with nodes(2) as (node, _):
+    async with nodes(2) as (node, _), Election(node, "cron") as election:
+        await election.won(timeout=30)
         text = exposition(node, all_workers=all_workers)
         while re.search(r"^crdtpubsub_worker_up.* 0.0$", text, re.MULTILINE):  # a busy machine
             text = exposition(node, all_workers=all_workers)

@@ -13,8 +13,11 @@ import pytest
 
 import crdtpubsub
 from crdtpubsub import Node
+from crdtpubsub.asgi.monitor import JOIN_RESULTS
 from crdtpubsub.broker.transport import _STATS as BROKER_STATS
 from crdtpubsub.delivery.responses.questions import _COUNTERS as OUTCOME_COUNTERS
+from crdtpubsub.engine.effects import GapCause
+from crdtpubsub.internal import CLOSE_CODES
 from crdtpubsub.runtime.reports.counters import COUNTED, MEANINGS, TOPICS
 from crdtpubsub.wire.errors import Reason
 from tests.support.brokers import KINDS, Broker
@@ -24,6 +27,7 @@ from tests.support.internals import core_of
 PACKAGE: Final = Path(crdtpubsub.__file__).parent
 LAYERS: Final = (
     "api",
+    "asgi",
     "calls",
     "delivery",
     "engine",
@@ -39,7 +43,8 @@ COMPUTED: Final = {
     "kind", "label", "limit", "path", "what", "*soon.popleft()",
     # Families that `MEANINGS` derives from the same table or type.
     "_COUNTERS[outcome]", "f'frames_malformed_{error.reason}'", "f'internal_errors_{what}'",
-    "f'noted_{note.kind}'",
+    "f'noted_{note.kind}'", "f'browser_closes_{closed_by}'", "f'browser_events_{result}'",
+    "f'browser_joins_{result}'", "f'browser_rejoins_{cause}'",
 }  # fmt: skip
 """The names that are no literals. A new one needs a family in `MEANINGS`."""
 
@@ -107,6 +112,10 @@ async def test_every_meaning_belongs_to_a_counter_of_the_source() -> None:
             buffers = core.sender.counters()
         transport = [f"transport_{name}" for name in (*core.transport.stats, *BROKER_STATS)]
     families = [*OUTCOME_COUNTERS.values(), *[f"frames_malformed_{x}" for x in get_args(Reason)]]
+    families += [f"browser_closes_{code}" for code in CLOSE_CODES]
+    families += [f"browser_events_{result}" for result in ("failed", "rejected")]
+    families += [f"browser_joins_{result}" for result in (*JOIN_RESULTS.values(), "refused")]
+    families += [f"browser_rejoins_{cause}" for cause in GapCause]
     assert sorted(MEANINGS.keys() - {*_names()[0], *buffers, *transport, *families}) == []
 
 

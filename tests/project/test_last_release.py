@@ -32,8 +32,8 @@ PASSED_MIN: Final = {
 """About three quarters of the tests that pass in each directory, without its subdirectories."""
 
 CORRECTED: Final[dict[str, str]] = {
-    "tests/api/test_after_close.py::test_tables_name_every_public_method[kinds0-table0]": (
-        "it lists the methods of `Node`, which has gained `set_shared_config`"
+    "tests/integrations/test_metrics.py::test_http_scrape_reports_the_node_counters": (
+        "it lists the labels of all metrics, and those of browsers have new ones"
     ),
 }
 """The tests that must fail, because a result was changed on purpose, and the reason for each."""

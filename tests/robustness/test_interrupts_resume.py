@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from crdtpubsub import Client, Node
+from crdtpubsub.engine.effects import GapCause
 from tests.robustness.interrupting import breaks, check, everywhere
 from tests.runtime.gaps import GAP, Log
 from tests.runtime.pairs import existing, newcomer, pair_of
@@ -96,7 +97,7 @@ async def test_interrupt_anywhere_in_a_read_loses_neither_gap_nor_message(
                 return [GAP, 1, 2, 3]
             if cause == "link":
                 with core.lock:
-                    core.clients.signal_gap()
+                    core.clients.signal_gap(GapCause.PAUSE)
                 await node.publish("room", 1)
                 return [0, GAP, 1]
             await client.get()

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from crdtpubsub.concurrency.bell import Bell
+from crdtpubsub.engine.effects import GapCause
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.runtime.clients.fan_out import FanOut
 from crdtpubsub.runtime.clients.mailbox import Inbox, Mailbox
@@ -33,12 +34,12 @@ class OpenClients:
         mailbox = self.mailboxes.get(client)
         return mailbox if isinstance(mailbox, Mailbox) else None
 
-    def signal_gap(self, clients: Sequence[str] | None = None) -> None:
+    def signal_gap(self, cause: GapCause, clients: Sequence[str] | None = None) -> None:
         """Queue a gap for these clients, or all, if they have `on_gap`. Requires the lock."""
         self._fan_out.deliver_batch()
         for mailbox in map(self.gap_mailboxes.get, clients or self.gap_mailboxes):
             if mailbox is not None and not mailbox.closed:
-                mailbox.put_gap()
+                mailbox.put_gap(cause)
                 self._to_wake.add(mailbox.bell)
 
     def may_invite(self, scope: str, client: str, needs_messages: bool) -> bool:

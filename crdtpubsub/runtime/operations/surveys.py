@@ -171,6 +171,7 @@ class Surveys:
         count_s = request.count_ms / 1000
         counted_s, busiest = self._meter(count_s, now).read(now) if count_s else (0.0, ())
         gauges["counted_us"] = int(1e6 * counted_s)
+        gauges.update(core.candidates.gauges())
         counters = Counter(core.snapshot())
         return StatsReply(
             request.id, (*(+counters).items(),), (*(+gauges).items(),), self._troubled(), busiest

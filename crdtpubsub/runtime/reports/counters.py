@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from typing import Final, get_args
 
 from crdtpubsub.engine.messaging.outcome import Outcome
+from crdtpubsub.runtime.reports.browser_counters import BROWSER_MEANINGS
 from crdtpubsub.runtime.reports.notices import LIMITS
 from crdtpubsub.wire.errors import Reason
 
@@ -489,6 +490,7 @@ _ERRORS: Final = {
 
 TOPICS: Final[Mapping[str, Mapping[str, str]]] = {
     "Messages": _MESSAGES,
+    "Browsers": BROWSER_MEANINGS,
     "Send buffers": _BUFFERS,
     "Confirmed messages": _CONFIRMATIONS,
     "Requests": _REQUESTS,

@@ -1,0 +1,94 @@
+"""Counts what happens on a WebSocket, and explains it in the debug log.
+
+The rule: neither a payload nor a credential reaches the log, and no text of a user or of the
+application reaches the name of a counter. `browser_counters.py` lists those names.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import count
+from typing import Final
+
+from crdtpubsub import Node, Scope
+from crdtpubsub.asgi import frames
+from crdtpubsub.asgi.frames import Incoming
+from crdtpubsub.asgi.inbox import BUSY, SUPERSEDED, TOO_FAST
+from crdtpubsub.asgi.tasks import log
+from crdtpubsub.internal import CLOSE_CODES, counters_of
+
+JOIN_RESULTS: Final = {
+    "unauthorized": "unauthorized",
+    "invalid topic": "invalid",
+    "invalid payload": "invalid",
+    "too many topics": "limit",
+    TOO_FAST: "limit",
+    BUSY: "limit",
+    "shutting down": "shutting_down",
+    "internal error": "error",
+}
+"""The reason of a refused join -> its result. Any other reason counts as `refused`."""
+
+LEAVES: Final = {
+    None: "the socket closes",
+    frames.CLOSE: "the page has left or joined again, or the server has removed it",
+    frames.ERROR: "the page must rejoin",
+}
+"""The event that ends a topic for a page -> the explanation in the log."""
+
+_numbers: Final = count(1)
+
+
+class SocketMonitor:
+    """Reports on one WebSocket. Without a node, which could not start, it only logs."""
+
+    __slots__ = ("_name", "counters")
+
+    def __init__(self, scope: Node | Scope | None) -> None:
+        self.counters = Counter[str]() if scope is None else counters_of(scope)
+        self._name = f"socket {next(_numbers)}"
+        if scope is not None:
+            self._name = f"{scope.node.name}: {self._name}"
+
+    def rejected(self) -> None:
+        """Report a handshake that was rejected."""
+        self.counters["browser_closes_403"] += 1
+        log.debug("%s was rejected: %s", self._name, CLOSE_CODES["403"])
+
+    def opened(self) -> None:
+        """Report an accepted socket."""
+        self.counters["browser_sockets"] += 1
+        log.debug("%s is open", self._name)
+
+    def closed(self, code: int | None) -> None:
+        """Report the end of the socket. `code` is None if the browser has closed it."""
+        closed_by = "browser" if code is None else str(code)
+        self.counters["browser_sockets"] -= 1
+        self.counters[f"browser_closes_{closed_by}"] += 1
+        log.debug("%s is closed (%s): %s", self._name, closed_by, CLOSE_CODES[closed_by])
+
+    def joined(self, topic: str, key: str) -> None:
+        """Report that the page gets the messages of a topic from now on."""
+        self.counters["browser_topics"] += 1
+        log.debug("%s: user %.300r has joined %r", self._name, key, topic)
+
+    def left(self, topic: str, key: str, event: str | None) -> None:
+        """Report the end of a topic; `event` is what the page is told."""
+        self.counters["browser_topics"] -= 1
+        log.debug("%s: user %.300r is no longer in %r: %s", self._name, key, topic, LEAVES[event])
+
+    def expired(self, key: str) -> None:
+        """Explain the refusal that follows."""
+        log.debug("%s: the expires_at of user %.300r has passed", self._name, key)
+
+    def failed(self, frame: Incoming, reason: str) -> None:
+        """Report an error reply to a join or to an event."""
+        if frame.event == frames.JOIN:
+            result = JOIN_RESULTS.get(reason, "refused")
+            self.counters[f"browser_joins_{result}"] += 1
+            log.debug("%s: refused to join %.300r: %.300r", self._name, frame.topic, reason)
+        elif reason != SUPERSEDED:
+            result = "failed" if reason == "internal error" else "rejected"
+            self.counters[f"browser_events_{result}"] += 1
+            text = "%s: event %.300r in %.300r got the error %.300r"
+            log.debug(text, self._name, frame.event, frame.topic, reason)

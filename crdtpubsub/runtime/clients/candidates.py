@@ -1,0 +1,42 @@
+"""The elections in which this node has a candidate, for its metrics."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+ELECTION_PREFIX: Final = "election:"
+"""Begins the channel of an election, which is also the name of its gauge in a `StatsReply`."""
+
+STANDS: Final = 1
+LEADS: Final = 2
+"""The values of that gauge. A reply omits zeros."""
+
+REPORTED_MAX: Final = 256
+"""Half of the gauges that a `StatsReply` can have."""
+
+
+class Candidates:
+    """Takes no lock: each change is one operation on a dict."""
+
+    def __init__(self) -> None:
+        self._channels: dict[Callable[[], object], str] = {}
+
+    def add(self, leads: Callable[[], object], channel: str) -> None:
+        self._channels[leads] = channel
+
+    def discard(self, leads: Callable[[], object]) -> None:
+        self._channels.pop(leads, None)
+
+    def gauges(self) -> dict[str, int]:
+        """Return a gauge for each election. If there are too many, prefer those that it leads."""
+        candidates = self._channels.copy()
+        led = {channel for leads, channel in candidates.items() if leads()}
+        channels = [*sorted(led), *sorted({*candidates.values()} - led)]
+        return {x: LEADS if x in led else STANDS for x in channels[:REPORTED_MAX]}
+
+
+def leaderships(gauges: Mapping[str, int]) -> dict[str, bool]:
+    """Return whether a node leads, by the name of each election among its gauges."""
+    elections = [name for name in gauges if name.startswith(ELECTION_PREFIX)]
+    return {name.removeprefix(ELECTION_PREFIX): gauges[name] == LEADS for name in elections}

@@ -1,0 +1,176 @@
+"""The counters and the debug log explain why a page got no message."""
+
+import logging
+
+import pytest
+
+from crdtpubsub import ClosedError
+from crdtpubsub.asgi import Channels, Presence, PushError, TestClient, connection
+from crdtpubsub.engine.effects import GapCause
+from crdtpubsub.internal import CLOSE_CODES, GAP_CAUSES
+from tests.integrations.asgi.direct import by_token, site
+from tests.integrations.gaps import signal_gap
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S, draining, nodes, until
+
+pytestmark = pytest.mark.net
+
+
+@pytest.fixture(autouse=True)
+def debug(caplog):
+    caplog.set_level(logging.DEBUG, "crdtpubsub")
+
+
+def counted(node, prefix=""):
+    """Return the counters of browsers with this prefix that are not 0."""
+    counters, prefix = node.stats().counters, f"browser_{prefix}"
+    return {x.removeprefix(prefix): n for x, n in counters.items() if n and x.startswith(prefix)}
+
+
+async def authorize(join):
+    match join.topic:
+        case "private":
+            return None
+        case "expired":
+            return Presence("ann", expires_at=1)
+        case "banned":
+            raise PushError("no entry")
+        case "broken":
+            raise RuntimeError
+    return Presence("ann")
+
+
+@async_test
+async def test_gauges_follow_sockets_and_topics(caplog):
+    async with site() as (sockets, node):
+        async with TestClient(sockets, token="ann") as ann, TestClient(sockets, token="bob"):
+            for topic in ("a", "b", "b", "c"):
+                await ann.join(topic)
+            await ann.leave("c")
+            assert counted(node) == {"sockets": 2, "topics": 2, "joins_ok": 4}
+        assert counted(node) == {"joins_ok": 4, "closes_browser": 2}
+    assert "user 'ann' has joined 'a'" in caplog.text
+    assert "user 'ann' is no longer in 'a': the socket closes" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("topic", "result", "logged"),
+    [
+        ("private", "unauthorized", "refused to join 'private': 'unauthorized'"),
+        ("expired", "unauthorized", "the expires_at of user 'ann' has passed"),
+        ("banned", "refused", "refused to join 'banned': 'no entry'"),
+        ("broken", "error", "refused to join 'broken': 'internal error'"),
+        ("a\nb", "invalid", "refused to join 'a\\nb': 'invalid topic'"),
+    ],
+)
+@async_test
+async def test_refused_join_is_counted_and_logged(topic, result, logged, caplog):
+    async with site(authorize=authorize) as (sockets, node), TestClient(sockets) as page:
+        with pytest.raises(PushError):
+            await page.join(topic)
+        assert counted(node) == {"sockets": 1, f"joins_{result}": 1}
+    assert logged in caplog.text
+
+
+@async_test
+async def test_joins_beyond_a_limit_or_during_a_drain():
+    async with site(topics_max=1) as (sockets, node), TestClient(sockets, token="ann") as ann:
+        await ann.join("a")
+        with pytest.raises(PushError, match="too many topics"):
+            await ann.join("b")
+        async with draining(node):
+            with pytest.raises(PushError, match="shutting down"):
+                await ann.join("a")
+            assert counted(node, "joins_") == {"ok": 1, "limit": 1, "shutting_down": 1}
+
+
+@pytest.mark.parametrize("code", [1001, 1007, 1009, 3000])
+@async_test
+async def test_close_is_counted_and_logged_with_its_code(code, caplog):
+    options = {"idle_s": 0.05} if code == 1001 else {"frame_bytes_max": 1024}
+    async with site(**options) as (sockets, node):
+        async with TestClient(sockets, token="ann") as ann:
+            if code == 3000:
+                await ann.join("a")
+                await sockets.disconnect("ann")
+            elif code != 1001:
+                ann._send("x" * (5 if code == 1007 else 2000))
+            assert await ann.disconnected() == code
+        assert counted(node, "closes_") == {str(code): 1}
+        assert counted(node).keys().isdisjoint({"sockets", "topics"})
+    assert f"is closed ({code}): {CLOSE_CODES[str(code)]}" in caplog.text
+
+
+def test_every_close_code_has_a_counter():
+    names = ("IDLE", "MALFORMED", "FLOOD", "TOO_BIG", "SEND_FAILED", "RESTART", "TOO_SLOW")
+    codes = {str(getattr(connection, name)) for name in (*names, "UNAUTHORIZED")}
+    assert CLOSE_CODES.keys() == codes | {"browser", "403"}
+    assert GAP_CAUSES.keys() == {*GapCause}
+
+
+@async_test
+async def test_rejected_handshake_is_counted():
+    async with site() as (sockets, node):
+        with pytest.raises(ClosedError):
+            await TestClient(sockets, headers={"origin": "https://example.com"}).__aenter__()
+        assert counted(node) == {"closes_403": 1}
+
+
+@async_test
+async def test_events_are_counted_and_no_payload_or_credential_is_logged(caplog):
+    async with (
+        site(authorize=authorize) as (sockets, node),
+        TestClient(sockets, token="s3cret", params={"key": "s3cret"}) as page,
+    ):
+
+        @sockets.on("work")
+        async def work(push):
+            raise (PushError("no") if push.payload["is_polite"] else RuntimeError)
+
+        await page.join("room", {"password": "s3cret"})
+        await page.push("room", "message", {"text": "s3cret"})
+        for event, is_polite in (("work", True), ("work", False), ("un\x1bknown", True)):
+            with pytest.raises(PushError):
+                await page.push("room", event, {"is_polite": is_polite, "text": "s3cret"})
+        with pytest.raises(PushError):
+            await page.join("private", {"password": "s3cret"})
+        assert counted(node, "events_") == {"received": 4, "rejected": 2, "failed": 1}
+    assert "event 'un\\x1bknown' in 'room' got the error 'unknown event'" in caplog.text
+    assert "s3cret" not in caplog.text
+
+
+@async_test
+async def test_messages_are_counted_where_they_are_sent_or_not(caplog):
+    async with nodes(2) as (web, job):
+        sockets, script = Channels(by_token, node=web), Channels(by_token, node=job)
+        async with TestClient(sockets, token="ann") as one, TestClient(sockets, token="ann") as two:
+            for page in (one, two):
+                await page.join("user:ann")
+            await script.publish("user:Ann", {})
+            await job.publish("web:user:ann", {"not JSON": b"\xff"})
+            await script.publish("user:ann", {"n": 1})
+            assert await one.receive("user:ann") == {"n": 1}
+        assert counted(job) == {"messages_not_sent_no_page": 1}
+        assert counted(web, "messages_") == {"sent": 2, "not_sent_invalid": 1}
+    assert "n1: event 'message': no page is in 'user:Ann'" in caplog.text
+
+
+@pytest.mark.parametrize("cause", GapCause)
+@async_test
+async def test_warning_about_rejoins_names_the_cause(cause, caplog):
+    async with site() as (sockets, node), TestClient(sockets, token="ann") as ann:
+        await ann.join("a")
+        await ann.join("b")
+        signal_gap(node, cause)
+        await until(lambda: counted(node, "rejoins_") == {cause: 2})
+    (warning,) = [x.message for x in caplog.records if x.levelno == logging.WARNING]
+    assert warning == f"n0: browsers must rejoin: {GAP_CAUSES[cause]}"
+
+
+@async_test
+async def test_node_logs_a_removal(caplog):
+    async with nodes(2) as (here, there):
+        await here.client("ann").join("room", wait="all", timeout=WAIT_S)
+        await there.del_channel("room")
+        line = "n0: client 'ann' is no longer in channel 'room': a call has removed it"
+        await until(lambda: line in caplog.messages)
