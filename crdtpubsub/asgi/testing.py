@@ -7,6 +7,7 @@ import base64
 import json
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, MutableMapping
+from contextlib import suppress
 from itertools import count as numbers
 from typing import Any, Self
 from urllib.parse import urlencode
@@ -18,6 +19,7 @@ from crdtpubsub.asgi.channels import SUBPROTOCOL, TOKEN
 from crdtpubsub.asgi.lifespan import Application
 from crdtpubsub.asgi.types import PushError
 from crdtpubsub.concurrency.timeouts import time_limit
+from crdtpubsub.internal import check_interval
 from crdtpubsub.support.text import text_of
 
 
@@ -206,6 +208,35 @@ class TestClient:
         await self._until(lambda: queue, f"event {event!r} in {topic!r}", topic)
         return queue.popleft()
 
+    async def receive_nothing(
+        self, topic: str, event: str | None = None, *, timeout: float = 0.1
+    ) -> bool:
+        """Return True if a topic has no unread event, and none arrives within `timeout`.
+
+        Use it as `assert await bob.receive_nothing("room:1")`. An event that arrives stays queued
+        for `receive`. Replies and changes of the presence list do not count. The check also works
+        after a refused join, a leave or a removal, while the connection is open.
+
+        Args:
+            topic: the topic, such as `room:1`.
+            event: check only events of this name. None: all events.
+            timeout: seconds to wait.
+
+        Raises:
+            ClosedError: the connection is closed, or the client has never tried to join the topic.
+            ConfigError: `timeout` is not a number of seconds.
+        """
+        check_interval(timeout, "timeout")
+        queues = self._topic(topic).events
+
+        def has_event() -> bool:
+            return any(queues.values()) if event is None else bool(queues[event])
+
+        with suppress(TimeoutError):
+            async with time_limit(timeout):
+                await self._wait(has_event)
+        return not has_event()
+
     async def presences(
         self, topic: str, count: int | None = None, *, key: str | int | UUID | None = None
     ) -> dict[str, list[dict[str, Any]]]:
@@ -267,15 +298,18 @@ class TestClient:
     async def _until(self, holds: Callable[[], object], what: str, topic: str = "") -> None:
         try:
             async with time_limit(self._timeout_s):
-                while not holds():
-                    if self._closed is not None:
-                        raise ClosedError(self._closed)
-                    if topic and not self._topics[topic].joined:
-                        raise ClosedError(f"the client is not in {topic!r} any more")
-                    self._changed.clear()
-                    await self._changed.wait()
+                await self._wait(holds, topic)
         except TimeoutError:
             raise TimeoutError(f"no {what} arrived within {self._timeout_s} s") from None
+
+    async def _wait(self, holds: Callable[[], object], topic: str = "") -> None:
+        while not holds():
+            if self._closed is not None:
+                raise ClosedError(self._closed)
+            if topic and not self._topics[topic].joined:
+                raise ClosedError(f"the client is not in {topic!r} any more")
+            self._changed.clear()
+            await self._changed.wait()
 
     # ---------------------------------------------------------------- the part of the server
 

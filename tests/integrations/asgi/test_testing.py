@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from crdtpubsub import ClosedError
+from crdtpubsub import ClosedError, ConfigError
 from crdtpubsub.asgi import Join, Presence, Push, PushError, TestClient
 from tests.integrations.asgi.direct import site
 from tests.support.coroutines import async_test
@@ -84,6 +84,43 @@ async def test_errors_name_what_happened() -> None:
             ann._timeout_s = 10
             with pytest.raises(ClosedError, match="1009"):
                 await ann.push("room", "message", bytes(100))
+
+
+@async_test
+async def test_receive_nothing_reports_events_and_keeps_them() -> None:
+    async with site() as (sockets, _), TestClient(sockets, token="ann") as ann:
+        await ann.join("room")
+        await ann.join("other")
+        async with TestClient(sockets, token="bob") as bob:
+            await bob.join("room")
+            await ann.presences("room", count=2)
+        assert await ann.receive_nothing("room") is True
+
+        checking = asyncio.create_task(ann.receive_nothing("room", timeout=3600))
+        await sockets.publish("room", {"n": 1}, "note")
+        assert await checking is False
+        assert not await ann.receive_nothing("room", "note", timeout=0)
+        assert await ann.receive_nothing("room", "message", timeout=0)
+        assert await ann.receive_nothing("other", timeout=0)
+        assert await ann.receive("room", "note") == {"n": 1}
+        assert await ann.receive_nothing("room", timeout=0)
+
+
+@async_test
+async def test_receive_nothing_works_after_a_removal_but_needs_a_connection() -> None:
+    async with site() as (sockets, _), TestClient(sockets, token="ann") as ann:
+        with pytest.raises(ClosedError, match="has not joined 'room'"):
+            await ann.receive_nothing("room")
+        await ann.join("room")
+        with pytest.raises(ConfigError, match="timeout must be"):
+            await ann.receive_nothing("room", timeout=-1)
+        await sockets.remove("room", "ann")
+        await ann.removed("room")
+        await sockets.publish("room", {})
+        assert await ann.receive_nothing("room")
+        await ann.close()
+        with pytest.raises(ClosedError, match="closed"):
+            await ann.receive_nothing("room")
 
 
 @async_test
