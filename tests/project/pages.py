@@ -41,6 +41,12 @@ def programs(page: str) -> dict[str, str]:
     return dict(named)
 
 
+def snippets(page: str, language: str) -> list[str]:
+    """The blocks of a page in another language, such as `js` or `sql`."""
+    text = (ROOT / page).read_text("utf-8")
+    return re.findall(rf"^```{language}\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
+
+
 def save_programs(page: str, directory: Path) -> None:
     for name, text in programs(page).items():
         (directory / name).write_text(text, "utf-8")

@@ -43,6 +43,9 @@ async def load(key):
 async def store(key, price):
     prices[key] = price
 
+async def claim_run(job, due):
+    return True
+
 async def delete_expired():
     with open("runs", "a") as runs:
         print("run", file=runs)

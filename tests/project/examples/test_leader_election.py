@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import runpy
+import sqlite3
 import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
@@ -19,7 +21,7 @@ import pytest
 from crdtpubsub.coordination import Election
 from tests.integrations.asgi.workers import answers
 from tests.project.examples.serving import WAIT_S, served
-from tests.project.pages import save_programs
+from tests.project.pages import save_programs, snippets
 from tests.support.coroutines import async_test
 from tests.support.nodes import PATIENT, nodes, until
 from tests.support.ports import free_port
@@ -29,6 +31,9 @@ pytestmark = pytest.mark.net
 PAGE: Final = "docs/guide/leader-election.md"
 DATABASE: Final = """
 import os
+
+async def claim_run(job, due):
+    return True
 
 async def delete_expired():
     with open("runs", "a") as runs:
@@ -96,6 +101,52 @@ async def test_probe_fails_when_the_lifespan_has_died(recipes: Path) -> None:
         assert status(port, "/live") == 200
         assert status(port, "/kill-lifespan", b"") == 200
         assert status(port, "/live") == 503
+
+
+@async_test
+async def test_hourly_job_is_not_repeated_by_a_new_leader(recipes, monkeypatch) -> None:
+    pytest.importorskip("fastapi", reason="fastapi is not installed: pip install -e '.[dev]'")
+    (claim,) = snippets(PAGE, "sql")
+    clock = SimpleNamespace(now=100 * 3600 + 1800.0)
+    claims, runs = [], []
+
+    async def claim_run(job, due):
+        with db:
+            claims.append(db.execute(claim, {"job": job, "due": due}).rowcount == 1)
+        return claims[-1]
+
+    async def delete_expired():
+        runs.append(clock.now // 3600)
+
+    database = SimpleNamespace(claim_run=claim_run, delete_expired=delete_expired)
+    monkeypatch.setitem(sys.modules, "database", database)
+    cron = {"__name__": "cron"}
+    exec((recipes / "cron.py").read_text("utf-8"), cron)
+    cron["time"] = SimpleNamespace(time=lambda: clock.now)
+
+    async def work(node):
+        async with Election(node, "cron") as election:
+            await cron["keep_running"](election)
+
+    with closing(sqlite3.connect(":memory:")) as db:
+        db.execute(claim.splitlines()[0].removeprefix("-- "))
+        async with nodes(3, config=PATIENT) as cluster, asyncio.TaskGroup() as tasks:
+            first = tasks.create_task(work(cluster[0]))
+            await until(lambda: runs, timeout=WAIT_S)
+            second = tasks.create_task(work(cluster[1]))
+            first.cancel()
+            await until(lambda: len(claims) >= 2, timeout=WAIT_S)
+            assert runs == [100]
+
+            # The third leader starts just before the next hour, and runs the job when that begins.
+            clock.now = 101 * 3600 - 0.05
+            third = tasks.create_task(work(cluster[2]))
+            second.cancel()
+            await until(lambda: len(claims) >= 3, timeout=WAIT_S)
+            assert runs == [100]
+            clock.now = 101 * 3600
+            await until(lambda: runs == [100, 101], timeout=WAIT_S)
+            third.cancel()
 
 
 class Work:
