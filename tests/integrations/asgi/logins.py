@@ -7,7 +7,7 @@ from starlette.applications import Starlette
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
-from crdtpubsub.asgi import Channels, Presence
+from crdtpubsub.asgi import Channels, Presence, PushError
 from tests.integrations.asgi.app import PHOENIX, page
 
 
@@ -17,6 +17,10 @@ def exists(name):
 
 async def authorize(join):
     """A token is `user,device,exp`. The file `slow` holds back the answer."""
+    if not join.token or join.topic == "forbidden":
+        return None
+    if join.topic == "banned":
+        raise PushError("banned")
     user, device, expires_at = join.token.split(",")
     is_allowed = not exists(f"logged out {device}") and not exists("closed")
     while exists("slow"):

@@ -29,7 +29,8 @@ from tests.integrations.asgi.direct import by_token  # noqa: E402
 from tests.integrations.asgi.helpers import SERVERS, rss_bytes  # noqa: E402
 from tests.integrations.asgi.workers import UVICORN, Balancer, Worker, balancer, workers  # noqa: E402
 from tests.project.examples.browser import HIDE, Browser, Tab, browser, installed  # noqa: E402
-from tests.project.pages import save_programs  # noqa: E402
+from tests.project.examples.page import evaluates  # noqa: E402
+from tests.project.pages import save_programs, snippets  # noqa: E402
 from tests.support.coroutines import async_test  # noqa: E402
 from tests.support.nodes import until  # noqa: E402
 
@@ -307,6 +308,71 @@ async def test_logout_expiry_and_a_closed_room_end_access(tmp_path: Path) -> Non
         for page in (bob, laptop):
             await page.until(Page.said, lambda said: said["closed"] == [{"reason": "<b>over</b>"}])
         assert await script.presences("room:1") == {}
+
+
+TOKEN_PAGE: Final = """void (async () => {
+  const issue = (seconds) => `ann,tab,${Date.now() / 1000 + seconds}`
+  const answers = [() => issue(-1)] // for the next calls of fetchToken; after those, a valid token
+  const counts = { fetches: 0, opens: 0, refusals: 0 }
+  async function fetchToken() {
+    counts.fetches++
+    return answers.length ? answers.shift()() : issue(86400)
+  }
+  RECIPE
+  socket.rejoinAfterMs = () => 20
+  socket.onOpen(() => counts.opens++)
+  socket.onMessage(({ payload }) => { if (payload.status === "error") counts.refusals++ })
+  const channels = {}
+  Object.assign(window, {
+    issue, answers, counts, socket,
+    enter: (...topics) => topics.forEach((topic) => { channels[topic] = join(topic) }),
+    expire: () => { token = issue(-1); socket.conn.close(3000) },
+    states: () => Object.fromEntries(Object.entries(channels).map(([k, v]) => [k, v.state])),
+  })
+})()"""
+"""The recipe of logout.md, in a page whose first token has expired before its first join."""
+
+
+@async_test
+async def test_page_of_the_guide_refreshes_its_token_once(tmp_path: Path) -> None:
+    recipe = snippets("docs/guide/browsers/logout.md", "js")[0]
+    command = ("uvicorn", "--port", "{port}", "tests.integrations.asgi.logins:app")
+    async with workers(1, command, tmp_path) as (server,), browser() as chromium:
+
+        async def open_page() -> Tab:
+            tab = await chromium.tab(f"http://127.0.0.1:{server.port}/")
+            await evaluates(tab, "typeof Socket === 'function'")
+            await tab.eval(TOKEN_PAGE.replace("RECIPE", recipe))
+            await evaluates(tab, "window.counts?.opens === 1")
+            return tab
+
+        async def step(tab: Tab, script: str, fetches: int, opens: int, **states: str) -> None:
+            """Run the script, and wait for these states after so many more fetches and opens."""
+            await tab.eval(f"counts.fetches = counts.opens = counts.refusals = 0; {script}; null")
+            expected = [fetches, opens, states]
+            await evaluates(tab, "[counts.fetches, counts.opens, states()]", expected.__eq__)
+
+        tab, both = await open_page(), {"a": "joined", "b": "joined"}
+        # The refresh is so slow that both topics are refused several times meanwhile.
+        slow = """answers.push(() => new Promise((resolve) =>
+          socket.onMessage(() => counts.refusals >= 6 && resolve(issue(86400)))))"""
+        await step(tab, f"{slow}; enter('a', 'b')", 1, 1, **both)
+        # The computer has slept. The first refresh fails, because the network is still down.
+        await step(tab, "answers.push(() => { throw Error('offline') }); expire()", 2, 2, **both)
+        # The refreshed token expires at once, but a minute passes before the page has reconnected.
+        late = """answers.push(() => {
+          const now = Date.now, ref = socket.onOpen(() => {
+            socket.off([ref]); Date.now = () => now() + 61000 })
+          return issue(-3600) })"""
+        await step(tab, f"{late}; expire()", 2, 3, **both)
+
+        tab, states = await open_page(), {"a": "joined", "forbidden": "closed", "banned": "closed"}
+        short = "answers.push(() => issue(5))"  # the server ends this token; the next one lasts
+        await step(tab, f"{short}; enter('a', 'forbidden', 'banned')", 2, 3, **states)
+        await step(tab, "expire()", 1, 2, **states)
+        await step(tab, "enter('forbidden')", 1, 1, **states)
+        # After a logout, the page gives up.
+        await step(tab, "answers.push(() => ''); expire()", 1, 2, **states | {"a": "closed"})
 
 
 def save_page(guide: str, directory: Path, probe: str = "") -> None:
