@@ -83,6 +83,7 @@ nav:
       - Django Channels: guide/django.md
       - Browsers:
           - guide/browsers.md
+          - guide/browsers/notifications.md
           - guide/browsers/logout.md
           - guide/browsers/fastapi.md
           - guide/browsers/django.md

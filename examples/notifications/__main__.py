@@ -1,0 +1,25 @@
+"""Start the notifications example: `.venv/bin/python -m examples.notifications`.
+
+The first start needs npm, which fetches the client `phoenix` for the page.
+"""
+
+from __future__ import annotations
+
+import argparse
+import subprocess
+
+import uvicorn
+
+from examples.notifications.app import NPM_PREFIX, PHOENIX, configure_logging
+
+if __name__ == "__main__":
+    cli = argparse.ArgumentParser(description=__doc__)
+    cli.add_argument("--workers", type=int, default=3)
+    cli.add_argument("--port", type=int, default=8000)
+    args = cli.parse_args()
+    configure_logging()  # rejects a wrong LOG_LEVEL before the workers start
+    if not PHOENIX.exists():
+        subprocess.run(
+            ["npm", "install", "--no-save", "--prefix", NPM_PREFIX, "phoenix"], check=True
+        )
+    uvicorn.run("examples.notifications.app:app", workers=args.workers, port=args.port)
