@@ -11,7 +11,16 @@ from typing import Any, Final, TypeVar
 from urllib.parse import parse_qsl
 from uuid import UUID
 
-from crdtpubsub import ConfigError, Member, Node, NoMembersError, Scope, UnreachableError, names
+from crdtpubsub import (
+    ConfigError,
+    Member,
+    Node,
+    NoMembersError,
+    Receipt,
+    Scope,
+    UnreachableError,
+    names,
+)
 from crdtpubsub.asgi import frames, removals
 from crdtpubsub.asgi.connection import Connection, Receive
 from crdtpubsub.asgi.lifespan import Application, serve_lifespan
@@ -195,7 +204,8 @@ class Channels:
             PayloadError: `payload` is not JSON-serializable; nothing was sent.
             InvalidNameError, PayloadTooLargeError: nothing was sent.
             UnreachableError: with `confirm`: some processes did not answer, or their queues were
-                full; the others have it. Browsers that leave meanwhile cause no error.
+                full; the others have it. Browsers that leave meanwhile cause no error, but a
+                worker that stops with browsers still connected may not answer.
         """
         headers = _headers(_check_event(event))
         if exclude is not None:
@@ -206,10 +216,7 @@ class Channels:
         await check_payload(node, "payload", event, payload)
         receipt = await node.publish(channel, payload, headers=headers or None, confirm=confirm)
         if not receipt.members:
-            if not (receipt.owners or receipt.held or may_miss_members(node, channel)):
-                counters = counters_of(node)
-                counters["browser_messages_not_sent_no_page"] += 1
-                log.debug("%s: event %r: no page is in %r", node.node.name, event, topic)
+            _report_no_page(node, receipt, channel, topic)
             await self._service.warn_if_alone(node, f"an event for {topic!r}")
         if confirm is not None:
             with suppress(NoMembersError):  # nobody is online
@@ -394,6 +401,19 @@ class Channels:
         if not query.get("vsn", "2.").startswith("2."):
             return f"vsn must be 2.0.0, got {short_repr(query['vsn'])}"
         return None
+
+
+def _report_no_page(node: Node | Scope, receipt: Receipt, channel: str, topic: str) -> None:
+    """Explain an event whose receipt has no members."""
+    if receipt.owners or receipt.held:
+        return  # a worker has refused it, or may get it later
+    if may_miss_members(node, channel):
+        text = "%s: no page is in %r so far; the event is kept for the nodes that answer later"
+        log.debug(text, node.node.name, topic)
+    else:
+        counters = counters_of(node)
+        counters["browser_messages_not_sent_no_page"] += 1
+        log.debug("%s: no page is in %r; the event is not sent", node.node.name, topic)
 
 
 async def _members(node: Node | Scope, channel: str) -> tuple[Member, ...]:

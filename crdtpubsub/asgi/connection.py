@@ -391,6 +391,7 @@ class Connection:
         join = Join(topic, params, self._query, self._token, self._scope)
         for _ in range(ATTEMPTS_MAX):
             rooms = await service.rooms()
+            self._monitor.use(rooms.node)
             with rooms.attempt(topic, self) as attempt:
                 if service.is_draining:
                     raise PushError("shutting down")

@@ -42,13 +42,23 @@ _numbers: Final = count(1)
 class SocketMonitor:
     """Reports on one WebSocket. Without a node, which could not start, it only logs."""
 
-    __slots__ = ("_name", "counters")
+    __slots__ = ("_name", "_number", "_sockets", "_topics", "counters")
 
     def __init__(self, scope: Node | Scope | None) -> None:
-        self.counters = Counter[str]() if scope is None else counters_of(scope)
-        self._name = f"socket {next(_numbers)}"
+        self.counters = Counter[str]()
+        self._number = next(_numbers)
+        self._name = f"socket {self._number}"
+        self._sockets = self._topics = 0  # this socket's share of the gauges
         if scope is not None:
-            self._name = f"{scope.node.name}: {self._name}"
+            self.use(scope)
+
+    def use(self, scope: Node | Scope) -> None:
+        """Count on this node from now on. A socket can outlive the shared node."""
+        if (counters := counters_of(scope)) is not self.counters:
+            counters["browser_sockets"] += self._sockets
+            counters["browser_topics"] += self._topics
+            self.counters = counters
+            self._name = f"{scope.node.name}: socket {self._number}"
 
     def rejected(self) -> None:
         """Report a handshake that was rejected."""
@@ -57,23 +67,27 @@ class SocketMonitor:
 
     def opened(self) -> None:
         """Report an accepted socket."""
+        self._sockets = 1
         self.counters["browser_sockets"] += 1
         log.debug("%s is open", self._name)
 
     def closed(self, code: int | None) -> None:
         """Report the end of the socket. `code` is None if the browser has closed it."""
         closed_by = "browser" if code is None else str(code)
+        self._sockets = 0
         self.counters["browser_sockets"] -= 1
         self.counters[f"browser_closes_{closed_by}"] += 1
         log.debug("%s is closed (%s): %s", self._name, closed_by, CLOSE_CODES[closed_by])
 
     def joined(self, topic: str, key: str) -> None:
         """Report that the page gets the messages of a topic from now on."""
+        self._topics += 1
         self.counters["browser_topics"] += 1
         log.debug("%s: user %.300r has joined %r", self._name, key, topic)
 
     def left(self, topic: str, key: str, event: str | None) -> None:
         """Report the end of a topic; `event` is what the page is told."""
+        self._topics -= 1
         self.counters["browser_topics"] -= 1
         log.debug("%s: user %.300r is no longer in %r: %s", self._name, key, topic, LEAVES[event])
 

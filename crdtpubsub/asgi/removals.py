@@ -107,7 +107,7 @@ async def carry_out(node: Node | Scope, removal: Removal, confirm_s: float) -> l
     """Send a removal to all workers, and wait until they have it. Return what is unconfirmed."""
     old_workers: set[NodeId] = set()
     if removal.channel is None or removal.key is None:
-        old_workers = possible_owners(node, REMOVALS) - possible_owners(node, KNOWS_ALL_REMOVALS)
+        old_workers = _workers_of_0_4(node)
     members = [
         (member.channel, Address(member.node, member.id))
         for member in await _listed(node, removal, old_workers)
@@ -132,6 +132,12 @@ async def carry_out(node: Node | Scope, removal: Removal, confirm_s: float) -> l
             "finish the upgrade"
         )
     return problems
+
+
+def _workers_of_0_4(node: Node | Scope) -> set[NodeId]:
+    """Read the marker twice, because a newer worker may join or leave between two reads."""
+    newer = possible_owners(node, KNOWS_ALL_REMOVALS)
+    return possible_owners(node, REMOVALS) - newer - possible_owners(node, KNOWS_ALL_REMOVALS)
 
 
 async def _listed(

@@ -13,7 +13,7 @@ from crdtpubsub.errors import ClosedError, DrainError
 from crdtpubsub.runtime.reports.logs import log
 from crdtpubsub.runtime.runtime import Runtime
 from crdtpubsub.system import monotonic
-from crdtpubsub.waits.departure import leaves_confirmed
+from crdtpubsub.waits.departure import jobs_routed, leaves_confirmed
 
 POLL_S: Final = 0.02
 """The interval at which `drain` checks the application's loops. A wake-up would slow each item."""
@@ -59,6 +59,8 @@ async def wait_until_drained(runtime: Runtime, timeout_s: float) -> None:
 
 
 async def _leave_channels(runtime: Runtime, until: float) -> None:
+    runtime.drain.begin()
+    await run_steps(runtime, jobs_routed(runtime.dispatcher, until))
     for _ in runtime.drain.leave_channels():
         await yield_gil()
     await pause()  # a task that was just created enters its loop

@@ -36,12 +36,12 @@ def open_client(scope: ScopeBase, *args: Any, outlives_drain: bool, **options: A
 
 
 def counters_of(scope: ScopeBase) -> Counter[str]:
-    """Return the counters of a node, to which an integration adds its own. Needs no lock."""
+    """Return the counters of a node, to which an integration adds its own."""
     return runtime_of(scope).counters
 
 
 def gap_cause_of(client: Client) -> str:
-    """In `on_gap`, return the cause of the client's latest gap: a key of `GAP_CAUSES`."""
+    """In `on_gap`, return the cause of the client's gap: a key of `GAP_CAUSES`."""
     _, mailbox = inside_client(client)
     assert isinstance(mailbox, Mailbox)
     return mailbox.gap_cause

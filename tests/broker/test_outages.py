@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from crdtpubsub import DrainError, Exit, Node, NotSeenError, Outcome
+from crdtpubsub import Config, DrainError, Exit, Node, NotSeenError, Outcome
 from crdtpubsub.coordination import request_all
 from crdtpubsub.engine.membership import brokered as brokered_module
 from crdtpubsub.engine.membership import discovery
@@ -238,6 +238,32 @@ async def test_draining_worker_waits_for_the_jobs_of_a_publisher_that_reconnects
         await publishers_line.listen()
         await ending
         assert await working == [*range(20)]
+
+
+@async_test
+async def test_sharded_worker_that_drains_in_an_outage_gets_a_publishers_first_jobs(broker):
+    async def work():
+        return [job.data async for job in jobs]
+
+    async with (
+        brokered(broker.url, config=Config(publish_wait_max_s=0.01)) as (publisher,),
+        behind_a_line(broker) as (worker, line),
+    ):
+        here, there = (node.scope("site", sharded=True) for node in (publisher, worker))
+        jobs = await there.subscribe("jobs", queue="workers")
+        await worker.met(1, timeout=WAIT_S)
+        for node in (publisher, worker):
+            await node.converged(timeout=WAIT_S)
+        await line.close()
+        await until(lambda: not worker.connected)
+        for number in range(5):
+            await here.publish("jobs", number)
+        working = asyncio.create_task(work())
+        ending = asyncio.create_task(worker.drain(timeout=3 * WAIT_S))
+        await until(lambda: worker.draining)
+        await line.listen()
+        await ending
+        assert await working == [*range(5)]
 
 
 @pytest.mark.slow

@@ -3,7 +3,7 @@
 The rule: accepted work can still publish. The node refuses new messages only once that work has
 finished or timed out, and even then it sends replies. `calls/draining.py` runs the steps:
 
-    leave_channels > seal_if_idle, or seal after the timeout > is_flushed > end
+    begin > leave_channels > seal_if_idle, or seal after the timeout > is_flushed > end
 """
 
 from __future__ import annotations
@@ -46,13 +46,20 @@ class Drain:
             if loop.reader is not None and caller.blocks(loop.reader):
                 loop.calls_drain = True
 
+    def begin(self) -> None:
+        """Refuse new clients and joins, and stop the jobs of leaders."""
+        core = self._core
+        core.status.check()
+        with core.lock:
+            core.status.draining = True
+            self._flush = self._flush or Flush(core, later=True)
+        core.leader_jobs.stop()
+
     def leave_channels(self) -> Iterator[None]:
-        """Refuse new clients and joins, and end the memberships: one batch for each step."""
+        """End the memberships: one batch for each step."""
         core, status = self._core, self._core.status
         status.check()
         with core.lock:
-            status.draining = True
-            self._flush = self._flush or Flush(core, later=True)
             listings = [
                 (x, core.engine.member_set(x).listing(status.id)) for x in core.engine.scopes()
             ]

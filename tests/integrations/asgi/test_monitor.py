@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from crdtpubsub import ClosedError
+from crdtpubsub import ClosedError, Node
 from crdtpubsub.asgi import Channels, Presence, PushError, TestClient, connection
 from crdtpubsub.engine.effects import GapCause
 from crdtpubsub.internal import CLOSE_CODES, GAP_CAUSES
@@ -152,7 +152,7 @@ async def test_messages_are_counted_where_they_are_sent_or_not(caplog):
             assert await one.receive("user:ann") == {"n": 1}
         assert counted(job) == {"messages_not_sent_no_page": 1}
         assert counted(web, "messages_") == {"sent": 2, "not_sent_invalid": 1}
-    assert "n1: event 'message': no page is in 'user:Ann'" in caplog.text
+    assert "n1: no page is in 'user:Ann'; the event is not sent" in caplog.text
 
 
 @pytest.mark.parametrize("cause", GapCause)
@@ -174,3 +174,35 @@ async def test_node_logs_a_removal(caplog):
         await there.del_channel("room")
         line = "n0: client 'ann' is no longer in channel 'room': a call has removed it"
         await until(lambda: line in caplog.messages)
+
+
+@async_test
+async def test_first_event_of_a_script_is_logged_if_it_finds_no_page(caplog):
+    async with Node(), Node() as script:
+        await Channels(by_token, node=script).publish("user:Ann", {})
+    assert "no page is in 'user:Ann'" in caplog.text
+
+
+@async_test
+async def test_rejoins_count_under_the_cause_of_the_first_gap():
+    async with site() as (sockets, node), TestClient(sockets, token="ann") as ann:
+        await ann.join("a")
+        signal_gap(node, GapCause.PAUSE)
+        node.publish_nowait("web:a", {})
+        signal_gap(node, GapCause.SENDER)
+        await until(lambda: counted(node, "rejoins_"))
+        assert counted(node, "rejoins_") == {"pause": 1}
+
+
+@async_test
+async def test_socket_that_outlives_the_shared_node_counts_on_the_next_one():
+    async with TestClient(Channels(by_token), token="ann") as ann:
+        await ann.join("a")
+        await (await Node.shared()).close()
+        with pytest.raises(ClosedError):
+            await ann.receive("a")
+        await ann.join("a")
+        node = await Node.shared()
+        assert counted(node) == {"sockets": 1, "topics": 1, "joins_ok": 1}
+    assert counted(node) == {"joins_ok": 1, "closes_browser": 1}
+    await node.close()

@@ -9,6 +9,7 @@ from crdtpubsub.delivery.buffers.entry import Barrier
 from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.sim.faults import CALM
 from crdtpubsub.waits.changes import seen_by_all
+from crdtpubsub.waits.departure import jobs_routed
 from crdtpubsub.waits.removal import RemovalCall
 from tests.sim.helpers import first_seeds, numbers
 from tests.sim.worlds.broker import BrokerWorld
@@ -182,6 +183,23 @@ def test_drain_right_after_a_reconnect_waits_for_the_resent_jobs(sharded, outage
     while not drain.is_done:
         world.run_for(0.001)
     assert numbers(worker) == [*range(20)]
+
+
+@pytest.mark.parametrize("cut_off", ["worker", "publisher"])
+@pytest.mark.parametrize("drains_after_s", [0.3, 0.9])
+@pytest.mark.parametrize("seed", first_seeds(8, quick=2))
+def test_sharded_worker_stays_until_a_held_job_is_routed(cut_off, drains_after_s, seed):
+    world, boss, worker, *_ = site(True, seed, 3, weather=replace(CALM, delay_s=0.01))
+    join(worker, "jobs", "worker", "workers")
+    world.run_for(1)
+    world.evict(worker.index if cut_off == "worker" else boss.index, 0.7)
+    boss.publish(*[message("jobs", n) for n in range(5)])  # it has never fetched the workers
+    world.run_for(drains_after_s)
+    routing = worker.call(jobs_routed(worker.dispatcher, worker.clock() + 30))
+    assert seconds_until(world, lambda: routing.is_done) < 2
+    drain = worker.drain(APP)
+    seconds_until(world, lambda: drain.is_done)
+    assert (numbers(worker), boss.losses) == ([*range(5)], [])
 
 
 @each_kind_of_scope
