@@ -138,7 +138,9 @@ class WithSentinels(_Failovers):
             found = self._ask(sentinel, "MASTER" if flags == b"master" else "REPLICAS")
             rows = [found] if flags == b"master" else found
             fields = [dict(zip(row[::2], row[1::2], strict=True)) for row in rows]
-            return [(x[b"flags"], int(x[b"port"])) for x in fields] == [(flags, server.port)]
+            # A Sentinel with a stale role would undo the next promotion, and leave no primary.
+            seen = [(x[b"flags"], x[b"role-reported"], int(x[b"port"])) for x in fields]
+            return seen == [(flags, flags, server.port)]
 
         roles = (b"master", self.primary), (b"slave", self.replica)
         return all(sees(each, *role) for each in self.sentinels for role in roles)

@@ -236,6 +236,22 @@ def test_job_whose_sharded_worker_leaves_before_it_is_named_is_reported(has_othe
 
 
 @each_kind_of_scope
+def test_removal_that_crosses_a_drain_ends_the_messages_too(sharded):
+    world, admin, web, *_ = site(sharded, weather=replace(CALM, delay_s=0.01))
+    join(web, "room")
+    join(web, "room", "bob")
+    follow(admin, "room")
+    world.run_for(1)
+    admin.publish(message("room", 1))
+    admin.remove(APP, [(web.node, "room", "ann")])
+    admin.publish(message("room", 2))
+    web.drain(APP)
+    world.run_for(2)
+    assert [int(x) for client, _, x in web.delivered if client == "ann"] == [1]
+    assert [int(x) for client, _, x in web.delivered if client == "bob"] == [1, 2]
+
+
+@each_kind_of_scope
 def test_draining_member_gets_nothing_from_a_peer_that_has_confirmed_its_leave(sharded):
     world, admin, web, paused, *_ = site(sharded)
     join(web, "room")
