@@ -7,7 +7,6 @@ because they adapt to the internals. `public_tests.py` removes the tests that us
 from __future__ import annotations
 
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -49,9 +48,6 @@ def test_package_is_the_current_one():
 def assemble(directory: str, place: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
     """Fill `place` with the release, but with today's package and helpers."""
     extract(RELEASES[-1], place)
-    for page in (place / "docs").rglob("*.md"):  # today's helpers expect a file name as the title
-        text = re.sub(r"(?m)^```python (\S+)$", r'```python title="\1"', page.read_text("utf-8"))
-        page.write_text(text, "utf-8")
     released = {path: path.read_bytes() for path in (place / directory).glob("test_*.py")}
     released.pop(place / "tests/api/test_layout.py", None)  # it tests the test files' imports
     for name in ("crdtpubsub", "tests"):
