@@ -408,7 +408,7 @@ def _report_no_page(node: Node | Scope, receipt: Receipt, channel: str, topic: s
     if receipt.owners or receipt.held:
         return  # a worker has refused it, or may get it later
     if may_miss_members(node, channel):
-        text = "%s: no page is in %r so far; the event is kept for the nodes that answer later"
+        text = "%s: the event for %r goes to all nodes, because their pages are not known yet"
         log.debug(text, node.node.name, topic)
     else:
         counters = counters_of(node)

@@ -415,6 +415,7 @@ class Connection:
         if not isinstance(presence, Presence | None):
             raise TypeError(f"authorize must return a Presence or None, got {presence!r}")
         if presence is None:
+            self._monitor.denied(join.topic)
             raise PushError("unauthorized")
         if has_passed(presence.expires_at):
             self._monitor.expired(presence.key)

@@ -91,6 +91,10 @@ class SocketMonitor:
         self.counters["browser_topics"] -= 1
         log.debug("%s: user %.300r is no longer in %r: %s", self._name, key, topic, LEAVES[event])
 
+    def denied(self, topic: str) -> None:
+        """Explain the refusal that follows."""
+        log.debug("%s: authorize has returned None for %r", self._name, topic)
+
     def expired(self, key: str) -> None:
         """Explain the refusal that follows."""
         log.debug("%s: the expires_at of user %.300r has passed", self._name, key)

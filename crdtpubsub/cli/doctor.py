@@ -60,7 +60,7 @@ _Answers = dict[str, NodeId]
 def add_parser(subparsers: Subparsers) -> None:
     parser = add_verb(
         subparsers, "doctor", _run,
-        summary="diagnose why nodes do not discover each other",
+        summary="diagnose missing and frozen nodes",
         description="Find out why a node does not discover the others. Run the command with "
         "that node's settings. It connects to each ENDPOINT or seed, joins the cluster, and "
         "reports every problem, such as a frozen node. With a broker, it checks that it can log "
