@@ -133,6 +133,20 @@ def test_killed_process_vanishes_after_the_shortest_suspicion(seed, config, earl
     assert earliest_s <= first_s <= first_s + last_s <= latest_s
 
 
+def test_new_nodes_expect_a_killed_process_only_for_a_limited_time():
+    world, node, *_ = site(False, nodes=3)
+    world.crash(2)
+    world.run_for(5)
+    soon = world.slots[world.add_node()]
+    world.run_for(1)
+    assert [*soon.engine.cluster.holds.hidden_strangers] == [world.slots[2].node]
+    world.run_for(world.config.resume_s + 2)
+    later = world.slots[world.add_node()]
+    world.run_for(1)
+    assert world.slots[2].node in node.engine.cluster.peers
+    assert not any(x.engine.cluster.holds.hidden_strangers for x in (soon, later))
+
+
 def test_messages_for_a_killed_process_do_not_postpone_its_absence():
     world, node, *_ = site(False, nodes=3, weather=replace(CALM, delay_s=0.01))
     join(world.slots[2], "room")
