@@ -54,7 +54,12 @@ SIZES: Final = {
 }
 """Attribute of `Stats` -> the name of its metric, without prefix, and the help text."""
 
-GAUGES: Final = (
+
+def _with_help(*counters: str) -> dict[str, str]:
+    return {counter: MEANINGS[counter].replace("`", "") for counter in counters}
+
+
+GAUGES: Final = _with_help(
     "outbox_bytes",
     "outboxes_bytes",
     "publications_held",
@@ -62,9 +67,9 @@ GAUGES: Final = (
     "broker_disconnected",
     *BROWSER_GAUGES,
 )
-"""The counters of `Stats` that rise and fall."""
+"""The counters of `Stats` that rise and fall, and their help texts."""
 
-COUNTERS: Final = (
+COUNTERS: Final = _with_help(
     "publications",
     "publications_sent",
     "publications_resent",
@@ -92,7 +97,7 @@ COUNTERS: Final = (
     "transport_strangers_refused",
     *BROWSER_COUNTERS,
 )
-"""The other counters of `Stats` that have their own metric. `MEANINGS` has the help texts."""
+"""The other counters of `Stats` that have their own metric, and their help texts."""
 
 RENAMED: Final = {
     "delivered": "messages_delivered",
@@ -188,10 +193,6 @@ def series_of(counter: str) -> str:
     return LABELLED.get(counter) or f'crdtpubsub_counted_total{{counter="{counter}"}}'
 
 
-def _help(counter: str) -> str:
-    return MEANINGS[counter].replace("`", "")
-
-
 def _labels(report: NodeReport) -> Labels:
     assert report.process is not None  # its host is known
     return report.node[:8], str(report.process.pid), report.process.program
@@ -242,10 +243,10 @@ def _families(names: Labels, nodes: dict[Labels, Stats]) -> Iterator[Metric]:
     yield peers
     for attribute, (name, about) in SIZES.items():
         yield family(GaugeMetricFamily, name, about, attrgetter(attribute))
-    for name in GAUGES:
-        yield family(GaugeMetricFamily, name, _help(name), counter(name))
-    for name in COUNTERS:
-        yield family(CounterMetricFamily, RENAMED.get(name, name), _help(name), counter(name))
+    for name, about in GAUGES.items():
+        yield family(GaugeMetricFamily, name, about, counter(name))
+    for name, about in COUNTERS.items():
+        yield family(CounterMetricFamily, RENAMED.get(name, name), about, counter(name))
     yield from _labelled(names, nodes)
     yield _leader(names, nodes)
     yield rest

@@ -17,6 +17,7 @@ from tests.histories.settings import (
     KILL_DETECTION_S,
     OUTAGES_APART_S,
     OUTBOX_BYTES,
+    PROPAGATION_S,
     RECONNECT_S,
     RECOVERY_S,
     RESUME_S,
@@ -75,6 +76,15 @@ class Outages:
         self.short = [fault for fault in self.all if is_short(fault)]
         self.all += [stall for stall in self.stalls if stall.at - stall.since > HARMLESS_PAUSE_S]
         self._spans: dict[tuple[Process, Process], list[tuple[float, float]]] = {}
+
+    def finds_running_peer(self, process: Process, since: float, until: float) -> bool:
+        """Whether a process first discovers a peer in this time, more than 1 s after both ran."""
+        for peer in self._history.processes.values():
+            found_at = min((up.at for up in process.events("PeerUp", about=peer)), default=inf)
+            is_late = found_at > max(peer.started.at, process.started.at) + 1
+            if is_late and since - PROPAGATION_S < found_at < until:
+                return True
+        return False
 
     def touching(self, process: Process) -> list[Fault]:
         """Return the faults of this process, and of its connections to any other."""

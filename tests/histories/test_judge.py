@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,9 @@ from tests.chaos.history import as_line
 from tests.histories import records
 from tests.histories.__main__ import main
 from tests.histories.damage import DAMAGES, check_judge
+from tests.histories.history import History
 from tests.histories.judge import RULES, judge
+from tests.histories.outages import Outages
 from tests.histories.records import DRIVER
 from tests.histories.settings import (
     ALL,
@@ -363,6 +366,16 @@ def test_first_job_may_die_with_the_worker_found_next(found_at: float, is_allowe
     builder.add("script0", records.Event("PeerUp", "h3", at=found_at))
     builder.add(DRIVER, records.Fault("kill", 31, "h3", at=31.1))
     assert ("silent_job_loss" not in broken_rules(builder)) == is_allowed
+
+
+@pytest.mark.parametrize(("started_at", "is_late"), [(25, True), (29.9, False)])
+def test_only_a_peer_that_was_running_delays_a_confirmed_call(started_at, is_late):
+    builder = Builder()
+    builder.start("script0", at=started_at)
+    builder.add("h1", records.Event("PeerUp", "script0", at=30))
+    history = History(builder.build())
+    finds = partial(Outages(history).finds_running_peer, history.processes["h1"])
+    assert (finds(30, 31), finds(35, 36)) == (is_late, False)
 
 
 @pytest.mark.parametrize(("paused", "expected"), [("h3", set()), ("h2", {"wrong_order"})])

@@ -62,12 +62,15 @@ def precedes(first: Call, second: Call, outages: Outages) -> bool:
     """Whether two calls of a process have a call order.
 
     Calls of one event loop have one even if they overlap, with this exception of failures.md:
-    "Calls with `after=` [...] calls that need a member list, on a new node or in a sharded scope".
+    "Calls with `after=` [...] calls that need a member list: on a new node, on one that has just
+    found a running peer, or in a sharded scope".
     """
     if first.ended_at < second.at:
         return True
     process = first.process
     if not process.started.is_asyncio or first.called.number >= second.called.number:
+        return False
+    if first.wait_s and outages.finds_running_peer(process, first.at, second.at):
         return False
     start_faults = near(outages.all + outages.seed_absences, process.started.at, process.started.at)
     new_until = max([process.started.at, *[fault.at for fault in start_faults]]) + SETTLE_S
