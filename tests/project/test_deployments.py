@@ -364,7 +364,7 @@ def check_enums(value: Any, shape: Any) -> None:
     """Botocore leaves the values of enumerations to the server."""
     if isinstance(value, dict):
         for name, member in value.items():
-            check_enums(member, shape.members[name])
+            check_enums(member, shape.value if shape.type_name == "map" else shape.members[name])
     elif isinstance(value, list):
         for member in value:
             check_enums(member, shape.member)
