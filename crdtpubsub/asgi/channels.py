@@ -217,7 +217,8 @@ class Channels:
         receipt = await node.publish(channel, payload, headers=headers or None, confirm=confirm)
         if not receipt.members:
             _report_no_page(node, receipt, channel, topic)
-            await self._service.warn_if_alone(node, f"an event for {topic!r}")
+            if not self._service.has_served:
+                await self._service.warn_if_alone(node, f"an event for {topic!r}")
         if confirm is not None:
             with suppress(NoMembersError):  # nobody is online
                 receipt.check()
@@ -324,7 +325,8 @@ class Channels:
         problems = await removals.carry_out(node, removal, confirm or removals.CONFIRM_S)
         for problem in problems:
             log.warning("%s", problem)
-        await self._service.warn_if_alone(node, f"the notice that {removal}")
+        if not self._service.has_served:
+            await self._service.warn_if_alone(node, f"the notice that {removal}")
         # With a single worker, nothing above suspends. Let `Rooms` apply the removal, or the caller
         # would go on to handle the user's next frame.
         await asyncio.sleep(0)

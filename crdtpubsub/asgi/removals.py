@@ -135,9 +135,11 @@ async def carry_out(node: Node | Scope, removal: Removal, confirm_s: float) -> l
 
 
 def _workers_of_0_4(node: Node | Scope) -> set[NodeId]:
-    """Read the marker twice, because a newer worker may join or leave between two reads."""
+    """Read the marker again if in doubt: a newer worker may join or leave between two reads."""
     newer = possible_owners(node, KNOWS_ALL_REMOVALS)
-    return possible_owners(node, REMOVALS) - newer - possible_owners(node, KNOWS_ALL_REMOVALS)
+    if unmarked := possible_owners(node, REMOVALS) - newer:
+        unmarked -= possible_owners(node, KNOWS_ALL_REMOVALS)
+    return unmarked
 
 
 async def _listed(
@@ -172,7 +174,8 @@ def _unconfirmed(node: Node | Scope, removal: Removal, receipt: Receipt) -> list
     # `check` does not name hidden nodes.
     owners = possible_owners(node, REMOVALS if removal.channel is None else removal.channel)
     hidden = [x for x in owners - receipt.owners.keys() if may_return(node, x)]
-    causes += [f"{name} is hidden" for name in names_of(node, hidden)]
+    if hidden:
+        causes += [f"{name} is hidden" for name in names_of(node, hidden)]
     causes += [f"no answer from {name}" for name in hidden_strangers(node)]
     return causes
 

@@ -70,8 +70,6 @@ class BrowserService:
 
     async def warn_if_alone(self, node: Node | Scope, call: str) -> None:
         """Warn if a process without browsers, such as a script, finds no other node."""
-        if self.has_served:
-            return
         wait_s = 0.0 if self._has_waited else PEERS_S
         self._has_waited = True
         reached = await finds_peers(node, wait_s) or possible_owners(node, REMOVALS)
