@@ -26,8 +26,8 @@ def jobs_routed(dispatcher: Dispatcher, until: float) -> Steps:
     delays. If they left before that, it would find none.
     """
     engine = dispatcher.engine
+    scopes = [scope for scope in engine.scopes() if _has_sharded_workers(engine, scope)]
     with ExitStack() as stack:
-        scopes = [scope for scope in engine.scopes() if _has_sharded_workers(engine, scope)]
         queries = [stack.enter_context(closing(_ask_peers(engine, scope))) for scope in scopes]
         yield from _answers(dispatcher, queries, until, has_workers=True)
 

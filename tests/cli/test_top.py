@@ -13,7 +13,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AsyncExitStack, ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
@@ -194,12 +194,17 @@ def test_nodes_of_earlier_releases_are_shown_as_such(
 
 @pytest.mark.slow
 @net
-@async_test
-async def test_top_shows_the_websockets_of_each_worker():
-    async with Node(name="web") as node, TestClient(Channels(by_token, node=node), token="ann"):
-        sample = await asyncio.to_thread(
-            top_json, lambda s: s["nodes"] and s["nodes"][0]["answered"]
-        )
+def test_top_shows_the_websockets_of_each_worker():
+    with asyncio.Runner() as runner:
+        stack = AsyncExitStack()
+        try:
+            node = runner.run(stack.enter_async_context(Node(name="web")))
+            page = TestClient(Channels(by_token, node=node), token="ann")
+            runner.run(stack.enter_async_context(page))
+            runner.run(page.join("room"))
+            sample = top_json(lambda s: s["nodes"] and s["nodes"][0]["answered"])
+        finally:
+            runner.run(stack.aclose())
     assert sample["nodes"][0]["websockets"] == 1
     assert "SOCKETS" in screen(sample, 80, 24, color=False)[2]
     sample["nodes"][0]["websockets"] = 0

@@ -59,7 +59,10 @@ def _sites(node: ast.AST, module: str) -> Iterator[tuple[str, ast.expr]]:
         case ast.Assign([ast.Name("label")], name):
             yield "internal_errors_", name
         case ast.Call(function, [name, *rest], keywords):
-            if (called := ast.unparse(function)) == "loop.call_soon":  # of asyncio
+            if (called := ast.unparse(function)) in (
+                "loop.call_soon",
+                "rooms.attempt",
+            ):  # unrelated
                 return
             in_assemblies = called == "self.count" and rest and module == "assembly"
             if in_assemblies or called.endswith(("cluster.count", ".report_limit")):

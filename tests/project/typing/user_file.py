@@ -214,6 +214,7 @@ def values(
     assert_type((peer.host, peer.program, peer.version), tuple[str | None, str | None, str | None])
     assert_type((peer.pid, peer.started_at), tuple[int | None, float | None])
     assert_type(stats.counters, Mapping[str, int])
+    assert_type(stats.elections, Mapping[str, bool])
     assert_type((stats.peers, stats.channels), tuple[Mapping[str, int], int])
     assert_type(receipt.members, int)
     assert_type(receipt.owners, Mapping[NodeId, Outcome])
