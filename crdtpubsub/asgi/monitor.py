@@ -72,7 +72,7 @@ class SocketMonitor:
         log.debug("%s is open", self._name)
 
     def closed(self, code: int | None) -> None:
-        """Report the end of the socket. `code` is None if the browser has closed it."""
+        """Report a closed socket. `code` is the server's close code; None if the browser closed."""
         closed_by = "browser" if code is None else str(code)
         self._sockets = 0
         self.counters["browser_sockets"] -= 1
@@ -86,17 +86,17 @@ class SocketMonitor:
         log.debug("%s: user %.300r has joined %r", self._name, key, topic)
 
     def left(self, topic: str, key: str, event: str | None) -> None:
-        """Report the end of a topic; `event` is what the page is told."""
+        """Report that the page has left a topic. `event` is the frame that the server sends it."""
         self._topics -= 1
         self.counters["browser_topics"] -= 1
         log.debug("%s: user %.300r is no longer in %r: %s", self._name, key, topic, LEAVES[event])
 
     def denied(self, topic: str) -> None:
-        """Explain the refusal that follows."""
+        """Log that `authorize` has refused a join."""
         log.debug("%s: authorize has returned None for %r", self._name, topic)
 
     def expired(self, key: str) -> None:
-        """Explain the refusal that follows."""
+        """Log that a join is refused because the user's credentials have expired."""
         log.debug("%s: the expires_at of user %.300r has passed", self._name, key)
 
     def failed(self, frame: Incoming, reason: str) -> None:
