@@ -90,6 +90,49 @@ async def test_node_that_gave_up_its_log_causes_a_gap_even_if_it_ends_at_once(br
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("end", ["flush", "drain", "close"])
+@async_test
+async def test_script_waits_for_the_only_worker_that_is_reconnecting(broker, end, monkeypatch):
+    monkeypatch.setattr(discovery, "ALONE_S", WAIT_S)  # a busy machine reconnects late
+    async with behind_a_line(broker) as (worker, line):
+        jobs = await worker.subscribe("jobs", queue="workers")
+        await until(lambda: core_of(worker).engine.brokered.has_roll)
+        await line.close()
+        await until(lambda: not worker.connected)
+        async with Node(broker=broker.url) as script:
+            await until(lambda: core_of(script).engine.brokered.has_roll)
+            await script.publish("jobs", "mail")
+            await asyncio.gather(getattr(script, end)(), line.listen())
+        async with jobs:
+            assert (await jobs.get(timeout=WAIT_S)).data == "mail"
+
+
+@pytest.mark.slow
+@async_test
+async def test_script_that_finds_no_other_node_warns_but_does_not_fail(broker, caplog):
+    async with Node(broker=broker.url) as script:
+        await until(lambda: core_of(script).engine.brokered.has_roll)
+        await script.publish("jobs", "mail")
+        await script.flush(timeout=0.01)
+        await script.flush()
+        assert not core_of(script).engine.cluster.discovery.doubts_empty_roll
+    await until(lambda: "closed without reaching a node through" in caplog.text)
+
+
+@async_test
+async def test_only_node_neither_waits_nor_warns_if_it_gets_its_own_messages(
+    broker, caplog, monkeypatch
+):
+    monkeypatch.setattr(discovery, "ALONE_S", 3600)
+    async with Node(broker=broker.url) as node:
+        await until(lambda: core_of(node).engine.brokered.has_roll)
+        await joined(node, "ann", "room")
+        await node.publish("room", "hello")
+        await asyncio.wait_for(node.flush(timeout=3600), WAIT_S)
+    assert "closed without" not in caplog.text
+
+
+@pytest.mark.slow
 @async_test
 async def test_new_node_confirms_no_join_until_the_broker_is_reached(broker):
     async with brokered(broker.url) as (peer,), cut_off(broker) as (new, line):

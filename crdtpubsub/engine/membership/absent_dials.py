@@ -19,8 +19,6 @@ it has members there.
 
 from __future__ import annotations
 
-from math import inf
-
 from crdtpubsub.engine.effects import ReplayMissed
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.peers import KnownPeer, PeerView
@@ -54,20 +52,26 @@ def ask_a_peer(cluster: Cluster) -> None:
     peers = [peer for peer in cluster.peers.values() if peer.up and peer.knows(KNOWS_VIEW)]
     expects_peers = any(endpoint not in absent for endpoint in discovery.awaited())
     if peers:
-        best = min(peers, key=lambda peer: _rank(peer, cluster.me.scopes))
+        best = _best_informed(peers, set(cluster.me.scopes))
         cluster.send([best.node], View(complete=False))
     elif not expects_peers:
         for endpoint in absent:
             _give_up(cluster, endpoint)
 
 
-def _rank(peer: KnownPeer, scopes: tuple[str, ...]) -> tuple[float, int]:
-    """Return a key that sorts first the peer that knows most about the members in `scopes`."""
-    started_ms = 0 if peer.process is None else peer.process.started_ms
-    if peer.admitted.view is not PeerView.COMPLETE:
-        return inf, started_ms  # it is starting too, and may not know the absent nodes either
-    lacking = set(scopes).difference(peer.info.scopes)
-    return len(lacking), started_ms
+def _best_informed(peers: list[KnownPeer], scopes: set[str]) -> KnownPeer:
+    """Return the oldest of the peers that have the most of these scopes."""
+    # A peer that is starting too may not know the absent nodes either.
+    running = [peer for peer in peers if peer.admitted.view is PeerView.COMPLETE]
+    if not running:
+        return min(peers, key=_started_ms)
+    shared = {peer.node: len(scopes.intersection(peer.info.scopes)) for peer in running}
+    most = max(shared.values())
+    return min([peer for peer in running if shared[peer.node] == most], key=_started_ms)
+
+
+def _started_ms(peer: KnownPeer) -> int:
+    return 0 if peer.process is None else peer.process.started_ms
 
 
 def on_answer(cluster: Cluster, answer: View) -> None:

@@ -232,6 +232,53 @@ def test_scripts_that_overlap_do_not_wait_for_each_others_exits(running):
     assert max(seconds_of_discovery(world, script) for script in scripts) < 1
 
 
+# ---------------------------------------------------------------- an empty roll
+
+
+@each_kind_of_scope
+@each_moment
+@pytest.mark.parametrize("seed", first_seeds(8, quick=2))
+def test_first_jobs_reach_a_lone_worker_after_its_short_outage(sharded, after_s, seed):
+    world, worker = site(sharded, seed, 1)
+    join(worker, "jobs", "worker", "workers")
+    world.run_for(1)
+    world.evict(worker.index, 1.5)
+    world.run_for(after_s)
+    script = start(world, sharded)
+    for n in range(20):
+        script.publish(message("jobs", n))
+        world.run_for(0.1)
+    world.run_for(1)
+    assert (numbers(worker), script.losses) == ([*range(20)], [])
+
+
+@each_kind_of_scope
+def test_first_node_that_returns_makes_a_script_wait_for_the_others(sharded):
+    world, *readers = site(sharded, nodes=3)
+    for reader in readers:
+        join(reader, "news")
+    world.run_for(1)
+    for reader, outage_s in zip(readers, [0.3, 0.9, 1.5], strict=True):
+        world.evict(reader.index, outage_s)
+    script = start(world, sharded)
+    flush = script.dispatcher.backlog(later=True)
+    script.publish(message("news", 1))
+    seconds_until(world, lambda: numbers(readers[0]))
+    seconds_until(world, flush.is_settled)
+    assert [numbers(reader) for reader in readers] == [[1], [1], [1]]
+
+
+@pytest.mark.parametrize(("others", "limit_s"), [(0, 3), (1, 0.5)])
+def test_first_node_of_a_cluster_makes_no_caller_wait_and_soon_drops_its_log(others, limit_s):
+    world = Roomy(1, 1)
+    first = world.slots[0]
+    open_scope(first, sharded=False)
+    assert seconds_of_discovery(world, first) < 0.2
+    for _ in range(others):
+        start(world, sharded=False)
+    assert seconds_until(world, lambda: first.engine.cluster.discovery.complete) < limit_s
+
+
 # ---------------------------------------------------------------- elections
 
 
