@@ -121,7 +121,7 @@ class JobFlusher:
         try:
             # A closing node flushes by itself, and a caller without an asyncio loop cannot wait.
             with suppress(ClosedError, WouldBlockError):
-                await wait_until_flushed(self._runtime, timeout_s)
+                await wait_until_flushed(self._runtime, timeout_s, implicit=True)
         except DrainError as error:
             return error.publications
         return {}

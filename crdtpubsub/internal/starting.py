@@ -33,7 +33,12 @@ from functools import partial
 from crdtpubsub.api.addressing import addressed
 from crdtpubsub.api.scope_base import ScopeBase
 from crdtpubsub.api.types import Address
-from crdtpubsub.calls.suspending import run_steps, wait_for_members, wait_for_nodes
+from crdtpubsub.calls.suspending import (
+    run_steps,
+    wait_for_members,
+    wait_for_nodes,
+    wait_until_flushed,
+)
 from crdtpubsub.delivery.receipt import Receipt
 from crdtpubsub.errors import ConfigError, DrainError, QueueFullError, short_repr
 from crdtpubsub.internal.access import name_of, runtime_of, sending_of
@@ -212,13 +217,13 @@ async def publish_and_flush(
     """Publish a message, and wait until the peers have acknowledged it, as `flush` does.
 
     The plain way is `publish` and then `flush`. A shortcut costs a third less: it sends one
-    confirmed message, and waits for the confirmations. It applies if the queue groups of all nodes
-    are known, and this thread may wait, which the I/O thread and a reentrant call may not.
+    confirmed message, and waits for the confirmations. It applies if all nodes and their queue
+    groups are known, and this thread may wait, which the I/O thread and a reentrant call may not.
     """
     sending = sending_of(scope)
     runtime = sending.runtime
     unknown = runtime.queries.unknown(name_of(scope), channel, GROUPS.need)
-    if not (unknown.missing or runtime.status.cannot_wait()):
+    if not (unknown.missing or is_discovering(scope) or runtime.status.cannot_wait()):
         payload = sending.pack(data)
         message = sending.outgoing(channel, payload, {})
         kept_s = max(timeout_s, runtime.config.resume_s)  # as long as a plain message is kept
@@ -233,5 +238,5 @@ async def publish_and_flush(
                 raise DrainError(publications=missing, waited_s=waited_s, closed=False)
             return ticket.receipt(runtime.queries.names_of)
     receipt = await scope.publish(channel, data)
-    await scope.node.flush(timeout=timeout_s)
+    await wait_until_flushed(runtime, timeout_s, implicit=True)
     return receipt

@@ -10,6 +10,7 @@ from crdtpubsub import Config, DrainError, Exit, Node, NotSeenError, Outcome
 from crdtpubsub.coordination import request_all
 from crdtpubsub.engine.membership import brokered as brokered_module
 from crdtpubsub.engine.membership import discovery
+from crdtpubsub.internal.starting import publish_and_flush
 from crdtpubsub.runtime.status import CLOSE_MAX_S
 from crdtpubsub.waits import departure
 from tests.support.brokers import brokered
@@ -89,47 +90,57 @@ async def test_node_that_gave_up_its_log_causes_a_gap_even_if_it_ends_at_once(br
             await reading
 
 
+@asynccontextmanager
+async def alone(broker):
+    """Yield a new node that has found no other node on the broker."""
+    async with Node(broker=broker.url) as node:
+        await until(lambda: core_of(node).engine.brokered.has_roll)
+        yield node
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["flush", "drain", "close"])
 @async_test
 async def test_script_waits_for_the_only_worker_that_is_reconnecting(broker, end, monkeypatch):
-    monkeypatch.setattr(discovery, "ALONE_S", WAIT_S)  # a busy machine reconnects late
     async with behind_a_line(broker) as (worker, line):
         jobs = await worker.subscribe("jobs", queue="workers")
         await until(lambda: core_of(worker).engine.brokered.has_roll)
         await line.close()
         await until(lambda: not worker.connected)
-        async with Node(broker=broker.url) as script:
-            await until(lambda: core_of(script).engine.brokered.has_roll)
+        monkeypatch.setattr(discovery, "ALONE_S", 5.0)  # a busy machine reconnects late
+        async with alone(broker) as script:
             await script.publish("jobs", "mail")
             await asyncio.gather(getattr(script, end)(), line.listen())
         async with jobs:
             assert (await jobs.get(timeout=WAIT_S)).data == "mail"
 
 
-@pytest.mark.slow
 @async_test
-async def test_script_that_finds_no_other_node_warns_but_does_not_fail(broker, caplog):
-    async with Node(broker=broker.url) as script:
-        await until(lambda: core_of(script).engine.brokered.has_roll)
+async def test_timeout_of_the_wait_on_an_empty_broker_is_no_error(broker, caplog, monkeypatch):
+    monkeypatch.setattr(discovery, "ALONE_S", 3600)
+    async with alone(broker) as script:
         await script.publish("jobs", "mail")
         await script.flush(timeout=0.01)
-        await script.flush()
-        assert not core_of(script).engine.cluster.discovery.doubts_empty_roll
-    await until(lambda: "closed without reaching a node through" in caplog.text)
+        await script.drain(timeout=0.01)
+    assert not [x for x in caplog.records if x.levelno >= logging.WARNING]
 
 
 @async_test
-async def test_only_node_neither_waits_nor_warns_if_it_gets_its_own_messages(
-    broker, caplog, monkeypatch
-):
+async def test_only_node_does_not_wait_if_it_gets_its_own_messages(broker, monkeypatch):
     monkeypatch.setattr(discovery, "ALONE_S", 3600)
-    async with Node(broker=broker.url) as node:
-        await until(lambda: core_of(node).engine.brokered.has_roll)
+    async with alone(broker) as node:
         await joined(node, "ann", "room")
         await node.publish("room", "hello")
         await asyncio.wait_for(node.flush(timeout=3600), WAIT_S)
-    assert "closed without" not in caplog.text
+
+
+@async_test
+async def test_flush_of_an_integration_does_not_wait_on_an_empty_broker(broker, monkeypatch):
+    monkeypatch.setattr(discovery, "ALONE_S", 3600)
+    async with alone(broker) as node:
+        await asyncio.wait_for(publish_and_flush(node, "room", "hello", 3600), WAIT_S)
+        assert core_of(node).sender.replay.publications == 1  # kept for a node that reconnects
+        await node.drain(timeout=0.01)
 
 
 @pytest.mark.slow

@@ -253,7 +253,7 @@ def test_first_jobs_reach_a_lone_worker_after_its_short_outage(sharded, after_s,
 
 
 @each_kind_of_scope
-def test_first_node_that_returns_makes_a_script_wait_for_the_others(sharded):
+def test_first_message_reaches_all_nodes_that_reconnect_one_by_one(sharded):
     world, *readers = site(sharded, nodes=3)
     for reader in readers:
         join(reader, "news")
@@ -261,11 +261,18 @@ def test_first_node_that_returns_makes_a_script_wait_for_the_others(sharded):
     for reader, outage_s in zip(readers, [0.3, 0.9, 1.5], strict=True):
         world.evict(reader.index, outage_s)
     script = start(world, sharded)
-    flush = script.dispatcher.backlog(later=True)
     script.publish(message("news", 1))
-    seconds_until(world, lambda: numbers(readers[0]))
-    seconds_until(world, flush.is_settled)
+    seconds_until(world, lambda: script.engine.cluster.discovery.complete)
+    world.run_for(0.1)
     assert [numbers(reader) for reader in readers] == [[1], [1], [1]]
+
+
+def test_outage_of_the_first_node_does_not_prolong_its_doubt_of_an_empty_roll():
+    world = Roomy(1, 1)
+    engine = world.slots[0].engine
+    seconds_until(world, lambda: engine.cluster.discovery.doubts_empty_roll)
+    world.outage(20)
+    assert seconds_until(world, lambda: engine.cluster.discovery.complete) < 3
 
 
 @pytest.mark.parametrize(("others", "limit_s"), [(0, 3), (1, 0.5)])
