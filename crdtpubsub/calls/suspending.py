@@ -198,11 +198,8 @@ async def wait_until_closed(runtime: Runtime) -> None:
     runtime.close()  # joins the I/O thread
 
 
-async def wait_until_flushed(runtime: Runtime, timeout_s: float, *, implicit: bool = False) -> None:
+async def wait_until_flushed(runtime: Runtime, timeout_s: float) -> None:
     """Wait until the peers have acknowledged what was published before.
-
-    An `implicit` flush is one that an integration adds to each message. It does not wait for other
-    nodes on an empty broker, or each RQ job would take 2 s longer while no web server runs.
 
     Raises:
         DrainError: acknowledgements are missing, or a publication was lost.
@@ -211,9 +208,8 @@ async def wait_until_flushed(runtime: Runtime, timeout_s: float, *, implicit: bo
     flush = runtime.begin_flush()
     try:
         runtime.request_acks()  # asks the peers to acknowledge all messages now
-        is_done = flush.is_settled if implicit else flush.is_complete
         with contextlib.suppress(TimeoutError):
-            await wait_until(runtime.bell, is_done, timeout_s=timeout_s)
+            await wait_until(runtime.bell, flush.is_settled, timeout_s=timeout_s)
     finally:
         missing = flush.end()  # the unacknowledged messages, by peer
     if missing:

@@ -41,6 +41,8 @@ class JobFlusher:
         """Create the flusher of a node."""
         self._runtime = runtime
         self._stalled: Missing = {}
+        # Each job has a new node, so each would take 2 s longer while no web server runs.
+        runtime.status.awaits_reconnects = False
 
     def flush_after(self, target: object, *methods: str) -> None:
         """Have these coroutine methods of `target` wait for their messages, unless they confirm."""
@@ -121,7 +123,7 @@ class JobFlusher:
         try:
             # A closing node flushes by itself, and a caller without an asyncio loop cannot wait.
             with suppress(ClosedError, WouldBlockError):
-                await wait_until_flushed(self._runtime, timeout_s, implicit=True)
+                await wait_until_flushed(self._runtime, timeout_s)
         except DrainError as error:
             return error.publications
         return {}

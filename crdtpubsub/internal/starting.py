@@ -33,12 +33,7 @@ from functools import partial
 from crdtpubsub.api.addressing import addressed
 from crdtpubsub.api.scope_base import ScopeBase
 from crdtpubsub.api.types import Address
-from crdtpubsub.calls.suspending import (
-    run_steps,
-    wait_for_members,
-    wait_for_nodes,
-    wait_until_flushed,
-)
+from crdtpubsub.calls.suspending import run_steps, wait_for_members, wait_for_nodes
 from crdtpubsub.delivery.receipt import Receipt
 from crdtpubsub.errors import ConfigError, DrainError, QueueFullError, short_repr
 from crdtpubsub.internal.access import name_of, runtime_of, sending_of
@@ -238,5 +233,5 @@ async def publish_and_flush(
                 raise DrainError(publications=missing, waited_s=waited_s, closed=False)
             return ticket.receipt(runtime.queries.names_of)
     receipt = await scope.publish(channel, data)
-    await wait_until_flushed(runtime, timeout_s, implicit=True)
+    await scope.node.flush(timeout=timeout_s)
     return receipt

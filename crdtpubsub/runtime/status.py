@@ -43,6 +43,7 @@ class Status:
         self.refusing = False  # closing, sealed or forked, as one flag for a fast test
         self.draining = False  # no new clients and joins; implied by `sealed`
         self.close_max_s = CLOSE_MAX_S
+        self.awaits_reconnects = True  # whether a flush waits for other nodes on an empty broker
         self.drain_deadline = inf  # of a finished drain; it also limits the wait of `close`
         self.io_thread: int | None = None  # the thread id
         self.io_locks: tuple[Callable[[], bool], ...] = ()

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import os
 from contextlib import asynccontextmanager
 
 import pytest
@@ -135,11 +136,21 @@ async def test_only_node_does_not_wait_if_it_gets_its_own_messages(broker, monke
 
 
 @async_test
-async def test_flush_of_an_integration_does_not_wait_on_an_empty_broker(broker, monkeypatch):
+async def test_rq_job_does_not_wait_on_an_empty_broker(broker, monkeypatch):
+    monkeypatch.setattr(discovery, "ALONE_S", 3600)
+    monkeypatch.setattr(os, "_exit", os._exit)  # the node of a job replaces it
+    monkeypatch.setenv("RQ_JOB_ID", "1")
+    async with alone(broker) as node:
+        await node.publish("room", "hello")
+        await asyncio.wait_for(node.flush(timeout=3600), WAIT_S)
+
+
+@async_test
+async def test_emit_of_a_script_is_kept_on_an_empty_broker(broker, monkeypatch):
     monkeypatch.setattr(discovery, "ALONE_S", 3600)
     async with alone(broker) as node:
-        await asyncio.wait_for(publish_and_flush(node, "room", "hello", 3600), WAIT_S)
-        assert core_of(node).sender.replay.publications == 1  # kept for a node that reconnects
+        await publish_and_flush(node, "room", "hello", 0.01)
+        assert core_of(node).sender.replay.publications == 1
         await node.drain(timeout=0.01)
 
 

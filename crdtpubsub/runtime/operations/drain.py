@@ -188,7 +188,7 @@ class Drain:
         assert self._flush is not None
         self._core.status.check()
         # In this order, because a reply needs an acknowledgement too.
-        return not self._unanswered() and self._flush.is_complete()
+        return not self._unanswered() and self._flush.is_settled()
 
     def end(self, deadline: float) -> None:
         """Record in `missing` the publications that are unacknowledged, or were lost meanwhile."""
