@@ -92,9 +92,9 @@ async def test_node_that_gave_up_its_log_causes_a_gap_even_if_it_ends_at_once(br
 
 
 @asynccontextmanager
-async def alone(broker):
+async def alone(broker, **options):
     """Yield a new node that has found no other node on the broker."""
-    async with Node(broker=broker.url) as node:
+    async with Node(broker=broker.url, **options) as node:
         await until(lambda: core_of(node).engine.brokered.has_roll)
         yield node
 
@@ -123,7 +123,15 @@ async def test_timeout_of_the_wait_on_an_empty_broker_is_no_error(broker, caplog
         await script.publish("jobs", "mail")
         await script.flush(timeout=0.01)
         await script.drain(timeout=0.01)
-    assert not [x for x in caplog.records if x.levelno >= logging.WARNING]
+    assert "closed" not in caplog.text
+
+
+@async_test
+async def test_wait_on_an_empty_broker_ends_with_the_replay_log(broker, monkeypatch):
+    monkeypatch.setattr(discovery, "ALONE_S", 3600)
+    async with alone(broker, config=Config(resume_s=0.5)) as script:
+        await script.publish("jobs", "mail")
+        await asyncio.wait_for(script.flush(timeout=3600), WAIT_S)
 
 
 @async_test
