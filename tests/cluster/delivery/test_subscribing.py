@@ -104,7 +104,13 @@ async def test_hung_peer_is_skipped_and_only_later_subscribers_get_a_gap(monkeyp
             second = node.subscribe("second", on_gap=lambda: gaps.append("second"))
             at_once(second.__aenter__())
             worker.signal(signal.SIGCONT)
-            await until(lambda: node.stats().counters["gaps_signalled"])
+            # The peer answers the two rounds one by one, and a subscriber may miss messages until
+            # its own gap. `on_gap` runs in a read.
+            reading = [asyncio.create_task(messages.get()) for messages in (first, second)]
+            await until(lambda: {"first", "second"} <= {*gaps})
+            for task in reading:
+                task.cancel()
+            await asyncio.wait(reading)
             for name, messages in {"old": old, "first": first, "second": second}.items():
                 worker.send_command(name, name)
                 assert (await messages.get(timeout=WAIT_S)).data == name
