@@ -25,7 +25,8 @@ async def connect(sid: str, environ: object, auth: dict[str, Any] | None) -> boo
 
 @sio.event
 async def disconnect(sid: str, reason: str) -> None:
-    await sio.emit("left", [sid, await sio.manager.participants()], room="relatives")
+    if "relatives" in sio.rooms(sid):  # the clients of an earlier test may leave late
+        await sio.emit("left", [sid, await sio.manager.participants()], room="relatives")
 
 
 def awaited(handler: Callable[..., Any]) -> Callable[..., Any]:

@@ -30,7 +30,8 @@ def connect(sid: str, environ: object, auth: dict[str, Any] | None) -> bool:
 
 @sio.event
 def disconnect(sid: str, reason: str) -> None:
-    sio.emit("left", [sid, sio.manager.participants()], room="relatives")
+    if "relatives" in sio.rooms(sid):  # the clients of an earlier test may leave late
+        sio.emit("left", [sid, sio.manager.participants()], room="relatives")
 
 
 if __name__ == "__main__":

@@ -96,6 +96,7 @@ async def test_servers_reach_single_clients_of_each_other(workers: list[Worker])
         for one, other in zip(visitors, visitors[1:] + visitors[:1], strict=True):
             assert await one.ask("ask", other.sid, "ready?") == f"{other.sid}: ready?"
         first, second, third = visitors
+        await lists(second, None, {visitor.sid for visitor in visitors})
         await first.ask("kick", second.sid)
         assert await second.next("disconnect") == "server disconnect"
         for each in (first, third):
