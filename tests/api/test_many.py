@@ -12,6 +12,7 @@ from crdtpubsub import (
     Change,
     Client,
     ClosedError,
+    Config,
     ConfigError,
     CrdtPubSubError,
     Exit,
@@ -22,7 +23,7 @@ from crdtpubsub import (
 )
 from tests.api.helpers import BITE, MANY, SMALL
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, exits, nodes
+from tests.support.nodes import WAIT_S, exits, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -50,16 +51,14 @@ async def test_watch_gets_hundreds_of_joins_in_one_change() -> None:
 
 @async_test
 async def test_join_many_sends_while_it_is_still_joining() -> None:
-    """The I/O thread must get its turns between the batches."""
-    async with nodes(2) as (here, there):
-        pairs = [("room", here.client()) for _ in range(10 * MANY)]
-        joining = asyncio.create_task(here.join_many(pairs))
-        seen = 0
-        while not joining.done():
-            seen = there.count("room")
-            await asyncio.sleep(0)
-        assert seen > MANY
-        assert await joining == 10 * MANY
+    """The call is suspended between two batches. Gossip is too rare to replace the pushes."""
+    async with nodes(2, config=Config(gossip_interval_s=3600)) as (here, there):
+        joining = here.join_many([("room", here.client()) for _ in range(10 * MANY)])
+        while here.count("room") <= MANY:
+            joining.send(None)  # runs until the call lets other tasks run
+        assert here.count("room") < 10 * MANY
+        await until(lambda: there.count("room") == here.count("room"))
+        assert await asyncio.create_task(joining) == 10 * MANY
 
 
 def middle(of: object) -> Callable[[Client, Client], list[Any]]:
