@@ -12,7 +12,6 @@ from crdtpubsub import (
     Change,
     Client,
     ClosedError,
-    Config,
     ConfigError,
     CrdtPubSubError,
     Exit,
@@ -51,8 +50,8 @@ async def test_watch_gets_hundreds_of_joins_in_one_change() -> None:
 
 @async_test
 async def test_join_many_sends_while_it_is_still_joining() -> None:
-    """The call is suspended between two batches. Gossip is too rare to replace the pushes."""
-    async with nodes(2, config=Config(gossip_interval_s=3600)) as (here, there):
+    """The peer gets the first batches while the call is suspended before the next one."""
+    async with nodes(2) as (here, there):
         joining = here.join_many([("room", here.client()) for _ in range(10 * MANY)])
         while here.count("room") <= MANY:
             joining.send(None)  # runs until the call lets other tasks run

@@ -27,7 +27,7 @@ from crdtpubsub import SyncNode
 
 with SyncNode() as node:
     scope = node.scope("work", sharded=sys.argv[1] == "True")
-    client, seen = scope.client(), []
+    client, seen, unanswered = scope.client(), [], []
     client.join("room")
     client.join("jobs", queue="workers")
     print("ready", flush=True)
@@ -36,7 +36,14 @@ with SyncNode() as node:
             job.reply(seen)
             seen = []
             continue
-        if job.data == "hold the GIL":
+        if isinstance(job.data, list):
+            seen += job.data
+            unanswered.append(job)
+            continue
+        if job.data == "answer now":
+            while unanswered:
+                unanswered.pop().reply("done")
+        elif job.data == "hold the GIL":
             ctypes.PyDLL(None).sleep(4)
         elif job.data == "ask back":
             seen.append(scope.request("questions", None, timeout=60).data)
@@ -172,7 +179,12 @@ async def test_new_node_spreads_its_first_jobs_and_requests(start_worker, sharde
             async with Node() as node:
                 scope = node.scope("work", sharded=sharded)
                 if how == "request":
-                    await asyncio.gather(*[scope.request("jobs", n, timeout=20) for n in range(90)])
+                    # A worker that replies sooner rightly gets more, so none replies until the end.
+                    calls = [scope.request("jobs", [n], timeout=20) for n in range(90)]
+                    replied = asyncio.gather(*calls)
+                    await until(lambda node=node: node.stats().counters["requests"] == 90)
+                    await scope.publish("room", "answer now")
+                    await replied
                 else:
                     for number in range(90):
                         await scope.publish("jobs", number)

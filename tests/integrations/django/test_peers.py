@@ -55,8 +55,14 @@ async def test_only_the_silent_process_counts_as_silent_until_it_answers(kind):
         await ann.join("room", queue="workers" if kind == "worker" else None)
         await healthy.client().join("room")
         await here.wait_for("room", 2, timeout=WAIT_S)
+
+        def call():
+            return peers.send(ann.address, b"") if kind == "send" else peers.publish("room", b"")
+
         with io_thread_busy(silent):
-            await (peers.send(ann.address, b"") if kind == "send" else peers.publish("room", b""))
+            await call()
+            if not silent_peers(here):  # a late frame has shown that the peer was only busy
+                await call()
             assert silent_peers(here) == {silent.id}
             assert not await peers.all_answer()
         await until(lambda: not silent_peers(here))
