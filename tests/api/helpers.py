@@ -95,7 +95,7 @@ async def same(scope: Scope) -> None:
 @contextmanager
 def pair() -> Iterator[tuple[SyncNode, SyncNode]]:
     with (
-        SyncNode(name="one", seeds=["tcp://127.0.0.1:1"]) as one,
+        SyncNode("tcp://127.0.0.1:*", name="one", seeds=[]) as one,
         SyncNode(name="two", seeds=[one.endpoint]) as two,
     ):
         wait_until(lambda: all(sum(p.linked for p in n.peers()) == 1 for n in (one, two)))

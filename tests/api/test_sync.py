@@ -104,7 +104,7 @@ def calls_on(node: SyncNode, client: SyncClient) -> list[Callable[[], object]]:
 
 
 def test_watch_and_events_are_blocking_iterators() -> None:
-    with SyncNode(name="one", seeds=["tcp://127.0.0.1:1"]) as one:
+    with SyncNode("tcp://127.0.0.1:*", name="one", seeds=[]) as one:
         events, watch = one.events(), one.watch(prefix="ro")
         assert isinstance(events, SyncEvents)
         assert isinstance(watch, SyncWatch)
@@ -148,7 +148,7 @@ def test_drain_closes_when_all_is_acknowledged() -> None:
 
 @async_test
 async def test_in_the_executor_of_a_running_loop() -> None:
-    with SyncNode(name="sync", seeds=["tcp://127.0.0.1:1"]) as blocking:
+    with SyncNode("tcp://127.0.0.1:*", name="sync", seeds=[]) as blocking:
         async with Node(name="async", seeds=[blocking.endpoint]) as node:
             client = blocking.client("ann")
             await asyncio.to_thread(client.join, "room")
@@ -163,7 +163,7 @@ async def test_in_the_executor_of_a_running_loop() -> None:
 @async_test
 async def test_blocking_call_in_the_thread_of_a_running_loop_returns() -> None:
     """No part of a node needs the loop of its caller: even its asyncio twin answers."""
-    async with Node(name="async", seeds=["tcp://127.0.0.1:1"]) as node:
+    async with Node("tcp://127.0.0.1:*", name="async", seeds=[]) as node:
         listener = node.client("bob")
         await listener.join("room")
         with SyncNode(name="sync", seeds=[node.endpoint]) as blocking:
@@ -198,7 +198,7 @@ def test_uncaught_control_c_ends_the_process() -> None:
 
 def test_interpreter_exit_sends_a_goodbye_despite_a_waiting_thread() -> None:
     """Others see the node leave, not die, and a waiting daemon thread blocks nothing."""
-    with SyncNode(name="stays", seeds=["tcp://127.0.0.1:1"]) as node:
+    with SyncNode("tcp://127.0.0.1:*", name="stays", seeds=[]) as node:
         watch = node.watch("room")
         assert next(watch) == Snapshot(())
         script = f"""
@@ -242,7 +242,7 @@ def test_forked_child_leaves_the_blocks_of_its_parent_but_cannot_close_their_cli
 
 def test_forked_workers_discover_each_other() -> None:
     """The master imports, describes nothing, and forks; each worker starts a node of its own."""
-    with SyncNode(name="seed", seeds=["tcp://127.0.0.1:1"]) as seed:
+    with SyncNode("tcp://127.0.0.1:*", name="seed", seeds=[]) as seed:
         endpoint = seed.endpoint
 
         def worker() -> None:

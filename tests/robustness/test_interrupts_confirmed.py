@@ -135,7 +135,7 @@ class RemoteStage:
 def remote_stage(*, legacy: bool = False) -> Iterator[RemoteStage]:
     """Two nodes that know each other."""
     with (
-        SyncNode(name="here", seeds=["tcp://127.0.0.1:1"]) as here,
+        SyncNode("tcp://127.0.0.1:*", name="here", seeds=[]) as here,
         SyncNode(name="there", seeds=[here.endpoint]) as there,
     ):
         wait_until(lambda: all(sum(p.linked for p in n.peers()) == 1 for n in (here, there)))
