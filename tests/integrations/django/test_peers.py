@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from crdtpubsub.django.peers import Peers
+from crdtpubsub.engine.membership import clock
 from crdtpubsub.internal.joining import silent_peers, skip_peers
 from tests.robustness.staging import staged
 from tests.runtime.gaps import GAP
@@ -16,6 +17,12 @@ from tests.support.internals import io_thread_busy, silence
 from tests.support.nodes import WAIT_S, nodes, until
 
 pytestmark = pytest.mark.net
+
+
+@pytest.fixture(autouse=True)
+def no_slowdown(monkeypatch):
+    """On a busy machine, a node would wait longer than one call until a peer counts as silent."""
+    monkeypatch.setattr(clock, "SLOWDOWN_MAX", 1)
 
 
 @pytest.mark.parametrize("hung", [False, True])

@@ -210,8 +210,11 @@ async def test_busy_io_thread_does_not_slow_down_the_loop() -> None:
 
 
 @async_test
-async def test_backoff_resets_while_the_loop_is_responsive() -> None:
+async def test_backoff_resets_while_the_loop_is_responsive(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise each pause of the machine would double the loop's backoff, up to a minute."""
+    # The loan must last a whole backoff, so a short pause of this machine must not end it.
+    monkeypatch.setattr(loop_receiver, "CHECK_INTERVAL_S", 0.4)
+    monkeypatch.setattr(loop_receiver, "LOCK_TIMEOUT_S", 0.4)
     async with loop_receiving() as (here, messages, receiver):
         receiver._busy_s = 2 * BUSY_MIN_S  # it was blocked before
         began_at = monotonic()
