@@ -33,6 +33,7 @@ from crdtpubsub.wire.messages import (
     KNOWS_CHANNEL_REVOKE,
     KNOWS_VIEW,
 )
+from crdtpubsub.wire.payload import pack
 
 _FIXED_SEEDS: Final = 2  # nodes 0 and 1 are seeds of every node
 _RUNNING_SEEDS_MAX: Final = 16  # a new node also gets this many running nodes as seeds
@@ -285,19 +286,26 @@ class World(Medium):
         channel: str,
         client: str | None = None,
         *,
-        meta: bytes | None = None,
+        meta: object = None,
         group: str = "",
         scope: str = DEFAULT_SCOPE,
     ) -> int:
-        """Add a client of node `i` to a channel, or update its metadata."""
+        """Add a client of node `i` to a channel, or update its metadata.
+
+        `meta` is packed as on a node, except that `bytes` count as packed already.
+        """
         client = f"client-{i}" if client is None else client
         process = self.slots[i]
+        if meta is None or isinstance(meta, bytes):
+            packed = meta
+        else:
+            packed = pack(meta, process.config.meta_bytes_max, "metadata")
         with self.checks.joining(process, scope, channel, client):
-            return process.feed(lambda writer: writer.join(scope, channel, client, group, meta))
+            return process.feed(lambda writer: writer.join(scope, channel, client, group, packed))
 
-    def update(self, i: int, channel: str, client: str, meta: bytes) -> int:
-        """Update the metadata of a client of node `i`."""
-        return self.join(i, channel, client, meta=meta)
+    def update(self, i: int, channel: str, client: str, meta: object) -> int:
+        """Replace the metadata of a client of node `i`, as `join` does. None clears it."""
+        return self.join(i, channel, client, meta=b"" if meta is None else meta)
 
     def leave(
         self, i: int, channel: str, client: str | None = None, *, scope: str = DEFAULT_SCOPE
@@ -361,6 +369,18 @@ class World(Medium):
         asked = {*ticket.waiting, *ticket.ungrouped} - {process.node}
         counter = len(process.tickets)  # a process numbers its confirmed messages from 1
         return counter, tuple(sorted(asked))
+
+    def received(self, i: int, client: str | None = None) -> list[tuple[str, bytes]]:
+        """Return the messages that a client of node `i` has received, as `(channel, payload)`.
+
+        The list is in order of arrival, and covers all scopes since the node's last start.
+        """
+        client = f"client-{i}" if client is None else client
+        return [
+            (channel, payload)
+            for receiver, channel, payload in self.slots[i].delivered
+            if receiver == client
+        ]
 
     def members(
         self, i: int, channel: str, *, scope: str = DEFAULT_SCOPE, include_down: bool = False
