@@ -78,6 +78,7 @@ nav:
       - guide/cache-invalidation.md
       - guide/sharding.md
       - guide/blocking.md
+      - ChannelMap: guide/channel-map.md
       - Testing: guide/testing.md
   - Integrations:
       - guide/frameworks.md
@@ -138,6 +139,7 @@ nav:
           - reference/api/blocking.md
           - reference/api/coordination.md
           - reference/api/streams.md
+          - reference/api/channel-map.md
           - reference/api/asgi.md
           - reference/api/backends.md
           - reference/api/testing.md
@@ -156,6 +158,7 @@ nav:
       - dev/architecture.md
       - dev/testing.md
       - dev/protocol.md
+      - dev/stored-format.md
       - dev/invariants.md
       - dev/design.md
       - dev/glossary.md

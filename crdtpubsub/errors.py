@@ -234,6 +234,8 @@ class PayloadError(CrdtPubSubError, ValueError):
 
     `Message.data` and `Member.meta` also raise it for received bytes that are not msgpack. Those
     remain readable as `Message.payload` and `Member.packed_meta`.
+
+    `ChannelMap.merge` and `from_bytes` raise it for damaged bytes, and change nothing.
     """
 
 
@@ -241,7 +243,8 @@ class PayloadTooLargeError(CrdtPubSubError, ValueError):
     """A payload or a member's metadata exceeds its size limit.
 
     Raised by `publish`, `join` and `update`. Nothing was changed or sent, and the node stays
-    usable. Split the data, or send a reference to it.
+    usable. Split the data, or send a reference to it. A `ChannelMap` raises it for a state or a
+    delta of more than 1 GiB.
 
     Attributes:
         size_bytes: the packed length. Data that has more bytes, characters or items than
@@ -275,7 +278,7 @@ class WouldBlockError(CrdtPubSubError, RuntimeError):
     Raised by calls that wait (`confirm=`, `request`, `wait_for`, `synced`, `drain`, `get`) when a
     signal handler or a finalizer makes them inside another call of the same node and thread, or in
     the node's I/O thread. The asyncio API also raises it in a thread without a running asyncio
-    event loop.
+    event loop. A `ChannelMap` raises it for any call inside another call of the same map.
 
     Nothing was changed or sent. Publish without `confirm=`, or set an event in the handler and make
     the call in another thread or task.

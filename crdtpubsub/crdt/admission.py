@@ -6,6 +6,7 @@ for each range, hence the factors of 2 below. `top(ranges)` is the first seq abo
 
 The rule: no peer can grow an owner's seen ranges without bound. A merge takes the part of a delta
 that fits. The rest stays unseen, so it counts as neither joined nor removed, and gossip repeats it.
+A `ChannelMap` has no gossip, so its set has no such limits.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from __future__ import annotations
 from typing import Final
 
 from crdtpubsub.crdt.delta import Delta
-from crdtpubsub.crdt.intervals import Ranges, difference, intersection, pairs, top, union
+from crdtpubsub.crdt.intervals import AnyRanges, Ranges, difference, intersection, pairs, top, union
 
 RANGES_MAX: Final = 64
 """Maximum number of seen ranges per owner. Further ranges are dropped until gossip repeats them."""
@@ -62,7 +63,7 @@ def admissible(seen: Ranges, ranges: Ranges) -> Ranges:
     return intersection(ranges, seen)
 
 
-def dense_keys(seen: Ranges, delta: Delta) -> list[str | None] | None:
+def dense_keys(seen: AnyRanges, delta: Delta) -> list[str | None] | None:
     """Return the keys of `delta` for a bulk merge, or None if the delta does not qualify.
 
     The list is `[channel, client, channel, client, ...]` in seq order, with `None, None` for a seq

@@ -7,16 +7,22 @@ ints, and equal sets are equal tuples. Sequence numbers (seqs) start at 1. For e
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from typing import Final
 
 Ranges = tuple[int, ...]
 
+AnyRanges = Ranges | list[int]
+"""Ranges, or the same bounds in a list that `union_in_place` changes."""
+
 EMPTY: Final[Ranges] = ()
 
+_SPLICES_MAX: Final = 256
+"""Each splice moves the rest of a list. For more intervals, one pass over the list is quicker."""
 
-def pairs(ranges: Ranges) -> Iterator[tuple[int, int]]:
+
+def pairs(ranges: AnyRanges) -> Iterator[tuple[int, int]]:
     """Iterate over the intervals: `(lo, hi)` stands for seqs lo .. hi - 1."""
     flat = iter(ranges)
     return zip(flat, flat, strict=True)
@@ -34,7 +40,7 @@ def is_ranges(flat: tuple[int, ...]) -> bool:
     return True
 
 
-def contains(ranges: Ranges, seq: int) -> bool:
+def contains(ranges: AnyRanges, seq: int) -> bool:
     """Return whether `seq` is in `ranges`. O(log ranges)."""
     if len(ranges) == 2:  # the usual case
         lo, hi = ranges
@@ -43,14 +49,14 @@ def contains(ranges: Ranges, seq: int) -> bool:
     return bisect_right(ranges, seq) % 2 == 1
 
 
-def count(ranges: Ranges) -> int:
+def count(ranges: AnyRanges) -> int:
     if len(ranges) == 2:  # the usual case
         lo, hi = ranges
         return hi - lo
     return sum(ranges[1::2]) - sum(ranges[0::2])  # all upper bounds less all lower bounds
 
 
-def top(ranges: Ranges) -> int:
+def top(ranges: AnyRanges) -> int:
     """Return the first seq above all ranges; 1 if there are none."""
     return ranges[-1] if ranges else 1
 
@@ -86,7 +92,24 @@ def union(a: Ranges, b: Ranges) -> Ranges:
     return tuple(flat)
 
 
-def intersection(a: Ranges, b: Ranges) -> Ranges:
+def union_in_place(bounds: list[int], ranges: Ranges) -> bool:
+    """Add `ranges` to `bounds`, and return whether any seq was new."""
+    if len(ranges) > 2 * _SPLICES_MAX:
+        count_before = count(bounds)
+        bounds[:] = union(tuple(bounds), ranges)
+        return count(bounds) > count_before
+    has_grown = False
+    for lo, hi in pairs(ranges):
+        start = bisect_left(bounds, lo)
+        stop = bisect_right(bounds, hi)
+        # At an odd position, a bound touches an existing interval, whose own bound stays.
+        outer = [bound for bound, at in ((lo, start), (hi, stop)) if at % 2 == 0]
+        has_grown |= bounds[start:stop] != outer
+        bounds[start:stop] = outer
+    return has_grown
+
+
+def intersection(a: Ranges, b: AnyRanges) -> Ranges:
     """Return the seqs in both `a` and `b`. O(a + b)."""
     if len(a) == 2 and len(b) == 2:  # the usual case
         a_lo, a_hi = a

@@ -14,7 +14,15 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Final
 
 from crdtpubsub.crdt.delta import PATTERN, PLAIN, UNLISTED, VERSION, Delta, Extra, MemberRow
-from crdtpubsub.crdt.intervals import EMPTY, Ranges, contains, count, intersection
+from crdtpubsub.crdt.intervals import (
+    EMPTY,
+    AnyRanges,
+    Ranges,
+    contains,
+    count,
+    intersection,
+    union_in_place,
+)
 from crdtpubsub.crdt.patterns import Patterns
 from crdtpubsub.crdt.seq_index import SeqIndex
 from crdtpubsub.names import DECLARATION, NodeId
@@ -91,7 +99,7 @@ class Owner:
         self.patterns = patterns  # finds the patterns that match a channel
         self.grouped_channels = grouped_channels  # channel -> how many owners have groups there
 
-        self.seen: Ranges = EMPTY  # the seqs whose joins have arrived; the others may still come
+        self.seen: AnyRanges = EMPTY  # the seqs whose joins have arrived; others may still come
         self.channels: dict[str, Clients] = {}  # the live members: seen, and not removed
         self.extras: dict[int, Extra] = {}  # by seq; `PLAIN` is omitted
 
@@ -100,6 +108,16 @@ class Owner:
         self.grouped: dict[str, Groups] = {}  # by channel; only channels with queue groups
         # Channel -> client id -> `INVISIBLE` or `PATTERN`.
         self.unlisted: dict[str, dict[str, bytes]] = {}
+
+    def see_in_place(self, ranges: Ranges) -> bool:
+        """Add `ranges` to `seen`, which becomes a list; return whether any seq was new.
+
+        Without admission limits, shuffled deltas leave a range for every fourth delta. A new tuple
+        for each merge would take quadratic time.
+        """
+        if not isinstance(self.seen, list):
+            self.seen = list(self.seen)
+        return union_in_place(self.seen, ranges)
 
     def put_extra(self, channel: str, client: str, seq: int, extra: Extra) -> None:
         """Store the extra of a new or updated membership, and update `grouped` and `unlisted`."""

@@ -342,11 +342,13 @@ class SeqIndex:
     def _overlapping(self, ranges: Ranges) -> Iterator[tuple[int, int, int]]:
         """Yield `(page number, start slot, end slot)` for each existing page in `ranges`."""
         existing: list[int] = []  # sorted on demand, and once: a peer may send many wide ranges
+        spanned = 0
         for lo, hi in pairs(ranges):
             first = lo >> _SLOT_BITS
             last = (hi - 1) >> _SLOT_BITS
             numbers: Sequence[int] = range(first, last + 1)
-            if last - first >= len(self._pages):  # the range spans more pages than exist
+            spanned += last - first
+            if spanned >= len(self._pages):  # the ranges so far span more pages than exist
                 existing = existing or sorted(self._pages)
                 numbers = existing[bisect_left(existing, first) : bisect_right(existing, last)]
             for number in numbers:

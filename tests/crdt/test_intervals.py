@@ -45,3 +45,10 @@ def test_equal_sets_are_equal_tuples_however_they_were_made(a: set[int], b: set[
 def test_only_sorted_pairs_are_valid_ranges(flat: list[int]) -> None:
     shaped = len(flat) % 2 == 0 and flat == sorted(set(flat)) and all(n >= 1 for n in flat)
     assert intervals.is_ranges(tuple(flat)) == shaped
+
+
+@given(seqs, seqs)
+def test_union_in_place_is_that_of_sets_and_reports_growth(a: set[int], b: set[int]) -> None:
+    bounds = list(flatten(a))
+    assert intervals.union_in_place(bounds, flatten(b)) == bool(b - a)
+    assert tuple(bounds) == flatten(a | b)

@@ -1,4 +1,4 @@
-"""Fuzz the decoder and the whole node: `python -m tests.fuzz --decoder 10000000 --seed 1`.
+"""Fuzz the decoder, a node and `ChannelMap`: `python -m tests.fuzz --decoder 10000000 --seed 1`.
 
 Inputs come in blocks, each with its own seed. A block that fails prints the command that runs
 it again, and nothing else does: a seed and a block number are one history.
@@ -13,7 +13,7 @@ import traceback
 from collections import Counter
 from collections.abc import Callable
 
-from tests.fuzz import corpus, decoder, handler
+from tests.fuzz import corpus, decoder, handler, stored
 
 Run = Callable[[int, int, int, int], Counter[str]]
 
@@ -23,16 +23,18 @@ def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.fuzz", description=__doc__)
     parser.add_argument("--decoder", type=int, default=0, help="inputs for the decoder")
     parser.add_argument("--handler", type=int, default=0, help="inputs for the whole node")
+    parser.add_argument("--stored", type=int, default=0, help="inputs for ChannelMap.merge")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--block", type=int, default=0, help="the first block")
     parser.add_argument("--examples", type=int, default=corpus.EXAMPLES, help="of each record kind")
     asked = parser.parse_args(arguments)
-    if asked.decoder + asked.handler < 1:
-        parser.error("say how many inputs: --decoder N, --handler N, or both")
+    if asked.decoder + asked.handler + asked.stored < 1:
+        parser.error("say how many inputs: --decoder N, --handler N, --stored N, or several")
     held = True
     for name, run, size, inputs in (
         ("decoder", decoder.run, decoder.BLOCK, asked.decoder),
         ("handler", handler.run, handler.BLOCK, asked.handler),
+        ("stored", stored.run, stored.BLOCK, asked.stored),
     ):
         held = _blocks(name, run, size, inputs, asked) and held
     return 0 if held else 1

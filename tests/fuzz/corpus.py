@@ -138,7 +138,7 @@ def _splice(data: bytearray, at: int, rng: Random, every: list[bytes]) -> None:
     data[at:] = other[start:]
 
 
-_SPOILS: Final[tuple[Spoil, ...]] = (
+SPOILS: Final[tuple[Spoil, ...]] = (
     *(_flip, _set, _step, _write, _write, _insert, _delete, _repeat, _splice, _cut),
 )
 
@@ -153,5 +153,5 @@ def spoil(good: bytes, rng: Random, every: list[bytes]) -> bytes:
         if room <= 0:
             break
         at = first + (bits >> 10 + 4 * turn) % room
-        _SPOILS[rng.getrandbits(16) % len(_SPOILS)](data, at, rng, every)
+        SPOILS[rng.getrandbits(16) % len(SPOILS)](data, at, rng, every)
     return bytes(data)

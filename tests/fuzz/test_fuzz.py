@@ -16,12 +16,23 @@ pytestmark = pytest.mark.slow
 
 DECODER_INPUTS = 20_000 + NIGHTLY * scaled(230_000)
 HANDLER_INPUTS = 3_000 + NIGHTLY * scaled(40_000)
+STORED_INPUTS = 10_000 + NIGHTLY * scaled(100_000)
 CORPUS = ("--seed", "1") if NIGHTLY else ("--seed", "1", "--examples", "10")
 
 
 def test_decoder_accepts_or_refuses_random_input(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--decoder", str(DECODER_INPUTS), *CORPUS]) == 0
     assert "accepted" in capsys.readouterr().out
+
+
+def test_channel_map_merges_or_rejects_random_input(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["--stored", str(STORED_INPUTS), *CORPUS]) == 0
+    assert "accepted" in capsys.readouterr().out
+
+
+def test_missing_check_of_stored_bytes_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fields, "check_inside", lambda *_: None)
+    assert main(["--stored", "10000", *CORPUS]) == 1
 
 
 def test_node_survives_hostile_messages(

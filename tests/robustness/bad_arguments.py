@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from crdtpubsub import (
     Address,
+    ChannelMap,
     Client,
     ClosedError,
     Config,
@@ -158,6 +159,8 @@ def _asked() -> Iterator[Called]:
     for called in CALLS:
         made_by_users = called.name != "__init__" or called.cls in (Node, SyncNode)
         if called.name == "shared":  # it takes what `from_env` takes, and its node runs on
+            continue
+        if called.cls is ChannelMap:  # it needs no node: see tests/crdt/test_channel_map.py
             continue
         if parameters(called) and made_by_users:
             yield called

@@ -17,6 +17,7 @@ from crdtpubsub import (
     BrokerChanged,
     Cause,
     Change,
+    ChannelMap,
     Claimed,
     Client,
     ClosedError,
@@ -512,3 +513,13 @@ async def resumable_streams(node: Node, blocking: SyncNode, error: StreamError) 
         assert_type(other, SyncWriter)
         assert_type(list(twin.read("answer", after=other.append(1))), list[Entry])
     assert_type(error.cursor, str | None)
+
+
+def channel_maps(rooms: ChannelMap) -> None:
+    assert_type(rooms.add_channel("room"), bytes)
+    assert_type(rooms.add_client("room", "ann"), bytes)
+    assert_type(rooms.del_client("room", "ann"), bytes)
+    assert_type(rooms.merge(rooms.del_channel("room")), bool)
+    assert_type(rooms.channels(), tuple[str, ...])
+    assert_type(rooms.clients("room"), tuple[str, ...])
+    assert_type(ChannelMap.from_bytes(rooms.to_bytes()), ChannelMap)
