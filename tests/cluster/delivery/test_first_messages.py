@@ -7,12 +7,13 @@ import pytest
 
 from crdtpubsub import Address, Config, Lost, Node, Outcome
 from crdtpubsub.engine.membership import discovery
+from crdtpubsub.names import DEFAULT_SCOPE
 from tests.cluster.cluster import NO_SUSPICION
 from tests.cluster.remote import NETWORKS, Remote, network, networks
 from tests.cluster.workers import QUICK
 from tests.support.brokers import KINDS
 from tests.support.coroutines import async_test
-from tests.support.internals import is_learning
+from tests.support.internals import engine_of, is_learning, runtime_of
 from tests.support.lines import Line
 from tests.support.nodes import WAIT_S, nodes, until
 from tests.support.ports import free_port
@@ -56,6 +57,30 @@ async def test_messages_of_a_script_arrive_in_call_order(kind):
                     await script.publish("jobs", 3)
                 assert worker.read(5) == [0, 1, 2, "done", 3], (keys, to)
         assert worker.ask("worker.pending, gaps") == [0, []]
+
+
+@pytest.mark.parametrize("kind", NETWORKS)
+@async_test
+async def test_calls_wait_for_members_also_in_the_instant_when_a_dial_ends(kind, monkeypatch):
+    """A caller decides without the lock, so it may run in the middle of a step of the engine."""
+    finish = discovery.Discovery.finish
+    would_wait = []
+
+    def finish_and_look(self, endpoint):
+        finish(self, endpoint)
+        runtime = runtime_of(script)
+        is_running = runtime.status.endpoint and not runtime.status.closing
+        if is_running and not engine_of(script).members(DEFAULT_SCOPE, "jobs"):
+            would_wait.append(runtime.is_learning(DEFAULT_SCOPE))
+
+    with running_worker(kind) as (worker, options):
+        script = Node(**options)
+        monkeypatch.setattr(discovery.Discovery, "finish", finish_and_look)
+        async with script:
+            await script.publish("jobs", "job", key=1)
+            await settled(script)
+        assert worker.read(1) == ["job"]
+    assert set(would_wait) == {True}
 
 
 @pytest.mark.slow
@@ -177,7 +202,7 @@ async def test_request_times_out_while_the_seed_is_silent():
                         assert type(error) is TimeoutError
                         assert options["seeds"][0] in str(error)
                         assert "nothing was sent" in str(error)
-            worker.send_command("[*read(1)]")
+            worker.send_command("read(1)")
             assert (await node.request("jobs", 1, timeout=WAIT_S)).data == "worker"
             assert worker.answer() == [1]
 
