@@ -66,11 +66,16 @@ def keep_changing(count):
     running.callback(ends.set)
 
 def read(count):
+    received = []
     for _ in range(count):
-        message = worker.get(timeout=10)
+        try:
+            message = worker.get(timeout=10)
+        except TimeoutError as error:
+            raise TimeoutError(f"{error}, after {received}") from None
         if message.wants_reply:
             message.reply(name)
-        yield message.data
+        received.append(message.data)
+    return received
 
 _, name, _ = json.loads(sys.argv[1])
 clients, elections, pool = {}, {}, ThreadPoolExecutor()
@@ -118,7 +123,7 @@ class Remote(Worker):
 
     def read(self, count: int) -> list[object]:
         """Return the next messages of the client of `work`, and answer the requests among them."""
-        result = self.ask(f"[*read({count})]")
+        result = self.ask(f"read({count})")
         assert isinstance(result, list), result
         return result
 

@@ -22,6 +22,26 @@ EACH_RELEASE = tuple(
 )
 """`RELEASES` for `parametrize`. All but the last are marked `slow`."""
 
+_RACY_CHECKS = {
+    "9c7f0c5": ("awaited",),
+    "e21020d": ("is_learning", "_names_of"),
+    "49b750c2": ("is_learning",),
+    "1872e0c0": ("is_learning",),
+}
+"""The methods of `Runtime` that decide without the lock whether a call must wait for members.
+
+In the instant when a peer is admitted, they say no, so under load a script's first keyed job or
+request finds no member. No peer can prevent that, so the tests run these methods under the lock.
+"""
+
+_LOCKED_CHECK = """
+def _locked(self, *arguments, _check=Runtime.{method}, **options):
+    self.status.check()
+    with self.core.lock:
+        return _check(self, *arguments, **options)
+Runtime.{method} = _locked
+"""
+
 
 def unpack_release(commit: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a directory with the package of a release. Do not write into it.
@@ -37,6 +57,9 @@ def unpack_release(commit: str, tmp_path_factory: pytest.TempPathFactory) -> Pat
     if commit == "87ef7b9":  # it sets a socket option that makes libzmq abort at random
         with (place / "crdtpubsub/transport/security.py").open("a") as source:
             source.write("NullSecurity.prepare_outbound = lambda *_: None  # no ZAP domain\n")
+    for method in _RACY_CHECKS.get(commit, ()):
+        with (place / "crdtpubsub/runtime/runtime.py").open("a") as source:
+            source.write(_LOCKED_CHECK.format(method=method))
     try:
         place.rename(shared)
     except OSError:

@@ -41,14 +41,31 @@ def packages(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 
 
 @pytest.fixture(scope="module")
-def cluster(packages: dict[str, Path]) -> Iterator[Clusters]:
+def shared() -> Iterator[ExitStack]:
+    """Owns the processes that tests share. After its `close`, the next test starts new ones."""
+    with ExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture(autouse=True)
+def _replace_processes_after_a_failure(request, shared: ExitStack) -> Iterator[None]:
+    """A failed test may leave an unread answer or a running node, which would fail later tests."""
+    failed_before = request.session.testsfailed
+    yield
+    if request.session.testsfailed > failed_before:
+        shared.close()
+
+
+@pytest.fixture(scope="module")
+def cluster(packages: dict[str, Path], shared: ExitStack) -> Clusters:
     """One cluster for each kind of network, with a node of each release and one of this code."""
 
     @cache
     def start(kind: str) -> tuple[dict[str, Remote], dict[str, Any]]:
-        first, others = stack.enter_context(network(kind))
+        shared.callback(start.cache_clear)
+        first, others = shared.enter_context(network(kind))
         names = (*SUPPORTED[kind], "current")
-        started = {name: stack.enter_context(Remote(name, packages[name])) for name in names}
+        started = {name: shared.enter_context(Remote(name, packages[name])) for name in names}
         for name, process in started.items():
             process.start(**(first if name == names[0] else others))
         linked = "sum(peer.linked for peer in node.peers())"
@@ -57,15 +74,19 @@ def cluster(packages: dict[str, Path]) -> Iterator[Clusters]:
         )
         return started, others
 
-    with ExitStack() as stack:
-        yield start
+    return start
 
 
 @pytest.fixture(scope="module")
-def spare(packages: dict[str, Path]) -> Iterator[Callable[[str], Remote]]:
+def spare(packages: dict[str, Path], shared: ExitStack) -> Callable[[str], Remote]:
     """One more process of each version, in which a test starts and stops nodes."""
-    with ExitStack() as stack:
-        yield cache(lambda name: stack.enter_context(Remote(name, packages[name])))
+
+    @cache
+    def start(name: str) -> Remote:
+        shared.callback(start.cache_clear)
+        return shared.enter_context(Remote(name, packages[name]))
+
+    return start
 
 
 @pytest.fixture
@@ -239,6 +260,18 @@ CALLS: Final = {
 }
 
 
+def exchange(script: Remote, calls: list[str], worker: Remote) -> list[object]:
+    """Run the calls, and return the worker's next messages. A failure shows both results."""
+    script.send_command(f"[*map(repr, [{', '.join(calls)}])]")
+    try:
+        received = worker.read(len(CALLS))
+    finally:
+        results = script.answer()
+        print(f"the script of {script.name} ran {calls}, with the result {results}")
+    assert isinstance(results, list), results
+    return received
+
+
 def seeds_among(*names: str) -> list[tuple[str, str | None]]:
     """Return each kind of network, and for a mesh each choice of its seed."""
     return [*[("seeds", name) for name in names], *[(kind, None) for kind in KINDS]]
@@ -267,19 +300,18 @@ def test_first_messages_of_a_script_arrive(
     script, worker, names = spare(sender), processes[receiver], [*CALLS]
     if seed:
         options = {**options, "seeds": [processes[seed].ask("node.endpoint")]}
+    else:  # under load, importing the broker's library takes seconds of the worker's timeout
+        assert script.ask(f"__import__({kind!r}).__name__") == kind
     worker.run("work(node)")
-    try:
-        for first in range(len(names)):
-            sent = names[first:] + names[:first]
-            calls = ", ".join([CALLS[name] for name in sent])
-            script.send_command(f"[start(**{options}), {calls}, node.flush(), stop()][-1]")
-            received = worker.read(len(sent))
-            assert (script.answer(), worker.ask("worker.pending")) == (None, 0)
-            if sender == "9c7f0c5":  # its first broadcasts may overtake its first jobs
-                received.sort(key=sent.index)
-            assert received == sent
-    finally:
-        worker.run("worker.close()")
+    for first in range(len(names)):
+        sent = names[first:] + names[:first]
+        calls = [f"start(**{options})", *[CALLS[name] for name in sent], "node.flush()", "stop()"]
+        received = exchange(script, calls, worker)
+        assert worker.ask("worker.pending") == 0
+        if sender == "9c7f0c5":  # its first broadcasts may overtake its first jobs
+            received.sort(key=sent.index)
+        assert received == sent
+    worker.run("worker.close()")
 
 
 @pytest.mark.parametrize("release", EACH_RELEASE)
@@ -317,6 +349,5 @@ def test_releases_that_start_together_form_one_cluster(
         pairs = [(spare(old), spare("current")) for old in RELEASES_WITH_BROKERS]
         for sender, worker in (*pairs, *map(reversed, pairs)):
             worker.run("work(node)")
-            sender.send_command(f"[{', '.join(CALLS.values())}, node.flush()][-1]")
-            assert (worker.read(len(CALLS)), sender.answer()) == ([*CALLS], None)
+            assert exchange(sender, [*CALLS.values(), "node.flush()"], worker) == [*CALLS]
             worker.run("worker.close() or node.synced(timeout=30)")
