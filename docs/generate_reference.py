@@ -21,6 +21,7 @@ import yaml
 
 from crdtpubsub import LIMITS, Config, metrics
 from crdtpubsub.cli.__main__ import _parser as command_line
+from crdtpubsub.engine.lasting import store as lasting
 from crdtpubsub.engine.legacy.confirmed_sender import OPEN_MAX
 from crdtpubsub.runtime.clients.watchers import CHANGES_MAX, ROWS_MAX
 from crdtpubsub.runtime.reports.counters import TOPICS
@@ -252,6 +253,14 @@ def limits_page() -> Iterator[str]:
                 "number of scopes that one node can open",
                 f"{limits.SCOPES_MAX - 1} besides the default scope; a sharded scope counts as two",
                 "`ConfigError`",
+            ),
+            (
+                "[lasting channels](../guide/membership.md#lasting-channels) in a scope",
+                (
+                    f"{lasting.CHANNELS_MAX:,}, from {lasting.CREATORS_MAX:,} processes. A process "
+                    "counts until `forget_after_s` after its last one was deleted or added again"
+                ),
+                "`QueueFullError`",
             ),
         ],
         "Queues": [

@@ -26,8 +26,8 @@ class ControlMap:
         return (await self.node.publish(channel, msg, confirm=30)).members
 
     async def add_channel(self, channel: str) -> None:
-        """Create the channel, which then exists without clients, too."""
-        await self.node.add_channel(channel)
+        """Create the channel, which stays without clients, and after this process has ended."""
+        await self.node.add_channel(channel, outlives_node=True)
 
     async def del_channel(self, channel: str) -> int:
         """Delete the channel. Each of its clients receives an `Exit`. Return their number."""

@@ -55,10 +55,10 @@ class Scope(ScopeBase):
     async def close(self) -> None:
         """Close the scope on this node: all memberships of its clients end. Idempotent.
 
-        Channels that this node added with `add_channel` end, too. Clients of the scope get an
-        `Exit` with the reason `closed` for each membership. They stay open, and messages in their
-        queues can be read. `Node.scope` opens the scope again. Until then this node receives none
-        of its members or messages.
+        Channels that this node added with `add_channel` end too, unless they have `outlives_node`.
+        Clients of the scope get an `Exit` with the reason `closed` for each membership. They stay
+        open, and messages in their queues can be read. `Node.scope` opens the scope again. Until
+        then this node receives none of its members or messages.
 
         Right after the scope was opened, its messages may still wait for the peers to name their
         queue groups. The call first waits for that, for up to 4 s, and reports the rest as `Lost`.
@@ -67,7 +67,7 @@ class Scope(ScopeBase):
             ForkedError: the node runs in the parent of this process.
         """
         if not self._runtime.status.closing:
-            try:  # wait for the scope's unrouted messages and pending removals
+            try:
                 await wait_until_unneeded(self._runtime, self._scope_name)
             except BaseException:  # cancelled: the scope is closed all the same
                 if self._runtime.running:

@@ -27,6 +27,7 @@ from crdtpubsub.runtime.operations.memberships import Round
 from crdtpubsub.runtime.runtime import CLOSE_WAIT_MAX_S, Runtime
 from crdtpubsub.system import monotonic
 from crdtpubsub.waits.changes import seen_unless_silent
+from crdtpubsub.waits.lasting import LastingCall
 from crdtpubsub.waits.members import MEMBERS, MemberWait
 from crdtpubsub.waits.removal import MemberName, RemovalCall
 from crdtpubsub.waits.steps import CONTINUE, Steps
@@ -124,6 +125,19 @@ async def remove(
     return removal.count
 
 
+async def add_lasting_channel(runtime: Runtime, scope: str, channel: str) -> None:
+    runtime.status.check()
+    call = LastingCall(runtime.dispatcher, scope, channel)
+    try:
+        await run_steps(runtime, call.add_and_wait())
+    except WouldBlockError:
+        if not call.writes:
+            runtime.memberships.add_at_once(call)
+    except ClosedError:
+        if not call.writes:  # otherwise the closing node waits for the peers, or warns
+            raise
+
+
 async def wait_for_feed(
     runtime: Runtime,
     feed: Feed[Any],
@@ -150,7 +164,7 @@ async def wait_for_feed(
 
 
 async def wait_until_unneeded(runtime: Runtime, scope: str) -> None:
-    """Wait, as long as `close` would, for a scope's unrouted messages and pending removals."""
+    """Wait, as long as `close` would, until `Scopes.is_needed` is false."""
     is_needed = partial(runtime.scopes.is_needed, scope)
     if not runtime.status.cannot_wait() and is_needed():
         limit_s = runtime.scopes.close_wait_s

@@ -154,18 +154,25 @@ def split(writes: tuple[Writes, ...]) -> list[tuple[Writes, ...]]:
     """Cut any number of removals and updates into pieces that each fit into a token."""
     if numbers(writes) <= TOKEN_NUMBERS_MAX:
         return [writes]
-    pieces: list[tuple[Writes, ...]] = []
-    # A piece has up to `step` removed ranges and `step` updates, each of which takes two numbers.
-    # Every piece also repeats the part's `written`, and the `- 2` leaves 8 numbers for that.
+    pieces: list[list[Writes]] = []
+    room = 0  # in the last piece
+    # A cut has up to `step` removed ranges and `step` updates, each of which takes two numbers.
+    # Every cut also repeats the part's `written`, and the `- 2` leaves 8 numbers for that.
     step = TOKEN_NUMBERS_MAX // 4 - 2
     for part in writes:
         removed_ranges = len(part.removed) // 2
-        items = max(removed_ranges, len(part.updates), 1)  # a part with only joins is a piece too
+        items = max(removed_ranges, len(part.updates), 1)  # a part with only joins is a cut too
         for at in range(0, items, step):
             removed = part.removed[2 * at : 2 * (at + step)]
             updates = part.updates[at : at + step]
-            pieces.append((Writes(part.owner, part.top, part.written, removed, updates),))
-    return pieces
+            cut = Writes(part.owner, part.top, part.written, removed, updates)
+            size = numbers((cut,))
+            if size >= room:
+                pieces.append([])
+                room = TOKEN_NUMBERS_MAX
+            pieces[-1].append(cut)
+            room -= size
+    return [*map(tuple, pieces)]
 
 
 def seen(writes: tuple[Writes, ...], members: MemberSet) -> bool:

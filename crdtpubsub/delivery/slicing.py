@@ -16,6 +16,7 @@ from dataclasses import replace
 from crdtpubsub.crdt.delta import CHECKS_PER_INSERT
 from crdtpubsub.crdt.intervals import count
 from crdtpubsub.wire.messages import (
+    Creators,
     Deltas,
     Digest,
     Frame,
@@ -29,7 +30,7 @@ from crdtpubsub.wire.messages import (
     StatsRequest,
 )
 
-COSTLY = frozenset({Digest, Pull, SegmentHashes, Live, Hello, ProbeFor, StatsRequest})
+COSTLY = frozenset({Creators, Digest, Pull, SegmentHashes, Live, Hello, ProbeFor, StatsRequest})
 """The short requests that can need a long answer."""
 _MAY_NEED_SLICING = COSTLY | {Deltas, Removal}
 _DELTA_SEQS = 8

@@ -26,11 +26,13 @@ from crdtpubsub.sim.checks import Checks
 from crdtpubsub.sim.faults import CALM, Weather
 from crdtpubsub.sim.medium import Medium
 from crdtpubsub.sim.process import Process
+from crdtpubsub.waits.lasting import LastingCall
 from crdtpubsub.wire.messages import (
     CAPABILITIES,
     KNOWS_AGE,
     KNOWS_BATCH,
     KNOWS_CHANNEL_REVOKE,
+    KNOWS_LASTING,
     KNOWS_VIEW,
 )
 from crdtpubsub.wire.payload import pack
@@ -45,6 +47,7 @@ RELEASES: Final = {
     "0_2": KNOWS_BATCH - 1,
     "0_3": KNOWS_VIEW - 1,
     "0_5": KNOWS_CHANNEL_REVOKE - 1,
+    "0_6": KNOWS_LASTING - 1,
 }
 """The capabilities of the earlier releases: one bit for each feature of the protocol.
 
@@ -324,9 +327,16 @@ class World(Medium):
         self.checks.removing(process, scope, channel, owner, client)
         return process.remove(scope, [(owner, channel, client)], can_wait=False)
 
-    def add_channel(self, i: int, channel: str, *, scope: str = DEFAULT_SCOPE) -> int:
-        """Add a channel on node `i`."""
+    def add_channel(
+        self, i: int, channel: str, *, scope: str = DEFAULT_SCOPE, outlives_node: bool = False
+    ) -> int:
+        """Add a channel on node `i`. With `outlives_node`, a new node first waits for its peers."""
         process = self.slots[i]
+        if outlives_node:
+            call = process.call(LastingCall(process.dispatcher, scope, channel).add_and_wait())
+            if call.error is not None:
+                raise call.error
+            return 0
         with self.checks.joining(process, scope, channel, DECLARATION):
             return process.feed(lambda writer: writer.join(scope, channel, DECLARATION))
 
@@ -388,6 +398,10 @@ class World(Medium):
         """Return the members that node `i` sees, as `client@number` of the client's node."""
         found = self.slots[i].engine.members(scope, channel, include_down=include_down)
         return frozenset(f"{client}@{self.number(owner)}" for owner, client, *_ in found)
+
+    def channels(self, i: int, *, scope: str = DEFAULT_SCOPE) -> tuple[str, ...]:
+        """Return the channels that node `i` lists, sorted."""
+        return tuple(sorted(self.slots[i].engine.names(scope)))
 
     def views(self, channel: str, *, scope: str = DEFAULT_SCOPE) -> set[frozenset[str]]:
         """Return the different lists of members that running nodes see; one if they all agree."""

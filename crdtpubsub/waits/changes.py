@@ -10,7 +10,8 @@ latest time at which to resume it, and is also resumed whenever its condition ma
     wait                 used by
     seen_here            `publish(after=token)`, first
     ahead_of_messages    `publish(after=token)`, next, unless the message carries the changes itself
-    seen_by_all          `synced` and `join(wait="all")`
+    all_changes_seen     `synced()`
+    seen_by_all          `synced(token)` and `join(wait="all")`
     seen_by_some         `join(wait=count)`
     seen_by_linked       `converged`, for this node's removals
     seen_unless_silent   mainly the joins and removals of the integrations
@@ -73,6 +74,13 @@ def _confirmed(
         yield until
 
 
+def _time_left(dispatcher: Dispatcher, began_at: float, timeout_s: float | None) -> float | None:
+    if not timeout_s:
+        return timeout_s
+    elapsed_s = round(dispatcher.clock() - began_at, 2)  # rounded, as an error shows the result
+    return max(timeout_s - elapsed_s, 0.0)
+
+
 def seen_here(dispatcher: Dispatcher, token: Token, timeout_s: float | None) -> Steps:
     """Wait until this node has seen a token, or raise `NotSeenError`."""
     missing = partial(_missing_here, dispatcher.engine, token)
@@ -92,10 +100,7 @@ def seen_by_all(dispatcher: Dispatcher, token: Token, timeout_s: float | None) -
         names = zip(discovery.blocking, engine.names_of(discovery.blocking), strict=True)
         dials = {x: (name, "has not answered this new node yet") for x, name in names}
         raise NotSeenError(missing=dials, waited_s=timeout_s)
-    left_s = timeout_s
-    if timeout_s:
-        elapsed_s = round(dispatcher.clock() - began_at, 2)  # rounded, as an error shows `left_s`
-        left_s = max(timeout_s - elapsed_s, 0.0)
+    left_s = _time_left(dispatcher, began_at, timeout_s)
 
     def missing() -> Missing:
         # Stop asking about the owners that have ended during the wait.
@@ -105,6 +110,24 @@ def seen_by_all(dispatcher: Dispatcher, token: Token, timeout_s: float | None) -
     awaitable = engine.seen_tokens.awaitable(token)
     with closing(engine.queries.open(awaitable, engine.cluster.up())) as query:
         yield from _confirmed(dispatcher, token.scope, missing, left_s)
+
+
+def all_changes_seen(dispatcher: Dispatcher, scope: str, timeout_s: float | None) -> Steps:
+    """Wait as `seen_by_all` does, for this node's changes of members and of lasting channels."""
+    engine = dispatcher.engine
+    began_at = dispatcher.clock()
+    yield from seen_by_all(dispatcher, engine.seen_tokens.all_changes(scope), timeout_s)
+    confirmations = engine.replication.scopes[scope].lasting.confirmations
+    asked = confirmations.ask_about_all_changes(engine.queries)
+    if asked is None:
+        return
+
+    def missing() -> Missing:
+        return _missing_peers(confirmations.update_lacking(asked))
+
+    left_s = _time_left(dispatcher, began_at, timeout_s)
+    with closing(asked.query):
+        yield from _confirmed(dispatcher, scope, missing, left_s)
 
 
 def seen_by_some(

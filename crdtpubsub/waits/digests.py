@@ -75,7 +75,11 @@ class CatchUp:
         return not ahead
 
     def _is_awaited(self, scope: str, peer: NodeId) -> bool:
-        return peer in self._asked and not self.check_answer(scope, peer)
+        if peer not in self._asked:
+            return False
+        lasting = self._engine.replication.scopes[scope].lasting.repairs
+        has_members = self.check_answer(scope, peer)
+        return not (has_members and lasting.has_caught_up(peer, self._stamps[scope]))
 
     def _awaited(self) -> dict[str, list[NodeId]]:
         """Return the awaited peers of each scope that is still open."""

@@ -138,6 +138,13 @@ def _has_receivers(wait: MemberWait) -> bool:
     return wait.engine.route(wait.scope, wait.channel).members > 0
 
 
+def _has_holders(wait: MemberWait) -> bool:
+    """Return whether a peer can store a lasting channel, or an earlier call has waited in vain."""
+    holders = wait.engine.replication.scopes[wait.scope].lasting.confirmations.live_holders()
+    is_worth_waiting = wait.dispatcher.removals.awaits_silent_nodes and _can_reach_peers(wait)
+    return bool(holders) or not is_worth_waiting
+
+
 def _has_key_owners(wait: MemberWait) -> bool:
     """Return whether the channel has a queue group, or any member that could own a key."""
     router = wait.engine.router(wait.scope)
@@ -206,6 +213,8 @@ MEMBERS: Final       = Rule(Need.MEMBERS,                _always,            _ne
 """A join with `replace=True`, the first read of a `watch`, and the integrations."""
 ALL_MEMBERS: Final   = Rule(Need.MEMBERS,                _never,             _never)
 """Opening `Streams`: a silent node may have the only copy of a stream."""
+HOLDERS: Final       = Rule(Need.MEMBERS,                _has_holders,       _never)
+"""`add_channel` with `outlives_node`."""
 CLIENT: Final        = Rule(Need.MEMBERS,                _never,             _reaches_owner)
 """A confirmed message, a request or a `join` for one client of another node."""
 RECEIPT: Final       = Rule(Need.MEMBERS | Need.GROUPS,  _has_receivers,     _never)

@@ -54,11 +54,6 @@ def member_changes(world: World, i: int) -> list[tuple[str, str]]:
     return [(what, member) for what, _, member in changes(world, i)]
 
 
-def channels(world: World, i: int, scope: str = "default") -> tuple[str, ...]:
-    """Return the channels that node `i` knows."""
-    return tuple(sorted(world.slots[i].engine.names(scope)))
-
-
 def local_members(world: World, i: int, channel: str) -> set[str]:
     """Return the members of a channel that belong to node `i`."""
     return {member for member in world.members(i, channel) if member.endswith(f"@{i}")}

@@ -35,7 +35,13 @@ def newer_than_0_3(message):
 
 
 def test_releases_have_the_capabilities_that_they_were_published_with():
-    assert RELEASES == {"0_1": 0b1, "0_2": 0b1111, "0_3": 0b11111, "0_5": 0b1111111111}
+    assert RELEASES == {
+        "0_1": 0b1,
+        "0_2": 0b1111,
+        "0_3": 0b11111,
+        "0_5": 0b1111111111,
+        "0_6": 0xFFF,
+    }
 
 
 @pytest.mark.slow

@@ -27,6 +27,8 @@ from crdtpubsub.wire.messages import (
     Ask,
     Batch,
     Chunk,
+    CreatorRow,
+    Creators,
     Deltas,
     Departed,
     Digest,
@@ -249,7 +251,7 @@ messages_by_kind: dict[type[Record], st.SearchStrategy[Record]] = {
     Abandoned: st.builds(Abandoned, st.lists(node_ids, max_size=RELAYS_MAX).map(tuple)),
     Removal: st.builds(Removal, names, ranges()),
     Rival: st.builds(Rival, names, names, st.integers(0, 2**64 - 1)),
-    Summary: st.builds(Summary, names, ranges(), _packed_marks, ranges()),
+    Summary: st.builds(Summary, names, ranges(), _packed_marks, ranges(), st.just(0) | u64s),
     Accuse: st.builds(Accuse, node_ids, u32s, st.sampled_from(Opinion)),
     Departed: st.builds(Departed, st.lists(node_ids, max_size=RELAYS_MAX).map(tuple)),
     Deltas: st.builds(
@@ -262,6 +264,15 @@ messages_by_kind: dict[type[Record], st.SearchStrategy[Record]] = {
         st.none() | st.lists(_rows(), max_size=3).map(tuple),
         st.booleans(),
         u32s,
+        st.just(0) | u64s,
+    ),
+    Creators: st.builds(
+        Creators,
+        names,
+        u64s,
+        st.lists(st.builds(CreatorRow, _rows(), u64s, u64s), max_size=3).map(tuple),
+        u64s,
+        st.booleans(),
     ),
     Pull: st.builds(Pull, names, node_ids, ranges(), u64s),
     SegmentHashes: st.builds(

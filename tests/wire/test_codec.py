@@ -51,6 +51,8 @@ from crdtpubsub.wire.messages import (
     Ask,
     Batch,
     Chunk,
+    CreatorRow,
+    Creators,
     Deltas,
     Departed,
     Digest,
@@ -154,6 +156,7 @@ EXAMPLES: tuple[Record, ...] = (
     Ask("default", 7, (Writes(A, 12, (3, 5, 9, 10), (2, 3), ((3, 1), (9, 2))),)),
     Seen("default", 7, True),
     Rival("default", "ann", 2500),
+    Creators("lasting:0a", 3, (CreatorRow(DigestEntry(A, (1, 4), 0, 0), 9000, 500),), 70, True),
     Resend(7, 2**39, 2**33),
     Silent((INFO,)),
     View(True, (INFO,)),
@@ -185,6 +188,8 @@ EXAMPLES: tuple[Record, ...] = (
     ),
 )
 GOLDEN_FRAMES = {type(m).__name__: Frame(HEADER, (m,)) for m in EXAMPLES} | {
+    "a summary with lasting channels": Frame(HEADER, (Summary("default", (), b"", (), 2**63),)),
+    "a digest with lasting channels": Frame(HEADER, (Digest("default", 5, None, False, 0, 2**63),)),
     "a header with flags": Frame(FLAGGED, (Echo(9),)),
     "a welcome with a process": Frame(HEADER, (Welcome(1, 2, INFO, (), PROCESS),)),
     "a welcome with capabilities": Frame(HEADER, (Welcome(1, 2, INFO, (), PROCESS, 31),)),
@@ -348,6 +353,7 @@ def test_each_kind_has_an_example() -> None:
         Kind.WELCOME_GROUPS,
     }
     kinds = {msgpack.unpackb(Encoder().record(example))[0] for example in EXAMPLES}
+    variants |= {Kind.SUMMARY_LASTING, Kind.DIGEST_LASTING}
     assert kinds == set(Kind) - variants
 
 

@@ -214,6 +214,10 @@ class Removals:
     def has_pending(self, scope: str) -> bool:
         return any(x.state.scope == scope for removals in self.pending.values() for x in removals)
 
+    def on_waited_in_vain(self) -> None:
+        """Spare later calls the wait for silent nodes."""
+        self.awaits_silent_nodes = False
+
     def stop_waiting(self, scope: str | None = None, owners: Iterable[NodeId] = ()) -> None:
         """Commit the pending removals of a scope now, or of all; with `owners`, only theirs."""
         for owner in owners or self.pending:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from crdtpubsub.wire.messages import Deltas, Digest, Live, Record, SegmentHashes
+from crdtpubsub.wire.messages import Creators, Deltas, Digest, Live, Record, SegmentHashes
 
 PER_S: Final = 100_000
 """Refill rate. A unit is one member, digest entry or hash sent, about 2 us of work, so one peer can
@@ -63,6 +63,8 @@ def cost(records: Iterable[Record]) -> int:
                 units += len(record.seqs) + len(record.ranges)
             case Digest():
                 units += 1 if record.rows is None else 2 * len(record.rows)
+            case Creators():
+                units += 2 * len(record.rows)
             case SegmentHashes():
                 units += 4 * len(record.sums)
     return units

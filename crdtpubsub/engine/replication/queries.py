@@ -66,12 +66,14 @@ class Query:
         peers: Iterable[NodeId] | None,
         first_id: int,
         backoff: Backoff,
+        concerns: Callable[[KnownPeer], bool] | None,
     ) -> None:
         self._cluster = cluster
         self.token = token
         self.parts = split(token.writes)
         self.ids = range(first_id, first_id + len(self.parts))  # the id of each part's ASK
         self.backoff = backoff
+        self.concerns = concerns or (lambda peer: token.scope in peer.info.scopes)
         self.since = cluster.clock.monotonic
         self.skips_silent = False  # see `Queries.open`
         self._includes_new_peers = peers is None
@@ -108,7 +110,7 @@ class Query:
                     self.pending.setdefault(node_id, 0)
         peers = map(cluster.peers.get, self.pending)
         live = [peer for peer in peers if peer is not None and peer.up]
-        return [peer for peer in live if self.token.scope in peer.info.scopes]
+        return [*filter(self.concerns, live)]
 
 
 class Queries:
@@ -136,18 +138,21 @@ class Queries:
         skips_silent: bool = False,
         is_ordered: bool = False,
         pause_min_s: float = 0.0,
+        concerns: Callable[[KnownPeer], bool] | None = None,
     ) -> Query:
         """Ask these peers; with None, all, also those that come later.
 
         With `skips_silent`, each tick lets `Patience` mark the peers that send nothing as silent.
         They stay `pending`, but the caller can then stop waiting for them, as `subscribe` does.
+
+        `concerns` selects the peers that can answer: by default, those with the token's scope.
         """
         pause_s = max(pause_min_s, self._patience.patience_s() / REPEATS_IN_PATIENCE)
         backoff = Backoff(self._cluster.clock.monotonic, pause_s, PAUSE_MAX_S, self.has_backlog)
         first_id = self._next_id
         if is_ordered:  # the peer recognises an ordered query by its id
             first_id += ORDERED_IDS
-        query = Query(self._cluster, token, peers, first_id, backoff)
+        query = Query(self._cluster, token, peers, first_id, backoff, concerns)
         self._next_id += len(query.ids)
         # Wrap early, so that the ids of a query with many parts still stay below `ORDERED_IDS`.
         if self._next_id >= ORDERED_IDS // 2:
@@ -180,7 +185,7 @@ class Queries:
         if not peer.linked:
             return
         for query in self.still_open():
-            if peer.node in query.pending:
+            if peer.node in query.pending and query.concerns(peer):
                 self.ask(query, [peer.node])
 
     def tick(self, now: float) -> None:

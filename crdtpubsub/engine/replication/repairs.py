@@ -77,8 +77,11 @@ class Repairs:
         self._pushes.push_ahead(state, [peer.node])
         down_owners = state.gossip.dirty_for(peer.node)
         digest = state.gossip.digest(state.hashed_owners(), also=down_owners, reply=False)
-        peer.allowance.spend(cost([digest]))
-        self._cluster.send([peer.node], digest)
+        self._answer_with_digest(state, peer.node, digest)
+
+    def _answer_with_digest(self, state: ScopeState, peer: NodeId, digest: msg.Digest) -> None:
+        self._cluster.peers[peer].allowance.spend(cost([digest]))
+        state.lasting.send_with_root([peer], digest)
 
     def request_digests(self, scope: str, peers: Collection[NodeId], *, again: bool = False) -> int:
         """Ask these peers for their digests, for a caller that waits to catch up with them.
@@ -98,10 +101,10 @@ class Repairs:
         get_whole = set(full_nodes) - get_brief
         if get_brief:
             brief = state.gossip.brief(state.hashed_owners(), reply=False, stamp=stamp)
-            self._cluster.send(get_brief, brief)
+            state.lasting.send_with_root(get_brief, brief)
         if get_whole:
             whole = state.gossip.digest(state.hashed_owners(), reply=False, stamp=stamp)
-            self._cluster.send(get_whole, whole)
+            state.lasting.send_with_root(get_whole, whole)
         state.request_digests(stamp, peers, self._cluster.clock.monotonic)  # of the sharded peers
         return stamp
 
@@ -113,6 +116,8 @@ class Repairs:
         The digest is `gap_free` if no frame before it was lost.
         """
         gossip = state.gossip
+        own_stamp = digest.stamp if digest.reply else 0
+        lasting_agrees = state.lasting.compare_root(sender, digest.lasting, own_stamp)
         is_partial = digest.root == PARTIAL and digest.rows is not None
         owners = [self._me, sender] if is_partial else state.hashed_owners()
         agrees = not is_partial and gossip.agrees(digest.root, owners, sender)
@@ -120,7 +125,7 @@ class Repairs:
         if sender in state.unsynced.peers and state.members.holds(sender):
             _expect_own_members(state, digest, sender)
         if digest.rows is None:  # a gossip round sends only the root
-            if not agrees or gossip.dirty_for(sender):
+            if not (agrees and lasting_agrees) or gossip.dirty_for(sender):
                 self.send_digest(state, self._cluster.peers[sender])
             return
         compared = gossip.compare(digest, sender, owners, now, gap_free=gap_free)
@@ -135,7 +140,8 @@ class Repairs:
                 self._cluster, None, node_id, reported_by=sender, now=self._cluster.clock.now
             )
         if digest.reply and digest.stamp:  # the reply to `request_digests`
-            state.record_answer(sender, digest.stamp, digest.rows, equal=compared.equal)
+            equal = compared.equal and lasting_agrees
+            state.record_answer(sender, digest.stamp, digest.rows, equal=equal)
         self.answer(sender, list(compared.records))  # these repair the rows that differ
         if digest.reply:
             return  # a reply is never replied to
@@ -147,7 +153,7 @@ class Repairs:
             reply = gossip.brief(owners, reply=True, stamp=digest.stamp)
         else:
             reply = gossip.reply(owners, digest, sender)
-        self.answer(sender, [reply])
+        self._answer_with_digest(state, sender, reply)
 
     def answer(self, peer: NodeId, replies: list[Record]) -> None:
         """Send replies, or other records that a peer has caused, and charge its allowance."""
@@ -209,7 +215,7 @@ class Repairs:
         """Send a partial digest, which compares only the members of both ends, if the peer can."""
         if peer.knows(KNOWS_BATCH) and state.shares(peer):  # releases before 0.3 cannot
             self._pushes.push_ahead(state, [peer.node])
-            self.answer(peer.node, [state.gossip.partial(peer.node, reply=False)])
+            self._answer_with_digest(state, peer.node, state.gossip.partial(peer.node, reply=False))
         else:
             self.send_digest(state, peer)
 
@@ -248,7 +254,10 @@ class Repairs:
     def send_summary(self, state: ScopeState, peer: KnownPeer) -> None:
         if peer.knows(KNOWS_RESUME):  # release 0.1 does not know that record
             for record in state.introduction(peer):
-                self._cluster.send([peer.node], record)
+                if isinstance(record, msg.Summary):
+                    state.lasting.send_with_root([peer.node], record)
+                else:
+                    self._cluster.send([peer.node], record)
 
 
 def _expect_own_members(state: ScopeState, digest: msg.Digest, sender: NodeId) -> None:

@@ -48,21 +48,21 @@ class Scopes:
         return Shard(self._core, scope)
 
     def is_needed(self, scope: str) -> bool:
-        """Return whether unrouted messages or pending removals keep a closing scope open.
+        """Return whether unrouted messages, removals or lasting channels delay a scope's close.
 
         Unrouted messages may be waiting for more workers to be discovered. This call ends that
         wait, so that they go to the known workers.
         """
         core = self._core
 
-        def operation() -> bool:
+        def command(_writer: object) -> bool:
             if core.dispatcher.late_routing.has_unrouted(scope):
                 core.dispatcher.late_routing.end_spreading(scope)
                 return True
-            return core.dispatcher.removals.has_pending(scope)
+            awaits_holders = core.engine.replication.ask_about_lasting(scope)
+            return awaits_holders or core.dispatcher.removals.has_pending(scope)
 
-        core.status.check()
-        return core.transaction(operation, expected=lambda: False)
+        return core.write(command, expected=lambda: False)
 
     def close(self, scope: str) -> ScopeCloser | None:
         """Close a scope; or, if it has more than one batch of local members, return its closer.

@@ -359,6 +359,12 @@ _WARNINGS: Final = {
     "removal_incomplete": (
         "Removals that may have missed members, because a node did not report its members."
     ),
+    "lasting_unconfirmed": "Times that a peer did not confirm the change of a lasting channel.",
+    "lasting_lost": "Scopes that closed before any other node confirmed their lasting channels.",
+    "lasting_restored": (
+        "Times that this node passed on lasting channels that may have been deleted in its absence."
+    ),
+    "lasting_full": "Changes of lasting channels that were dropped, far beyond their limits.",
     "removal_overtakes": (
         "Removals sent before the member's node had acknowledged earlier messages, which the "
         "member may therefore miss."

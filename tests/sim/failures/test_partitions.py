@@ -12,7 +12,6 @@ from crdtpubsub.sim import CutMode, World
 from tests.sim.helpers import (
     QUICK,
     assert_no_more_transfers,
-    channels,
     local_members,
     member_changes,
     slow,
@@ -36,7 +35,7 @@ def test_changes_on_both_sides_merge_after_a_partition() -> None:
     world.run_until_quiet()
     assert world.views("g") == {frozenset({"new@1", "l@0"})}
     assert world.members(0, "visible") == {"old@1"}
-    assert "invisible" not in channels(world, 0)
+    assert "invisible" not in world.channels(0)
 
 
 # P14 of Erlang's pg

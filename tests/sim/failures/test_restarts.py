@@ -9,7 +9,6 @@ from tests.sim.helpers import (
     QUICK,
     SHORT,
     assert_no_more_transfers,
-    channels,
     first_seeds,
     knows,
     member_changes,
@@ -27,7 +26,7 @@ def test_channels_of_a_dead_node_disappear() -> None:
     world.crash(3)
     world.run_until_quiet()
     for i in range(3):
-        assert channels(world, i) == ("member-0", "member-1", "member-2")
+        assert world.channels(i) == ("member-0", "member-1", "member-2")
 
 
 # S09 of Phoenix.Tracker

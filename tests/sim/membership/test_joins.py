@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from crdtpubsub.sim import World
-from tests.sim.helpers import Changes, changes, channels, local_members, member_changes
+from tests.sim.helpers import Changes, changes, local_members, member_changes
 
 
 # P01 of Erlang's pg
@@ -11,10 +11,10 @@ def test_join_and_leave_on_a_single_node() -> None:
     world = World(1, nodes=1)
     world.join(0, "g", "me")
     assert world.members(0, "g") == {"me@0"} == local_members(world, 0, "g")
-    assert channels(world, 0) == ("g",)
+    assert world.channels(0) == ("g",)
     world.leave(0, "g", "me")
     assert world.members(0, "g") == set()
-    assert channels(world, 0) == ()
+    assert world.channels(0) == ()
 
 
 # P05 of Erlang's pg

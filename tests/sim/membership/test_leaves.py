@@ -10,7 +10,7 @@ from crdtpubsub.config import Config
 from crdtpubsub.sim import World
 from crdtpubsub.wire.messages import Deltas
 from tests.crdt.strategies import channel_names
-from tests.sim.helpers import channels, member_changes, metadata, sent_messages
+from tests.sim.helpers import member_changes, metadata, sent_messages
 
 
 # P04 of Erlang's pg
@@ -40,7 +40,7 @@ def test_remote_leaves_leave_no_empty_channel() -> None:
         for client in order[::-1]:
             world.leave(1, "g", client)
         world.run_until_quiet()
-        assert channels(world, 0) == ()
+        assert world.channels(0) == ()
         assert channel_names(world.slots[0].engine.member_set("default")) == []
 
 
@@ -69,7 +69,7 @@ def test_channel_disappears_with_its_last_member() -> None:
     world.goodbye(3)
     world.run_for(3.0)
     for i in range(3):
-        assert channels(world, i) == ("member-0", "member-1", "member-2")
+        assert world.channels(i) == ("member-0", "member-1", "member-2")
 
 
 # S06 of Phoenix.Tracker

@@ -5,7 +5,7 @@ from __future__ import annotations
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.sim import World
 from crdtpubsub.wire.messages import Deltas
-from tests.sim.helpers import channels, inject
+from tests.sim.helpers import inject
 
 
 # P02 of Erlang's pg
@@ -14,11 +14,11 @@ def test_closing_a_scope_keeps_the_others() -> None:
     for scope in ("s1", "s2"):
         world.open_scope(0, scope)
         world.join(0, "g", "me", scope=scope)
-    assert channels(world, 0, "s1") == channels(world, 0, "s2") == ("g",)
-    assert channels(world, 0) == ()
+    assert world.channels(0, scope="s1") == world.channels(0, scope="s2") == ("g",)
+    assert world.channels(0) == ()
     world.close_scope(0, "s1")
     world.run_until_quiet()
-    assert channels(world, 0, "s2") == ("g",)
+    assert world.channels(0, scope="s2") == ("g",)
 
 
 # P08 of Erlang's pg

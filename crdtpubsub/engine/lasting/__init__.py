@@ -1,0 +1,1 @@
+"""Lasting channels: those of `add_channel(outlives_node=True)`, which belong to no node."""

@@ -1,0 +1,135 @@
+"""Which peers have this node's changes to the lasting channels, for its callers and its close.
+
+A *holder* is a peer that stores the lasting channels of the scope.
+
+The rule: a closing node first lets the holders confirm all that it knows, since in a rolling
+restart it may have the only complete copy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable
+from typing import NamedTuple
+
+from crdtpubsub.crdt.marks import marks_scope
+from crdtpubsub.crdt.token import Token, Writes
+from crdtpubsub.engine.lasting.store import LastingStore
+from crdtpubsub.engine.membership.cluster import Cluster
+from crdtpubsub.engine.membership.peers import KnownPeer
+from crdtpubsub.engine.replication.queries import Queries, Query
+from crdtpubsub.names import NodeId
+from crdtpubsub.wire.messages import KNOWS_LASTING, NO_LASTING
+
+
+class Asked(NamedTuple):
+    """A query about the local changes with the numbers `first` to `last`."""
+
+    query: Query
+    first: int
+    last: int
+
+
+class Confirmations:
+    def __init__(self, store: LastingStore, cluster: Cluster) -> None:
+        self._store = store
+        self._cluster = cluster
+        self._sharded_name = marks_scope(store.scope)
+        self._changes = 0  # made by this node
+        self._confirmed: dict[NodeId, int] = {}  # the peer has all changes up to this number
+        self._shared = 0  # the last change that any peer has confirmed
+        self._last_question: Asked | None = None
+
+    def is_unsharded(self, scopes: Container[str]) -> bool:
+        return self._store.scope in scopes and self._sharded_name not in scopes
+
+    def may_hold(self, peer: KnownPeer) -> bool:
+        """Return whether a peer is a holder. Its release is unknown before its first link."""
+        is_release_unknown = peer.new and not peer.linked
+        is_capable = peer.knows(KNOWS_LASTING) or is_release_unknown
+        return is_capable and self.is_unsharded(peer.info.scopes)
+
+    def live_holders(self) -> list[NodeId]:
+        peers = self._cluster.peers
+        return [node_id for node_id in self._cluster.up() if self.may_hold(peers[node_id])]
+
+    # ---------------------------------------------------------------- events
+
+    def on_local_change(self) -> None:
+        self._changes += 1
+
+    def on_equal_root(self, peer: NodeId) -> None:
+        self._confirmed[peer] = self._changes
+        self._shared = self._changes
+
+    def forget(self, peer: NodeId) -> None:
+        self._confirmed.pop(peer, None)
+
+    # ---------------------------------------------------------------- asking
+
+    def ask_about_last_change(self, queries: Queries, writes: tuple[Writes, ...]) -> Asked:
+        return self._ask(queries, writes, self.live_holders(), first=self._changes)
+
+    def ask_about_all_changes(self, queries: Queries) -> Asked | None:
+        """Ask the holders that may lack a change of this node; None if there are none."""
+        if not self._changes:
+            return None
+        behind = [x for x in self.live_holders() if self._confirmed.get(x, 0) < self._changes]
+        return self._ask(queries, self._store.all_writes(), behind, first=1) if behind else None
+
+    def _ask(
+        self, queries: Queries, writes: Iterable[Writes], peers: list[NodeId] | None, first: int
+    ) -> Asked:
+        token = Token(self._store.wire_scope, tuple(writes))
+        query = queries.open(token, peers, skips_silent=True, concerns=self.may_hold)
+        return Asked(query, first, self._changes)
+
+    def update_lacking(self, asked: Asked) -> list[KnownPeer]:
+        """Record the answers so far, and return the live holders that have not confirmed."""
+        query = asked.query
+        for peer in query.confirmed:
+            self._shared = max(self._shared, asked.last)
+            is_next = asked.first - 1 <= self._confirmed.get(peer, 0) <= asked.last
+            if is_next and peer in self._cluster.peers:
+                self._confirmed[peer] = asked.last
+        # No peer can learn a creator that was forgotten during the wait.
+        writes = [part for part in query.token.writes if self._store.has_creator(part.owner)]
+        query.narrow(Token(query.token.scope, tuple(writes)))
+        return query.update_lacking()
+
+    # ---------------------------------------------------------------- closing
+
+    def ask_before_closing(self, queries: Queries, silent: Container[NodeId]) -> bool:
+        """Ask the holders whether they have all that this node knows; return whether to wait."""
+        if self._last_question is None:
+            if self._store.root() == NO_LASTING or not self.live_holders():
+                return False
+            self._last_question = self._ask(queries, self._store.all_writes(), None, first=1)
+        lacking = self.update_lacking(self._last_question)
+        running = [peer.node for peer in lacking if self._cluster.may_run(peer.node)]
+        if self._has_only_copy():
+            return bool(running)
+        return any(peer not in silent for peer in running)
+
+    def _has_only_copy(self) -> bool:
+        """Return whether closing loses something. The end of the whole cluster does not count."""
+        cluster = self._cluster
+        members = self._store.members
+        holders = [x for x, peer in cluster.peers.items() if self.may_hold(peer)]
+        running = [*filter(cluster.may_run, holders)]
+        if self._shared < self._changes and (running or members.size(members.me)):
+            return True
+        has_successor = any(map(cluster.is_visible, running))
+        is_copied = any(peer in self._confirmed for peer in running)
+        return members.count_channels() > 0 and has_successor and not is_copied
+
+    def close(self) -> None:
+        if self._last_question is not None:
+            self.update_lacking(self._last_question)
+            self._last_question.query.close()
+        if self._store.root() != NO_LASTING and self._has_only_copy():
+            text = (
+                f"closed scope {self._store.scope!r} before any other node confirmed its lasting "
+                "channels, so they or their deletions may be lost; outlives_node=True needs "
+                "another running node of this version that has the scope open without sharding"
+            )
+            self._cluster.report("lasting_lost", text, subject=self._store.scope)

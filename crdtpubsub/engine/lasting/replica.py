@@ -1,0 +1,161 @@
+"""Replicates the lasting channels of one scope: pushes local changes, and handles the records.
+
+The rule: lasting channels cause no traffic of their own while the nodes agree. Their root travels
+in the digests and summaries of the scope's members, so they are compared whenever those are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+
+from crdtpubsub.crdt import token as tokens
+from crdtpubsub.crdt.delta import Delta
+from crdtpubsub.crdt.intervals import difference, from_seqs, intersection
+from crdtpubsub.crdt.token import Writes
+from crdtpubsub.engine.lasting.absence import Absence
+from crdtpubsub.engine.lasting.confirmations import Confirmations
+from crdtpubsub.engine.lasting.repairs import LastingRepairs
+from crdtpubsub.engine.lasting.store import LastingStore
+from crdtpubsub.engine.membership.allowance import cost
+from crdtpubsub.engine.membership.cluster import Cluster
+from crdtpubsub.engine.membership.peers import KnownPeer
+from crdtpubsub.names import NodeId
+from crdtpubsub.wire import messages as msg
+from crdtpubsub.wire.messages import NO_LASTING, Gossip, Record
+
+
+class LastingChannels:
+    """Stays empty in a sharded scope."""
+
+    def __init__(self, scope: str, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self.store = LastingStore(scope, cluster)
+        self.repairs = LastingRepairs(self.store, cluster)
+        self.confirmations = Confirmations(self.store, cluster)
+        self._absence = Absence(self.store, cluster)
+
+    def _shares(self, peer: NodeId) -> bool:
+        is_unsharded = self.confirmations.is_unsharded(self._cluster.me.scopes)
+        return is_unsharded and self.confirmations.may_hold(self._cluster.peers[peer])
+
+    # ---------------------------------------------------------------- local writes
+
+    def add(self, channel: str) -> tuple[Writes, ...]:
+        return self._push(self.store.add(channel))
+
+    def delete(self, channel: str) -> tuple[Writes, ...]:
+        writes = self.store.delete(channel)
+        return self._push(writes) if writes else ()
+
+    def _push(self, writes: tuple[Writes, ...]) -> tuple[Writes, ...]:
+        self.confirmations.on_local_change()
+        # One record, so that no peer gets the removals of a repeated add without the add.
+        deltas = tuple([self.store.members.delta(part.owner, part.seqs) for part in writes])
+        peers = self._cluster.peers
+        targets = [x for x in self.confirmations.live_holders() if not peers[x].lagging]
+        self._cluster.send(targets, msg.Deltas(self.store.wire_scope, deltas))
+        return writes
+
+    # ---------------------------------------------------------------- roots
+
+    def send_with_root(self, peers: Collection[NodeId], record: msg.Digest | msg.Summary) -> None:
+        """Send a record about the scope's members, and add the root for the holders."""
+        root = self.store.root()
+        if root == NO_LASTING:
+            self._cluster.send(peers, record)
+            return
+        holders = set(filter(self._shares, peers))
+        self._cluster.send(holders, replace(record, lasting=root))
+        self._cluster.send(set(peers) - holders, record)
+
+    def compare_root(self, peer: NodeId, root: int, stamp: int = 0) -> bool:
+        """Fetch what the peer has more, and return whether the two nodes agree."""
+        if not self._shares(peer):
+            return True
+        self.repairs.on_root(peer, root, stamp)
+        if root != self.store.root():
+            return False
+        if root != NO_LASTING:
+            self.confirmations.on_equal_root(peer)
+            self._absence.on_equal_root()
+        return True
+
+    # ---------------------------------------------------------------- records in
+
+    def gossip_in(self, record: Gossip, sender: NodeId, now: float) -> None:
+        store = self.store
+        if not self._shares(sender):
+            self._cluster.count("scope_not_open")
+            return
+        if not isinstance(record, msg.Deltas) and not self._cluster.check_allowance(sender, now):
+            return
+        match record:
+            case msg.Deltas():
+                for delta in record.deltas:
+                    store.merge(delta)
+                if record.answers:
+                    self._answer(sender, store.gossip.answered(record, sender, now))
+                    self.repairs.on_answer(sender)
+            case msg.Creators(reply=False):
+                store.recall_own_deletions(record.rows)
+                self._absence.on_request(sender, record)
+                self._answer(sender, [store.creators(record.id, reply=True)])
+            case msg.Creators():
+                store.recall_own_deletions(record.rows)
+                self.repairs.on_rows(sender, record)
+            case msg.Pull():
+                self._answer(sender, store.gossip.answer(record))
+            case msg.SegmentHashes():
+                store.gossip.on_segment_hashes(record, sender)
+            case msg.Live():
+                seen = intersection(record.ranges, store.members.seen(record.owner))
+                store.merge(Delta(record.owner, difference(seen, from_seqs(record.seqs)), {}))
+                self.repairs.on_answer(sender)
+            case _:
+                self._cluster.count("scope_not_open")
+
+    def on_ask(self, ask: msg.Ask, sender: NodeId) -> None:
+        seen = tokens.seen(ask.writes, self.store.members)
+        self._cluster.send([sender], msg.Seen(ask.scope, ask.id, seen))
+
+    def _answer(self, peer: NodeId, replies: list[Record]) -> None:
+        self._cluster.peers[peer].allowance.spend(cost(replies))
+        for record in replies:
+            self._cluster.send([peer], record)
+
+    # ---------------------------------------------------------------- time and peers
+
+    @property
+    def due_at(self) -> float:
+        return self._cluster.clock.monotonic if self.store.gossip.differing else self.repairs.due_at
+
+    def tick(self, now: float) -> None:
+        if self.store.gossip.differing:
+            peer, live = self.store.gossip.next_live()
+            self._answer(peer, [live])
+        if now >= self.repairs.due_at:
+            self.repairs.restart()
+
+    def on_gossip_round(self) -> None:
+        self._absence.check_for_pause()
+        self.store.forget_expired()
+
+    def on_peer_changed(self, peer: KnownPeer) -> None:
+        if not (peer.up and self._shares(peer.node)):
+            self._forget(peer.node)
+
+    def on_purged(self, peer: NodeId) -> None:
+        self._forget(peer)
+        was_silent = peer in self._cluster.former.forgotten
+        if was_silent and not self.confirmations.live_holders():
+            self._absence.on_cut_off()
+
+    def _forget(self, peer: NodeId) -> None:
+        self.store.gossip.cancel_exchanges(peer)
+        self.repairs.forget(peer)
+        self.confirmations.forget(peer)
+
+    def recover(self) -> None:
+        self.store.recover()
+        self.repairs.restart()

@@ -1,0 +1,74 @@
+"""`add_channel(outlives_node=True)` on real nodes."""
+
+from __future__ import annotations
+
+import pytest
+
+from crdtpubsub import ConfigError, Node
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S, exits, joined, nodes, until
+
+pytestmark = pytest.mark.net
+
+
+@async_test
+async def test_only_a_lasting_channel_outlives_its_node(caplog):
+    async with nodes(3) as (a, b, c):
+        await a.add_channel("brief")
+        await a.add_channel("room", outlives_node=True)
+        await a.synced(timeout=WAIT_S)
+        await a.close()
+        await until(lambda: b.channels() == c.channels() == ("room",))
+        ann = await joined(b, "ann", "room")
+        await c.wait_for("room", 1, timeout=WAIT_S)
+        assert await c.del_channel("room") == 1
+        await exits(ann)
+        await c.synced(timeout=WAIT_S)
+        assert b.channels() == c.channels() == ()
+    assert "lasting_lost" not in caplog.text
+
+
+@async_test
+async def test_reopened_scope_gets_its_channels_back_and_a_sharded_one_refuses():
+    async with nodes(3) as (a, b, c):
+        games = a.scope("games")
+        b.scope("games")
+        sharded = c.scope("games", sharded=True)
+        await a.met(2, timeout=WAIT_S)
+        await games.add_channel("first", outlives_node=True)
+        await games.close()
+        games = a.scope("games")
+        await games.add_channel("second", outlives_node=True)
+        await a.converged(timeout=WAIT_S)
+        assert games.channels() == b.scope("games").channels() == ("first", "second")
+        assert a.channels() == ()
+        with pytest.raises(ConfigError, match="needs an unsharded scope"):
+            await sharded.add_channel("third", outlives_node=True)
+
+
+@pytest.mark.parametrize("ending", ["node", "scope", "deletion"])
+@async_test
+async def test_closing_the_only_copy_warns(ending, caplog):
+    async with nodes(2) as (a, _):
+        games = a.scope("games")
+        await games.add_channel("room", outlives_node=True)
+        if ending == "scope":
+            await games.close()
+        elif ending == "deletion":
+            await games.del_channel("room")
+    assert caplog.text.count("lasting_lost") == (0 if ending == "deletion" else 1)
+
+
+@async_test
+async def test_closing_node_waits_until_its_successor_has_the_channels(caplog):
+    async with nodes(1) as (old,):
+        for n in range(6000):
+            await old.add_channel(f"room-{n}", outlives_node=True)
+        for n in range(0, 6000, 3):
+            await old.del_channel(f"room-{n}")
+        expected = old.channels()
+        async with Node(seeds=[old.endpoint]) as new:
+            await until(old.peers)
+            await old.close()
+            assert new.channels() == expected
+    assert "lasting_lost" not in caplog.text

@@ -1,0 +1,243 @@
+"""Lasting channels in simulated clusters."""
+
+from __future__ import annotations
+
+import pytest
+
+from crdtpubsub import QueueFullError
+from crdtpubsub.crdt.delta import Delta
+from crdtpubsub.engine.lasting import store
+from crdtpubsub.engine.lasting.repairs import LastingRepairs
+from crdtpubsub.engine.lasting.store import LastingStore
+from crdtpubsub.sim import CutMode, World
+from crdtpubsub.sim.world import with_release
+from crdtpubsub.waits.changes import all_changes_seen
+from crdtpubsub.waits.digests import CatchUp, Convergence
+from tests.sim.helpers import QUICK, first_seeds, roomy, sent_messages
+from tests.sim.worlds.lasting import LastingHistory, add, delete, finish, lasting
+
+
+def lists(world):
+    return {world.channels(process.index) for process in world.running()}
+
+
+def warnings(world, i):
+    return [note.kind for note in world.slots[i].notes if note.kind.startswith("lasting")]
+
+
+def is_about_lasting(record):
+    return getattr(record, "lasting", 0) or getattr(record, "scope", "").startswith("lasting:")
+
+
+def run_script(world, *calls):
+    script = world.add_node()
+    for call, channel in calls:
+        call(world, script, channel)
+    world.goodbye(script)
+
+
+@pytest.mark.parametrize("seed", first_seeds(12, quick=2))
+def test_random_clusters_agree_with_the_model(seed):
+    LastingHistory(seed).run()
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("seed", range(12, 300))
+def test_more_random_clusters_agree_with_the_model(seed):
+    LastingHistory(seed).run()
+
+
+def forget_deletions_at_once(patch):
+    plain = LastingStore._on_changed
+    patch.setattr(LastingStore, "_on_changed", lambda self, creator, *_: plain(self, creator, 0.0))
+
+
+def delete_what_a_peer_lacks(patch):
+    plain = LastingRepairs.on_rows
+
+    def on_rows(self, peer, reply):
+        known = {row.entry.owner for row in reply.rows}
+        for entry, *_ in self._store.rows():
+            if entry.owner not in known:
+                self._store.merge(Delta(entry.owner, entry.ranges, {}))
+        plain(self, peer, reply)
+
+    patch.setattr(LastingRepairs, "on_rows", on_rows)
+
+
+@pytest.mark.parametrize("plant", [forget_deletions_at_once, delete_what_a_peer_lacks])
+def test_random_clusters_catch_a_planted_bug(plant, monkeypatch):
+    plant(monkeypatch)
+    with pytest.raises(AssertionError, match="is wrong on node"):
+        [LastingHistory(seed).run() for seed in range(12)]
+
+
+def test_new_scripts_add_and_delete():
+    world = World(1, 3, settle=True)
+    run_script(world, (add, "a"), (add, "b"))
+    assert lists(world) == {("a", "b")}
+    run_script(world, (delete, "a"))
+    assert lists(world) == {("b",)}
+    assert world.slots[0].engine.census("default") == (1, 0)
+
+
+@pytest.mark.parametrize("adder", [0, 1])
+def test_repeated_add_wins_over_a_concurrent_deletion(adder):
+    world = World(1, 3, settle=True)
+    add(world, 0, "room")
+    world.partition([2])
+    add(world, adder, "room")
+    delete(world, 2, "room")
+    assert warnings(world, adder) == ["lasting_unconfirmed"]
+    world.heal()
+    world.run_for(20)
+    assert lists(world) == {("room",)}
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_repair_of_a_repeated_add_never_unlists_the_channel(seed):
+    world = World(seed, 3, settle=True)
+    add(world, 0, "room")
+    if seed % 2:
+        add(world, 0, "other")
+    world.partition([2])
+    add(world, 1, "room")
+    world.heal()
+    while lasting(world, 2).store.root() != lasting(world, 1).store.root():
+        world.run_for(0.0002)
+        assert "room" in world.channels(2)
+        assert world.now < 60
+
+
+def test_scripts_leave_no_state_and_no_traffic_although_nodes_are_replaced(monkeypatch):
+    world = World(1, 3, config=QUICK, settle=True)
+    for n in range(10):
+        run_script(world, (add, f"room-{n}"), (delete, f"room-{n}"))
+    deleted_at = world.now
+    for i in range(3):
+        world.restart(i)
+        world.run_for(4)
+    assert [len(lasting(world, i).store.rows()) for i in range(3)] == [10] * 3
+    world.run_for(deleted_at + QUICK.forget_after_s + 2 - world.now)
+    for i in range(3):
+        members = lasting(world, i).store.members
+        assert [*members.owners()] == [members.me]
+    sent = sent_messages(monkeypatch)
+    run_script(world, (delete, "room-0"))
+    world.run_for(10)
+    assert sent
+    assert not any(map(is_about_lasting, sent))
+
+
+@pytest.mark.parametrize("absence", ["pause", "partition", "partition of two"])
+@pytest.mark.parametrize("is_long", [False, True])
+def test_only_a_long_absence_restores_a_channel_and_it_warns(absence, is_long):
+    world = World(1, 4, config=QUICK, settle=True)
+    run_script(world, (add, "room"))
+    if absence == "pause":
+        world.pause(3)
+    else:
+        world.partition([3] if absence == "partition" else [2, 3], mode=CutMode.BREAK)
+    world.run_for(5)
+    delete(world, 0, "room")
+    world.run_for(40 if is_long else 5)
+    world.resume(3)
+    world.heal()
+    world.run_for(40)
+    assert lists(world) == {("room",) if is_long else ()}
+    assert ("lasting_restored" in warnings(world, 2) + warnings(world, 3)) == is_long
+
+
+def test_running_creator_keeps_its_deletion_beyond_forget_after_s():
+    world = World(1, 3, config=QUICK, settle=True)
+    add(world, 0, "room")
+    world.partition([2], mode=CutMode.BREAK)
+    delete(world, 1, "room")
+    world.run_for(60)
+    world.heal()
+    world.run_for(60)
+    assert lists(world) == {()}
+
+
+def test_new_node_gets_old_channels_without_a_warning():
+    world = World(1, 2, config=QUICK, settle=True)
+    add(world, 0, "room")
+    world.vanish(world.add_node())
+    world.run_for(100)
+    world.restart(0)
+    world.run_for(5)
+    assert lists(world) == {("room",)}
+    assert warnings(world, 1) == []
+
+
+def test_met_covers_many_channels_of_many_creators_while_they_change():
+    world = World(1, 2, settle=True)
+    world.run_for(5)
+    for n in range(200):
+        names = {f"room-{n}-{k}": {"1": k} for k in range(1, 2000 if n == 0 else 3)}
+        for i in (0, 1):
+            lasting(world, i).store.merge(Delta(f"{n + 1:032x}", (1, len(names) + 1), names))
+    expected = set(world.channels(0))
+    for n in range(500):
+        world.later(n / 1000, lambda n=n: world.add_channel(n % 2, "busy", outlives_node=True))
+    began_at = world.now
+    new = world.add_node()
+    for process in world.running():
+        roomy(process)
+    finish(world, new, CatchUp(world.slots[new].dispatcher).met(2, None))
+    assert set(world.channels(new)) >= expected
+    assert world.now < began_at + 0.5
+
+
+@pytest.mark.parametrize("change", ["add", "delete"])
+@pytest.mark.parametrize("wait", ["met", "synced", "converged"])
+def test_wait_covers_a_change_whose_push_was_lost(wait, change):
+    world = World(1, 3, settle=True)
+    add(world, 1, "a")
+    add(world, 1, "b")
+    replica = lasting(world, 0)
+    getattr(replica, change)("c" if change == "add" else "a")
+    world.slots[0].engine.take()  # drops the push
+    if wait == "met":
+        finish(world, 2, CatchUp(world.slots[2].dispatcher).met(2, None))
+    elif wait == "synced":
+        finish(world, 0, all_changes_seen(world.slots[0].dispatcher, "default", None))
+    else:
+        finish(world, 0, Convergence(world.slots[0].dispatcher).converged(None))
+    assert world.channels(2) == (("a", "b", "c") if change == "add" else ("b",))
+
+
+@pytest.mark.parametrize("limit", ["CHANNELS_MAX", "CREATORS_MAX"])
+def test_add_raises_at_a_limit_and_merges_accept_the_overshoot(limit, monkeypatch):
+    monkeypatch.setattr(store, limit, 1)
+    world = World(1, 3, settle=True)
+    world.run_for(5)
+    world.add_channel(0, "a", outlives_node=True)
+    world.add_channel(1, "b", outlives_node=True)
+    world.run_for(1)
+    with pytest.raises(QueueFullError, match="outlives_node"):
+        add(world, 2, "c")
+    add(world, 0, "a")
+    assert lists(world) == {("a", "b")}
+
+
+def test_merge_far_beyond_the_limit_is_refused_with_a_warning(monkeypatch):
+    monkeypatch.setattr(store, "CREATORS_MAX", 1)
+    world = World(1, 1)
+    for n in range(store.OVERSHOOT_MAX + 1):
+        lasting(world, 0).store.merge(Delta(f"{n + 1:032x}", (1, 2), {f"room-{n}": {"1": 1}}))
+    world.slots[0].perform()
+    assert len(world.channels(0)) == store.OVERSHOOT_MAX
+    assert warnings(world, 0) == ["lasting_full"]
+
+
+def test_earlier_releases_get_no_lasting_records(monkeypatch):
+    world = with_release(World, "0_6")(1, 2, earlier_share=1.0, settle=True)
+    world._earlier_share = 0.0
+    sent = sent_messages(monkeypatch)
+    new = world.add_node()
+    add(world, new, "room")
+    finish(world, new, Convergence(world.slots[new].dispatcher).converged(None))
+    world.run_for(5)
+    assert world.channels(new) == ("room",)
+    assert not any(map(is_about_lasting, sent))
