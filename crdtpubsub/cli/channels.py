@@ -6,8 +6,8 @@ import argparse
 
 from crdtpubsub.cli.options import Subparsers
 from crdtpubsub.cli.output import notify, print_json, table
-from crdtpubsub.cli.scopes import add_scope, joined_scope
-from crdtpubsub.cli.session import add_verb, wait_for_peers, warn_of_silent
+from crdtpubsub.cli.scopes import add_scope, joined_scope, scope_hint
+from crdtpubsub.cli.session import add_verb, wait_for_peers, warn_of_omitted
 
 
 def add_parser(subparsers: Subparsers) -> None:
@@ -32,14 +32,15 @@ async def _run(args: argparse.Namespace) -> int:
     # Join the cluster as a full node: a sharded one would not know the channels of its peers.
     async with joined_scope(args, "channels", lists_channels=True) as scope:
         await wait_for_peers(scope.node, args)
-        warn_of_silent(scope.node)  # names the nodes that do not answer
+        warn_of_omitted(scope.node)
         counts = [(channel, scope.count(channel)) for channel in scope.channels(args.prefix)]
+        hint = scope_hint(scope, args)
     if args.json:
         for channel, members in counts:
             print_json({"channel": channel, "members": members})
     elif not counts:
         which = f"no channel begins with {args.prefix!r}" if args.prefix else "there is no channel"
-        notify(f"channels: {which}")
+        notify(f"channels: {which}{hint}")
     else:
         table(("channel", "members"), counts)
     return 0

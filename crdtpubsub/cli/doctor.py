@@ -6,6 +6,7 @@
 3. Check the broker, and each peer.
 4. Explain what has not answered: `_check_frozen` the nodes that gossip or a socket has revealed,
    and `_check_silent` the candidates. The finding of both is usually "silent".
+5. Compare the links of all nodes.
 
 The command may run in the container of an application, the *service*, and share its `CRDTPUBSUB_`
 variables. Without --seed or a seed in those variables, the service becomes a seed. If seeds are
@@ -39,6 +40,7 @@ from crdtpubsub.arguments.validation import read_seeds
 from crdtpubsub.cli.container import is_of_service
 from crdtpubsub.cli.options import Subparsers
 from crdtpubsub.cli.output import print_json, print_line
+from crdtpubsub.cli.partitions import find_partitions, names
 from crdtpubsub.cli.probe import ProbeResult, probe, probe_each
 from crdtpubsub.cli.session import (
     add_verb,
@@ -47,6 +49,7 @@ from crdtpubsub.cli.session import (
     make_node,
     patience_s,
     poll,
+    running_peers,
     secret_of,
     seeds_of,
     service_bind,
@@ -57,10 +60,11 @@ from crdtpubsub.internal import runtime_of, survey_nodes
 from crdtpubsub.names import DEFAULT_SCOPE, is_via
 from crdtpubsub.support.spelling import spelling
 from crdtpubsub.system import monotonic
-from crdtpubsub.transport.endpoints import is_for_this_host
+from crdtpubsub.transport.endpoints import is_for_this_host, is_here
 from crdtpubsub.wire.messages import NodeInfo
 
 POLL_S: Final = 0.05
+RESTART_POLL_S: Final = 0.5
 PROBE_S: Final = 2.0 + system.REFUSAL_DELAY_S
 SETTLE_S: Final = 1.0
 """Discovery is over if no new node appears for this long. `_check_frozen` and `_is_in_default` also
@@ -75,10 +79,11 @@ _Answers = dict[str, NodeId]
 def add_parser(subparsers: Subparsers) -> None:
     parser = add_verb(
         subparsers, "doctor", _run,
-        summary="diagnose missing and frozen nodes",
+        summary="diagnose missing, frozen and partitioned nodes",
         description="Find out why a node does not discover the others. Run the command with "
         "that node's settings. It connects to each ENDPOINT or seed, joins the cluster, and "
-        "reports every problem, such as a frozen node. With a broker, it checks that it can log "
+        "names frozen nodes, and nodes that cannot reach each other. "
+        "With a broker, it checks that it can log "
         "in, and that all nodes use that broker. If nodes cannot connect to a seed, stop the seed "
         "and run `doctor --bind SEED_ADDRESS` on its host. The command then reports connections "
         "with a wrong secret, cluster name or version. The exit code is 0 if no problem is found.",
@@ -125,7 +130,7 @@ async def _run(args: argparse.Namespace) -> int:
     # On a system without `ipc://`, the nodes of one host share a default secret. This node uses it
     # too if it was given no secret, and all its seeds are such nodes.
     has_secret = bool(secret_of(args) or default_secret(cluster_of(args), endpoints, local=False))
-    candidates = await _check_seeds(findings, endpoints, secret=has_secret)
+    candidates = await _check_seeds(findings, endpoints, patience_s(args), secret=has_secret)
     # Step 2. The candidates become seeds too, because the node's own DNS lookup may omit some.
     args.seed = [*dict.fromkeys([*endpoints, *candidates])]
     node = make_node(args, "doctor")
@@ -164,12 +169,23 @@ async def _run(args: argparse.Namespace) -> int:
         # Step 4.
         await _check_frozen(findings, node, silent_nodes)
         await _check_silent(findings, args, node, candidates, answered, unanswered)
+        await _check_partitions(findings, node)
         uses_local_discovery = not endpoints and args.bind is None and broker is None
         if not linked and uses_local_discovery:
             _check_directory(findings, cluster_of(args))
     reached_only_service = has_seeds and bool(own) and own == linked
     _report_reach(findings, args, has_peers=bool(linked), is_alone=reached_only_service)
     return 1 if findings.wrong else 0
+
+
+async def _check_partitions(findings: _Findings, node: Node) -> None:
+    for partition in await find_partitions(node):
+        findings.report(
+            f"{names(partition.nodes)} - {names(partition.others)}",
+            "one_way" if partition.one_way else "partition",
+            f"{partition}. No message passes between them: check the firewalls and routes to "
+            f"{partition.others[0].endpoint} and {partition.nodes[0].endpoint}",
+        )
 
 
 async def _check_frozen(
@@ -186,7 +202,10 @@ async def _check_frozen(
     reports = await survey_nodes(node, SETTLE_S, same_host=False, census=False)
     seeds = runtime_of(node).addresses.seeds.configured
     processes = {report.node: report.process for report in reports}
+    answered = runtime_of(node).queries.nodes_by_endpoint()
     for endpoint, info in sorted(silent.items()):
+        if endpoint in answered:
+            continue  # it was only starting
         if info is None and endpoint in seeds:
             continue  # `_check_seeds` and `_check_silent` say more about a seed
         (place,) = runtime_of(node).queries.names_of([endpoint])  # describes it for people
@@ -239,9 +258,29 @@ def _report_reach(
         )  # fmt: skip
 
 
-async def _check_seeds(findings: _Findings, seeds: list[str], *, secret: bool) -> dict[str, str]:
+async def _probe_seeds(seeds: list[str], within_s: float) -> list[dict[str, ProbeResult]]:
+    """Probe all seeds. Beside a working one, a closed port gets `within_s` to finish a restart."""
+    until = monotonic() + within_s
+    working: dict[str, ProbeResult] = {}
+    while True:
+        results = await asyncio.gather(*(probe_each(seed, PROBE_S) for seed in seeds))
+        latest = {address: seen for result in results for address, seen in result.items()}
+        working |= {address: seen for address, seen in latest.items() if not seen.problem}
+        versions = set(map(_ip_version, working))
+        may_be_restarting = any(
+            seen.problem == "nothing_listens" and _ip_version(address) in versions
+            for address, seen in (latest | working).items()
+        )
+        if not may_be_restarting or monotonic() >= until:
+            return [{x: working.get(x, seen) for x, seen in result.items()} for result in results]
+        await asyncio.sleep(RESTART_POLL_S)
+
+
+async def _check_seeds(
+    findings: _Findings, seeds: list[str], within_s: float, *, secret: bool
+) -> dict[str, str]:
     """Probe each address of each seed. Return those where a node may answer, with their labels."""
-    results = await asyncio.gather(*(probe_each(seed, PROBE_S) for seed in seeds))
+    results = await _probe_seeds(seeds, within_s)
     candidates = {}
     probed = set[str]()
     for seed, by_address in zip(seeds, results, strict=True):
@@ -378,7 +417,7 @@ async def _check_peers(
     findings: _Findings, node: Node, answered: _Answers, own: Collection[Peer]
 ) -> None:
     """Report the nodes that were met, those that cannot be reached, and shared names."""
-    peers = node.peers()
+    peers = running_peers(node)
     for peer in peers:
         if peer.linked:
             words = f"discovered at {peer.endpoint}"
@@ -402,8 +441,8 @@ async def _check_peers(
             f"connect{': ' + seen.complaint if seen.complaint else ''}. Messages to it are "
             "refused. Correct its advertise=, or open the firewall",
         )  # fmt: skip
-    names = Counter([node.name, *(peer.name for peer in peers)])
-    for name, times in sorted(names.items()):
+    uses = Counter([node.name, *(peer.name for peer in peers)])
+    for name, times in sorted(uses.items()):
         if times > 1:
             findings.report(
                 name, "name_shared",
@@ -432,7 +471,8 @@ async def _check_path(findings: _Findings, node: Node, peer: Peer, within_s: flo
         # No client has this id, so the peer answers with a refusal. UNKNOWN means no answer.
         nobody = Address(peer.node, f"doctor-{node.id}")
         receipt = await node.send(nobody, bytes(size_bytes), confirm=within_s)
-        return receipt.owners[peer.node] is not Outcome.UNKNOWN
+        has_ended = runtime_of(node).queries.has_ended(peer.node)
+        return has_ended or receipt.owners[peer.node] is not Outcome.UNKNOWN
 
     if await answers(1) and not await answers(LARGE_BYTES):
         target = "the broker" if is_via(peer.endpoint) or is_via(node.endpoint) else peer.endpoint
@@ -490,11 +530,12 @@ async def _diagnose_silent(
     cluster = cluster_of(args)
     if cluster != "default" and await _is_in_default(args, endpoint):
         return "cluster", f"that node is in another cluster: 'default', and this one in {cluster!r}"
+    if is_for_this_host(node.endpoint) and not (is_for_this_host(endpoint) or is_here(endpoint)):
+        return "silent", f"that node cannot answer, because this one listens at {node.endpoint}"
     return "silent", (
-        f"that node accepts connections, but does not answer: it is busy, is not in cluster "
-        f"{cluster!r}, has another version, or cannot connect to {node.endpoint}, which this node "
-        "advertises. To find out which, run `crdtpubsub node` here, and on the other host "
-        f"`crdtpubsub doctor {node.endpoint}`"
+        f"that node runs, but does not answer, so it is probably not in cluster {cluster!r}: "
+        "compare CRDTPUBSUB_CLUSTER on both. Its log then says `dropped a frame`. If it does not, "
+        f"that node is busy, or cannot connect to {node.endpoint}, which this node advertises"
     )
 
 

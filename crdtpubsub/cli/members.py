@@ -8,8 +8,8 @@ from typing import Final
 from crdtpubsub import Member, PayloadError
 from crdtpubsub.cli.options import Subparsers
 from crdtpubsub.cli.output import notify, print_json, table
-from crdtpubsub.cli.scopes import add_scope, joined_scope
-from crdtpubsub.cli.session import add_verb, wait_for_peers, warn_of_silent
+from crdtpubsub.cli.scopes import add_scope, joined_scope, scope_hint
+from crdtpubsub.cli.session import add_verb, wait_for_peers, warn_of_omitted
 
 COLUMNS: Final = ("member", "node", "node id", "queue", "meta", "reachable")
 
@@ -36,12 +36,13 @@ async def _run(args: argparse.Namespace) -> int:
     async with joined_scope(args, "members") as scope:
         node = scope.node
         remaining_s = await wait_for_peers(node, args)  # what remains of --timeout
-        warn_of_silent(node)  # names the nodes that do not answer
+        warn_of_omitted(node)
         names = {peer.node: peer.name for peer in node.peers()}
         # In a sharded scope, `wait_for` first fetches the members from their owners. With a count
         # of 0 it waits for nothing else, so in a full scope it returns at once.
         await scope.wait_for(args.channel, count=0, timeout=max(remaining_s, FETCH_S))
         members = scope.members(args.channel, include_down=args.down)
+        hint = scope_hint(scope, args)
     if args.json:
         for member in members:
             print_json(
@@ -56,7 +57,7 @@ async def _run(args: argparse.Namespace) -> int:
                 }
             )
     elif not members:
-        notify(f"members: {args.channel!r} has no members")
+        notify(f"members: {args.channel!r} has no members{hint}")
     else:
         table(COLUMNS, [_row(member, names.get(member.node, "?")) for member in members])
     return 0

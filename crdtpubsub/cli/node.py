@@ -27,7 +27,7 @@ async def _run(args: argparse.Namespace) -> int:
     node = make_node(args, "node")
     notices = node.events()  # before the node starts, so that no event is missed
     async with node:
-        warn_of_address(node)  # prints the node's warning about its own address, if it has one
+        warn_of_address(node, args)
         if args.json:
             record = {"event": "Started", "node": node.id, "name": node.name}
             print_json({**record, "endpoint": node.endpoint})

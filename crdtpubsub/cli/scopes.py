@@ -40,15 +40,30 @@ async def joined_scope(
             warn_if_unopened(scope, args)
 
 
+def _open_scopes(scope: Node | Scope) -> set[str]:
+    names = set[str]().union(*scopes_of_peers(scope).values())
+    # A sharded node lists each of its scopes under a second, internal name too. Omit those names.
+    return names - {marks_scope(name) for name in names}
+
+
+def _quoted(names: set[str]) -> str:
+    return ", ".join(map(repr, sorted(names)[:20]))
+
+
+def scope_hint(scope: Node | Scope, args: argparse.Namespace) -> str:
+    """Return the end of a sentence about an empty result, in case --scope was forgotten."""
+    names = {name for name in _open_scopes(scope) if not name.startswith("crdtpubsub.")}
+    others = _quoted(names - {DEFAULT_SCOPE})
+    if args.scope is not None or not others:
+        return ""
+    return f" in the default scope; for {others}, add --scope"
+
+
 def warn_if_unopened(scope: Node | Scope, args: argparse.Namespace) -> None:
     """Name the scopes of the other nodes if none has this one, which is probably misspelt."""
     if isinstance(scope, Node):  # the default scope, which every node has
         return
     if scope.node.draining or is_open_on_a_peer(scope):
         return
-    names = set[str]().union(*scopes_of_peers(scope).values())
-    # A sharded node lists each of its scopes under a second, internal name too. Omit those names.
-    names -= {marks_scope(name) for name in names}
-    if names:
-        others = ", ".join(map(repr, sorted(names)[:20]))
+    if others := _quoted(_open_scopes(scope)):
         warn_once(args, f"no other node has opened the scope {args.scope!r}; they have {others}")

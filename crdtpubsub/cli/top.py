@@ -25,6 +25,7 @@ from crdtpubsub import Node, Scope
 from crdtpubsub.api.types import process_fields
 from crdtpubsub.cli.options import Subparsers, number, whole
 from crdtpubsub.cli.output import print_json
+from crdtpubsub.cli.partitions import broken_pairs, group, without_starting
 from crdtpubsub.cli.scopes import add_scope, joined_scope, warn_if_unopened
 from crdtpubsub.cli.session import add_verb, expects_peers, wait_for_peers
 from crdtpubsub.cli.top_screen import Sample, screen
@@ -84,7 +85,7 @@ async def _run(args: argparse.Namespace) -> int:
             # last until the next survey. `census` would also make each node count all members.
             count_s = every_s + lag_max_s + ANSWER_S
             return await survey_nodes(
-                node, ANSWER_S, same_host=False, census=False, count_s=count_s
+                node, ANSWER_S, same_host=False, census=False, count_s=count_s, links=True
             )
 
         # With --count and a seed or a broker, it is an error if no other node answers.
@@ -128,6 +129,7 @@ def _sample(
     return {
         "nodes": [_node(report, previous.get(report.node)) for report in others],
         "observers": len(replies),  # the nodes whose opinions `seen_as` counts
+        "partitions": _partitions(before, reports),
         "channels": len(counts),
         "memberships": sum(counts.values()),
         "largest": {channel: counts[channel] for channel in largest},
@@ -135,6 +137,19 @@ def _sample(
         "frames_per_s": _rate(previous[own.node], own.reply, ("frames",)) or 0.0,
         "lag_ms": lag_ms,
     }
+
+
+def _partitions(before: list[NodeReport], reports: list[NodeReport]) -> list[dict[str, Any]]:
+    pairs = without_starting(broken_pairs(before) & broken_pairs(reports), reports)
+    return [
+        {
+            "nodes": [report.node for report in partition.nodes],
+            "others": [report.node for report in partition.others],
+            "one_way": partition.one_way,
+            "words": str(partition),
+        }
+        for partition in group(pairs, reports)
+    ]
 
 
 def _node(report: NodeReport, before: StatsReply | None) -> dict[str, Any]:

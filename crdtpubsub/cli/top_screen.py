@@ -1,8 +1,8 @@
 """Draws one update of `crdtpubsub top` so that it fits the terminal.
 
-From top to bottom, the screen has a summary, a table of the nodes, the *causes* (one line for each
-node that drops messages), and a table of the channels. A narrow terminal loses columns, and a short
-one loses rows. Widths are in terminal *cells*, of which a character takes one or two.
+From top to bottom, the screen has a summary, a table of the nodes, the *causes* (the nodes that
+drop messages, and the partitions), and a table of the channels. A narrow terminal loses columns,
+and a short one loses rows. Widths are in terminal *cells*: a character takes one or two.
 
 Besides its figures, each of `sample["nodes"]` has these keys:
 
@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from textwrap import wrap
 from typing import Any, Final
 from unicodedata import east_asian_width
 
@@ -69,6 +70,7 @@ def screen(
     dropping = [node for node in nodes if node["dropped_per_s"]]
     causes_max = min(CAUSES_SHOWN, height // 6)
     causes = [(RED, _cause(node, width)) for node in dropping[:causes_max]]
+    causes += [(RED, line) for line in _partition_lines(sample, width, max(1, height // 6))]
     if not any(node["linked"] for node in nodes):
         causes.append((YELLOW, "no other node answers; `crdtpubsub doctor` finds out why"))
     head, *rows = _node_lines(nodes, sample["observers"], width)
@@ -83,6 +85,15 @@ def screen(
         lines += [("", ""), *_channel_lines(sample, scope, width)]
     cut = [(style, _cut(text, width)) for style, text in lines[:height]]
     return [f"{style}{text}{RESET}" if style and color else text for style, text in cut]
+
+
+def _partition_lines(sample: Sample, width: int, lines_max: int) -> list[str]:
+    lines = []
+    for partition in sample["partitions"]:
+        lines += wrap(printable(f"partition: {partition['words']}"), width)
+    if len(lines) > lines_max:
+        lines[lines_max - 1 :] = ["`crdtpubsub doctor` lists all partitions"]
+    return lines
 
 
 def _summary(sample: Sample) -> str:

@@ -18,7 +18,13 @@ yet, as right after a start."""
 
 
 async def survey_nodes(
-    scope: ScopeBase, timeout_s: float, *, same_host: bool, census: bool, count_s: float = 0.0
+    scope: ScopeBase,
+    timeout_s: float,
+    *,
+    same_host: bool,
+    census: bool,
+    count_s: float = 0.0,
+    links: bool = False,
 ) -> list[NodeReport]:
     """Return a report on each node, this one first. Nodes that are down are not waited for.
 
@@ -28,10 +34,11 @@ async def survey_nodes(
         same_host: only the nodes of this host.
         census: have each node count the channels and members of the default scope.
         count_s: have each node count its messages by channel for this long.
+        links: have each node report its links.
     """
     runtime = runtime_of(scope)
     surveys = runtime.surveys
-    request = StatsRequest(id=0, census=census, count_ms=int(1000 * count_s))  # `ask` sets the id
+    request = StatsRequest(id=0, census=census, count_ms=int(1000 * count_s), links=links)
     survey = Survey(request, same_host)
     ask = partial(surveys.ask, survey)
     is_complete = partial(surveys.is_complete, survey)

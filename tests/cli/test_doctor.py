@@ -18,7 +18,7 @@ import pytest
 
 from crdtpubsub import DrainError, NotSeenError, SyncNode, UnreachableError, system
 from crdtpubsub.cli.__main__ import main
-from tests.cli.helpers import ROOT, running
+from tests.cli.helpers import ROOT, run, running
 from tests.integrations.pauses import paused
 from tests.support.brokers import KINDS, Broker
 from tests.support.nodes import WAIT_S, Handler, serving, wait_until
@@ -322,10 +322,15 @@ def test_frozen_worker_is_named_and_a_killed_one_is_not(transport, world, findin
             assert "does not answer" in findings_of(*flags)["silent"]  # no node has hidden it yet
             wait_until(lambda: not healthy.count("room"), timeout=3 * WAIT_S)
             assert f"pid {worker.process.pid} on" in findings_of(*flags)["silent"]
+            for listing in (["peers"], ["channels"], ["members", "room"]):
+                done = run(world, *listing, *flags)
+                assert (done.returncode, "node 'frozen' at" in done.stderr) == (0, True), done
         healthy.wait_for("room", timeout=3 * WAIT_S)
         worker.process.kill()
         wait_until(lambda: not healthy.count("room"), timeout=3 * WAIT_S)
         assert "silent" not in findings_of(*flags, code=0)
+        if transport not in KINDS:  # there it may only have lost the broker
+            assert "does not answer" not in run(world, "peers", *flags).stderr
 
 
 @pytest.mark.slow

@@ -70,3 +70,8 @@ def test_misspelt_scope_is_named_beside_those_that_exist(world, ann):
     assert (
         "no other node has opened the scope 'game'; they have 'default', 'games'\n" in done.stderr
     )
+
+
+@pytest.mark.parametrize("command", ["members", "channels"])
+def test_empty_list_names_the_other_scopes(command, world, ann):
+    assert "for 'games', add --scope" in run(world, command, "hall", *GAMES[2:]).stderr

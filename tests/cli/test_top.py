@@ -229,6 +229,7 @@ def crowded(name: str, host: str) -> dict[str, Any]:
     busy = {"scope": "chat", "channel": name, "members": None}
     return {
         "nodes": nodes, "observers": 41, "channels": 20, "memberships": 20, "frames_per_s": 1.0,
+        "partitions": [{"words": "web-1 and web-2 cannot reach each other"}],
         "lag_ms": None, "largest": {f"room {number}": 1 for number in range(20)},
         "busiest": [busy | {"messages_per_s": 2**64, "bytes_per_s": 0.4}],
     }  # fmt: skip

@@ -42,6 +42,7 @@ from crdtpubsub.wire.messages import (
     Header,
     Hello,
     Invite,
+    LinkReport,
     Live,
     Marks,
     Members,
@@ -357,7 +358,7 @@ messages_by_kind: dict[type[Record], st.SearchStrategy[Record]] = {
         u64s,
         st.lists(st.tuples(u64s, st.integers(0, 500), u64s), max_size=6).map(tuple),
     ),
-    StatsRequest: st.builds(StatsRequest, u64s, st.booleans(), u32s),
+    StatsRequest: st.builds(StatsRequest, u64s, st.booleans(), u32s, st.booleans()),
     StatsReply: st.builds(
         StatsReply,
         u64s,
@@ -365,6 +366,7 @@ messages_by_kind: dict[type[Record], st.SearchStrategy[Record]] = {
         _table(names, u64s),
         _table(node_ids, names, _processes, st.sampled_from(Opinion)),
         _table(names, names, u64s, u64s),
+        st.none() | st.builds(LinkReport, st.tuples(node_ids, node_ids), st.tuples(names)),
     ),
     Chunk: st.builds(
         lambda id_, before, data, after: Chunk(id_, before + len(data) + after, before, data),

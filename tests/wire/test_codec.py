@@ -67,6 +67,7 @@ from crdtpubsub.wire.messages import (
     Hello,
     Invite,
     Kind,
+    LinkReport,
     Live,
     Marks,
     Members,
@@ -190,6 +191,10 @@ EXAMPLES: tuple[Record, ...] = (
 GOLDEN_FRAMES = {type(m).__name__: Frame(HEADER, (m,)) for m in EXAMPLES} | {
     "a summary with lasting channels": Frame(HEADER, (Summary("default", (), b"", (), 2**63),)),
     "a digest with lasting channels": Frame(HEADER, (Digest("default", 5, None, False, 0, 2**63),)),
+    "a request for links": Frame(HEADER, (StatsRequest(7, False, 0, links=True),)),
+    "a reply with links": Frame(
+        HEADER, (StatsReply(7, (), (), (), (), LinkReport((B,), (INFO.endpoint,))),)
+    ),
     "a header with flags": Frame(FLAGGED, (Echo(9),)),
     "a welcome with a process": Frame(HEADER, (Welcome(1, 2, INFO, (), PROCESS),)),
     "a welcome with capabilities": Frame(HEADER, (Welcome(1, 2, INFO, (), PROCESS, 31),)),
@@ -354,6 +359,7 @@ def test_each_kind_has_an_example() -> None:
     }
     kinds = {msgpack.unpackb(Encoder().record(example))[0] for example in EXAMPLES}
     variants |= {Kind.SUMMARY_LASTING, Kind.DIGEST_LASTING}
+    variants |= {Kind.STATS_REQUEST_LINKS, Kind.STATS_REPLY_LINKS}
     assert kinds == set(Kind) - variants
 
 

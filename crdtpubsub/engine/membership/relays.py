@@ -79,6 +79,8 @@ class Relays:
             if request.target in cluster.former.departed:  # the sender has missed its goodbye
                 cluster.send([sender], Departed((request.target,)))
             return
+        if cluster.is_observer:
+            peer = None  # it probes nobody for others, but still reports a refused connection
         next_hop = None if peer is None else self._next_hop(peer, request, sender)
         nonce = cluster.rng.getrandbits(63) | 1  # never 0: such a PROBE asks for a `FrameAck`
         hops = 1 if next_hop is None else 2
@@ -132,7 +134,7 @@ class Relays:
     def relay_ack(self, nonce: int, info: NodeInfo, sender: NodeId) -> bool:
         """Relay the ack of node `info`; return False if no relay waits for it from `sender`."""
         relay = self._open.get(nonce) or self._overdue.get(nonce)
-        if relay is None or info.node != relay.target:
+        if relay is None or info.node != relay.target or self._cluster.is_observer:
             return False
         if sender not in (relay.target, relay.next_hop):
             return False

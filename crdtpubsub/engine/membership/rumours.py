@@ -93,7 +93,9 @@ class Rumours:
                     self._to_piggyback[subject] = rumour  # at the end of the queue
 
     def _is_current(self, subject: NodeId, record: Accuse | NodeInfos) -> bool:
-        """Return whether a rumour is still this node's opinion of its subject."""
+        """Return whether a rumour is still an opinion that this node gives about its subject."""
         is_alive = self._cluster.peers[subject].state is PeerState.ALIVE
         is_refutation = isinstance(record, NodeInfos)
-        return is_alive if is_refutation else not is_alive
+        if is_refutation:
+            return is_alive and not self._cluster.is_observer
+        return not is_alive

@@ -4,10 +4,11 @@ A *survey* sends one `StatsRequest` to the peers, and collects the `StatsReply` 
 calls `ask` at intervals, until `is_complete` is true or the time is up. It then reads the result
 from `reports`, and ends the survey with `forget`.
 
-A request can ask for two costly extras:
+A request can ask for three costly extras:
 
     census     count the channels and members of the default scope
     count_ms   count the messages of each channel for this long, and report the busiest ones
+    links      list the peers that answer directly
 
 A reply also lists the *troubled* peers: those that the replying node considers suspect or down.
 """
@@ -22,15 +23,17 @@ from typing import Final
 
 from crdtpubsub.engine.effects import Surveyed
 from crdtpubsub.engine.membership.peers import KnownPeer, PeerState
-from crdtpubsub.names import DEFAULT_SCOPE, NodeId
+from crdtpubsub.names import DEFAULT_SCOPE, NodeId, is_name
 from crdtpubsub.runtime.core import Core
 from crdtpubsub.runtime.reports.traffic import TrafficMeter
 from crdtpubsub.support.dataclass import mutable_dataclass
 from crdtpubsub.system import monotonic
 from crdtpubsub.wire.limits import STATS_ROWS_MAX
 from crdtpubsub.wire.messages import (
+    KNOWS_LINKS,
     KNOWS_STATS,
     ChannelTraffic,
+    LinkReport,
     Opinion,
     PeerOpinion,
     ProcessInfo,
@@ -63,6 +66,7 @@ class NodeReport:
     linked: bool
     process: ProcessInfo | None
     reply: StatsReply | None = None
+    endpoint: str = ""  # if it is a peer
     earlier_release: bool = False  # such a node cannot be asked
     # "suspect" or "down" -> how many nodes have that opinion of this one.
     opinions: Counter[str] = field(default_factory=Counter)
@@ -82,7 +86,11 @@ class Surveys:
     def __init__(self, core: Core) -> None:
         self._core = core
         self._last_id = 0
+        self._started_at = monotonic()
         self._open: dict[int, Survey] = {}
+
+    def on_started(self) -> None:
+        self._started_at = monotonic()
 
     # ---------------------------------------------------------------- asking
 
@@ -103,7 +111,9 @@ class Surveys:
             # `asked` may have peers whose release is unknown. They get the request once their
             # handshake has shown that they understand it.
             receivers = [node for node in self._awaited(survey) if engine.knows(node, KNOWS_STATS)]
-            engine.cluster.send(receivers, survey.request)
+            current = {node for node in receivers if engine.knows(node, KNOWS_LINKS)}
+            engine.cluster.send(current, survey.request)
+            engine.cluster.send({*receivers} - current, replace(survey.request, links=False))
             self._core.perform()
 
         self._core.submit(send, while_sealed=True)  # runs it under the lock, also during a drain
@@ -172,6 +182,7 @@ class Surveys:
                     linked=peer.linked,
                     process=peer.process,
                     reply=survey.replies.get(peer.node),
+                    endpoint=peer.endpoint,
                     earlier_release=earlier_release,
                 )
         # Count the opinions. A troubled node that is no peer of this one gets its report here. A
@@ -222,6 +233,9 @@ class Surveys:
         gauges["own_members"] = sum(map(len, channels_by_client))
         gauges["clock_us"] = int(1e6 * now)
         gauges["delay_us"] = int(1e6 * engine.cluster.clock.delay_s(now))  # how late timers run
+        gauges["age_us"] = int(1e6 * (now - self._started_at))
+        gauges["closing"] = int(core.status.closing)
+        gauges["observer"] = int(engine.cluster.is_observer)
         if request.census:
             gauges["channels"], gauges["members"] = engine.census(DEFAULT_SCOPE)
         busiest: tuple[ChannelTraffic, ...] = ()
@@ -236,7 +250,18 @@ class Surveys:
             gauges=_positive_items(gauges),
             troubled=self._troubled(),
             busiest=busiest,
+            links=self._links() if request.links else None,
         )
+
+    def _links(self) -> LinkReport:
+        cluster = self._core.engine.cluster
+        working = [
+            peer.node
+            for peer in cluster.reachable()
+            if peer.state is PeerState.ALIVE and not peer.relayed.count
+        ]
+        unanswered = [x.endpoint for x in cluster.links.values() if x.connected and not x.up]
+        return LinkReport(tuple(working), tuple(filter(is_name, unanswered)))
 
     def _extend_meter(self, count_s: float, now: float) -> TrafficMeter:
         """Keep counting messages by channel for `count_s` from now, and return the meter."""

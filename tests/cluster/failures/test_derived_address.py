@@ -132,6 +132,19 @@ def test_seed_host_whose_name_resolves_to_loopback_is_reachable() -> None:
     assert ran.stdout == "tcp://10.2.0.1:7400 tcp://10.2.0.2:7400\n"
 
 
+@pytest.mark.parametrize("host", ["10.2.0.2", "far", "10.2.0.1"])
+def test_remote_seed_without_bind_gives_a_warning(host: str) -> None:
+    ran = on_two_hosts(f"""
+        resolve("10.2.0.2 far")
+        with node(None, "tcp://{host}:7400") as script:
+            while not script._base._runtime.addresses.seeds.current:
+                time.sleep(0.01)
+            print(script.endpoint)
+    """)
+    assert ran.stdout.startswith("tcp://127.0.0.1:")
+    assert ran.stderr.count("Set bind") == (0 if host == "10.2.0.1" else 1)
+
+
 def test_loopback_seeds_give_a_loopback_address_and_a_warning() -> None:
     ran = on_two_hosts("""
         with node("tcp://127.0.0.1:7400") as seed, node(None, seed.endpoint):

@@ -287,7 +287,10 @@ async def test_close_warns_once_of_a_mute_seed(kind: str, caplog: pytest.LogCapt
     with mute_seed() as mute:
         async with create_node(kind, seeds=[mute], config=IMPATIENT):
             pass
-        assert not warnings_in(caplog), "it had nothing to send"
+        await until(lambda: warnings_in(caplog))
+        (warning,) = warnings_in(caplog)
+        assert "has seen none of the cluster's members" in warning
+        caplog.clear()
         async with create_node(kind, seeds=[mute], config=IMPATIENT) as node:
             for number in range(2):
                 await scope_of(kind, node).publish("room", number)
@@ -306,7 +309,7 @@ async def test_close_names_a_few_mute_seeds_and_counts_the_rest(caplog) -> None:
     (warning,) = warnings_in(caplog)
     assert warning.count("1 for tcp://") == 5
     assert warning.endswith("and more for 3 other peers")
-    assert "call flush first" in warning
+    assert "no seed has answered" in warning
 
 
 @pytest.mark.parametrize("kind", ["node", "sharded"])
@@ -354,6 +357,19 @@ async def test_close_warns_if_no_seed_was_reached(case, resume_s, caplog):
     async with Node(own, seeds=[seed, *more.get(case, ())], config=config, name="n") as node:
         for _ in range(0 if case == "no message" else 30):
             await node.publish("room", bytes(100_000))
-    warning = f"n: closed without reaching a seed ({seed}); their cluster missed 30 message(s)"
-    warning += ". `crdtpubsub doctor` tests the seeds"
-    assert warnings_in(caplog) == [warning] * (case == "script")
+    effect = "the cluster missed 30 message(s)"
+    if case == "no message":
+        effect = "this node has seen none of the cluster's members"
+    warning = f"n: closed without reaching a seed ({seed}); {effect}. Check the address and the "
+    warning += "cluster name; `crdtpubsub doctor` tests the seeds"
+    assert warnings_in(caplog) == ([] if case in more else [warning])
+
+
+@async_test
+async def test_reader_with_a_wrong_cluster_name_warns_when_it_closes(caplog):
+    async with (
+        Node("tcp://127.0.0.1:*", cluster="shop") as seed,
+        Node(seeds=[seed.endpoint], cluster="shopp", name="n") as node,
+    ):
+        await node.met(0)
+    assert f"n: closed without reaching a seed ({seed.endpoint})" in caplog.text

@@ -421,3 +421,25 @@ def test_two_halves_merge_after_all_seeds_died() -> None:
     world.heal()
     world.run_until_quiet()
     assert world.views("room") == {frozenset(f"client-{i}@{i}" for i in range(2, 6))}
+
+
+@pytest.mark.parametrize("is_observer", [False, True])
+@pytest.mark.parametrize("starts_first", [False, True])
+def test_only_an_application_vouches_across_a_partition(starts_first, is_observer) -> None:
+    world = World(3, nodes=2, settle=True)
+    world.join(1, "room")
+    world.run_for(5)
+    if not starts_first:
+        world.partition([0], [1])
+        world.run_for(30)
+    third = world.slots[world.add_node()]
+    if is_observer:
+        third.engine.cluster.become_observer()
+    if starts_first:
+        world.run_for(5)
+        world.partition([0], [1])
+    world.run_for(15)
+    for _ in range(60):
+        world.run_for(0.5)
+        assert world.members(0, "room") == (set() if is_observer else {"client-1@1"})
+    assert world.states(third.index) == {0: "alive", 1: "alive"}

@@ -1,0 +1,161 @@
+"""`doctor` and `top` name the nodes that cannot reach each other."""
+
+import asyncio
+import json
+import re
+import sys
+from contextlib import asynccontextmanager
+
+import pytest
+
+from crdtpubsub.cli.partitions import broken_pairs, group, without_starting
+from crdtpubsub.runtime.operations.surveys import NodeReport
+from crdtpubsub.wire.messages import LinkReport, Opinion, StatsReply
+from tests.chaos import netns
+from tests.cluster.cluster import ROOT
+from tests.support.coroutines import async_test
+
+
+def report(name, working, unanswered="", **gauges):
+    links = LinkReport(tuple(working), tuple(unanswered))
+    reply = StatsReply(1, (), tuple(gauges.items()), (), (), links)
+    return NodeReport(name, name, "alive", True, None, reply, endpoint=name)
+
+
+def described(*reports):
+    return [*map(str, group(without_starting(broken_pairs(reports), reports), reports))]
+
+
+def test_nodes_that_miss_the_same_peers_form_a_group():
+    assert described(report("a", "b"), report("b", "a"), report("c", "")) == [
+        "[a (a), b (b)] and c (c) cannot reach each other"
+    ]
+
+
+@pytest.mark.parametrize("gauge", ["closing", "observer", "age_us"])
+def test_closing_and_starting_nodes_and_commands_are_ignored(gauge):
+    assert described(report("a", ""), report("b", "", **{gauge: 1})) == []
+
+
+def test_earlier_release_counts_by_the_peers_that_it_has_hidden():
+    old = report("a", "")
+    old.reply = StatsReply(1, (), (), (("b", "b", None, Opinion.DOWN),), ())
+    assert described(old, report("b", "ac"), report("c", "ab")) == [
+        "a (a) and b (b) cannot reach each other"
+    ]
+
+
+class Hosts:
+    """A node on each of the hosts a, b and c, and a fourth host for the operator."""
+
+    def __init__(self, arena):
+        self.arena = arena
+        self.nodes = {}
+
+    async def spawn(self, host, *arguments, seeds, port):
+        return await asyncio.create_subprocess_exec(
+            "ip", "netns", "exec", self.arena.namespace(host), sys.executable, "-m", "crdtpubsub",
+            *arguments, "--json", "--insecure", f"--bind=tcp://{self.arena.ip(host)}:{port}",
+            *[f"--seed=tcp://{self.arena.ip(seed)}:7400" for seed in seeds],
+            stdout=asyncio.subprocess.PIPE, cwd=ROOT,
+        )  # fmt: skip
+
+    async def start(self, host):
+        self.nodes[host] = await self.spawn(host, "node", "--name", host, seeds="abc", port=7400)
+
+    async def events(self, host, event, names):
+        awaited = set(names)
+        while awaited:
+            record = json.loads(await self.nodes[host].stdout.readline())
+            if record["event"] == event:
+                awaited.discard(record["name"])
+
+    async def stop(self, host):
+        node = self.nodes.pop(host)
+        node.terminate()
+        await node.communicate()
+
+    async def operator(self, *arguments, seeds="a"):
+        process = await self.spawn("operator", *arguments, "--timeout=20", seeds=seeds, port="*")
+        output, _ = await process.communicate()
+        return process.returncode, [*map(json.loads, output.splitlines())]
+
+    async def block(self, source, target):
+        """Drop the packets of the connections that `source` opens to `target`."""
+        rule = f"ip saddr {self.arena.ip(source)} tcp dport 7400 drop"
+        table = f"table inet t {{ chain c {{ type filter hook input priority 0; {rule}; }}; }}"
+        await netns.run("ip", "netns", "exec", self.arena.namespace(target), "nft", table)
+
+
+@asynccontextmanager
+async def three_hosts():
+    if reason := netns.missing():
+        pytest.skip(reason)
+    async with netns.Namespaces([*"abc", "operator"], wiring="veth") as arena:
+        hosts = Hosts(arena)
+        try:
+            for host in "abc":
+                await hosts.start(host)
+            for host in "abc":
+                await hosts.events(host, "PeerUp", set("abc") - {host})
+            yield hosts
+        finally:
+            await asyncio.gather(*map(hosts.stop, [*hosts.nodes]))
+
+
+@pytest.mark.slow
+@pytest.mark.net
+@pytest.mark.parametrize(
+    ("blocked", "finding", "words"),
+    [
+        ("ac ca bc cb", "partition", "[a, b] and c cannot reach each other"),
+        ("bc cb", "partition", "b and c cannot reach each other"),
+        ("cb", "one_way", "c cannot connect to b; the reverse works"),
+    ],
+    ids=["partition", "pair", "one way"],
+)
+@async_test
+async def test_doctor_and_top_name_a_firewall_between_hosts(blocked, finding, words):
+    async with three_hosts() as hosts:
+        for source, target in blocked.split():
+            await hosts.block(source, target)
+        if "ac" in blocked:  # the seed then names c only as a hidden node
+            await hosts.events("a", "PeerDown", "c")
+        top = await hosts.spawn("operator", "top", seeds="a", port="*")
+        try:
+            shown = []
+            while shown != [words]:
+                sample = json.loads(await top.stdout.readline())
+                shown = [without_ids(each["words"]) for each in sample["partitions"]]
+            code, findings = await hosts.operator("doctor")
+        finally:
+            top.terminate()
+            await top.communicate()
+        (wrong,) = [each for each in findings if not each["ok"]]
+        assert (code, wrong["finding"]) == (1, finding)
+        assert without_ids(wrong["words"]).startswith(words)
+
+
+def without_ids(words):
+    return re.sub(r" \(\w{8}\)", "", words)
+
+
+@pytest.mark.slow
+@pytest.mark.net
+@async_test
+async def test_doctor_is_quiet_through_a_rolling_restart():
+    async with three_hosts() as hosts:
+
+        async def restart_all():
+            for host in "abcabc":
+                await hosts.stop(host)
+                await hosts.start(host)
+                await hosts.events(host, "PeerUp", set("abc") - {host})
+
+        restart = asyncio.create_task(restart_all())
+        results = []
+        while not restart.done():
+            results.append(await hosts.operator("doctor", seeds="abc"))
+        await restart
+        assert [each for _, findings in results for each in findings if not each["ok"]] == []
+        assert {code for code, _ in results} == {0}
