@@ -21,7 +21,15 @@ from crdtpubsub.concurrency.threads import _ThreadEvent, run
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.runtime.clients.member_cache import MemberCaches
 from crdtpubsub.waits.removal import RemovalCall
-from tests.robustness.interrupting import PLACES_MIN, SPARED, breaks, check, everywhere, free
+from tests.robustness.interrupting import (
+    PLACES_MIN,
+    SPARED,
+    breaks,
+    check,
+    everywhere,
+    free,
+    started,
+)
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of, engine_of, mailbox_of
 from tests.support.interrupts import interrupted
@@ -236,6 +244,34 @@ async def test_interrupt_anywhere_in_del_channel_reports_each_once() -> None:
             if afar:
                 await until(lambda: stage.theirs.pending)
                 assert await exits(stage.theirs) == 1
+            return broken
+
+        await everywhere(at)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("change", ["add", "repeated add", "delete"])
+@async_test
+async def test_synced_covers_an_interrupted_change_of_a_lasting_channel(change: str) -> None:
+    async with nodes(2) as (node, other):
+
+        async def at(place: int) -> bool:
+            if change == "add":
+                await node.del_channel("room")
+            else:
+                await other.add_channel("room", outlives_node=True)
+            await other.converged(timeout=WAIT_S)
+            if change == "delete":
+                call = node.del_channel("room")
+            else:
+                call = node.add_channel("room", outlives_node=True)
+            with closing(call):
+                broken = interrupted(place, partial(started, call), spared=SPARED)
+            check(node)
+            await node.synced(timeout=WAIT_S)
+            assert other.channels() == node.channels(), place
+            if change == "repeated add":
+                assert node.channels() == ("room",), place
             return broken
 
         await everywhere(at)

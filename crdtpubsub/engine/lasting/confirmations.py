@@ -55,7 +55,12 @@ class Confirmations:
     # ---------------------------------------------------------------- events
 
     def on_local_change(self) -> None:
+        """Call this before the write, which an interrupt may end halfway."""
         self._changes += 1
+
+    def on_first_channels(self, peer: NodeId) -> None:
+        """Count the source of this node's channels as a copy, for a close that cannot ask."""
+        self._confirmed.setdefault(peer, 0)
 
     def on_equal_root(self, peer: NodeId) -> None:
         self._confirmed[peer] = self._changes
@@ -119,8 +124,14 @@ class Confirmations:
         if self._shared < self._changes and (running or members.size(members.me)):
             return True
         has_successor = any(map(cluster.is_visible, running))
-        is_copied = any(peer in self._confirmed for peer in running)
+        is_copied = any(map(self._has_copy, running))
         return members.count_channels() > 0 and has_successor and not is_copied
+
+    def _has_copy(self, peer: NodeId) -> bool:
+        asked = self._last_question
+        if asked is not None and peer in asked.query.denied:
+            return peer in asked.query.confirmed
+        return peer in self._confirmed
 
     def close(self) -> None:
         if self._last_question is not None:

@@ -5,6 +5,7 @@ It fetches from one peer at a time, because all others usually have the same roo
     CREATORS         the two nodes exchange their rows
     PULL             fetches the adds that this node has not seen
     SEGMENT_HASHES   finds the deletions that it has not seen, which the peer lists in LIVE
+    PULL of nothing  is answered after the last LIVE
 
 The rule: adds come first. A repeated add removes the older ones, so its removals alone would look
 like a deletion. For the same reason, a node only fetches, and never sends a repair unasked.
@@ -17,7 +18,7 @@ from functools import partial
 from math import inf
 from typing import Final
 
-from crdtpubsub.crdt.intervals import difference, intersection
+from crdtpubsub.crdt.intervals import EMPTY, Ranges, difference, intersection
 from crdtpubsub.engine.effects import Answered
 from crdtpubsub.engine.lasting.store import LastingStore
 from crdtpubsub.engine.membership.cluster import Cluster
@@ -58,6 +59,7 @@ class LastingRepairs:
         self._queue: dict[NodeId, _Difference] = {}
         self._fetch: _Fetch | None = None
         self._fetch_id = 0
+        self._pulls_served: dict[NodeId, tuple[int, float]] = {}  # in its fetch: count, last time
         self._caught_up: dict[NodeId, int] = {}  # with these peers on their present link: the stamp
 
     def unsynced(self) -> list[NodeId]:
@@ -82,9 +84,22 @@ class LastingRepairs:
         if (queued := self._queue.get(peer)) is not None:
             queued.root = root
             queued.stamp = max(queued.stamp, stamp)
-        elif root != NO_LASTING:
+        elif root != NO_LASTING and (stamp or not self._is_in_long_fetch(peer)):
             self._queue[peer] = _Difference(root, stamp)
         self._start_next()
+
+    def on_request(self, peer: NodeId) -> None:
+        self._pulls_served.pop(peer, None)
+
+    def on_pulled(self, peer: NodeId) -> None:
+        count, _ = self._pulls_served.get(peer, (0, -inf))
+        self._pulls_served[peer] = (count + 1, self._cluster.clock.monotonic)
+
+    def _is_in_long_fetch(self, peer: NodeId) -> bool:
+        """Such a peer's root must differ, and comparing all rows each time would slow it down."""
+        count, pulled_at = self._pulls_served.get(peer, (0, -inf))
+        is_recent = self._cluster.clock.monotonic < pulled_at + PULL_TIMEOUT_S
+        return is_recent and count >= CREATORS_AT_ONCE
 
     def on_rows(self, peer: NodeId, reply: Creators) -> None:
         fetch = self._fetch
@@ -118,6 +133,7 @@ class LastingRepairs:
         if self._fetch is not None and self._fetch.peer == peer:
             self._requeue()
         self._queue.pop(peer, None)
+        self._pulls_served.pop(peer, None)
         self._caught_up.pop(peer, None)
         self._start_next()
 
@@ -165,9 +181,7 @@ class LastingRepairs:
         entries = [row.entry for row in rows if row.entry.count]
         for batch in _batches([entry for entry in entries if self._lacks_adds(entry)]):
             for entry in batch:
-                missing = difference(entry.ranges, members.seen(entry.owner))
-                for pull in gossip.pull(entry.owner, missing, peer, self._cluster.clock.monotonic):
-                    self._cluster.send([peer], pull)
+                self._pull(peer, entry.owner, difference(entry.ranges, members.seen(entry.owner)))
             yield lambda: not gossip.pulling
         for row in rows:
             store.merge_row(row)
@@ -175,7 +189,13 @@ class LastingRepairs:
             for entry in batch:
                 if common := intersection(entry.ranges, members.seen(entry.owner)):
                     self._cluster.send([peer], gossip.segment_hashes(entry.owner, common))
-            yield partial(self._has_deletions_of, batch)
+            self._pull(peer, batch[-1].owner, EMPTY)
+            yield lambda: not gossip.pulling
+            yield partial(self._has_deletions_of, batch)  # a LIVE may have been lost
+
+    def _pull(self, peer: NodeId, creator: NodeId, seqs: Ranges) -> None:
+        for pull in self._store.gossip.pull(creator, seqs, peer, self._cluster.clock.monotonic):
+            self._cluster.send([peer], pull)
 
     def _lacks_adds(self, theirs: DigestEntry) -> bool:
         return bool(difference(theirs.ranges, self._store.members.seen(theirs.owner)))

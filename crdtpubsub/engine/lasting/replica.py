@@ -42,14 +42,16 @@ class LastingChannels:
     # ---------------------------------------------------------------- local writes
 
     def add(self, channel: str) -> tuple[Writes, ...]:
+        self.confirmations.on_local_change()
         return self._push(self.store.add(channel))
 
     def delete(self, channel: str) -> tuple[Writes, ...]:
-        writes = self.store.delete(channel)
-        return self._push(writes) if writes else ()
+        if not self.store.members.by_owner(channel):
+            return ()
+        self.confirmations.on_local_change()
+        return self._push(self.store.delete(channel))
 
     def _push(self, writes: tuple[Writes, ...]) -> tuple[Writes, ...]:
-        self.confirmations.on_local_change()
         # One record, so that no peer gets the removals of a repeated add without the add.
         deltas = tuple([self.store.members.delta(part.owner, part.seqs) for part in writes])
         peers = self._cluster.peers
@@ -92,6 +94,8 @@ class LastingChannels:
             return
         match record:
             case msg.Deltas():
+                if not store.members.count_channels():
+                    self.confirmations.on_first_channels(sender)
                 for delta in record.deltas:
                     store.merge(delta)
                 if record.answers:
@@ -99,15 +103,20 @@ class LastingChannels:
                     self.repairs.on_answer(sender)
             case msg.Creators(reply=False):
                 store.recall_own_deletions(record.rows)
+                self.repairs.on_request(sender)
                 self._absence.on_request(sender, record)
                 self._answer(sender, [store.creators(record.id, reply=True)])
             case msg.Creators():
                 store.recall_own_deletions(record.rows)
                 self.repairs.on_rows(sender, record)
             case msg.Pull():
+                self.repairs.on_pulled(sender)
                 self._answer(sender, store.gossip.answer(record))
             case msg.SegmentHashes():
                 store.gossip.on_segment_hashes(record, sender)
+                while store.gossip.differing:  # ahead of the answer to the PULL that follows
+                    peer, live = store.gossip.next_live()
+                    self._answer(peer, [live])
             case msg.Live():
                 seen = intersection(record.ranges, store.members.seen(record.owner))
                 store.merge(Delta(record.owner, difference(seen, from_seqs(record.seqs)), {}))
@@ -128,12 +137,9 @@ class LastingChannels:
 
     @property
     def due_at(self) -> float:
-        return self._cluster.clock.monotonic if self.store.gossip.differing else self.repairs.due_at
+        return self.repairs.due_at
 
     def tick(self, now: float) -> None:
-        if self.store.gossip.differing:
-            peer, live = self.store.gossip.next_live()
-            self._answer(peer, [live])
         if now >= self.repairs.due_at:
             self.repairs.restart()
 

@@ -14,6 +14,7 @@ from hashlib import blake2b
 from math import inf
 from typing import Final
 
+from crdtpubsub.crdt.admission import admissible
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.crdt.intervals import EMPTY, Ranges, count, difference, from_seqs
 from crdtpubsub.crdt.memberset import MemberSet, SeqsClaimed
@@ -149,7 +150,7 @@ class LastingStore:
     def merge(self, delta: Delta, kept_s: float | None = None) -> None:
         """Merge a peer's delta. `kept_s` is the time left to a creator that is empty there."""
         creator = delta.owner
-        if not delta.ranges:
+        if not admissible(self.members.seen(creator), delta.ranges):
             return
         if self._is_far_over_limit(delta):
             text = f"scope {self.scope!r} has too many lasting channels; the rest is missing here"
@@ -175,7 +176,7 @@ class LastingStore:
     def merge_row(self, row: CreatorRow) -> None:
         """Adopt a creator's times from a peer. A row without channels is also a whole delta."""
         creator = row.entry.owner
-        if not row.entry.count and row.kept_ms:
+        if not row.entry.count and (row.kept_ms or self.has_creator(creator)):
             self.merge(Delta(creator, row.entry.ranges, {}), row.kept_ms / 1000)
         if (times := self._creators.get(creator)) is not None:
             times.created_at = min(times.created_at, self._clock.monotonic - row.age_ms / 1000)

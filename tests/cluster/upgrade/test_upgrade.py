@@ -132,11 +132,48 @@ for line in sys.stdin:
         said = client.join(given[1])
     elif verb == "read":
         said = [client.get(timeout=30).data for _ in range(given[0])]
+    elif verb == "delete":
+        said = node.del_channel(*given)
+    elif verb == "counters":
+        said = dict(node.stats().counters)
     elif verb == "exit":
         said = client.get(timeout=30).reason
     print(json.dumps(said), flush=True)
 node.close()
 """
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", [RELEASES[0], *RELEASES[len(RELEASES_0_1) :]])
+def test_released_node_works_beside_lasting_channels(commit, workers, tmp_path_factory, caplog):
+    port = free_port()
+    seeds = [f"tcp://127.0.0.1:{port}"]
+    old = Worker(unpack_release(commit, tmp_path_factory), port, "old", [], LISTENER)
+    workers.append(old)
+    assert old.answer() == "ready"
+    with SyncNode(seeds=seeds) as holder:
+        holder.met(1, timeout=30)
+        with SyncNode(seeds=seeds) as script:
+            script.add_channel("chess", outlives_node=True)
+            script.add_channel("go", outlives_node=True)
+            script.synced(timeout=30)
+        assert holder.channels() == ("chess", "go")
+        assert old.ask("delete", "go") == 0
+        old.ask("join", "ann", "chess")
+        holder.wait_for("chess", 1, timeout=30)
+        holder.publish("chess", "e4")
+        assert old.ask("read", 1) == ["e4"]
+        with SyncNode(seeds=seeds) as script:
+            assert script.del_channel("chess") == 1
+        assert old.ask("exit") == "removed"
+        holder.converged(timeout=30)
+        assert holder.channels() == ("go",)
+    assert "lasting_lost" not in caplog.text
+    with SyncNode(seeds=seeds) as script:
+        script.add_channel("poker", outlives_node=True)
+    assert "lasting_lost" in caplog.text, "the released node is no holder"
+    counters = old.ask("counters")
+    assert not any(counters.get(name) for name in ("records_unknown", "scope_not_open"))
 
 
 def test_released_node_forwards_invisible_members(seeds: list[str], workers: list[Worker]) -> None:
