@@ -39,6 +39,7 @@ from crdtpubsub import (
 )
 from crdtpubsub.asgi.people import key_of
 from crdtpubsub.internal import (
+    describe_hidden,
     hidden_strangers,
     known_members,
     may_miss_members,
@@ -201,13 +202,15 @@ def _unconfirmed(node: Node | Scope, removal: Removal, receipt: Receipt) -> list
     except UnreachableError as error:
         if not _only_lacks_browsers(node, receipt):
             causes.append(str(error))
+    others_confirmed = not causes
     # The receipt omits hidden nodes. Report those that may have the user, and may still run.
     owners = possible_owners(node, REMOVALS if removal.channel is None else removal.channel)
     hidden = [owner for owner in owners - receipt.owners.keys() if may_return(node, owner)]
-    if hidden:
-        causes += [f"{name} is hidden" for name in names_of(node, hidden)]
+    causes += [describe_hidden(node, owner) for owner in sorted(hidden)]
     # These nodes were hidden before this one learned their members, so they may have any user.
     causes += [f"no answer from {name}" for name in hidden_strangers(node)]
+    if causes and others_confirmed:
+        causes.append("all other workers have confirmed")
     return causes
 
 

@@ -43,6 +43,7 @@ from crdtpubsub.internal.access import (
 from crdtpubsub.internal.joining import (
     ask_silent_peers,
     begin_join,
+    describe_hidden,
     hidden_strangers,
     invite_and_wait,
     is_out_of_reach,

@@ -113,6 +113,16 @@ def may_return(scope: ScopeBase, node_id: NodeId) -> bool:
     return is_out_of_reach(scope, node_id) or runtime_of(scope).queries.is_held(node_id)
 
 
+def describe_hidden(scope: ScopeBase, node_id: NodeId) -> str:
+    """Say for how long a peer has been hidden, and when this node forgets it."""
+    runtime = runtime_of(scope)
+    (name,) = runtime.queries.names_of([node_id])
+    return (
+        f"{name} is hidden, and has been for {runtime.queries.hidden_for_s(node_id):.0f} s (it is "
+        f"forgotten after at most {runtime.config.forget_after_s:g} s)"
+    )
+
+
 def hidden_strangers(scope: ScopeBase) -> list[str]:
     """Return the names of the nodes that were hidden before this one could learn their members."""
     return runtime_of(scope).queries.hidden_strangers(name_of(scope))

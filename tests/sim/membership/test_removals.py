@@ -18,6 +18,7 @@ from crdtpubsub.sim import CutMode, World
 from crdtpubsub.waits import removal
 from crdtpubsub.waits.removal import RemovalCall
 from tests.conftest import NIGHTLY, scaled
+from tests.sim import sharded
 from tests.sim.helpers import WITHOUT_0_3, first_seeds
 from tests.sim.pinned import cases
 from tests.sim.worlds.edges import run_edges
@@ -422,3 +423,27 @@ def test_confirmations_from_before_a_pause_do_not_release_a_message():
     writer.resume(frames_first=True)
     world.run_for(2.0)
     assert listed == [{"bob@2"}]
+
+
+@pytest.mark.parametrize("follows", [False, True])
+@pytest.mark.parametrize("is_whole", [False, True])
+def test_sharded_removal_names_a_long_lost_host_at_once(follows, is_whole):
+    world = sharded.sharded_world(1, 3)
+    for i in (OWNER, THIRD):
+        sharded.join(world, i, "room", "ann")
+    remover, lost, third = world.slots
+    if follows:
+        sharded.follow(world, REMOVER)
+    world.run_for(1)
+    world.vanish(OWNER)
+    for _ in range(int(world.config.resume_s) + 15):
+        world.run_for(1)
+        if follows:
+            sharded.follow(world, REMOVER)
+    what = "room" if is_whole else [(x.node, "room", "ann") for x in (lost, third)]
+    removing = RemovalCall(remover.dispatcher, sharded.CHAT, what)
+    call = remover.call(removing.steps())
+    world.run_for(0.1)
+    assert call.is_done
+    assert removing.unanswered == {lost.node}
+    assert world.exits("room") == ["ann@2"]
