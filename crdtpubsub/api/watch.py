@@ -247,9 +247,7 @@ class WatchReader:
         """Append to `members` the rows that are in the watched channels, and are not unlisted."""
         feed = self.feed
         make_member = self._make_member
-        # A shortcut: a `Listing` has its rows by channel, and can skip the other channels.
-        if isinstance(rows, Listing) and feed.channel is not None:
-            rows = rows.of(feed.channel)
+        rows = feed.narrow(rows)
         for number, (channel, client, seq, (version, group, meta)) in enumerate(rows, 1):
             if feed.wants(channel) and meta not in UNLISTED:
                 members.append(make_member(channel, client, owner, meta, down, group, seq, version))

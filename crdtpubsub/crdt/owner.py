@@ -24,6 +24,7 @@ from crdtpubsub.crdt.intervals import (
     union_in_place,
 )
 from crdtpubsub.crdt.patterns import Patterns
+from crdtpubsub.crdt.prefixes import PrefixIndex
 from crdtpubsub.crdt.seq_index import SeqIndex
 from crdtpubsub.names import DECLARATION, NodeId
 
@@ -39,6 +40,9 @@ Groups = dict[str, str]
 NO_GROUPS: Final[Groups] = {}
 """The shared default for a channel without queue groups. Never modify it."""
 
+_COPIES_PER_LOOKUP: Final = 10
+"""`dict.copy` handles about this many items in the time that a comprehension needs for one."""
+
 
 class Listing:
     """A snapshot of one owner's live memberships, in all channels or in some.
@@ -47,12 +51,13 @@ class Listing:
     much, so the reader does that outside the lock.
     """
 
-    __slots__ = ("_extras", "channels")
+    __slots__ = ("_extras", "_prefixes", "channels")
 
     def __init__(self, channels: Mapping[str, Clients], extras: Mapping[int, Extra]) -> None:
         """Wrap the tables, which must not change afterwards."""
         self.channels = channels  # channel -> client id -> seq, declarations included
         self._extras = extras
+        self._prefixes: PrefixIndex | None = None
 
     def __len__(self) -> int:
         total = 0
@@ -77,6 +82,13 @@ class Listing:
         clients = self.channels.get(channel)
         return Listing({} if clients is None else {channel: clients}, self._extras)
 
+    def under(self, prefix: str) -> Listing:
+        """Return the listing of the channels with a prefix. The first call sorts all names."""
+        if self._prefixes is None:
+            self._prefixes = PrefixIndex(self.channels)
+        names = self._prefixes.find(prefix)
+        return Listing({name: self.channels[name] for name in names}, self._extras)
+
 
 class Owner:
     """One node's live memberships and seen seqs."""
@@ -88,6 +100,7 @@ class Owner:
         "grouped_channels",
         "node",
         "patterns",
+        "prefixes",
         "seen",
         "seqs",
         "unlisted",
@@ -102,8 +115,9 @@ class Owner:
         self.seen: AnyRanges = EMPTY  # the seqs whose joins have arrived; others may still come
         self.channels: dict[str, Clients] = {}  # the live members: seen, and not removed
         self.extras: dict[int, Extra] = {}  # by seq; `PLAIN` is omitted
+        self.prefixes = PrefixIndex(self.channels)
 
-        # Derived from the three fields above; `MemberSet._rebuild` recomputes them.
+        # Derived from `seen`, `channels` and `extras`; `MemberSet._rebuild` recomputes them.
         self.seqs = SeqIndex()  # seq -> (channel, client id), with a checksum
         self.grouped: dict[str, Groups] = {}  # by channel; only channels with queue groups
         # Channel -> client id -> `INVISIBLE` or `PATTERN`.
@@ -197,9 +211,12 @@ class Owner:
             clients = self.channels.get(channel, NO_CLIENTS).copy()
             extras = {seq: self.extras[seq] for seq in self.extras.keys() & clients.values()}
             return Listing({channel: clients} if clients else {}, extras)
-        stored = self.channels.items()
-        channels = {name: clients.copy() for name, clients in stored if name.startswith(prefix)}
-        return Listing(channels, self.extras.copy())
+        names = self.prefixes.find(prefix) if prefix else self.channels
+        channels = {name: self.channels[name].copy() for name in names}
+        if not prefix or _COPIES_PER_LOOKUP * sum(map(len, channels.values())) > len(self.extras):
+            return Listing(channels, self.extras.copy())
+        seqs = [seq for clients in channels.values() for seq in clients.values()]
+        return Listing(channels, {seq: self.extras[seq] for seq in self.extras.keys() & seqs})
 
     def delta(self, ranges: Ranges) -> Delta:
         """Return the delta for the seen part of `ranges`."""

@@ -31,6 +31,7 @@ from crdtpubsub.internal.access import (
     counters_of,
     discovery_progress,
     gap_cause_of,
+    has_client,
     job_flusher_of,
     known_members,
     may_miss_members,

@@ -73,6 +73,11 @@ def known_members(scope: ScopeBase, channel: str) -> list[Member]:
     return [member for member in scope._views.members_so_far(channel) if not member.down]
 
 
+def has_client(scope: ScopeBase, channel: str, client: str, *, include_down: bool) -> bool:
+    """Return whether a client with this id is in a channel, without listing its members."""
+    return scope._views.has_client(channel, client, include_down=include_down)
+
+
 def nodes_with_unknown_members(scope: ScopeBase) -> list[str]:
     """Return the names of the nodes, hidden or not, that may run and have sent no members."""
     return scope._views.nodes_with_unknown_members()

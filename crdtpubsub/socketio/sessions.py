@@ -18,7 +18,7 @@ from typing import Any, Final
 from crdtpubsub import SyncClient, SyncScope
 from crdtpubsub.concurrency.forks import after_fork_in_child
 from crdtpubsub.concurrency.native import RLock, cooperative_rlock
-from crdtpubsub.internal import asyncio_version, open_client
+from crdtpubsub.internal import asyncio_version, has_client, open_client
 from crdtpubsub.names import quote
 
 _json: Final = JSONEncoder(ensure_ascii=False, default=repr).encode
@@ -137,7 +137,8 @@ def find_sessions(scope: SyncScope, namespace: str, room: Any, *, include_down: 
         # In Socket.IO, each session is also in a room named after its id. Those rooms have no
         # channels, so look for that id among all sessions.
         if not members and isinstance(one, str):
-            everybody = scope.members(_channel_of(namespace, None), include_down=include_down)
-            members = tuple([member for member in everybody if member.id == one])
+            everybody = _channel_of(namespace, None)
+            if has_client(asyncio_version(scope), everybody, one, include_down=include_down):
+                found[one] = None
         found.update(dict.fromkeys([member.id for member in members]))
     return list(found)

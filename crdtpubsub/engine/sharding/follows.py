@@ -25,8 +25,8 @@ lists are *outdated*:
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable, Iterable, Iterator
 from collections.abc import Set as AbstractSet
 from dataclasses import field
 from heapq import heapify, heappop, heappush
@@ -37,6 +37,7 @@ from crdtpubsub.crdt.delta import Delta, OwnerChange
 from crdtpubsub.crdt.followed import Followed, narrowed, parts_of, tally_of
 from crdtpubsub.crdt.intervals import EMPTY, Ranges, top, union
 from crdtpubsub.crdt.memberset import MemberSet
+from crdtpubsub.engine.sharding.request_window import RequestWindow
 from crdtpubsub.names import NodeId
 from crdtpubsub.support.dataclass import mutable_dataclass
 from crdtpubsub.wire.messages import DigestEntry, Follow, Members
@@ -49,6 +50,9 @@ REPEAT_S: Final = 20.0
 
 ANSWER_S: Final = 0.5
 """The retry interval for an owner that has not answered yet."""
+
+SLICE_CHANNELS: Final = 128
+"""Followed channels that are checked per tick: a few milliseconds."""
 
 _AT_ONCE: Final = 0.0
 """A time that has passed, so that the next tick does the work."""
@@ -85,6 +89,7 @@ class Follows:
         self._follows: dict[str, _FollowedChannel] = {}
         # The outdated lists: owner -> channel -> the version up to which the list has all changes.
         self._outdated: dict[NodeId, dict[str, int]] = {}
+        self._windows: defaultdict[NodeId, RequestWindow] = defaultdict(RequestWindow)
         self._due: dict[str, float] = {}  # channel -> when `tick` next checks it
         # The same as `(time, channel)`, earliest first. An item that differs from `_due` is stale.
         self._heap: list[tuple[float, str]] = []
@@ -107,7 +112,7 @@ class Follows:
         # case this channel was followed before.
         self._members.sweep_ended()
         self._follows[channel] = _FollowedChannel(now + FOLLOWED_S)
-        self._ask(channel, now)
+        self._ask(channel, now, is_first=True)
 
     def check_complete(self, channel: str, *, discovered: bool = True) -> bool:
         """Check whether all owners of a followed channel have answered, and remember a yes.
@@ -140,6 +145,7 @@ class Follows:
 
         `anew` means that the stored lists had to be dropped, so no earlier answer counts.
         """
+        self._windows.clear()
         self._due = dict.fromkeys(self._follows, _AT_ONCE)
         self._heap = [(_AT_ONCE, channel) for channel in self._due]
         for follow in self._follows.values():
@@ -179,7 +185,8 @@ class Follows:
         return all(current_until >= version for current_until in outdated.values())
 
     def forget(self, owner: NodeId) -> None:
-        for channel in self._follows:
+        self._windows.pop(owner, None)
+        for channel in self.asked_of(owner):
             self._forget_in(channel, owner)
         self._outdated.pop(owner, None)
 
@@ -188,6 +195,15 @@ class Follows:
         self._outdated.get(owner, {}).pop(channel, None)
         follow.answered.discard(owner)
         follow.ask_at.pop(owner, None)
+        self._end_request(channel, owner)
+
+    def _end_request(self, channel: str, owner: NodeId) -> None:
+        """Free the channel's place in the owner's window, and schedule the next request."""
+        if owner not in self._windows:
+            return
+        if (admitted := self._windows[owner].release(channel)) is not None:
+            self._follows[admitted].ask_at[owner] = _AT_ONCE
+            self._schedule(admitted, _AT_ONCE)
 
     def take(self, record: Members, sender: NodeId, now: float) -> OwnerChange | None:
         """Merge an owner's members and return the change, or None if the record is ignored."""
@@ -200,9 +216,10 @@ class Follows:
         known_below = top(self._prefix(channel, sender))  # the first seq that is not known
         is_part_of_list = record.list_end != 0
         if is_part_of_list and known_below >= record.list_end:  # the list is complete
+            follow.ask_at[sender] = now + REPEAT_S
             follow.answered.add(sender)
             self._outdated.get(sender, {}).pop(channel, None)
-            follow.ask_at[sender] = now + REPEAT_S
+            self._end_request(channel, sender)
         elif is_part_of_list:  # ask again only if the other parts stop coming
             follow.ask_at[sender] = now + ANSWER_S
             self.refresh((channel,))
@@ -223,13 +240,15 @@ class Follows:
         return inf
 
     def tick(self, now: float, wanted: Callable[[str], bool]) -> list[str]:
-        """Send the requests that are due; return the channels whose follow expired.
+        """Send a slice of the requests that are due; return the channels whose follow expired.
 
         A follow whose time is over is extended if its channel is still `wanted`.
         """
         ended: list[str] = []
-        while self.next_deadline() <= now:
-            _, channel = heappop(self._heap)
+        for _ in range(SLICE_CHANNELS):
+            if self.next_deadline() > now:
+                break
+            _at, channel = heappop(self._heap)
             del self._due[channel]
             follow = self._follows[channel]
             if now >= follow.until:
@@ -244,8 +263,11 @@ class Follows:
             self._ask(channel, now)
         return ended
 
-    def _ask(self, channel: str, now: float) -> None:
-        """Send a FOLLOW to each owner for which one is due, and schedule the next check."""
+    def _ask(self, channel: str, now: float, *, is_first: bool = False) -> None:
+        """Send a FOLLOW to each owner for which one is due, and schedule the next check.
+
+        The first request of a follow bypasses the owner's window, because a caller waits for it.
+        """
         follow = self._follows[channel]
         due = follow.until
         owners = sorted(self._owners_of(channel))
@@ -256,11 +278,14 @@ class Follows:
         for owner in owners:
             ask_at = follow.ask_at.get(owner, _AT_ONCE)
             if now >= ask_at:
-                entry = self._digest_entry(channel, owner)
-                self._send([owner], Follow(self._scope, channel, entry))
                 is_outdated = channel in self._outdated.get(owner, ())
                 awaits_answer = is_outdated or owner not in follow.answered
-                ask_at = now + (ANSWER_S if awaits_answer else REPEAT_S)
+                if awaits_answer and not is_first and not self._windows[owner].admit(channel):
+                    ask_at = inf  # until `_end_request` gives it a place
+                else:
+                    entry = self._digest_entry(channel, owner)
+                    self._send([owner], Follow(self._scope, channel, entry))
+                    ask_at = now + (ANSWER_S if awaits_answer else REPEAT_S)
                 follow.ask_at[owner] = ask_at
             due = min(due, ask_at)
         self._schedule(channel, due)
@@ -292,8 +317,6 @@ class Follows:
 class _Transfer(NamedTuple):
     """A member list that is being sent in parts."""
 
-    peer: NodeId
-    channel: str
     list_end: int
     parts: Iterator[tuple[Delta, bool]]  # each with whether more parts follow
 
@@ -315,7 +338,8 @@ class Followers:
 
         self._until: dict[str, dict[NodeId, float]] = {}  # channel -> follower -> when it expires
         self._unsent_from: dict[str, int] = {}  # channel -> the first seq that no update covered
-        self._transfers: deque[_Transfer] = deque()
+        # By follower and channel, in the order of their turns.
+        self._transfers: OrderedDict[tuple[NodeId, str], _Transfer] = OrderedDict()
         self._expire_at = -inf  # when `expire` next checks all channels
 
     def __bool__(self) -> bool:
@@ -335,11 +359,8 @@ class Followers:
         mine = members.add_owner(members.me)  # returns the tables of this node's own members
         if first > members.next_seq or tally_of(mine, channel, first) != (row.count, row.sum):
             first = 1  # its count or checksum is wrong, so send the whole list
-        # This list replaces an unfinished one for the same follower and channel.
-        self._transfers = deque(
-            [each for each in self._transfers if each.peer != sender or each.channel != channel]
-        )
-        self._transfers.appendleft(self._transfer(sender, channel, first))
+        self._queue_list(sender, channel, first)
+        self._transfers.move_to_end((sender, channel), last=False)
         self.work()
 
     def resend(self, peer: NodeId) -> None:
@@ -350,23 +371,26 @@ class Followers:
         self._cancel(peer)
         for channel, followers in self._until.items():
             if peer in followers:
-                self._transfers.append(self._transfer(peer, channel))
+                self._queue_list(peer, channel)
 
     def recover(self) -> None:
         """Queue whole member lists for all followers after an interrupt."""
-        self._transfers = deque()
+        self._transfers.clear()
         for channel, followers in self._until.items():
             self._unsent_from[channel] = self._members.next_seq
-            self._transfers += [self._transfer(peer, channel) for peer in followers]
+            for peer in followers:
+                self._queue_list(peer, channel)
 
-    def _transfer(self, peer: NodeId, channel: str, first: int = 1) -> _Transfer:
+    def _queue_list(self, peer: NodeId, channel: str, first: int = 1) -> None:
+        """Queue a list, which replaces an unfinished one for the same follower and channel."""
         mine = self._members.add_owner(self._members.me)
         list_end = self._members.next_seq
         parts = parts_of(mine, channel, first, list_end, self._part_size)
-        return _Transfer(peer, channel, list_end, parts)
+        self._transfers[peer, channel] = _Transfer(list_end, parts)
 
     def _cancel(self, peer: NodeId) -> None:
-        self._transfers = deque([transfer for transfer in self._transfers if transfer.peer != peer])
+        for channel in [channel for follower, channel in self._transfers if follower == peer]:
+            del self._transfers[peer, channel]
 
     @property
     def busy(self) -> bool:
@@ -374,18 +398,17 @@ class Followers:
 
     def work(self) -> None:
         """Send the next part of one queued member list."""
-        transfer = self._transfers.popleft()
+        (peer, channel), transfer = self._transfers.popitem(last=False)
         delta, more = next(transfer.parts)
-        record = Members(self._scope, transfer.channel, delta, transfer.list_end)
-        self._send([transfer.peer], record)
+        self._send([peer], Members(self._scope, channel, delta, transfer.list_end))
         if more:
-            self._transfers.append(transfer)
+            self._transfers[peer, channel] = transfer
 
-    def announce(self, touched: Container[str], changed: Ranges, now: float) -> None:
+    def announce(self, touched: Iterable[str], changed: Ranges, now: float) -> None:
         """Send the `changed` sequence numbers to the followers of the `touched` channels."""
         beyond = self._members.next_seq
         delta = None  # built only if a channel has followers
-        followed = [channel for channel in self._until if channel in touched]
+        followed = [channel for channel in touched if channel in self._until]
         for channel in followed:
             followers = self._prune(channel, now)
             if not followers:

@@ -109,8 +109,17 @@ class MemberLists:
 
         Until it answers, this node confirms its tokens only up to `version` of its marks.
         """
-        of_owner = [channel for channel in channels if owner in self._owners_of(channel)]
-        self.follows.expect(owner, of_owner, version)
+        if self._cluster.is_visible(owner):
+            of_owner = [channel for channel in channels if self._may_own(owner, channel)]
+            self.follows.expect(owner, of_owner, version)
+
+    def _may_own(self, owner: NodeId, channel: str) -> bool:
+        """Return whether `_possible_owners` has this peer; if possible, without computing marks."""
+        interests = self._routes.interests
+        if owner in interests.unknown or self._members.followed.clients(owner, channel):
+            return True
+        has_marks = owner in interests.peers and interests.peers[owner].count > 0
+        return has_marks and any(owner in interests.owners(mark) for mark in marks_of(channel))
 
     def on_members(self, record: Members, sender: NodeId, now: float) -> None:
         """Merge a part of an owner's list, or an update, and emit the effects."""

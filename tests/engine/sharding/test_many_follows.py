@@ -1,0 +1,121 @@
+"""A node that follows many channels: the cost of one channel, and the number of requests."""
+
+from functools import partial
+
+import pytest
+
+from crdtpubsub.crdt.followed import Followed
+from crdtpubsub.crdt.memberset import MemberSet
+from crdtpubsub.engine.sharding.follows import (
+    ANSWER_S,
+    REPEAT_S,
+    SLICE_CHANNELS,
+    Followers,
+    Follows,
+)
+from crdtpubsub.engine.sharding.request_window import REQUESTS_MAX
+from crdtpubsub.names import NodeId
+from tests.support.steps import steps
+
+FOLLOWER, OWNER = NodeId("0a" * 16), NodeId("0b" * 16)
+
+
+class Site:
+    """An owner with a member in each room, and a follower that has all lists."""
+
+    def __init__(self, count):
+        self.rooms = [f"room-{n:04}" for n in range(count)]
+        self.requests = []
+        self.answers = []
+        self.members = MemberSet(OWNER)
+        self.copy = Followed(FOLLOWER)
+        self.followers = Followers("s", self.members, 400, lambda _, x: self.answers.append(x))
+        self.follows = Follows("s", self.copy, self.owners, lambda _, x: self.requests.append(x))
+        self.vacated = set()
+        for room in self.rooms:
+            self.members.add(room, "ann")
+            self.follows.follow(room, 0)
+        self.exchange(0)
+        self.tick(1)
+
+    def owners(self, room):
+        return [] if room in self.vacated else [OWNER]
+
+    def exchange(self, now):
+        while self.requests:
+            self.followers.take(self.requests.pop(0), FOLLOWER, now)
+        while self.answers:
+            self.follows.take(self.answers.pop(0), OWNER, now)
+
+    def tick(self, now):
+        while self.follows.next_deadline() <= now:
+            self.follows.tick(now, lambda _: True)
+
+    def look_up(self):
+        self.members.add("new", "bob")
+        self.follows.follow("new", 1)
+        self.exchange(1)
+        assert [*self.copy.clients(OWNER, "new")] == ["bob"]
+
+    def join(self, client="bob"):
+        room = self.rooms[0]
+        seq = self.members.add(room, client)
+        self.followers.announce({room}, (seq, seq + 1), 1)
+        self.exchange(1)
+        assert client in self.copy.clients(OWNER, room)
+
+
+@pytest.mark.parametrize("act", [Site.look_up, Site.join])
+@pytest.mark.parametrize("resending", [False, True])
+def test_cost_of_a_room_does_not_depend_on_the_other_rooms(act, resending):
+    costs = []
+    for site in (Site(20), Site(200)):
+        if resending:
+            site.followers.resend(FOLLOWER)
+        costs.append(steps(partial(act, site)))
+    assert costs[1] < 1.2 * costs[0]
+
+
+def test_update_does_not_scan_its_room():
+    costs = []
+    for count in (20, 200):
+        site = Site(1)
+        for n in range(count):
+            site.join(f"user-{n}")
+        costs.append(steps(site.join))
+    assert costs[1] < 1.2 * costs[0]
+
+
+def test_renewals_are_sent_in_slices():
+    site = Site(3 * SLICE_CHANNELS)
+    site.follows.tick(REPEAT_S, lambda _: True)
+    assert len(site.requests) == SLICE_CHANNELS
+    site.tick(REPEAT_S)
+    assert [request.channel for request in site.requests] == site.rooms
+
+
+def test_silent_owner_gets_a_limited_number_of_requests_and_later_all():
+    site = Site(3 * REQUESTS_MAX)
+    site.follows.expect(OWNER, site.rooms)
+    for now in (1, 1 + ANSWER_S):
+        site.tick(now)
+        assert len(site.requests) == REQUESTS_MAX
+        site.requests.clear()  # they are lost
+    site.look_up()  # a caller does not wait behind them
+    for _ in range(3):
+        assert not site.follows.is_current(OWNER, 1)
+        site.tick(3)
+        assert len(site.requests) == REQUESTS_MAX
+        site.exchange(3)
+    assert site.follows.is_current(OWNER, 1)
+
+
+def test_request_to_a_former_owner_frees_its_place():
+    site = Site(REQUESTS_MAX + 2)
+    site.follows.expect(OWNER, site.rooms)
+    site.tick(1)
+    site.requests.clear()
+    site.vacated.update(site.rooms[:-1])
+    site.follows.refresh(site.rooms)
+    site.tick(1)
+    assert [request.channel for request in site.requests] == site.rooms[-1:]

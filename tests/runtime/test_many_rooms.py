@@ -1,0 +1,45 @@
+"""The cost of one room does not depend on the other rooms. Costs are interpreter steps."""
+
+import pytest
+
+from crdtpubsub import Node
+from tests.support.coroutines import async_test
+from tests.support.nodes import at_once
+from tests.support.steps import steps
+
+pytestmark = pytest.mark.net
+
+FEW = 20
+MANY = 200
+
+
+async def costs_per_room(count, kind):
+    rooms = [f"room-{n:03}" for n in range(count)]
+    async with Node() as node:
+        scope = node.scope("site")
+        ann, bob = scope.client("ann"), scope.client("bob")
+        await scope.join_many([(room, ann) for room in rooms], meta="here")
+        await scope.wait_for(rooms[0])
+        watches = [scope.watch(**{kind: room}) for room in rooms]
+
+        def read(field, *expected):
+            for room, watch in zip(rooms, watches, strict=True):
+                members = getattr(at_once(anext(watch)), field)
+                assert [(m.channel, m.id, m.meta) for m in members] == [
+                    (room, id, "here") for id in expected
+                ]
+
+        costs = {"snapshot": steps(lambda: read("members", "ann"))}
+        await scope.join_many([(room, bob) for room in rooms], meta="here")
+        costs["read the joins"] = steps(lambda: read("joined", "bob"))
+        costs["end all members"] = steps(lambda: at_once(scope.close()))
+        costs["read the end"] = steps(lambda: read("left", "ann", "bob"))
+    return {name: cost / count for name, cost in costs.items()}
+
+
+@pytest.mark.parametrize("kind", ["channel", "prefix"])
+@async_test
+async def test_watch_does_not_scan_other_rooms(kind):
+    few = await costs_per_room(FEW, kind)
+    many = await costs_per_room(MANY, kind)
+    assert [name for name in few if many[name] > 1.3 * few[name]] == []
