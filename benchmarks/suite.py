@@ -63,6 +63,7 @@ BENCHMARKS: Final = {
         "--only ours --streams 2 --entries 20 --replay 10 --cycles 1", standard=False
     ),
     "channel_map": Benchmark("--repeat 1 --memberships 100 1000", standard=False),
+    "large_site": Benchmark("--quick", standard=False),
     "failure_traffic": Benchmark("--nodes 8", standard=False),
     "growth": Benchmark(
         "--nodes 2 --simulated 4 --channels 50 --members 1000 --churn 100 --heal 0 --cut 0"
