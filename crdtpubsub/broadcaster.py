@@ -93,9 +93,9 @@ class Backend(BroadcastBackend):
         # `count=0`, a process that is alone does not wait.
         with suppress(TimeoutError):  # a peer is silent
             await self._scope.met(count=0, timeout=_WAIT_S)
-        self._client = self._scope.client(
-            on_gap=gap_warning(_log, "subscribers may have missed messages")
-        )
+        warn = gap_warning(_log, "subscribers may have missed messages")
+        client: Client = self._scope.client(on_gap=lambda: warn(client))
+        self._client = client
         self._has_subscribed = False
 
     def _wait_in_subscribe(self, broadcast: Broadcast) -> None:

@@ -44,7 +44,7 @@ from crdtpubsub.internal import (
     GAP_CAUSES,
     Throttle,
     counters_of,
-    gap_cause_of,
+    gap_of,
     join_and_wait,
     open_client,
 )
@@ -211,7 +211,7 @@ class Rooms:
             max_pending=QUEUE_BYTES // 128,  # one message for each 128 bytes, as by default
             max_pending_bytes=QUEUE_BYTES,
             overflow="close",
-            on_gap=self._rejoin_all,
+            on_gap=self._rejoin,
         )
         self._open = True
         self._exited: deque[Listener] = deque()  # each awaits a marker of `close_after_backlog`
@@ -326,14 +326,19 @@ class Rooms:
             self._counters["browser_rejoins_closed"] += len(room.users())
             room.end(frames.ERROR)
 
-    def _rejoin_all(self) -> None:
-        """Send `phx_error` after a gap: each browser joins again, and its page can reload."""
-        cause = gap_cause_of(self._client)
-        if self._rooms and self._throttle.allows("rejoin", cause):
+    def _rejoin(self) -> None:
+        """Send `phx_error` in the topics of a gap: browsers join again, and pages can reload."""
+        gap = gap_of(self._client)
+        cause = gap.cause
+        if gap.channels is None or REMOVALS in gap.channels:  # a `Removal` can name any topic
+            rooms = [*self._rooms.values()]
+            for attempt in self._admissions.attempts:
+                attempt.is_void = True  # it may have missed a `Removal`, so `authorize` runs again
+        else:
+            rooms = [self._rooms[name] for name in sorted(gap.channels) if name in self._rooms]
+        if rooms and self._throttle.allows("rejoin", cause):
             log.warning("%s: browsers must rejoin: %s", self.node.node.name, GAP_CAUSES[cause])
-        for attempt in self._admissions.attempts:
-            attempt.is_void = True  # it may have missed a `Removal`, so `authorize` runs again
-        for room in tuple(self._rooms.values()):
+        for room in rooms:
             users = room.users()
             self.rejoins.expect(room.channel, users)
             self._counters[f"browser_rejoins_{cause}"] += len(users)

@@ -97,7 +97,8 @@ class Inboxes:
         # A shared inbox is `joined` only once the caller has added it to the workers' queue group.
         inbox = ChannelInbox(channel, client, capacity, joined=is_specific)
         if self._gap_monitor is None:
-            self._gap_monitor = scope.client(max_pending=1, on_gap=self._on_gap)
+            monitor: Client = scope.client(max_pending=1, on_gap=lambda: self._on_gap(monitor))
+            self._gap_monitor = monitor
         if is_specific and self._server is None:
             self._server = scope.client(max_pending=0)
             run(self._server.join(SERVERS))

@@ -30,7 +30,7 @@ from crdtpubsub.internal.access import (
     blocking_version,
     counters_of,
     discovery_progress,
-    gap_cause_of,
+    gap_of,
     has_client,
     job_flusher_of,
     known_members,

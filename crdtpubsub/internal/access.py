@@ -19,6 +19,7 @@ from crdtpubsub.api.sync import SyncNode, SyncScopeBase
 from crdtpubsub.api.types import Member
 from crdtpubsub.hosts.rq import JobFlusher
 from crdtpubsub.names import NodeId
+from crdtpubsub.runtime.clients.gap_mark import GapMark
 from crdtpubsub.runtime.clients.mailbox import Inbox, Mailbox
 from crdtpubsub.runtime.runtime import Runtime
 
@@ -43,11 +44,11 @@ def counters_of(scope: ScopeBase) -> Counter[str]:
     return runtime_of(scope).counters
 
 
-def gap_cause_of(client: Client) -> str:
-    """In `on_gap`, return the cause of the client's gap: a key of `GAP_CAUSES`."""
+def gap_of(client: Client) -> GapMark:
+    """In `on_gap`, return the cause and the channels of the client's gap."""
     _, mailbox = inside_client(client)
     assert isinstance(mailbox, Mailbox)
-    return mailbox.gap_cause
+    return mailbox.reported_gap
 
 
 def job_flusher_of(node: Node) -> JobFlusher | None:

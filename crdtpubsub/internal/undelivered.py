@@ -6,9 +6,11 @@ from collections.abc import Callable
 
 from crdtpubsub.api.client import Client
 from crdtpubsub.api.scope_base import ScopeBase
-from crdtpubsub.internal.access import inside_client, name_of, runtime_of
+from crdtpubsub.errors import short_repr
+from crdtpubsub.internal.access import gap_of, inside_client, name_of, runtime_of
 from crdtpubsub.names import NodeId
 from crdtpubsub.runtime.clients.mailbox import Mailbox
+from crdtpubsub.runtime.reports.gaps import GAP_CAUSES
 from crdtpubsub.runtime.reports.logs import Log
 from crdtpubsub.runtime.reports.throttle import Throttle
 
@@ -28,17 +30,15 @@ class Reach:
         return self._isolated and not was_isolated
 
 
-def gap_warning(log: Log, consequence: str) -> Callable[[], None]:
-    """Return a function for `on_gap` that logs `consequence` and the possible causes."""
+def gap_warning(log: Log, consequence: str) -> Callable[[Client], None]:
+    """Return a function that logs `consequence` with the cause. Call it in a client's `on_gap`."""
     throttle = Throttle()
 
-    def warn() -> None:
-        if throttle.allows("gap"):
-            log.warning(
-                "%s, because this process was paused, disconnected or too slow, or a sender "
-                "dropped messages for it; check its CPU limit and its network",
-                consequence,
-            )
+    def warn(client: Client) -> None:
+        gap = gap_of(client)
+        if throttle.allows("gap", gap.cause):
+            where = "" if gap.channels is None else f" in {short_repr(sorted(gap.channels))}"
+            log.warning("%s, because %s", consequence + where, GAP_CAUSES[gap.cause])
 
     return warn
 

@@ -31,6 +31,7 @@ from socketio.base_manager import BaseManager
 
 from crdtpubsub import (
     BindError,
+    Client,
     ClosedError,
     ConfigError,
     CrdtPubSubError,
@@ -100,7 +101,9 @@ def _check_channel(channel: object) -> None:
 class NodeState:
     """The state of a manager that belongs to one node. A forked process has another node."""
 
-    def __init__(self, node: Node | Scope, channel: str, on_gap: Callable[[], None] | None) -> None:
+    def __init__(
+        self, node: Node | Scope, channel: str, on_gap: Callable[[Client], None] | None
+    ) -> None:
         """Open the scope of the emits, and create an inbox if the manager listens.
 
         A manager that listens passes `on_gap`, which the inbox calls when it may have missed
@@ -109,10 +112,12 @@ class NodeState:
         self.node = node.node  # the node itself, also if a scope was passed
         self.emits = node if isinstance(node, Scope) else node.scope(quote(f"socketio.{channel}"))
         self.inbox = None
-        listens = on_gap is not None
-        if listens:
+        if on_gap is not None:
             # Open sockets must get their events, and their logouts, while the node drains.
-            self.inbox = open_client(self.emits, on_gap=on_gap, outlives_drain=True)
+            inbox: Client = open_client(
+                self.emits, on_gap=lambda: on_gap(inbox), outlives_drain=True
+            )
+            self.inbox = inbox
         self.has_met = False  # `_open` has waited for the other nodes
         self.knows_sessions = False  # `participants` has waited for the sessions of the others
 

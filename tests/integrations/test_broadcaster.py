@@ -12,6 +12,8 @@ import pytest
 
 pytest.importorskip("broadcaster", reason="broadcaster is not installed: pip install -e '.[dev]'")
 
+from contextlib import AsyncExitStack
+
 from broadcaster import Broadcast
 
 from crdtpubsub import ConfigError, Node
@@ -20,7 +22,8 @@ from crdtpubsub.engine.replication import join_acks
 from tests.integrations.gaps import signal_gap
 from tests.project.pages import programs
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S
+from tests.support.internals import stalled
+from tests.support.nodes import WAIT_S, until
 from tests.support.private_parts import renamed
 
 pytestmark = pytest.mark.net
@@ -166,6 +169,14 @@ async def test_gaps_are_logged_once(caplog) -> None:
             await a.publish("room", text)
             assert (await asyncio.wait_for(messages.get(), WAIT_S)).message == text
     assert caplog.text.count("subscribers may have missed messages") == 1
+
+
+@async_test
+async def test_warning_about_a_skipped_peer_names_only_the_new_channel(caplog) -> None:
+    async with broadcasts("a", "b") as (a, _), a.subscribe("old"), AsyncExitStack() as stack:
+        async with stalled(await Node.shared(name="b")):
+            await stack.enter_async_context(a.subscribe("new"))
+        await until(lambda: "missed messages in ['new'], because a peer has not" in caplog.text)
 
 
 @async_test

@@ -19,9 +19,7 @@ PACKAGE: Final = ROOT / "crdtpubsub"
 VARIABLE: Final = re.compile(r"CRDTPUBSUB_[A-Z][A-Z_]*")
 PLACEHOLDER: Final = re.compile(r"%[.\d]*[sdrg]|\{\w*\}")
 
-COMPUTED: Final = re.compile(
-    r"[… ]*$|…(; this node keeps trying|; use subscribe|, because this process was paused)"
-)
+COMPUTED: Final = re.compile(r"[… ]*$|…(; this node keeps trying|; use subscribe|, because …$)")
 """Texts that begin with an argument. The table lists the values of that argument."""
 
 COMPOSED: Final = {"cannot use …", "lost …"}

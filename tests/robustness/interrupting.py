@@ -10,6 +10,7 @@ from typing import Any, Final
 from crdtpubsub import Exit, Node, Receipt
 from crdtpubsub.concurrency.fair_lock import FairLock
 from crdtpubsub.names import DEFAULT_SCOPE
+from crdtpubsub.runtime.clients.gap_mark import GapMark
 from crdtpubsub.runtime.clients.mailbox import Mailbox
 from crdtpubsub.runtime.core import Core
 from tests.support.internals import core_of, replication_of, views_of
@@ -69,7 +70,8 @@ def check(node: Node) -> None:
         assert core.fan_out.queued_bytes == sum(box.queued_bytes for box in mailboxes)
         for client, mailbox in core.mailboxes.items():
             assert {*mailbox.channels} == channels_of(core, mailbox.scope, client), client
-            assert mailbox._exits + mailbox._gaps == sum(type(x) is Exit for x in mailbox._items)
+            assert mailbox._exits == sum(type(x) is Exit for x in mailbox._items)
+            assert mailbox._gaps == sum(type(x) is GapMark for x in mailbox._items)
 
 
 def breaks(place: int, call: Coroutine[Any, Any, object]) -> bool:

@@ -8,12 +8,13 @@ All methods require the lock, except `wake_readers`.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.engine.effects import GapCause
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.runtime.clients.fan_out import FanOut
+from crdtpubsub.runtime.clients.gap_mark import GapMark
 from crdtpubsub.runtime.clients.mailbox import Inbox, Mailbox
 from crdtpubsub.runtime.clients.member_cache import MemberCaches
 from crdtpubsub.runtime.clients.watchers import Watchers
@@ -49,13 +50,19 @@ class OpenClients:
         mailbox = self.mailboxes.get(client)
         return mailbox if isinstance(mailbox, Mailbox) else None
 
-    def signal_gap(self, cause: GapCause, clients: Sequence[str] | None = None) -> None:
-        """Queue a gap for these clients, or all, if they have `on_gap`. Requires the lock."""
+    def signal_gap(
+        self, cause: GapCause, clients: Mapping[str, Sequence[str]] | None = None
+    ) -> None:
+        """Queue a gap for these clients, or all, if they have `on_gap`. Requires the lock.
+
+        `clients` lists the channels that the gap concerns for each client.
+        """
         self._fan_out.deliver_batch()  # earlier messages must precede the gap
         for client in clients or self.gap_mailboxes:
             mailbox = self.gap_mailboxes.get(client)
             if mailbox is not None and not mailbox.closed:
-                mailbox.put_gap(cause)
+                channels = frozenset(clients[client]) if clients else None
+                mailbox.put_gap(GapMark(cause, channels))
                 self._to_wake.add(mailbox.bell)
 
     def may_invite(self, scope: str, client: str, needs_messages: bool) -> bool:
@@ -69,7 +76,7 @@ class OpenClients:
         return mailbox.scope == scope
 
     def handles_gaps(self, client: str) -> bool:
-        return client in self.gap_mailboxes
+        return client in self.gap_mailboxes or self.mailbox_of(client) is None
 
     def is_observed(self, scope: str, channel: str) -> bool:
         """Return whether a caller waits for this channel's members, or watches it by its name."""
