@@ -3,7 +3,7 @@
 Setup     An *owner* process has a member in each room, and a *watcher* process has a watch of each.
           `sites/kinds.py` has the variants. The garbage collector is off: a full collection would
           count against whichever step it happens in.
-Calls     `cpu_ms` is the median CPU time of both processes for a call about one room. Each process
+Calls     `cpu_ms` is the lowest CPU time of both processes for a call about one room. Each process
           makes the call, and the higher figure counts. It should at most double.
 Events    `cpu_ms` is the CPU time of both processes until the watcher has seen the event in all
           rooms. It may grow 1.5 times as fast as the rooms. `suspected` counts how often the

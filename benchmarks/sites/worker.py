@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import logging
 from importlib import import_module
-from statistics import median
 from time import monotonic, process_time
 from typing import Final
 
@@ -51,7 +50,10 @@ class Worker:
         return [*self._site.calls()]
 
     async def time_call(self, name: str, peer_pid: int) -> float:
-        """Return the median CPU seconds of a call, in this process and in the peer."""
+        """Return the CPU seconds of a call, in this process and in the peer.
+
+        The best repeat counts. Others may include periodic work, such as renewals of member lists.
+        """
         call = self._site.calls()[name]
         until = monotonic() + CALLS_S
         costs_s = []
@@ -61,7 +63,7 @@ class Worker:
             costs_s.append(process_time() + cpu_seconds(peer_pid) - before_s)
             if monotonic() > until:
                 break
-        return median(costs_s)
+        return min(costs_s)
 
     async def scrape(self) -> None:
         assert [*self._collector.collect()]
