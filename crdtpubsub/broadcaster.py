@@ -21,6 +21,7 @@ from crdtpubsub.internal import (
     is_discovering,
     is_open_on_a_peer,
     join_and_wait,
+    log_fields,
 )
 from crdtpubsub.names import quote
 from crdtpubsub.support.private_parts import warn_of_missing
@@ -170,6 +171,7 @@ class Backend(BroadcastBackend):
                 "expected only if it is the only process, and has had no subscriber yet. %s",
                 scope.node.name,
                 causes_of_isolation(scope),
+                extra=log_fields("reached_nobody", scope.node.name),
             )
 
     async def next_published(self) -> Event:

@@ -14,7 +14,12 @@ from crdtpubsub.api.requests import INVITE_S
 from crdtpubsub.api.scope import Scope
 from crdtpubsub.api.types import Address, Member
 from crdtpubsub.api.watch import Watch, WatchReader
-from crdtpubsub.arguments.validation import check_flag, check_prefix, check_timeout
+from crdtpubsub.arguments.validation import (
+    check_flag,
+    check_member_count,
+    check_prefix,
+    check_timeout,
+)
 from crdtpubsub.calls.joining import JoinOptions
 from crdtpubsub.calls.suspending import seconds_left, wait_for_nodes
 from crdtpubsub.errors import ConfigError, OwnerTimeoutError, TimeoutTypeError, short_repr
@@ -78,6 +83,7 @@ class ShardedScope(Scope):
     ) -> tuple[Member, ...]:
         """See `Node.wait_for`; the channel is followed meanwhile, and for a minute more."""
         check_timeout(timeout)
+        check_member_count(count)
         began_at = monotonic()
         await self._follow(channel, timeout)
         if timeout is not None:

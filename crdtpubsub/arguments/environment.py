@@ -23,7 +23,7 @@ from crdtpubsub.codec import Codec
 from crdtpubsub.config import Config
 from crdtpubsub.errors import ConfigError, short_repr
 from crdtpubsub.names import check_label, is_name
-from crdtpubsub.runtime.reports.logs import log
+from crdtpubsub.runtime.reports.logs import log, log_fields
 from crdtpubsub.support.spelling import spelling
 from crdtpubsub.support.text import trim, unquote
 from crdtpubsub.transport.endpoints import is_everywhere
@@ -104,6 +104,7 @@ def warn_of_ignored(*, name: str | None, cluster: str, has_secret: bool) -> None
             "discovers only nodes on this host that were also started without an address; create "
             "it with Node.from_env() or SyncNode.from_env()",
             ", ".join(ignored),
+            extra=log_fields("environment_ignored", name),
         )
 
 

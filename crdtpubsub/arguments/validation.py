@@ -188,6 +188,12 @@ def check_token(token: object) -> None:
         )
 
 
+def check_member_count(count: object) -> None:
+    """Check the number of members that `wait_for` waits for."""
+    if type(count) is not int or count > maxsize:
+        raise ConfigError(f"count must be an integer, got {short_repr(count)}")
+
+
 def check_prefix(prefix: object) -> None:
     """Raise `ConfigError` unless `prefix` is a str."""
     if not isinstance(prefix, str):

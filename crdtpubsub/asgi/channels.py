@@ -49,6 +49,7 @@ from crdtpubsub.internal import (
     check_node,
     check_seconds,
     counters_of,
+    log_fields,
     may_miss_members,
 )
 from crdtpubsub.support.text import text_of
@@ -298,6 +299,7 @@ class Channels:
                 "id that authorize gave to Presence",
                 type(key).__name__,
                 short_repr(removal.key),
+                extra=log_fields("wrong_key_type", self._service.node_name),
             )
         await self._carry_out(removal, confirm)
 
@@ -350,7 +352,9 @@ class Channels:
         node = await self._service.node()
         problems = await removals.carry_out(node, removal, confirm or removals.CONFIRM_S)
         for problem in problems:
-            log.warning("%s", problem)
+            log.warning(
+                "%s", problem, extra=log_fields("logout_unconfirmed", self._service.node_name)
+            )
         if not self._service.has_served:  # no browser has connected here, as in a script
             await self._service.warn_if_alone(node, f"the notice that {removal}")
         # With a single worker, nothing above suspends. Yield, so that this worker's receiving task
@@ -408,7 +412,11 @@ class Channels:
         reason = self._reason_to_reject(scope, query)
         if reason is not None:
             if self._throttle.allows("rejected", reason):
-                log.warning("rejected a WebSocket connection: %s", reason)
+                log.warning(
+                    "rejected a WebSocket connection: %s",
+                    reason,
+                    extra=log_fields("websocket_rejected", self._service.node_name),
+                )
             await send({"type": "websocket.close", "code": 1008})
             monitor = await self._service.monitor()
             monitor.rejected()  # counts it

@@ -51,6 +51,7 @@ from crdtpubsub.asgi.session import Session
 from crdtpubsub.asgi.tasks import log
 from crdtpubsub.asgi.types import Join, Leave, OnLeave, Presence, Push, PushError
 from crdtpubsub.concurrency.timeouts import time_limit
+from crdtpubsub.internal import log_fields
 from crdtpubsub.system import monotonic
 
 Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
@@ -362,7 +363,12 @@ class Connection:
             except PushError as error:
                 self._fail(frame, error.reason)
             except Exception:  # noqa: BLE001  (a handler can raise anything)
-                log.exception("event %r in topic %r failed", event, frame.topic)
+                log.exception(
+                    "event %r in topic %r failed",
+                    event,
+                    frame.topic,
+                    extra=log_fields("handler_failed", self._service.node_name),
+                )
                 self._fail(frame, "internal error")
             finally:
                 if self._calls and (call := self._calls.pop(frame.topic, None)):
@@ -424,7 +430,11 @@ class Connection:
             if isinstance(error, ClosedError) and self._service.is_draining:
                 reply = self._failure(frame, "shutting down")
             else:
-                log.exception("joining topic %r failed", frame.topic)
+                log.exception(
+                    "joining topic %r failed",
+                    frame.topic,
+                    extra=log_fields("join_failed", self._service.node_name),
+                )
                 reply = self._failure(frame, "internal error")
         else:
             self._monitor.counters["browser_joins_ok"] += 1
@@ -567,7 +577,11 @@ async def _report_leave(on_leave: OnLeave, session: Session) -> None:
     try:
         await on_leave(Leave(session.room.topic, session.presence))
     except Exception:  # noqa: BLE001  (on_leave can raise anything)
-        log.exception("on_leave for topic %r failed", session.room.topic)
+        log.exception(
+            "on_leave for topic %r failed",
+            session.room.topic,
+            extra=log_fields("on_leave_failed", session.rooms.node.node.name),
+        )
 
 
 async def _discard(receive: Receive) -> None:

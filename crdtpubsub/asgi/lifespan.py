@@ -12,7 +12,7 @@ from crdtpubsub.asgi.connection import Receive
 from crdtpubsub.asgi.outbox import Send
 from crdtpubsub.asgi.service import BrowserService
 from crdtpubsub.asgi.tasks import log
-from crdtpubsub.internal import install_uvicorn_hook, shared_nodes
+from crdtpubsub.internal import install_uvicorn_hook, log_fields, shared_nodes
 
 Application = Callable[[Any, Any, Any], Awaitable[None]]
 """An ASGI 3 application."""
@@ -93,4 +93,8 @@ async def _flush(node: Node) -> None:
         with suppress(ClosedError):  # closing has delivered its messages
             await node.flush()
     except DrainError as error:
-        log.error("messages may be lost at shutdown: %s", error)
+        log.error(
+            "messages may be lost at shutdown: %s",
+            error,
+            extra=log_fields("flush_failed", node.name),
+        )

@@ -46,6 +46,7 @@ from crdtpubsub.internal import (
     counters_of,
     gap_of,
     join_and_wait,
+    log_fields,
     open_client,
 )
 
@@ -81,13 +82,16 @@ class Listener(Protocol):
 class Room:
     """One topic: its browsers on this event loop, and the users on all nodes."""
 
-    def __init__(self, topic: str, channel: str, people: People, counters: Counter[str]) -> None:
+    def __init__(
+        self, topic: str, channel: str, people: People, counters: Counter[str], node_name: str
+    ) -> None:
         self.topic = topic
         self.channel = channel
         self.holders = 0  # browsers that have joined, or are about to
         # Done once the room is subscribed and has its presence list, or was closed before that.
         self.opened: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.task: asyncio.Task[None] | None = None
+        self._node_name = node_name
         self._people = people
         self._counters = counters
         self._throttle = Throttle()
@@ -133,7 +137,12 @@ class Room:
         except Exception as error:  # noqa: BLE001  (any program can publish here)
             self._counters["browser_messages_not_sent_invalid"] += 1
             if self._throttle.allows("not_sent"):
-                log.warning("a message in %r was not sent to browsers: %s", self.channel, error)
+                log.warning(
+                    "a message in %r was not sent to browsers: %s",
+                    self.channel,
+                    error,
+                    extra=log_fields("not_sent_to_browsers", self._node_name),
+                )
             return
         sessions: Collection[Listener] = self._sessions
         excluded = message.headers.get("exclude")
@@ -280,7 +289,7 @@ class Rooms:
             room = self._rooms.get(channel)
             if room is None:
                 room = self._rooms[channel] = Room(
-                    topic, channel, People(self._watch_key), self._counters
+                    topic, channel, People(self._watch_key), self._counters, self.node.node.name
                 )
                 room.task = self.tasks.spawn(self._watch_room(room))
             room.holders += 1
@@ -337,7 +346,12 @@ class Rooms:
         else:
             rooms = [self._rooms[name] for name in sorted(gap.channels) if name in self._rooms]
         if rooms and self._throttle.allows("rejoin", cause):
-            log.warning("%s: browsers must rejoin: %s", self.node.node.name, GAP_CAUSES[cause])
+            log.warning(
+                "%s: browsers must rejoin: %s",
+                self.node.node.name,
+                GAP_CAUSES[cause],
+                extra=log_fields("browsers_rejoin", self.node.node.name),
+            )
         for room in rooms:
             users = room.users()
             self.rejoins.expect(room.channel, users)

@@ -19,7 +19,7 @@ from crdtpubsub.asgi.removals import REMOVALS
 from crdtpubsub.asgi.rooms import Rooms
 from crdtpubsub.asgi.tasks import Tasks, log
 from crdtpubsub.asgi.types import Authorize, Handler, OnLeave
-from crdtpubsub.internal import Reach, causes_of_isolation, finds_peers, possible_owners
+from crdtpubsub.internal import Reach, causes_of_isolation, finds_peers, log_fields, possible_owners
 
 MET_S: Final = 2.0
 """The longest wait of a new node for the members of its peers. It takes 20 ms on one host."""
@@ -53,6 +53,12 @@ class BrowserService:
     def is_draining(self) -> bool:
         """Whether the node refuses joins because the worker is shutting down."""
         return self._met_node is not None and self._met_node.node.draining
+
+    @property
+    def node_name(self) -> str | None:
+        """The name of the node for log records, or None before the shared node's first use."""
+        node = self.given or self._met_node
+        return None if node is None else node.node.name
 
     async def started(self) -> Node | Scope:
         """Return the node, and start the shared one at the first call."""
@@ -92,6 +98,7 @@ class BrowserService:
                 node.node.name,
                 call,
                 causes_of_isolation(node),
+                extra=log_fields("reached_nobody", node.node.name),
             )
 
     async def rooms(self) -> Rooms:

@@ -27,7 +27,7 @@ from typing import Any, Final, Protocol
 
 from crdtpubsub.asgi.service import BrowserService
 from crdtpubsub.asgi.tasks import log
-from crdtpubsub.internal import Throttle
+from crdtpubsub.internal import Throttle, log_fields
 from crdtpubsub.support.private_parts import private_attribute
 
 LEAVE_S: Final = 5.0
@@ -56,7 +56,11 @@ class LeaveTask(asyncio.Task[None]):
 
 def _warn_of_unfinished() -> None:
     if _throttle.allows("on_leave"):
-        log.warning("the server is stopping, and on_leave has not finished after %g s", LEAVE_S)
+        log.warning(
+            "the server is stopping, and on_leave has not finished after %g s",
+            LEAVE_S,
+            extra=log_fields("on_leave_unfinished", None),
+        )
 
 
 class Stoppable(Protocol):

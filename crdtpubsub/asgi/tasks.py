@@ -7,7 +7,7 @@ from collections.abc import Coroutine
 from contextvars import Context
 from typing import Any, Final
 
-from crdtpubsub.internal import child_log
+from crdtpubsub.internal import child_log, log_fields
 
 log: Final = child_log("asgi")
 
@@ -53,4 +53,6 @@ class Tasks:
     def _done(self, task: asyncio.Task[None]) -> None:
         self.running.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("a background task failed", exc_info=error)
+            log.error(
+                "a background task failed", exc_info=error, extra=log_fields("internal_error", None)
+            )

@@ -6,7 +6,7 @@ import traceback
 from functools import cache
 from typing import Any, Final
 
-from crdtpubsub.support.logger import log
+from crdtpubsub.support.logger import log, log_fields
 
 _CONNECTION_ERROR_PACKAGES: Final = ("redis.", "nats.", "crdtpubsub.broker.")
 
@@ -29,4 +29,9 @@ def _is_connection_error(error: BaseException) -> bool:
 
 @cache
 def _log_once(kind: str, places: str) -> None:
-    log.error("unexpected %s in the connection to a broker, at %s", kind, places or "no known line")
+    log.error(
+        "unexpected %s in the connection to a broker, at %s",
+        kind,
+        places or "no known line",
+        extra=log_fields("internal_error", None),
+    )

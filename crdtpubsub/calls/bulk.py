@@ -48,7 +48,7 @@ async def in_batches(
             channels, clients = zip(*batch, strict=True)
         except (TypeError, ValueError):
             raise ConfigError(f"{_PAIRS}, got {short_repr(batch)}") from None
-        last_checked = None  # most batches repeat one channel, which is checked once
+        last_checked = check_channel(channels[0])  # most batches repeat one channel
         for channel in channels:
             if channel != last_checked:
                 last_checked = check_channel(channel)

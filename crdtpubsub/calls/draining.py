@@ -21,7 +21,7 @@ from crdtpubsub.concurrency.conditions import pause, wait_until, yield_gil
 from crdtpubsub.concurrency.native import thread
 from crdtpubsub.concurrency.threads import run
 from crdtpubsub.errors import ClosedError, DrainError
-from crdtpubsub.runtime.reports.logs import log
+from crdtpubsub.runtime.reports.logs import log, log_fields
 from crdtpubsub.runtime.runtime import Runtime
 from crdtpubsub.system import monotonic
 from crdtpubsub.waits.departure import jobs_routed, leaves_confirmed
@@ -100,7 +100,7 @@ def drain_in_background(runtime: Runtime, timeout_s: float) -> None:
         try:
             run(wait_until_drained(runtime, timeout_s))
         except DrainError as error:
-            log.warning("%s: %s", status.name, error)
+            log.warning("%s: %s", status.name, error, extra=log_fields("drain_failed", status.name))
         except ClosedError:
             pass
         finally:

@@ -29,7 +29,7 @@ from crdtpubsub.concurrency.signals import has_running_loop, wait_for_ring
 from crdtpubsub.errors import ClosedError
 from crdtpubsub.runtime.clients.loops import ReadLoop
 from crdtpubsub.runtime.clients.mailbox import Inbox
-from crdtpubsub.runtime.clients.message import Exit
+from crdtpubsub.runtime.clients.message import Exit, Message
 from crdtpubsub.runtime.clients.request import RequestMessage
 from crdtpubsub.runtime.runtime import Runtime
 from crdtpubsub.runtime.status import Status
@@ -47,6 +47,8 @@ class ReadHooks(NamedTuple):
 
     join: Callable[[], Awaitable[object]]
     on_exit: Callable[[Exit], None]
+    give_back: Callable[[list[Message | Exit]], None]
+    """Requeues an exit if `on_exit` was interrupted before it had recorded that exit."""
 
 
 async def wait_and_take(
@@ -111,7 +113,11 @@ async def next_item(
             else:
                 blocking.next_ring(mailbox.bell, mailbox.ready, None)
         elif hooks is not None and item.__class__ is Exit:
-            hooks.on_exit(item)
+            try:
+                hooks.on_exit(item)
+            except BaseException:
+                hooks.give_back([item])
+                raise
         else:
             loop.request = item.request if item.__class__ is RequestMessage else None
             return item

@@ -45,6 +45,7 @@ from crdtpubsub.internal import (
     check_timeout,
     copy_docstrings_from,
     is_whole,
+    log_fields,
 )
 from crdtpubsub.names import check_channel, check_label
 
@@ -96,6 +97,7 @@ class Election:
         check_interval(grace_s, "grace_s")
         self._name = check_label(name)
         self._thread = ElectionThread(node, check_channel(ELECTION_PREFIX + name), quorum, grace_s)
+        self._node = node.node
         self._pid: int | None = None  # of the process that has entered the block
 
     def __repr__(self) -> str:
@@ -277,6 +279,7 @@ class Election:
                 "again at the next call of run()",
                 self._name,
                 short_repr(error),
+                extra=log_fields("leader_job_failed", self._node.name),
             )
 
 

@@ -15,7 +15,7 @@ from crdtpubsub.django.addressing import READERS
 from crdtpubsub.django.isolation import LayerWarnings, log
 from crdtpubsub.django.kept import Kept, KeptMessages
 from crdtpubsub.django.peers import Peers
-from crdtpubsub.internal import Throttle, wait_until_known
+from crdtpubsub.internal import Throttle, log_fields, wait_until_known
 from crdtpubsub.system import monotonic
 
 
@@ -105,5 +105,8 @@ class Forwarder:
         for channel in channels:
             if self._throttle.allows("dropped", (channel, why)):
                 log.warning(
-                    "dropped messages to channel %r that no worker received: %s", channel, why
+                    "dropped messages to channel %r that no worker received: %s",
+                    channel,
+                    why,
+                    extra=log_fields("worker_messages_dropped", self._scope.node.name),
                 )

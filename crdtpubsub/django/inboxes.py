@@ -31,7 +31,7 @@ from crdtpubsub.django.addressing import GROUP, GROUP_OF_LAPSED, SERVERS, lapsed
 from crdtpubsub.django.inbox import ChannelInbox
 from crdtpubsub.django.isolation import log
 from crdtpubsub.django.kept import Kept
-from crdtpubsub.internal import Throttle, gap_warning, open_client
+from crdtpubsub.internal import Throttle, gap_warning, log_fields, open_client
 from crdtpubsub.system import monotonic
 
 LAPSED_MAX: Final = 10_000
@@ -78,6 +78,7 @@ class Inboxes:
                 channel,
                 self._expiry_s,
                 ", ".join(groups),
+                extra=log_fields("channel_expired", self._scope.node.name),
             )
         return inbox
 
@@ -206,6 +207,7 @@ class Inboxes:
                     "the CONFIG of CHANNEL_LAYERS, or move long work out of the consumer's methods",
                     channel,
                     self._expiry_s,
+                    extra=log_fields("messages_expired", self._scope.node.name),
                 )
 
     def warn_of_capacity(self, channel: str, capacity: int) -> None:
@@ -217,6 +219,7 @@ class Inboxes:
                 "of its methods runs",
                 channel,
                 capacity,
+                extra=log_fields("channel_full", self._scope.node.name),
             )
 
     def report_gaps(self) -> None:

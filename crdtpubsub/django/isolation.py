@@ -18,6 +18,7 @@ from crdtpubsub.internal import (
     child_log,
     has_receivers,
     is_open_on_a_peer,
+    log_fields,
     scopes_of_peers,
 )
 
@@ -52,8 +53,9 @@ class LayerWarnings:
         found = await has_receivers(self._scope, SERVERS, wait_s) or self._scope.channels(GROUP)
         if self._reach.update(reached=found):
             self._warn(
+                "reached_nobody",
                 f"a message to {recipient} reached nobody, and this process reaches no process "
-                "that has had a consumer. This is expected only if no client has connected yet."
+                "that has had a consumer. This is expected only if no client has connected yet.",
             )
 
     def check_server(self) -> None:
@@ -68,21 +70,29 @@ class LayerWarnings:
         if is_only_server and _with_other_key(scope) and not is_open_on_a_peer(scope):
             self._warned_server = True
             self._warn(
+                "secret_key_differs",
                 "the consumers of this process get no messages from other processes. If those "
-                "belong to another project, give it another prefix to silence this warning."
+                "belong to another project, give it another prefix to silence this warning.",
             )
 
     def warn_of_absent_worker(self, channel: str, expiry_s: float) -> None:
         """Warn that a channel has no reader. A warning at exit may never run."""
         if self._throttle.allows("no_worker", channel):
             self._warn(
+                "no_worker",
                 f"no worker reads channel {channel!r}. Its messages wait in this process, and are "
-                f"lost when it ends or after {expiry_s:g} s: start `runworker {channel}`."
+                f"lost when it ends or after {expiry_s:g} s: start `runworker {channel}`.",
             )
 
-    def _warn(self, finding: str) -> None:
+    def _warn(self, kind: str, finding: str) -> None:
         scope = self._scope
-        log.warning("%s: %s %s", scope.node.name, finding, causes(scope))
+        log.warning(
+            "%s: %s %s",
+            scope.node.name,
+            finding,
+            causes(scope),
+            extra=log_fields(kind, scope.node.name),
+        )
 
 
 def causes(scope: Scope) -> str:

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from crdtpubsub.calls.suspending import wait_until_flushed, wait_until_replicated
 from crdtpubsub.errors import ClosedError, DrainError, WouldBlockError
-from crdtpubsub.runtime.reports.logs import log
+from crdtpubsub.runtime.reports.logs import log, log_fields
 from crdtpubsub.runtime.runtime import CLOSE_WAIT_MAX_S, Runtime
 from crdtpubsub.system import monotonic
 
@@ -116,6 +116,7 @@ class JobFlusher:
                 "when it ends: %s",
                 self._runtime.status.name,
                 ", ".join([f"{count} for {name}" for name, count in new]),
+                extra=log_fields("rq_unconfirmed", self._runtime.status.name),
             )
 
     async def _missing_after(self, timeout_s: float) -> Missing:

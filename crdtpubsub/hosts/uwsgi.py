@@ -24,7 +24,7 @@ from typing import Final
 from crdtpubsub import system
 from crdtpubsub.concurrency.forks import after_fork_in_child, detect_fork
 from crdtpubsub.concurrency.native import Lock, get_ident, sleep
-from crdtpubsub.runtime.reports.logs import log, pause_handlers, resume_handlers
+from crdtpubsub.runtime.reports.logs import log, log_fields, pause_handlers, resume_handlers
 from crdtpubsub.runtime.runtime import Runtime
 from crdtpubsub.transport.security import zap_handlers
 
@@ -124,6 +124,7 @@ class UwsgiSupport:
                 "%s: uWSGI runs without threads, so messages are delayed or lost between "
                 "requests; start it with --enable-threads",
                 node_name,
+                extra=log_fields("uwsgi_without_threads", node_name),
             )
         if uwsgi.worker_id() == 0 and self._unregister is None:  # worker 0 is the master
             # This works like `pthread_atfork`. Without glibc it does nothing, and returns None.
@@ -134,6 +135,7 @@ class UwsgiSupport:
                     "--lazy-apps or --%s",
                     node_name,
                     FORK_HOOKS_OPTION,
+                    extra=log_fields("uwsgi_before_fork", node_name),
                 )
 
     def _uninstall(self) -> None:

@@ -96,7 +96,7 @@ from crdtpubsub.runtime.reports.browser_counters import (
 )
 from crdtpubsub.runtime.reports.counters import MEANINGS
 from crdtpubsub.runtime.reports.gaps import GAP_CAUSES
-from crdtpubsub.runtime.reports.logs import child_log
+from crdtpubsub.runtime.reports.logs import child_log, log_fields
 from crdtpubsub.runtime.reports.throttle import Throttle
 from crdtpubsub.wire.limits import PAYLOAD_BYTES_MAX
 from crdtpubsub.wire.messages import StatsReply

@@ -11,7 +11,7 @@ from crdtpubsub.internal.access import gap_of, inside_client, name_of, runtime_o
 from crdtpubsub.names import NodeId
 from crdtpubsub.runtime.clients.mailbox import Mailbox
 from crdtpubsub.runtime.reports.gaps import GAP_CAUSES
-from crdtpubsub.runtime.reports.logs import Log
+from crdtpubsub.runtime.reports.logs import Log, log_fields
 from crdtpubsub.runtime.reports.throttle import Throttle
 
 
@@ -38,7 +38,12 @@ def gap_warning(log: Log, consequence: str) -> Callable[[Client], None]:
         gap = gap_of(client)
         if throttle.allows("gap", gap.cause):
             where = "" if gap.channels is None else f" in {short_repr(sorted(gap.channels))}"
-            log.warning("%s, because %s", consequence + where, GAP_CAUSES[gap.cause])
+            log.warning(
+                "%s, because %s",
+                consequence + where,
+                GAP_CAUSES[gap.cause],
+                extra=log_fields("gap", client.node.name),
+            )
 
     return warn
 

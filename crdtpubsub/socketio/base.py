@@ -61,6 +61,7 @@ from crdtpubsub.internal import (
     has_receivers,
     job_flusher_of,
     join_and_wait,
+    log_fields,
     nodes_with_unknown_members,
     open_client,
     publish_and_flush,
@@ -259,7 +260,9 @@ class Base(BaseManager):
         names = nodes_with_unknown_members(asyncio_version(scope))
         if names and self._throttle.allows("unknown_sessions"):
             (self.logger or log).warning(
-                "participants may have missed sessions: no answer from %s", escape(", ".join(names))
+                "participants may have missed sessions: no answer from %s",
+                escape(", ".join(names)),
+                extra=log_fields("participants_incomplete", scope.node.name),
             )
 
     async def _publish_event(self, data: dict[str, Any]) -> None:
@@ -295,7 +298,10 @@ class Base(BaseManager):
                 "%s reached nobody: no server is running, or none answered in time. This is "
                 "expected only if no client has connected yet. %s",
                 method,
-                causes_of_isolation(scope, "channel"),  # names the option that must be equal too
+                causes_of_isolation(scope, "channel"),
+                extra=log_fields(
+                    "reached_nobody", scope.node.name
+                ),  # names the option that must be equal too
             )
 
     def _open_sessions(self, state: NodeState) -> SyncScope:
@@ -314,11 +320,19 @@ class Base(BaseManager):
         if not self._throttle.allows(type(error).__name__, what):
             return
         cause = escape(str(error))  # the logger may be the application's
+        name = None if self._state is None else self._state.node.name
         if isinstance(error, DrainError):
-            (self.logger or log).warning("%s has not reached all servers yet: %s", what, cause)
+            (self.logger or log).warning(
+                "%s has not reached all servers yet: %s",
+                what,
+                cause,
+                extra=log_fields("emit_unconfirmed", name),
+            )
         else:
             usual = logging.getLogger("socketio") if self.server is None else self.server.logger
-            (self.logger or usual).error("%s failed: %s", what, cause)
+            (self.logger or usual).error(
+                "%s failed: %s", what, cause, extra=log_fields("emit_failed", name)
+            )
 
     def _change_sessions(self, change: Callable[..., None], *arguments: Any) -> None:
         """Call a method of `Sessions`. Its failure must not fail the call of python-socketio."""

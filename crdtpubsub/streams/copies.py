@@ -45,7 +45,7 @@ from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
 from crdtpubsub import Address, ClosedError, QueueFullError, RemoteError, UnreachableError
-from crdtpubsub.internal import Throttle, child_log
+from crdtpubsub.internal import Throttle, child_log, log_fields
 from crdtpubsub.streams.directory import KEEPERS, newest
 from crdtpubsub.streams.placement import Keepers
 from crdtpubsub.streams.store import COPIES_SHARE, Block, Store, StreamLog, size_of
@@ -212,6 +212,7 @@ class Copies:
                 self._store.scope.node.name,
                 len(last),
                 last[0].channel,
+                extra=log_fields("stream_without_copy", self._store.scope.node.name),
             )
 
     def _keepers(self) -> Keepers:
@@ -326,7 +327,12 @@ class Copies:
             return None
         except QueueFullError as error:
             if self._throttle.allows("full"):
-                logger.warning("no room for a copy of %r: %s", offer.channel, error)
+                logger.warning(
+                    "no room for a copy of %r: %s",
+                    offer.channel,
+                    error,
+                    extra=log_fields("streams_full", self._store.scope.node.name),
+                )
             if log is not None:
                 await store.drop(log)
             return None

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from crdtpubsub.concurrency.conditions import next_signal
-from crdtpubsub.internal import Throttle
+from crdtpubsub.internal import Throttle, log_fields
 from crdtpubsub.streams.copies import logger
 from crdtpubsub.streams.store import Block, Store, StreamLog
 from crdtpubsub.system import monotonic
@@ -66,6 +66,7 @@ class Handover:
             self._store.scope.node.name,
             len(logs),
             logs[0].channel,
+            extra=log_fields("stream_writers_open", self._store.scope.node.name),
         )
 
     def warn_of_sole_leftovers(self) -> None:
@@ -78,6 +79,7 @@ class Handover:
                 self._store.scope.node.name,
                 len(sole),
                 sole[0].channel,
+                extra=log_fields("stream_without_copy", self._store.scope.node.name),
             )
 
     def count_dropped(self, logs: Sequence[StreamLog]) -> None:
@@ -97,13 +99,20 @@ class Handover:
                 self._dropped_count,
                 self._unreported,
                 self._store.leftovers.max_bytes,
+                extra=log_fields("streams_dropped", self._store.scope.node.name),
             )
             self._unreported = None
 
     def _warn(self, log: StreamLog, cause: str) -> None:
         if self._throttle.allows(cause):
             text = "%s: %r may end with this process: %s"
-            logger.warning(text, self._store.scope.node.name, log.channel, cause)
+            logger.warning(
+                text,
+                self._store.scope.node.name,
+                log.channel,
+                cause,
+                extra=log_fields("stream_without_copy", self._store.scope.node.name),
+            )
 
 
 def _is_safe(log: StreamLog) -> bool:

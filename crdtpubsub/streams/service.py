@@ -48,7 +48,7 @@ from crdtpubsub import Address, ClosedError, ForkedError, Message, Node, QueueFu
 from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.concurrency.conditions import next_signal, wait_until
 from crdtpubsub.concurrency.native import thread
-from crdtpubsub.internal import open_client, runtime_of, wait_for_all_members
+from crdtpubsub.internal import log_fields, open_client, runtime_of, wait_for_all_members
 from crdtpubsub.names import STREAMS_SCOPE
 from crdtpubsub.streams import directory
 from crdtpubsub.streams.copies import Copies, logger
@@ -254,7 +254,11 @@ class StreamService:
         except* ClosedError:
             pass
         except* Exception:  # noqa: BLE001  (all later calls of its blocks raise `ClosedError`)
-            logger.exception("%s: Streams has failed", self.scope.node.name)
+            logger.exception(
+                "%s: Streams has failed",
+                self.scope.node.name,
+                extra=log_fields("internal_error", self.scope.node.name),
+            )
         finally:
             self._on_ended()
 

@@ -23,6 +23,14 @@ from crdtpubsub.support.text import escape
 public_logger: Final = logging.getLogger("crdtpubsub")
 
 
+def log_fields(kind: str, node_name: str | None) -> dict[str, str | None]:
+    """Return the `extra` of a warning or error. `node_name` is None if it concerns no single node.
+
+    The prefix matters: `logging` rejects a field that the application's record factory also sets.
+    """
+    return {"crdtpubsub_kind": kind, "crdtpubsub_node": node_name}
+
+
 def print_error() -> None:
     """Print the current exception of a handler, filter or record factory, as `logging` does."""
     if logging.raiseExceptions:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from functools import cache
 from typing import Any, Final
 
-from crdtpubsub.support.logger import log
+from crdtpubsub.support.logger import log, log_fields
 
 _MISSING: Final = object()
 
@@ -31,4 +31,5 @@ def warn_of_missing(part: str, consequence: str) -> None:
         "cannot find %s, so %s; upgrade crdtpubsub, or report this with your package versions",
         part,
         consequence,
+        extra=log_fields("private_api_missing", None),
     )

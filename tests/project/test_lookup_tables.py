@@ -69,7 +69,9 @@ def warnings_of_the_source() -> Iterator[str]:
         is_warning = function.rpartition(".")[2] in ("warn", "warning")
         has_text = len(node.args) > 1 and function.endswith("cluster.report")
         has_text_keyword = function.endswith(".report") and "text" in [x.arg for x in node.keywords]
-        if is_warning or has_text or has_text_keyword:
+        if function.endswith(("reporter.warn", "self.warn")):  # the kind comes first
+            yield text_of(node.args[-1])
+        elif is_warning or has_text or has_text_keyword:
             yield text_of(node.args[0])
 
 
@@ -92,3 +94,12 @@ def test_every_listed_warning_exists() -> None:
     texts = {as_listed(text_of(node)) for node in source_nodes()}
     listed = first_column("reference/warnings.md") - COMPOSED
     assert sorted(x for x in listed if not any(text.startswith(x) for text in texts)) == []
+
+
+def test_every_warning_and_error_has_the_fields_for_json_logs() -> None:
+    calls = [ast.unparse(x) for x in source_nodes() if isinstance(x, ast.Call) and x.args]
+    logging = [
+        x for x in calls if re.match(r"[\w(). ]+\.(warning|error|exception)\([^)]|log\.log", x)
+    ]
+    assert len(logging) > 50
+    assert [call for call in logging if "extra=log_fields(" not in call] == []

@@ -78,6 +78,7 @@ INVALID: Final[Mapping[str, Callable[[World], object]]] = {
     "an empty list": lambda _: [],
     "a list": lambda _: ["room"],
     "a list of pairs": lambda _: [("room", 5)],
+    "a pair without a channel": lambda w: [(None, w.mate)],
     "a dict": lambda _: {5: b"room"},
     "a generator": lambda _: (name for name in ("room", 5)),
     "an object": lambda _: object(),
@@ -125,7 +126,7 @@ RIGHT: Final[Mapping[str, Callable[[World], object]]] = {
     "headers": lambda _: {"a": "b"},
     "member": lambda w: w.mate,
     "memberships": lambda w: [("room", w.mate)],
-    "meta": lambda _: 1,
+    "meta": lambda _: {"a": 1},
     "name": lambda _: "other",
     "nodes": lambda _: 5,
     "prefix": lambda _: "ro",
@@ -233,9 +234,12 @@ class World:
     # ---------------------------------------------------------------- one call
 
     async def ask(
-        self, called: Called, wrong: Mapping[str, str], *, full: bool = False
+        self, called: Called, wrong: Mapping[str, str], *, full: bool = False, flag: str = ""
     ) -> str | None:
-        """Call with invalid values and report violations. `full` passes optional arguments too."""
+        """Call with invalid values and report violations.
+
+        `full` passes optional arguments too. `flag` names an option to turn on.
+        """
         whom = await self._whom(called)
         given: dict[str, Any] = {}
         for name, parameter in parameters(called).items():
@@ -247,6 +251,11 @@ class World:
                 assert name in RIGHT or parameter.default is not parameter.empty, f"RIGHT: {name}?"
                 listed = name in RIGHT and not isinstance(parameter.default, bool)  # two `wait`s
                 given[name] = RIGHT[name](self) if listed else parameter.default
+        if flag:
+            given[flag] = True
+        if flag == "replace":
+            await _done(self.home.client("old", replace=True).join("seat"))
+            given.setdefault("id", "old")
         before = self._state()
         endless = len(wrong) > 1 and not ENDLESS.isdisjoint(wrong.values())
         limit = asyncio.timeout(10 * SOON_S if endless else WAIT_S)
@@ -334,7 +343,10 @@ class World:
         if self.is_sharded:  # it lists neither all channels nor all members
             members = [mate.channels for mate in self.mates]
         else:
-            members = {channel: self.home.members(channel) for channel in self.home.channels()}
+            members = {
+                channel: [(x, repr(x.meta)) for x in self.home.members(channel)]
+                for channel in self.home.channels()
+            }
         counters = [stats.counters.get(name, 0) for name in CAUSED]
         return members, self.home.local_channels(), stats.clients, counters, self.mate.pending
 

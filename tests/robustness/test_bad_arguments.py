@@ -17,9 +17,17 @@ from hypothesis import strategies as st
 
 from tests.conftest import NIGHTLY, scaled
 from tests.project.surface import Called
-from tests.robustness.bad_arguments import ASKED, INVALID, SOON_S, SPARED, parameters, world
+from tests.robustness.bad_arguments import (
+    ASKED,
+    INVALID,
+    REFUSED,
+    SOON_S,
+    SPARED,
+    parameters,
+    world,
+)
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S
+from tests.support.nodes import WAIT_S, nodes
 
 CALLS: Final = {str(called): called for called in ASKED}
 CLASSES: Final = sorted({name.partition(".")[0] for name in CALLS})
@@ -52,6 +60,36 @@ async def test_calls_with_one_invalid_argument_raise_proper_errors(cls: str, sha
                 ]
                 await harness.well()
     assert not complaints, "\n".join(complaints)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flag", ["replace", "merge", "outlives_node", "outlives_drain"])
+@async_test
+async def test_rejected_call_changes_nothing_with_an_option_that_changes_more(flag: str) -> None:
+    cases = [
+        (called, name, label)
+        for called in ASKED
+        if flag in parameters(called)
+        for name in parameters(called)
+        for label in ("an object", *invalid_values(called, name))
+        if name != flag
+    ]
+    assert cases
+    async with world() as harness:
+        for called, name, label in cases:
+            assert await harness.ask(called, {name: label}, flag=flag) is None, (called, name)
+        await harness.well()
+
+
+@async_test
+async def test_rejected_subscribe_and_join_many_keep_the_members() -> None:
+    async with nodes(1) as (node,), node.subscribe("room", id="ann") as old:
+        for options in ({"meta": object()}, {"meta": "x" * 2**20}, {"meta": 1, "visible": False}):
+            with pytest.raises(REFUSED, match=r"meta|cannot pack"):
+                await node.subscribe("room", id="ann", replace=True, **options)
+        with pytest.raises(REFUSED, match="channel"):
+            await node.join_many([(None, old.client)])
+        assert (old.client.channels, old.client.pending) == (("room",), 0)
 
 
 @async_test

@@ -516,6 +516,23 @@ async def test_interrupted_call_still_wakes_waiting_readers() -> None:
         await everywhere(at)
 
 
+@pytest.mark.parametrize("read", ["get", "get_many", "__anext__"])
+@async_test
+async def test_interrupted_read_of_a_subscription_loses_no_exit_and_no_message(read: str) -> None:
+    async with nodes(1) as (node,):
+
+        async def at(place: int) -> bool:
+            async with node.subscribe("room", "hall") as subscription:
+                await node.del_channel("hall")
+                await node.publish("room", place)
+                if broken := breaks(place, getattr(subscription, read)()):
+                    assert (await subscription.get(timeout=0)).data == place
+                assert [ended.channel for ended in subscription.exits] == ["hall"], place
+            return broken
+
+        await everywhere(at)
+
+
 def swallows(frame: FrameType | None) -> bool:
     """Whether Python itself would swallow what is raised there: in a callback of a weak reference,
     or in a finalizer, both of which may run in the midst of any line.

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from crdtpubsub.concurrency.callers import Caller
-from crdtpubsub.support.logger import log
+from crdtpubsub.support.logger import log, log_fields
 
 
 class LeaderJob:
@@ -71,4 +71,6 @@ class LeaderJobs:
         for job in self.awaited():
             job.is_awaited = False
             text = "%s: closing while the job of %s still runs, so it may overlap with the next"
-            log.warning(text, node_name, job.channel)
+            log.warning(
+                text, node_name, job.channel, extra=log_fields("closed_while_leading", node_name)
+            )

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Final, ParamSpec
 
 from crdtpubsub.runtime.core import Core
-from crdtpubsub.runtime.reports.logs import log
+from crdtpubsub.runtime.reports.logs import log, log_fields
 
 P = ParamSpec("P")
 
@@ -53,5 +53,12 @@ class Failures:
         while self._unlogged:
             what, times, error = self._unlogged.popleft()
             text = "%s: internal error in %s, number %d; the node keeps running. Please report it"
-            log.error(text, self._core.status.name, what, times, exc_info=error)
+            log.error(
+                text,
+                self._core.status.name,
+                what,
+                times,
+                exc_info=error,
+                extra=log_fields("internal_error", self._core.status.name),
+            )
         self.attempt("wake", self._core.wake_all)

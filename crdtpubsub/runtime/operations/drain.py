@@ -35,7 +35,7 @@ from crdtpubsub.runtime.clients.loops import ReadLoop, ReadLoops
 from crdtpubsub.runtime.core import Core
 from crdtpubsub.runtime.operations.flush import Flush, Missing
 from crdtpubsub.runtime.operations.replies import Replies
-from crdtpubsub.runtime.reports.logs import log
+from crdtpubsub.runtime.reports.logs import log, log_fields
 
 
 class Drain:
@@ -156,7 +156,7 @@ class Drain:
             text = (
                 "%s: drain timed out before Streams had handed its streams over; they may be lost"
             )
-            log.warning(text, core.status.name)
+            log.warning(text, core.status.name, extra=log_fields("drain_timeout", core.status.name))
         core.submit(core.status.seal, while_sealed=True)
         core.leader_jobs.give_up(core.status.name)  # warns of the functions that still run
 
@@ -170,6 +170,7 @@ class Drain:
                 len(busy),
                 sum(map(len, {loop.mailbox for loop in busy})),
                 busy[0].mailbox.client,
+                extra=log_fields("drain_timeout", core.status.name),
             )
 
     def _busy_loops(self) -> list[ReadLoop]:
@@ -195,7 +196,12 @@ class Drain:
         core = self._core
         if unanswered := self._unanswered():
             text = "%s: drain timed out, and %d received requests are unanswered"
-            log.warning(text, core.status.name, unanswered)
+            log.warning(
+                text,
+                core.status.name,
+                unanswered,
+                extra=log_fields("drain_timeout", core.status.name),
+            )
         assert self._flush is not None
         self._warn_of_unread_jobs()
         self.missing = self._flush.end()
@@ -236,4 +242,5 @@ class Drain:
                 core.status.name,
                 sum(unread.values()),
                 next(iter(unread)),
+                extra=log_fields("drain_unread_jobs", core.status.name),
             )

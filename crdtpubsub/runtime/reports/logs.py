@@ -18,10 +18,10 @@ from typing import Final
 from crdtpubsub import system
 from crdtpubsub.concurrency.forks import after_fork_in_child
 from crdtpubsub.concurrency.native import RLock, SimpleQueue, Thread, get_ident, thread
-from crdtpubsub.support.logger import Log, log, print_error, public_logger, thread_state
+from crdtpubsub.support.logger import Log, log, log_fields, print_error, public_logger, thread_state
 from crdtpubsub.system import monotonic
 
-__all__ = ["Log", "log"]  # re-exported, so that other modules can import them from here
+__all__ = ["Log", "log", "log_fields"]  # re-exported for the modules above
 
 QUEUED_MAX: Final = 10_000
 """The most records that wait for the handlers. Further ones are dropped and counted."""
@@ -99,7 +99,12 @@ class LogThread:
                     if count:
                         reported += count
                         text = "%s: dropped %d log records: a handler is too slow"
-                        log.warning(text, self._node_name(), count)
+                        log.warning(
+                            text,
+                            self._node_name(),
+                            count,
+                            extra=log_fields("log_records_dropped", self._node_name()),
+                        )
                 except BaseException:  # noqa: BLE001  (`gevent.Timeout` is no `Exception`)
                     print_error()
         _threads.discard(itself)

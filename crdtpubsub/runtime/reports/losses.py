@@ -88,8 +88,8 @@ class Losses:
                 loss = losses[subject] = _LossCount(self._subjects.describe_peer(subject))
         loss.count += count
 
-    def due(self, now: float, *, final: bool = False) -> list[str]:
-        """Return the warnings to log now, and reset their counts. With `final`, return all."""
+    def due(self, now: float, *, final: bool = False) -> list[tuple[str, str]]:
+        """Return (kind, text) of the due warnings, or with `final` of all. Reset their counts."""
         warnings = []
         for kind, losses in self._unlogged.items():
             for subject, loss in [*losses.items()]:
@@ -98,7 +98,7 @@ class Losses:
                     del losses[subject]
                 elif final or (now >= loss.due_at and self._throttle.allows(kind, subject)):
                     del losses[subject]
-                    warnings.append(LOSSES[kind].format(who=loss.who, count=loss.count))
+                    warnings.append((kind, LOSSES[kind].format(who=loss.who, count=loss.count)))
         self._unlogged = {kind: losses for kind, losses in self._unlogged.items() if losses}
         return warnings
 

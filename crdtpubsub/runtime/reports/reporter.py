@@ -27,7 +27,7 @@ from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine.membership.peers import PeerState
 from crdtpubsub.names import NodeId
 from crdtpubsub.runtime.reports import notices
-from crdtpubsub.runtime.reports.logs import log
+from crdtpubsub.runtime.reports.logs import log, log_fields
 from crdtpubsub.runtime.reports.losses import LOSSES, Losses, Subjects
 from crdtpubsub.runtime.reports.process import describe
 from crdtpubsub.runtime.reports.throttle import Throttle
@@ -110,8 +110,8 @@ class Reporter:
             if jobs:
                 self._losses.add("lost_jobs", subject, jobs)
 
-    def warn(self, text: str) -> None:
-        log.warning("%s: %s", self._status.name, text)
+    def warn(self, kind: str, text: str) -> None:
+        log.warning("%s: %s", self._status.name, text, extra=log_fields(kind, self._status.name))
 
     def report_due(self, now: float, transport: Mapping[str, int]) -> None:
         """Post the tallied notices that are due, and log the losses.
@@ -136,16 +136,16 @@ class Reporter:
             self.board.post(notice)
             if isinstance(notice, notices.LimitReached):
                 self._log_limit(notice)
-        for warning in warnings:
-            self.warn(warning)
+        for kind, text in warnings:
+            self.warn(kind, text)
 
     def log_last_losses(self) -> None:
         """Log the losses that are still delayed. `close` reports later losses in its own line."""
         with self._lock:
             warnings = self._losses.due(monotonic(), final=True)
             self._logs_losses = False
-        for warning in warnings:
-            self.warn(warning)
+        for kind, text in warnings:
+            self.warn(kind, text)
 
     def report(self, note: ef.PeerChanged | ef.Report) -> None:
         """Log a report or a peer's new state, and post the matching notice, if any.
@@ -168,7 +168,15 @@ class Reporter:
         if self.throttle.allows(note.kind, note.subject):
             level = logging.INFO if note.kind in HARMLESS else logging.WARNING
             remedy = f"; {REMEDIES[note.kind]}" if note.kind in REMEDIES else ""
-            log.log(level, "%s: %s: %.500s%s", self._status.name, note.kind, note.text, remedy)
+            log.log(
+                level,
+                "%s: %s: %.500s%s",
+                self._status.name,
+                note.kind,
+                note.text,
+                remedy,
+                extra=log_fields(note.kind, self._status.name),
+            )
 
     def report_broker(self, broker: str, state: BrokerState) -> None:
         """Post a change of the connection. While it is down, repeat the warning now and then."""
@@ -180,25 +188,35 @@ class Reporter:
             self.causes.pop(broker, None)
             # A log that shows the outage must also show its end.
             level = logging.WARNING if self._warned_of_broker else logging.INFO
-            log.log(level, "%s: connected to %s", self._status.name, broker)
+            log.log(
+                level,
+                "%s: connected to %s",
+                self._status.name,
+                broker,
+                extra=log_fields("broker_connected", self._status.name),
+            )
             self._warned_of_broker = False
             self._broker_connects += 1
             # A broker normally tells a publisher that nobody has received a message, which reveals
             # a killed peer at once. `counts_right` is False if that does not work.
             if not state.counts_right and self.throttle.allows("broker_counts"):
                 self.warn(
+                    "broker_miscounts",
                     f"{broker} miscounts the receivers of a message, because of a proxy or of a "
-                    "wildcard subscriber; a killed node now takes as long to detect as a hung one"
+                    "wildcard subscriber; a killed node now takes as long to detect as a hung one",
                 )
             return
         self.causes[broker] = state.why
         if self.throttle.allows("broker", (self._broker_connects, state.why)):
             self._warned_of_broker = True
-            self.warn(f"{state.why}; this node keeps trying, and holds its messages meanwhile")
+            self.warn(
+                "broker_unreachable",
+                f"{state.why}; this node keeps trying, and holds its messages meanwhile",
+            )
 
     def _log_limit(self, notice: notices.LimitReached) -> None:
         if notice.limit in LOSSY_LIMITS and self.throttle.allows(notice.limit):
-            self.warn(notice.about)
+            self.warn(notice.limit, notice.about)
 
     def _log_peer(self, note: ef.PeerChanged) -> None:
         """Log a peer that arrives or leaves at DEBUG; one that is suspect, down or back at INFO."""
@@ -219,7 +237,15 @@ class Reporter:
             return
         status = "has left" if note.state == PeerState.LEFT else f"is {note.state}"
         who = note.node[:8] + ("" if note.process is None else f"; {describe(note.process)}")
-        log.log(level, "%s: node %s (%s) %s", self._status.name, note.name, who, status)
+        log.log(
+            level,
+            "%s: node %s (%s) %s",
+            self._status.name,
+            note.name,
+            who,
+            status,
+            extra=log_fields("peer_changed", self._status.name),
+        )
 
     def _post_peer_notice(self, note: ef.PeerChanged) -> None:
         match note.state:  # no notice for a suspect peer, which stays visible

@@ -156,8 +156,10 @@ async def test_request_fails_if_a_broken_connection_does_not_return(
         await pair.cut()
         with pytest.raises(UnreachableError, match=r"no link|no connection"):
             await pair.here.request("room", 1, timeout=600)
-        with pytest.raises(UnreachableError, match="no connection to the nodes of the 1 members"):
+        with pytest.raises(UnreachableError, match="no connection to the node of the only member"):
             at_once(pair.here.request("room", 2, timeout=600))
+        with pytest.raises(UnreachableError, match="the member of 'room' that owns this key"):
+            at_once(pair.here.request("room", 2, key="ann", timeout=600))
         pair.line.mend()
         await pair.here.publish("room", 3)
         assert await pair.read_until(3) == [3]

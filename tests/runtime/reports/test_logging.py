@@ -155,3 +155,19 @@ def test_names_are_escaped(name: str, caplog: pytest.LogCaptureFixture) -> None:
     hostile = "é\u202e\u2028\x85\u200b100%"
     (child_log(name) if name else log).warning("%s and %r: %d%%", hostile, hostile, 5)
     assert caplog.messages == [r"é\u202e\u2028\x85\u200b100% and 'é\u202e\u2028\x85\u200b100%': 5%"]
+
+
+@async_test
+async def test_warnings_carry_their_kind_and_node_as_fields(caplog) -> None:
+    async with nodes(2) as (a, b):
+        ann = a.client("ann", max_pending=1)
+        await ann.join("room")
+        for n in range(2):
+            await a.publish("room", n)
+        assert ann.dropped == 1
+        bob = b.client("bob")
+        await bob.join("hall", visible=False)
+        await bob.join("hall", meta=1)
+    await until(lambda: len(caplog.records) == 2)
+    fields = {(record.crdtpubsub_kind, record.crdtpubsub_node) for record in caplog.records}
+    assert fields == {("slow_consumer", a.name), ("meta_ignored", b.name)}

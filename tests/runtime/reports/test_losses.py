@@ -19,6 +19,10 @@ from tests.support.internals import core_of, io_thread_busy
 from tests.support.nodes import PATIENT, WAIT_S, nodes, until
 
 
+def due_counts(due: list[tuple[str, str]]) -> list[int]:
+    return counts([text for _, text in due])
+
+
 def counts(warnings: list[str]) -> list[int]:
     return [int(re.search(r"(\d+) (?:message|job)", warning)[1]) for warning in warnings]
 
@@ -31,8 +35,8 @@ def test_steady_loss_is_one_line_a_minute(kind: str, monkeypatch: pytest.MonkeyP
     for now in range(int(2.5 * REPEAT_S)):
         losses.add(kind, "ann", 1)
         warnings += losses.due(now)
-    assert counts(warnings) == [2, 60, 60]
-    assert counts(losses.due(now, final=True)) == [28]
+    assert due_counts(warnings) == [2, 60, 60]
+    assert due_counts(losses.due(now, final=True)) == [28]
     assert not losses
 
 
@@ -40,7 +44,7 @@ def test_many_slow_clients_are_a_few_lines() -> None:
     losses = Losses(Subjects())
     for client in range(1000):
         losses.add("slow_consumer", f"c{client}", 2)
-    found = counts(losses.due(0) + losses.due(SETTLE_S))
+    found = due_counts(losses.due(0) + losses.due(SETTLE_S))
     assert (len(found), sum(found)) == (SUBJECTS_MAX + 1, 2000)
 
 
@@ -50,7 +54,7 @@ def test_goodbye_that_arrives_after_the_loss_cancels_the_senders_warning(kind: s
     losses.add(kind, "peer", 1)
     assert losses.due(0) == []
     subjects.left = True
-    assert counts(losses.due(SETTLE_S)) == [1] * (kind in ("gap", "lost_jobs"))
+    assert due_counts(losses.due(SETTLE_S)) == [1] * (kind in ("gap", "lost_jobs"))
     assert not losses
 
 
