@@ -4,7 +4,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from crdtpubsub import ConfigError, Node, UnreachableError
+from crdtpubsub import Config, ConfigError, Node, UnreachableError
 from crdtpubsub.asgi import Channels, TestClient
 from tests.integrations.asgi.direct import by_token, site
 from tests.integrations.asgi.logouts import CALLS, each_call, ended, three_workers
@@ -55,6 +55,22 @@ async def test_invalid_confirm_removes_nobody(call, confirm):
         with pytest.raises(ConfigError, match="confirm must be a positive number"):
             await CALLS[call](sockets, confirm=confirm)
         assert "eve" in await sockets.presences("room")
+
+
+@pytest.mark.slow
+@async_test
+async def test_logout_says_how_long_a_worker_is_hidden_and_that_the_others_confirmed():
+    async with nodes(2, config=Config(suspicion_max_mult=1)) as (lost, healthy):
+        here, there = (Channels(by_token, node=x) for x in (healthy, lost))
+        async with TestClient(here, token="ann") as ann, TestClient(there, token="eve") as eve:
+            await ann.join("room")
+            await eve.join("room")
+            await healthy.converged(timeout=WAIT_S)
+            with io_thread_busy(lost):
+                await until(lambda: healthy.peers()[0].state == "down", timeout=3 * WAIT_S)
+                words = r"'n0' is hidden, and has been for \d+ s .* other workers have confirmed"
+                with pytest.raises(UnreachableError, match=words):
+                    await here.disconnect("eve", confirm=WAIT_S)
 
 
 @asynccontextmanager

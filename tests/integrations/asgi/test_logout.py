@@ -247,7 +247,6 @@ async def test_a_hidden_worker_is_named_and_disconnects_when_it_returns(caplog):
             await until(lambda: not node.count("web:room"))
             await Channels(by_token, node=node).disconnect("ann")
             assert f"{peer.name!r} is hidden, and has been for " in caplog.text
-            assert "all other workers have confirmed" in caplog.text
         assert await ann.until(lambda: ann.closed) == 3000
 
 
