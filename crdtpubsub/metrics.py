@@ -8,13 +8,14 @@ start_http_server(9000, addr="127.0.0.1")
 
 Names follow Prometheus conventions: `crdtpubsub_..._total` for counters, and bytes for sizes. No
 label names a channel, a topic, a user or a node of another host, so the number of series does not
-grow with the cluster. The only text of the application in a label is the name of an election.
+grow with the cluster. The only texts of the application in labels are the names of the cluster and
+of its elections.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from operator import attrgetter
 from typing import Final
 
@@ -31,6 +32,7 @@ from crdtpubsub.internal import (
     asyncio_version,
     check_flag,
     leaderships,
+    runtime_of,
     survey_nodes,
 )
 
@@ -75,6 +77,7 @@ COUNTERS: Final = {
     "publications_refused": "publications_refused",
     "publications_received": "publications_received",
     "publications_lost": "publications_lost",
+    "peers_crashed": "peers_crashed",
     "gaps_signalled": "gaps_signalled",
     "delivered": "messages_delivered",
     "mailbox_dropped": "messages_dropped",
@@ -146,7 +149,7 @@ class NodeCollector(Collector):
     def describe(self) -> list[Metric]:
         """Return all metrics without values, so that the registry can find duplicate names."""
         workers = [_workers_up([])] if self._all_workers else []
-        return [_running(value=False), *workers, *_families((), {})]
+        return [_running(value=False), *workers, self._info((), {}), *_families((), {})]
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics, from one snapshot of each node."""
@@ -160,7 +163,8 @@ class NodeCollector(Collector):
 
     def _of_node(self) -> list[Metric]:
         no_labels = ()
-        return [*_families(no_labels, {no_labels: self._node.stats()})]
+        families = _families(no_labels, {no_labels: self._node.stats()})
+        return [self._info(no_labels, {no_labels: self._node.id}), *families]
 
     def _of_host(self) -> list[Metric]:
         node = asyncio_version(self._node)
@@ -173,7 +177,22 @@ class NodeCollector(Collector):
             for report in reports
             if report.reply is not None
         }
-        return [_workers_up(reports), *_families(WORKER_LABELS, stats)]
+        ids = {_labels(report): report.node for report in reports if report.reply is not None}
+        return [
+            _workers_up(reports),
+            self._info(WORKER_LABELS, ids),
+            *_families(WORKER_LABELS, stats),
+        ]
+
+    def _info(self, label_names: Labels, node_ids: Mapping[Labels, str]) -> Metric:
+        # Many setups add their own label `cluster` to all series.
+        names = [*label_names, "cluster_name", "node_id"]
+        about = "The cluster and the id of this node: always 1."
+        metric = GaugeMetricFamily("crdtpubsub_node_info", about, labels=names)
+        for labels, node_id in node_ids.items():
+            cluster = runtime_of(asyncio_version(self._node)).cluster_name
+            metric.add_metric([*labels, cluster, node_id[:8]], 1)
+        return metric
 
 
 def series_of(counter: str) -> str:

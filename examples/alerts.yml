@@ -1,4 +1,6 @@
 # Alerting rules for Prometheus. They work with and without `NodeCollector(all_workers=True)`.
+# They tell clusters apart by name. If one Prometheus scrapes two with the same name, such as staging
+# and production, add a label that separates them to each `by (cluster_name)` and `on(cluster_name)`.
 groups:
   - name: crdtpubsub
     rules:
@@ -17,6 +19,20 @@ groups:
         for: 2m
         annotations:
           summary: "A live peer has no direct connection: check the firewall"
+      - alert: CrdtPubSubPartition
+        # Some node has fewer links than there are other scraped nodes.
+        expr: >
+          min by (cluster_name) (
+            crdtpubsub_node_info * ignoring(cluster_name, node_id) group_left crdtpubsub_peers_linked
+          ) + 1 < on(cluster_name)
+          count by (cluster_name) (max by (cluster_name, node_id) (crdtpubsub_node_info))
+        for: 2m
+        annotations:
+          summary: "Nodes of {{ $labels.cluster_name }} cannot reach each other: run crdtpubsub doctor"
+      - alert: CrdtPubSubPeerCrashed
+        expr: increase(crdtpubsub_peers_crashed_total[5m]) > 0
+        annotations:
+          summary: "A peer ended without closing its node"
       - alert: CrdtPubSubPeerDown
         # A killed peer keeps the state "down" for 20 minutes, so alert on the increase.
         expr: crdtpubsub_peers{state="down"} > crdtpubsub_peers{state="down"} offset 5m
@@ -57,8 +73,23 @@ groups:
         expr: increase(crdtpubsub_browser_closes_total{code=~"403|1008|1009|1013"}[5m]) > 20
         annotations:
           summary: "Many WebSockets are rejected, or exceed a limit: code {{ $labels.code }}"
+      - record: election:crdtpubsub_leader:sum
+        # Each node counts once, whichever jobs scrape it. Versions before 0.7 have no node_info.
+        expr: >
+          sum by (cluster_name, election) (
+            max by (cluster_name, election, node_id) (
+              crdtpubsub_leader * ignoring(election, cluster_name, node_id)
+              group_left(cluster_name, node_id) crdtpubsub_node_info
+            )
+            or (crdtpubsub_leader unless ignoring(election, cluster_name, node_id) crdtpubsub_node_info)
+          )
       - alert: CrdtPubSubNoLeader
-        expr: sum by (job, election) (crdtpubsub_leader) != 1
+        # An election without candidates has no series, so count 0 for those of the last day.
+        expr: >
+          (
+            election:crdtpubsub_leader:sum
+            or 0 * max_over_time(election:crdtpubsub_leader:sum[1d])
+          ) != 1
         for: 1m
         annotations:
           summary: "The election {{ $labels.election }} has no leader, or several"

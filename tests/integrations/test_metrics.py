@@ -45,7 +45,16 @@ async def test_http_scrape_reports_the_node_counters() -> None:
             assert seen["crdtpubsub_received_bytes_total", ()] > 100
             labels = {key for _, pairs in seen for key, _ in pairs}
             # Nothing that grows with the cluster.
-            assert labels == {"counter", "state", "result", "code", "cause", "reason"}
+            assert labels == {
+                "counter",
+                "state",
+                "result",
+                "code",
+                "cause",
+                "reason",
+                "cluster_name",
+                "node_id",
+            }
             text = " ".join(f"{name}{pairs}" for name, pairs in seen)
             assert not any(word in text for word in ("lobby42", "zoe7", a.id, b.id))
             await a.close()
@@ -55,17 +64,17 @@ async def test_http_scrape_reports_the_node_counters() -> None:
 def test_every_counter_of_a_node_is_exported_once() -> None:
     metrics = collectors()
 
-    class Counts:
+    class Counts(SyncNode):
         def stats(self) -> Stats:
             return Stats({name: n for n, name in enumerate(names, 1000)}, {}, 0)
 
-    with SyncNode(config=Config()) as node:
-        names = sorted({*node.stats().counters, "a_counter_of_tomorrow"})
+    with Counts(config=Config()) as node:
+        names = sorted({*SyncNode.stats(node).counters, "a_counter_of_tomorrow"})
         known = {*metrics.COUNTERS, *metrics.GAUGES}
         names = sorted({*names, *known})
         values = [
             sample.value
-            for family in metrics.NodeCollector(Counts()).collect()
+            for family in metrics.NodeCollector(node).collect()
             for sample in family.samples
         ]
         assert sorted(value for value in values if value >= 1000) == [
@@ -77,12 +86,14 @@ def test_reference_names_the_series_and_the_help_text_of_each_counter() -> None:
     metrics = collectors()
     values = {name: n for n, name in enumerate(MEANINGS, 1000)}
 
-    class Counts:
+    class Counts(SyncNode):
         def stats(self) -> Stats:
             return Stats(values, {}, 0)
 
     series, helps = {}, {}
-    for family in metrics.NodeCollector(Counts()).collect():
+    with Counts() as node:
+        families = [*metrics.NodeCollector(node).collect()]
+    for family in families:
         for sample in family.samples:
             labels = "".join(f'{{{key}="{value}"}}' for key, value in sample.labels.items())
             series[sample.value] = sample.name + labels

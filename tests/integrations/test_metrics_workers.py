@@ -101,7 +101,8 @@ async def test_each_worker_has_the_series_of_a_single_node_and_other_hosts_have_
         for node in (a, b):
             mine = re.sub(rf',?node="{node.id[:8]}",pid="\d+",program="[^"]*",?', "", text)
             series = set(re.findall(r"^(\w+)(?:\{(.*)\})? ", mine, re.MULTILINE))
-            assert series >= set(plain)
+            assert series >= {each for each in plain if each[0] != "crdtpubsub_node_info"}
+            assert f'node="{node.id[:8]}",node_id="{node.id[:8]}"' in text
 
 
 @pytest.mark.net
@@ -156,7 +157,8 @@ FAULTS: Final = {
     "crdtpubsub_worker_up": ("0x10", "CrdtPubSubWorkerDown"),
     "crdtpubsub_running": ("0x10", "CrdtPubSubWorkerDown"),
     "crdtpubsub_broker_disconnected": ("1x10", "CrdtPubSubBrokerDisconnected"),
-    "crdtpubsub_peers_linked": ("0x10", "CrdtPubSubPeerUnreachable"),
+    'state="alive"': ("2x10", "CrdtPubSubPeerUnreachable"),
+    "crdtpubsub_peers_crashed_total": ("0x5 1x5", "CrdtPubSubPeerCrashed"),
     'state="down"': ("0x5 1x5", "CrdtPubSubPeerDown"),
     "crdtpubsub_messages_dropped_total": ("0+1x10", "CrdtPubSubSlowConsumer"),
     "crdtpubsub_publications_refused_total": ("0+1x10", "CrdtPubSubMessagesLost"),
@@ -183,7 +185,7 @@ FAULTS: Final = {
 async def test_promtool_accepts_a_scrape_and_each_fault_raises_its_alert(
     tmp_path: Path, all_workers: bool
 ) -> None:
-    async with nodes(2) as (node, _), Election(node, "cron") as election:
+    async with nodes(2) as (node, peer), Election(node, "cron") as election:
         await election.won(timeout=30)
         text = exposition(node, all_workers=all_workers)
         while re.search(r"^crdtpubsub_worker_up.* 0.0$", text, re.MULTILINE):  # a busy machine
@@ -192,8 +194,10 @@ async def test_promtool_accepts_a_scrape_and_each_fault_raises_its_alert(
     rules = ALERTS.read_text("utf-8")
     (tmp_path / "rules.yml").write_text(rules)
     promtool("check", "rules", tmp_path / "rules.yml")
-    alerts = {rule["alert"] for rule in yaml.safe_load(rules)["groups"][0]["rules"]}
-    assert alerts == {alert for _, alert in FAULTS.values()}
+    alerts = {
+        rule["alert"] for rule in yaml.safe_load(rules)["groups"][0]["rules"] if "alert" in rule
+    }
+    assert alerts == {alert for _, alert in FAULTS.values()} | {"CrdtPubSubPartition"}
 
     scrape = re.findall(r"^(crdtpubsub_(?!counted).*) (\S+)$", text, re.MULTILINE)
     healthy = {series: f"{float(value):.0f}x10" for series, value in scrape}
@@ -210,6 +214,23 @@ async def test_promtool_accepts_a_scrape_and_each_fault_raises_its_alert(
     for part, (values, alert) in FAULTS.items():
         if all_workers or part != "crdtpubsub_worker_up":
             cases.append(case({next(name for name in healthy if part in name): values}, alert))
+
+    def other_node(cluster: str, node_id: str, *, linked: int, leads: int) -> dict[str, str]:
+        return {
+            f'crdtpubsub_node_info{{job="b",cluster_name="{cluster}",node_id="{node_id}"}}': "1x10",
+            'crdtpubsub_peers_linked{job="b"}': f"{linked}x10",
+            'crdtpubsub_leader{job="b",election="cron"}': f"{leads}x10",
+        }
+
+    leader = next(name for name in healthy if "crdtpubsub_leader" in name)
+    cases += [
+        case({leader: "1x2 stale"}, "CrdtPubSubNoLeader"),
+        case(other_node("default", peer.id[:8], linked=1, leads=0)),
+        case(other_node("default", node.id[:8], linked=1, leads=1)),  # it is scraped twice
+        case(other_node("shop", "another", linked=0, leads=1)),
+        case(other_node("default", peer.id[:8], linked=1, leads=1), "CrdtPubSubNoLeader"),
+        case(other_node("default", peer.id[:8], linked=0, leads=0), "CrdtPubSubPartition"),
+    ]
     (tmp_path / "test.yml").write_text(
         yaml.safe_dump({"rule_files": ["rules.yml"], "tests": cases})
     )

@@ -264,6 +264,7 @@ _FAILURES: Final = {
         "in a paused process or a suspended machine."
     ),
     "returned": "Peers that were down and answered again.",
+    "peers_crashed": "Peers of a mesh whose process ended without a goodbye.",
     "purged": (
         "Peers that this node forgot, because they left, were replaced, stayed down too long, or "
         "had to make room for a new one."

@@ -227,3 +227,14 @@ def test_node_restarted_twice_while_links_are_cut() -> None:
     assert world.views("room") == {frozenset({"life2@0"})}
     for i in range(1, 4):
         assert world.states(i)[0] == "alive"
+
+
+@pytest.mark.parametrize(("ending", "crashes"), [("goodbye", 0), ("crash", 1), ("vanish", 1)])
+def test_peer_that_ends_without_a_goodbye_is_counted_once(ending, crashes):
+    world = World(1, nodes=3, settle=True)
+    world.run_for(3)
+    getattr(world, ending)(2)
+    world.run_for(10)
+    world.restart(2)
+    world.run_for(20)
+    assert world.slots[0].engine.counters["peers_crashed"] == crashes
