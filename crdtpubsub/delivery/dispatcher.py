@@ -91,7 +91,7 @@ class Dispatcher:
     ) -> None:
         self.engine = engine
         self._scopes = engine.replication.scopes
-        self._discovery = engine.cluster.discovery
+        self._doubts = engine.cluster.doubts
         self._sender = sender
         self.clock = sender.clock
         self.seal = sender.seal
@@ -265,7 +265,7 @@ class Dispatcher:
             its_entry = late_entry if owner in unrouted else entry
             if not self.admission.put(owner, its_entry, blockers, members=counts.get(owner, 0)):
                 refused[owner] = Outcome.REFUSED_LAGGING
-        if isinstance(late_entry, Unrouted) and not self._discovery.complete:
+        if isinstance(late_entry, Unrouted) and self._doubts.keeps_log:
             full = [] if blockers is None else blockers  # a full replay log is added to it
             self._sender.backpressure.keep_for_replay(late_entry, full)
         if unrouted:
@@ -281,7 +281,7 @@ class Dispatcher:
         refused: dict[NodeId, Outcome],
     ) -> Receipt:
         """Report any loss, and return the receipt. A receipt without refusals is cached."""
-        if not picks and message.key is not None and self._discovery.expects_nodes:
+        if not picks and message.key is not None and self._doubts.expects_nodes:
             # A message with a key is not kept for the nodes that are found later.
             text = f"dropped a message for {message.channel!r}: the cluster has not answered yet"
             self.engine.cluster.report("key_without_owner", text, subject=message.channel)
@@ -564,7 +564,7 @@ class Dispatcher:
         unrouted = _unrouted_nodes(route, deferred=deferred)
         audience = self._audience(message, target, unrouted - receivers, deferred=deferred)
         # `put` adds the row to the replay log if it gets an audience. A complete view needs no log.
-        for_replay = None if self._discovery.complete else audience
+        for_replay = None if not self._doubts.keeps_log else audience
         refused: dict[NodeId, Outcome] = {}
         # `put` adds the row to the open batch. A message needs an entry of its own instead if it
         # carries the changes of a token, or must be routed later for some node.
@@ -602,15 +602,15 @@ class Dispatcher:
 
     def _may_be_found(self, node_id: NodeId) -> bool:
         """Return whether a node may be among those that this starting node has yet to discover."""
-        return self._discovery.expects_nodes and not self.engine.cluster.has_met(node_id)
+        return self._doubts.expects_nodes and not self.engine.cluster.has_met(node_id)
 
     def _needs_replay_log(self, route: Route, members: int) -> bool:
         """Return whether to keep a confirmed message for the receivers that are found later."""
-        if route.unrouted or self._discovery.pending:  # a peer or a dial has yet to answer
+        if route.unrouted or self._doubts.unanswered_count:  # a peer or a dial has yet to answer
             return True
         # If the receipt reports no members, the caller may publish the message again. A copy in the
         # replay log would then be a duplicate.
-        return members != 0 and not self._discovery.complete
+        return members != 0 and self._doubts.keeps_log
 
 
 def _unrouted_nodes(route: Route, *, deferred: bool) -> Receivers:

@@ -80,7 +80,7 @@ class MemberWait:
         if self._covered is not None:
             awaited = [x for x in awaited if x in self._covered]
             silent = [x for x in silent if x in self._covered]
-        elif not self.engine.cluster.discovery.missing() and rule is not LIST:
+        elif not self.engine.cluster.doubts.missing() and rule is not LIST:
             # Discovery is over, so limit the wait to the nodes that are unknown at this moment.
             # `LIST` gets no such limit, because its callers can read only a complete list.
             self._covered = {*unknown.missing, *unknown.hidden}  # `missing`: awaited and silent

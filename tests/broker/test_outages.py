@@ -9,8 +9,8 @@ import pytest
 
 from crdtpubsub import Config, DrainError, Exit, Node, NotSeenError, Outcome
 from crdtpubsub.coordination import request_all
+from crdtpubsub.engine.membership import absent_dials, discovery
 from crdtpubsub.engine.membership import brokered as brokered_module
-from crdtpubsub.engine.membership import discovery
 from crdtpubsub.internal.starting import publish_and_flush
 from crdtpubsub.runtime.status import CLOSE_MAX_S
 from crdtpubsub.waits import departure
@@ -74,7 +74,7 @@ async def test_wait_for_delivery_fails_until_the_broker_is_reached(broker, end):
 async def test_node_that_gave_up_its_log_causes_a_gap_even_if_it_ends_at_once(broker, end):
     """The reader starts after the script. It answers only once the script has begun to end."""
     async with cut_off(broker, config=Config(resume_s=0.1)) as (script, line):
-        await until(lambda: core_of(script).engine.cluster.discovery.complete)
+        await until(lambda: not core_of(script).engine.cluster.doubts.keeps_log)
         async with brokered(broker.url) as (reader,):
             gaps = []
             room = await reader.subscribe("room", on_gap=lambda: gaps.append(1))
@@ -274,7 +274,7 @@ async def test_node_that_starts_in_an_outage_waits_for_those_that_reconnect_late
         await readers_line.close()
         monkeypatch.setattr(discovery, "BROKER_RETURN_S", 4.0)  # for a busy machine
         async with cut_off(broker) as (script, line), asyncio.TaskGroup() as tasks:
-            await until(lambda: core_of(script).engine.cluster.discovery.unanswered_broker)
+            await until(lambda: core_of(script).engine.cluster.doubts.unreached_broker)
             tasks.create_task(act())
             await line.listen()
             await until(lambda: core_of(script).engine.brokered.has_roll)
@@ -412,7 +412,7 @@ async def test_first_job_of_a_new_node_reaches_a_worker_that_was_absent_at_the_b
         await until(lambda: core_of(peer).engine.cluster.peers[worker.id].off_broker)
         async with Node(broker=broker.url, config=PATIENT) as script:
             await script.publish("mail", "welcome")
-            await until(core_of(script).engine.cluster.discovery.absent)
+            await until(lambda: absent_dials.absent(core_of(script).engine.cluster))
             await line.listen()
             await script.flush(timeout=WAIT_S)
         assert (await jobs.get(timeout=WAIT_S)).data == "welcome"

@@ -254,7 +254,7 @@ class Child:
             await asyncio.to_thread(thread.join)
 
     async def is_starting(self) -> bool:
-        return not self.node._runtime.core.engine.cluster.discovery.complete
+        return self.node._runtime.core.engine.cluster.doubts.keeps_log
 
     async def downs(self) -> int:
         """Return how often this node marked a peer as down."""

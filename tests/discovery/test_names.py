@@ -237,7 +237,7 @@ async def test_unresolved_seed_is_not_awaited_once_another_has_answered(table: T
     """With Docker Compose, the name of a service that is not running does not resolve."""
     async with Node(LOOPBACK) as seed, Node(LOOPBACK, seeds=[seed.endpoint, "dns://off:1"]) as node:
         await until(lambda: node.stats().counters.get("noted_unresolved"))
-        await until(lambda: runtime_of(node).core.engine.cluster.discovery.complete)
+        await until(lambda: not runtime_of(node).core.engine.cluster.doubts.keeps_log)
         await node.publish("news", "prices")
         await node.flush(timeout=10)
 

@@ -107,7 +107,7 @@ class Backpressure:
         if queue == REPLAY_LOG:
             is_full = queues.replay.full and not queues.replay.stalled
             # Publishers wait for the log only while this starting node awaits the answer to a dial.
-            return 0.0 if is_full and self._engine.cluster.discovery.awaited() else None
+            return 0.0 if is_full and self._engine.cluster.doubts.awaited() else None
         held = queues.held.get(NodeId(queue))
         if held is not None:
             is_full = not held.stalled and queues.held_room_bytes(held) < 0

@@ -503,7 +503,7 @@ class Queues:
         The log may have direct messages to clients of nodes that were never found. Those are lost.
         """
         self.seal()
-        if self.replay.entries and self._engine.cluster.discovery.complete:
+        if self.replay.entries and not self._engine.cluster.doubts.keeps_log:
             for owner, entries in self.replay.undeliverable().items():
                 self.sent.skip(self.sent.stream(owner), entries)
             self.replay.clear()

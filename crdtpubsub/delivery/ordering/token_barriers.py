@@ -74,7 +74,7 @@ class TokenBarriers:
                 self._require(node_id, token)
                 if not self._has_barrier(node_id, scope):
                     queues.add_unlimited(node_id, Barrier(scope, queues.clock()))
-        if not cluster.discovery.complete:  # nodes that are found later need the barrier too
+        if cluster.doubts.keeps_log:  # nodes that are found later need the barrier too
             self._replay_tokens[scope] = merged(self._replay_tokens.get(scope, token), token)
             queues.replay.add(Barrier(scope, queues.clock()))
 

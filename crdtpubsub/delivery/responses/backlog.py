@@ -75,7 +75,7 @@ class Backlog:
         self._down = {x for x, peer in engine.cluster.peers.items() if not peer.up}
         # Only at start-up: the endpoints whose dial has timed out, and whose node a peer has then
         # reported as hidden. They were hidden before the wait, so `undiscovered` omits them.
-        self._down_dials = engine.cluster.discovery.hidden_later()
+        self._down_dials = engine.cluster.doubts.hidden_later()
         queues.sent.backlogs.append(self)  # so that `on_loss` is called
 
     def close(self) -> None:
@@ -143,17 +143,17 @@ class Backlog:
     def _undiscovered(self) -> list[str]:
         """Name the nodes that the replay log keeps messages for, as they have not answered yet."""
         log = self._queues.replay
-        discovery = self._engine.cluster.discovery
+        doubts = self._engine.cluster.doubts
         # `log.dropped` counts the oldest publications, which a full log has dropped.
         has_covered_messages = log.entries and (log.dropped or log.entries[0].since <= self._until)
         if has_covered_messages:
             # The dials without an answer, and the unknown nodes that a `send` has addressed.
-            undiscovered = [*discovery.missing(), *sorted(log.addressed)]
+            undiscovered = [*doubts.missing(), *sorted(log.addressed)]
             if undiscovered:
                 return undiscovered
         # If the broker has never answered, no message has left this node. So the broker's name
         # stands for the missing nodes, even after the replay log was dropped.
-        broker = discovery.unanswered_broker
+        broker = doubts.unreached_broker
         return [broker] if broker and self._engine.counters["publications"] else []
 
     def undiscovered(self) -> Counter[NodeId]:
@@ -162,14 +162,14 @@ class Backlog:
         Also count them for a node whose dial has timed out, and which a peer then reports as hidden
         during the wait. `_undiscovered` omits it so that the wait can end, but it lacks them too.
         """
-        hidden_during_wait = self._engine.cluster.discovery.hidden_later() - self._down_dials
+        hidden_during_wait = self._engine.cluster.doubts.hidden_later() - self._down_dials
         undiscovered = [*self._undiscovered(), *sorted(hidden_during_wait)]
         if not undiscovered:
             return Counter()
         log = self._queues.replay
         kept = log.dropped + sum([x.publications for x in log.entries if x.since <= self._until])
         counts = Counter(dict.fromkeys(map(NodeId, undiscovered), kept))
-        if broker := self._engine.cluster.discovery.unanswered_broker:
+        if broker := self._engine.cluster.doubts.unreached_broker:
             counts[NodeId(broker)] = max(kept, self._engine.counters["publications"])
         for owner, entries in log.undeliverable().items():  # the messages of `send`, by node
             counts[owner] = len([entry for entry in entries if entry.since <= self._until])

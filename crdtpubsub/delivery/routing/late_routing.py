@@ -117,7 +117,7 @@ class LateRouting:
         self._sender.seal()  # the open batch may have unrouted messages too
         engine = self._engine
         waiting = [held.unrouted for x, held in self._sender.held.items() if engine.is_visible(x)]
-        if engine.cluster.discovery.awaited():
+        if engine.cluster.doubts.awaited():
             waiting.append(self._sender.replay.entries)
         return any(entry.audience.scope == scope for entries in waiting for entry in entries)
 

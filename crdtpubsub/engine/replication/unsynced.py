@@ -84,9 +84,8 @@ class Unsynced:
     def expect(self, peer: NodeId, ranges: Ranges | None, groups: bytes | None = None) -> None:
         """Record what a peer reports of its own members: their numbers, and their queue groups."""
         if self._scope == DEFAULT_SCOPE:
-            # A seed sends this report after it has named all its peers. So a starting node can stop
-            # waiting for that seed. For any other peer, `discovery.finish` does nothing.
-            self._cluster.discovery.finish(peer)
+            # A seed sends this report after it has named all its peers.
+            self._cluster.discovery.end_list_of(peer)
         if (expected := self.peers.get(peer)) is None:
             return
         if expected.ranges is None:
@@ -109,7 +108,7 @@ class Unsynced:
         """Stop sending a peer every publication, and wake the callers that wait for its members."""
         self.suspended.discard(peer)
         if self._scope == DEFAULT_SCOPE:
-            self._cluster.discovery.finish(peer)  # as in `expect`
+            self._cluster.discovery.end_list_of(peer)
         if self.peers.pop(peer, None) is not None:
             self._guessed_until[peer] = self._cluster.clock.monotonic + SEAL_DELAY_S
             self._on_change()

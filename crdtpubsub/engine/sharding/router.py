@@ -98,7 +98,7 @@ class ShardedRouter(Router):
             marked |= subscribed
             unknown |= patterns_unknown
         unrouted = self.peers_with_unknown_groups(channel)
-        # While this node is `discovering` its cluster, the route must say that more may be found.
-        if marked or unknown or unrouted or self._cluster.discovering:
+        # While this node is discovering its cluster, the route must say that more may be found.
+        if marked or unknown or unrouted or self._cluster.doubts.keeps_log:
             return self._extended(route, marked, unknown, unrouted)
         return route

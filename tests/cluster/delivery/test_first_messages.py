@@ -7,6 +7,7 @@ import pytest
 
 from crdtpubsub import Address, Config, Lost, Node, Outcome
 from crdtpubsub.engine.membership import discovery
+from crdtpubsub.engine.membership.doubts import Doubts
 from crdtpubsub.names import DEFAULT_SCOPE
 from tests.cluster.cluster import NO_SUSPICION
 from tests.cluster.remote import NETWORKS, Remote, network, networks
@@ -63,11 +64,11 @@ async def test_messages_of_a_script_arrive_in_call_order(kind):
 @async_test
 async def test_calls_wait_for_members_also_in_the_instant_when_a_dial_ends(kind, monkeypatch):
     """A caller decides without the lock, so it may run in the middle of a step of the engine."""
-    finish = discovery.Discovery.finish
+    finish = Doubts.resolve
     would_wait = []
 
-    def finish_and_look(self, endpoint):
-        finish(self, endpoint)
+    def finish_and_look(self, key):
+        finish(self, key)
         runtime = runtime_of(script)
         is_running = runtime.status.endpoint and not runtime.status.closing
         if is_running and not engine_of(script).members(DEFAULT_SCOPE, "jobs"):
@@ -75,7 +76,7 @@ async def test_calls_wait_for_members_also_in_the_instant_when_a_dial_ends(kind,
 
     with running_worker(kind) as (worker, options):
         script = Node(**options)
-        monkeypatch.setattr(discovery.Discovery, "finish", finish_and_look)
+        monkeypatch.setattr(Doubts, "resolve", finish_and_look)
         async with script:
             await script.publish("jobs", "job", key=1)
             await settled(script)

@@ -9,6 +9,7 @@ import zmq
 
 from crdtpubsub import Node
 from crdtpubsub.engine.membership import discovery
+from crdtpubsub.engine.membership.doubts import Reason
 from crdtpubsub.engine.replication import join_acks
 from crdtpubsub.runtime import runtime
 from tests.support.coroutines import async_test
@@ -40,7 +41,7 @@ async def test_seed_and_its_sibling_wait_for_the_cluster(scheme: str, monkeypatc
     async with Node(bind, seeds=seeds) as seed, Node(bind, seeds=seeds) as sibling:
         for node in (seed, sibling):
             await until(lambda node=node: any(peer.linked for peer in node.peers()))
-            assert discovery.Expected.RETURNING in core_of(node).engine.unknown("default").awaited
+            assert Reason.RETURNING.value in core_of(node).engine.unknown("default").awaited
 
 
 @pytest.mark.parametrize(("has_run", "gaps"), [(True, 1), (False, 0)])

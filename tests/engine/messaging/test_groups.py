@@ -110,7 +110,7 @@ def routed() -> tuple[MemberSet, Router]:
         is_visible=lambda _: True,
         link_of=lambda owner: f"tcp://{owner[0]}:1",
         is_held=lambda _: False,
-        discovering=False,
+        doubts=SimpleNamespace(keeps_log=False),
     )
     router = Router(members, all_linked, turns(), ())
     return members, router

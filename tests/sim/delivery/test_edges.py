@@ -64,16 +64,20 @@ def overtake_unrouted(patch, applies):
 
 
 def first_jobs_overtaken(patch):
-    overtake_unrouted(patch, lambda engine, _scope: engine.cluster.discovering)
+    overtake_unrouted(patch, lambda engine, _scope: engine.cluster.doubts.keeps_log)
 
 
 def jobs_of_a_new_scope_overtaken(patch):
-    overtake_unrouted(patch, lambda engine, x: x == "tenant" and not engine.cluster.discovering)
+    overtake_unrouted(
+        patch, lambda engine, x: x == "tenant" and not engine.cluster.doubts.keeps_log
+    )
 
 
 def sharded_jobs_overtaken(patch):
     def applies(engine, scope):
-        return scope == "main" and engine.sharded_state(scope) and not engine.cluster.discovering
+        return (
+            scope == "main" and engine.sharded_state(scope) and not engine.cluster.doubts.keeps_log
+        )
 
     overtake_unrouted(patch, applies)
 
@@ -83,11 +87,11 @@ def claim_complete_view(patch, applies):
 
 
 def restarted_seed_claims_a_complete_view(patch):
-    claim_complete_view(patch, lambda self: self.is_own_seed and not is_cold_start(self))
+    claim_complete_view(patch, lambda self: self.seeds.own and not is_cold_start(self))
 
 
 def new_node_claims_a_complete_view(patch):
-    claim_complete_view(patch, lambda self: not (self.is_own_seed or is_cold_start(self)))
+    claim_complete_view(patch, lambda self: not (self.seeds.own or is_cold_start(self)))
 
 
 def new_node_answers_roll_calls(patch):

@@ -137,7 +137,7 @@ def test_peer_that_is_admitted_through_a_relay_gets_the_log_and_no_gap():
     publisher = world.slots[new := world.add_node()]
     world.partition([new], [1])
     world.publish(new, "news", b"first")
-    step_until(world, lambda: publisher.engine.cluster.discovery.complete)
+    step_until(world, lambda: not publisher.engine.cluster.doubts.keeps_log)
     assert world.slots[1].node in publisher.engine.cluster.peers
     assert publisher.node not in world.slots[1].engine.cluster.peers  # its WELCOME will admit it
     world.heal()
@@ -364,5 +364,5 @@ def test_nodes_that_are_all_seeds_ask_each_other_about_their_views_sparingly(mon
     monkeypatch.setattr(Cluster, "send", send)
     world = World(1, nodes=30, settle=False)
     world.run_for(5.0)
-    assert all(process.engine.cluster.discovery.complete for process in world.slots)
+    assert all(not process.engine.cluster.doubts.keeps_log for process in world.slots)
     assert len(views) < 30 * 29

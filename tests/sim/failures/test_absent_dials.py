@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from crdtpubsub.engine.membership.doubts import Reason, dial_of
 from crdtpubsub.sim import World
 from crdtpubsub.sim.faults import CALM
 from crdtpubsub.waits.members import KEY, MemberWait
@@ -93,7 +94,7 @@ def test_first_messages_are_reported_if_the_absent_node_is_hidden(sharded, after
     assert script.losses == [worker.endpoint]
     assert flush.missing() == {worker.endpoint: 1}
     assert script.engine.names_of(script.losses) == [worker.engine.info.name]
-    assert script.engine.cluster.discovery.complete
+    assert not script.engine.cluster.doubts.keeps_log
 
 
 @each_kind_of_scope
@@ -135,7 +136,7 @@ def test_newcomer_does_not_wait_for_a_script_that_has_exited_before_any_handshak
     world.goodbye(script.index)
     newcomer = start(world, sharded=False)
     newcomer.publish(message("news", 1))
-    seconds_until(world, lambda: script.endpoint in newcomer.engine.cluster.discovery.pending)
+    seconds_until(world, lambda: newcomer.engine.cluster.doubts.get(dial_of(script.endpoint)))
     assert seconds_of_discovery(world, newcomer) < 0.5
     assert newcomer.losses == []
     assert not newcomer.engine.may_miss_members(APP, "news")
@@ -262,7 +263,7 @@ def test_first_message_reaches_all_nodes_that_reconnect_one_by_one(sharded):
         world.evict(reader.index, outage_s)
     script = start(world, sharded)
     script.publish(message("news", 1))
-    seconds_until(world, lambda: script.engine.cluster.discovery.complete)
+    seconds_until(world, lambda: not script.engine.cluster.doubts.keeps_log)
     world.run_for(0.1)
     assert [numbers(reader) for reader in readers] == [[1], [1], [1]]
 
@@ -270,9 +271,9 @@ def test_first_message_reaches_all_nodes_that_reconnect_one_by_one(sharded):
 def test_outage_of_the_first_node_does_not_prolong_its_doubt_of_an_empty_roll():
     world = Roomy(1, 1)
     engine = world.slots[0].engine
-    seconds_until(world, lambda: engine.cluster.discovery.doubts_empty_roll)
+    seconds_until(world, lambda: engine.cluster.doubts.is_open(Reason.EMPTY_ROLL))
     world.outage(20)
-    assert seconds_until(world, lambda: engine.cluster.discovery.complete) < 3
+    assert seconds_until(world, lambda: not engine.cluster.doubts.keeps_log) < 3
 
 
 @pytest.mark.parametrize(("others", "limit_s"), [(0, 3), (1, 0.5)])
@@ -283,7 +284,7 @@ def test_first_node_of_a_cluster_makes_no_caller_wait_and_soon_drops_its_log(oth
     assert seconds_of_discovery(world, first) < 0.2
     for _ in range(others):
         start(world, sharded=False)
-    assert seconds_until(world, lambda: first.engine.cluster.discovery.complete) < limit_s
+    assert seconds_until(world, lambda: not first.engine.cluster.doubts.keeps_log) < limit_s
 
 
 # ---------------------------------------------------------------- elections

@@ -10,8 +10,8 @@ from crdtpubsub.engine.membership.discovery import (
     RETURN_S,
     SEED_START_S,
     Discovery,
-    Expected,
 )
+from crdtpubsub.engine.membership.doubts import Reason
 from crdtpubsub.engine.membership.peers import Admitted, KnownPeer
 from crdtpubsub.sim import World, medium
 from crdtpubsub.transport.options import SEED_OPTIONS
@@ -63,7 +63,7 @@ def test_nothing_is_kept_once_another_seed_has_answered():
     world.goodbye(0)
     publisher = world.slots[world.add_node()]
     world.run_for(0.2)
-    assert publisher.engine.cluster.discovery.complete
+    assert not publisher.engine.cluster.doubts.keeps_log
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_nothing_is_kept_once_another_seed_has_answered():
 )
 def test_only_nodes_that_clearly_started_later_get_no_replay(host, endpoint, later_s, newer):
     discovery, clock = started()
-    discovery.refused("seed")
+    discovery.on_refused("seed")
     clock.monotonic = 30
     process = ProcessInfo(host, 2, "app", "1", 10**6 + round(1000 * later_s))
     peer = KnownPeer("id", NodeInfo("id", "name", endpoint, 0, ()), Admitted(1), process=process)
@@ -179,5 +179,5 @@ def test_callers_wait_with_a_new_seed(siblings, flags, later_s, waits):
     discovery, _ = started(has_siblings=siblings)
     process = ProcessInfo("here", 2, "app", "1", 10**6 + round(1000 * later_s))
     welcome = Welcome(1, 1, NodeInfo("id", "name", "seed", 0, ()), (), process, flags)
-    discovery.on_welcome(welcome, at_once=True)
-    assert discovery.awaited() == [Expected.RETURNING] * waits
+    discovery.on_seed_welcome(welcome, at_first_dial=True)
+    assert discovery.doubts.awaited() == [Reason.RETURNING.value] * waits

@@ -108,7 +108,7 @@ class _Script:
     def _is_formed(self) -> bool:
         running = self._world.running()
         is_linked = all(a.engine.link_of(b.node) for a, b in permutations(running, 2))
-        return is_linked and not any(x.engine.cluster.discovering for x in running)
+        return is_linked and not any(x.engine.cluster.doubts.keeps_log for x in running)
 
     # ---------------------------------------------------------------- nodes and programs
 
@@ -140,7 +140,9 @@ class _Script:
                 history.cut_off.add(process)
         # `subscribe` does not cover the publishers behind a seed that refuses connections.
         is_covered = isinstance(world, BrokerWorld) or process not in history.cut_off
-        self._programs.start(process, lambda: is_covered or not process.engine.cluster.discovering)
+        self._programs.start(
+            process, lambda: is_covered or not process.engine.cluster.doubts.keeps_log
+        )
 
     # ---------------------------------------------------------------- faults; each returns seconds
 

@@ -151,7 +151,7 @@ class Programs:
         yield from self._wait(lambda: not routing.has_unrouted(_TENANT), patience_s(process.config))
         for call in calls:
             call.abandoned = self.history.has_fault
-        if not (cluster := process.engine.cluster).discovery.complete:
+        if (cluster := process.engine.cluster).doubts.keeps_log:
             self.history.known_at_close.append({process.node, *cluster.peers})
         process.feed(methodcaller("close_scope", _TENANT))
 
