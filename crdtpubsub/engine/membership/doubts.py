@@ -94,10 +94,11 @@ class Doubt:
     node_id: NodeId | None = None
     is_absent: bool = False  # at the broker
     has_members: bool = False  # according to a peer
+    label: str = ""
 
     @property
     def name(self) -> str:
-        return self.key.subject or self.key.reason.value
+        return self.label or self.key.subject or self.key.reason.value
 
     @property
     def is_awaited(self) -> bool:
@@ -119,6 +120,9 @@ class Doubt:
     def on_connected(self, wait_s: float) -> None:
         self.is_absent = False
         self.on_evidence(Evidence.LISTENS, wait_s)
+
+    def on_seeds_reported(self, seeds: list[str]) -> None:
+        self.label = f"{Reason.BEHIND_SEED.value} ({', '.join(seeds[:3])})"
 
     def on_absent(self) -> None:
         self.is_absent = True

@@ -13,7 +13,15 @@ from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.doubts import Evidence, Key, Reason, Wait, dial_of
 from crdtpubsub.engine.membership.seed_answers import Answer
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import KNOWS_VIEW, NodeInfo, Silent, View, Welcome
+from crdtpubsub.wire.messages import (
+    KNOWS_VIEW,
+    VIEW_AWAITS_SEEDS,
+    Dials,
+    NodeInfo,
+    Silent,
+    View,
+    Welcome,
+)
 
 KNOWN_MAX = 32
 """Maximum number of peers named in a WELCOME. Without a limit, a node that joins a thousand others
@@ -55,6 +63,11 @@ class ViewExchange:
         if is_seed:
             at_first_dial = was_dialled and not discovery.seeds.was_unavailable(endpoint)
             discovery.on_seed_welcome(welcome, at_first_dial=at_first_dial)
+        relies_on_list = (
+            was_dialled or is_needed_seed
+        ) and discovery.seeds.best is Answer.INCOMPLETE
+        if relies_on_list and welcome.capabilities & VIEW_AWAITS_SEEDS:
+            discovery.expect_seeds_of(sender)
 
     def on_named(self, infos: Sequence[NodeInfo], sender: NodeId) -> None:
         """Expect the nodes that a seed has admitted during its handshake with this one."""
@@ -71,10 +84,13 @@ class ViewExchange:
             return
         absent_dials.on_answer(self._cluster, view)
         if is_starting_seed:
-            self._expect(view.known)
+            self.meet(view.known, sender, now)
             self._discovery.on_answer(Answer.COMPLETE)
-            for info in view.known:
-                unverified.learn_indirectly(self._cluster, info, info.node, sender, now)
+
+    def meet(self, named: Sequence[NodeInfo], named_by: NodeId, now: float) -> None:
+        self._expect(named)
+        for info in named:
+            unverified.learn_indirectly(self._cluster, info, info.node, named_by, now)
 
     def _expect(self, named: Sequence[NodeInfo]) -> None:
         """Add a pending dial for each node in `named` that this node does not know yet."""
@@ -96,6 +112,7 @@ class ViewExchange:
             return
         self._poll_at = now + (now - self._discovery.started_at) * POLL_SHARE
         cluster.send(self._seeds_to_poll(now), View(complete=False))
+        cluster.send(self._discovery.peers_behind_seeds(), Dials(reply=False))
         rows = [x for x in self._doubts.unanswered() if x.key.reason is not Reason.BEHIND_SEED]
         if any(row.evidence is Evidence.NAMED and row.wait is Wait.OVERDUE for row in rows):
             peers = [peer.node for peer in cluster.reachable() if peer.knows(KNOWS_VIEW)]
