@@ -36,7 +36,7 @@ class LastingCall:
         discovery = MemberWait(self._dispatcher, HOLDERS, self._scope)
         yield from discovery.steps(WAIT_MAX_S)
         if discovery.blocking:
-            self._dispatcher.removals.on_waited_in_vain()
+            self._engine.on_removal_timed_out(self._scope)
         yield from self.learn(until)
         self.add()
         yield from self.confirm(WAIT_MAX_S)

@@ -141,7 +141,8 @@ def _has_receivers(wait: MemberWait) -> bool:
 def _has_holders(wait: MemberWait) -> bool:
     """Return whether a peer can store a lasting channel, or an earlier call has waited in vain."""
     holders = wait.engine.replication.scopes[wait.scope].lasting.confirmations.live_holders()
-    is_worth_waiting = wait.dispatcher.removals.awaits_silent_nodes and _can_reach_peers(wait)
+    untried = set(wait.unknown.missing) - wait.engine.outlasting_removals(wait.scope)
+    is_worth_waiting = bool(untried) and _can_reach_peers(wait)
     return bool(holders) or not is_worth_waiting
 
 

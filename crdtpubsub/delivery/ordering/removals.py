@@ -94,9 +94,6 @@ class Removals:
     ) -> None:
         self.pending: dict[NodeId, deque[PendingRemoval]] = {}  # by owner, in call order
         self.addressees: dict[NodeId, _Addressees] = {}  # a cache, for owners without a link
-        self.awaits_silent_nodes = True
-        """Whether a call such as `leave` waits for the members of nodes that have long been silent.
-        `waits/removal.py` clears it once a call has waited in vain, to spare the later calls."""
         self._engine = engine
         self._scopes = engine.replication.scopes
         self._queues = queues
@@ -213,10 +210,6 @@ class Removals:
 
     def has_pending(self, scope: str) -> bool:
         return any(x.state.scope == scope for removals in self.pending.values() for x in removals)
-
-    def on_waited_in_vain(self) -> None:
-        """Spare later calls the wait for silent nodes."""
-        self.awaits_silent_nodes = False
 
     def stop_waiting(self, scope: str | None = None, owners: Iterable[NodeId] = ()) -> None:
         """Commit the pending removals of a scope now, or of all; with `owners`, only theirs."""

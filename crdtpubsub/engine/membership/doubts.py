@@ -74,6 +74,13 @@ class Wait(Enum):
     HIDDEN_LATER = auto()  # the same, when the node was overdue already
 
 
+class Waiter(Enum):
+    """The calls that wait for a row only once, so that a loop of them stays quick."""
+
+    SUBSCRIBE = auto()
+    REMOVAL = auto()
+
+
 class Evidence(IntEnum):
     """How sure it is that a node is behind a row."""
 
@@ -95,6 +102,7 @@ class Doubt:
     is_absent: bool = False  # at the broker
     has_members: bool = False  # according to a peer
     label: str = ""
+    outlasted: frozenset[Waiter] = frozenset()
 
     @property
     def name(self) -> str:
@@ -176,6 +184,12 @@ class Doubts:
     def overdue_processes(self) -> list[str]:
         return [row.name for row in self.unanswered() if row.has_process and not row.is_awaited]
 
+    def outlasting(self, waiter: Waiter) -> set[str]:
+        return {row.name for row in self.unanswered() if waiter in row.outlasted}
+
+    def is_awaited_by(self, waiter: Waiter) -> bool:
+        return any(row.is_awaited and waiter not in row.outlasted for row in self.unanswered())
+
     def hidden_later(self) -> set[str]:
         return {row.name for row in self.unanswered() if row.wait is Wait.HIDDEN_LATER}
 
@@ -216,6 +230,10 @@ class Doubts:
         if row is not None and row.is_awaited:
             row.wait = Wait.OVERDUE
             self.has_news = True
+
+    def on_timed_out(self, waiter: Waiter) -> None:
+        for row in self.unanswered():
+            row.outlasted |= {waiter}
 
     def resume_waiting(self) -> None:
         for row in self.unanswered():

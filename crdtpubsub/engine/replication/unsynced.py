@@ -43,6 +43,7 @@ class _Expected:
     since: float  # on the local clock
     ranges: Ranges | None = None  # the peer's own sequence numbers, once it has named them
     groups: frozenset[int] | None = None  # a hash of each channel in which it has queue groups
+    has_outlasted_removal: bool = False
 
 
 class Unsynced:
@@ -115,6 +116,10 @@ class Unsynced:
             self._cluster.out.append(Learned())
         if peer not in self._cluster.peers:  # it is purged
             self._guessed_until.pop(peer, None)
+
+    def on_removal_timed_out(self) -> None:
+        for expected in self.peers.values():
+            expected.has_outlasted_removal = True
 
     def guessed_until(self, peer: NodeId) -> float | None:
         """Return until when a peer got publications on a guess; None if it got none lately.
