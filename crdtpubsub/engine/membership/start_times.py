@@ -15,11 +15,14 @@ that it gets too many of the logged messages rather than too few. For a peer tha
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from dataclasses import replace
 from math import inf
 from typing import Final
 
 from crdtpubsub.engine.membership.clock import LocalClock
 from crdtpubsub.engine.membership.peers import KnownPeer
+from crdtpubsub.wire.limits import STARTED_MS_MAX
 from crdtpubsub.wire.messages import ProcessInfo
 
 SKEW_S: Final = 2.0
@@ -34,10 +37,19 @@ start. The peer may then lack those of its first milliseconds, when it has no su
 class StartTimes:
     """Compares start times. `process` and `peer.process` are None if a node reports none."""
 
-    def __init__(self, clock: LocalClock, process: ProcessInfo | None) -> None:
+    def __init__(
+        self, clock: LocalClock, process: ProcessInfo | None, wall_steps_ms: Callable[[], int]
+    ) -> None:
         self.process = process
         self.started_at = clock.monotonic
         self._clock = clock
+        self._wall_steps_ms = wall_steps_ms
+
+    def by_present_clock(self, own: ProcessInfo | None) -> ProcessInfo | None:
+        """Restate this node's start after the wall clock was set, so that peers can compare it."""
+        if own is None or not (step_ms := self._wall_steps_ms()):
+            return own
+        return replace(own, started_ms=min(max(own.started_ms + step_ms, 0), STARTED_MS_MAX))
 
     def earliest_start(self, peer: KnownPeer, *, refused: bool) -> float:
         """Return the earliest monotonic time at which a peer may have started.
@@ -51,10 +63,10 @@ class StartTimes:
         if mine is None or theirs is None:
             # Nothing can be compared. A peer that is certainly younger counts as just started.
             return self._clock.monotonic if refused else -inf
-        later_s = (theirs.started_ms - mine.started_ms) / 1000  # negative for an older peer
+        later_s = self._later_s(mine, theirs)
         tolerance_s = 0.0 if refused or theirs.host == mine.host else SKEW_S
         own_age_s = self._clock.monotonic - self.started_at
-        if later_s > own_age_s + SKEW_S:
+        if later_s > own_age_s + (ROUNDING_S if theirs.host == mine.host else SKEW_S):
             return -inf  # a start in the future shows that the clocks differ, and proves nothing
         earliest = self.started_at + later_s - tolerance_s
         return earliest + ROUNDING_S if later_s > 0 else earliest
@@ -73,4 +85,9 @@ class StartTimes:
         mine = self.process
         if mine is None or theirs is None:
             return None
-        return (theirs.started_ms - mine.started_ms) / 1000
+        return self._later_s(mine, theirs)
+
+    def _later_s(self, mine: ProcessInfo, theirs: ProcessInfo) -> float:
+        # The peer may have read its clock before or after a step. Assume what makes it older.
+        own_start_ms = mine.started_ms + max(self._wall_steps_ms(), 0)
+        return (theirs.started_ms - own_start_ms) / 1000

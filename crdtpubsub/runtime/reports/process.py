@@ -17,11 +17,34 @@ NAME_MAX: Final = 63
 is within the limit of the wire format."""
 
 
+WALL_TICK_S: Final = max(0.0005, time.get_clock_info("time").resolution)
+
+
 def this_process() -> ProcessInfo:
     """Describe the calling process, for a node that starts now."""
     host = system.host_name()
     started_ms = max(0, int(1000 * time.time()))
     return ProcessInfo(_as_name(host), os.getpid(), _as_name(_program()), VERSION, started_ms)
+
+
+class WallSteps:
+    """Measures by how much the wall clock has been set since this object was created."""
+
+    def __init__(self) -> None:
+        self._least_s, self._most_s = self._offset_bounds()
+
+    @staticmethod
+    def _offset_bounds() -> tuple[float, float]:
+        """The thread may be descheduled between two readings, so the offset is an interval."""
+        before = system.monotonic()
+        wall = time.time()
+        return wall - system.monotonic() - WALL_TICK_S, wall - before + WALL_TICK_S
+
+    def total_ms(self) -> int:
+        least_s, most_s = self._offset_bounds()
+        if least_s <= self._most_s and most_s >= self._least_s:
+            return 0
+        return round(1000 * (least_s + most_s - self._least_s - self._most_s) / 2)
 
 
 def _program() -> str:

@@ -1,6 +1,7 @@
 """The first calls of a new node or scope, while it does not know all members yet."""
 
 import asyncio
+import time
 from contextlib import AsyncExitStack, contextmanager
 
 import pytest
@@ -296,3 +297,16 @@ async def test_first_sharded_member_list_of_a_new_node_is_whole(call):
                     async with chat.watch("room") as watch:
                         members = (await anext(watch)).members
                 assert sorted(member.id for member in members) == ["n0", "n1", "n2"]
+
+
+@pytest.mark.parametrize("step_s", [-0.3, -1.5, -3600, 3600])
+@async_test
+async def test_step_of_the_wall_clock_loses_no_first_message(step_s, monkeypatch):
+    async with Node() as worker, worker.subscribe("news") as news:
+        plain = time.time
+        monkeypatch.setattr(time, "time", lambda: plain() + step_s)
+        async with Node() as script:
+            await script.publish("news", "first")
+            assert (await news.get(timeout=WAIT_S)).data == "first"
+            (peer,) = await script.met(timeout=WAIT_S)
+            assert 0 < time.time() - peer.started_at < 3 * WAIT_S
