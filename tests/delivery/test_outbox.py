@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 
 import msgpack
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -95,6 +96,32 @@ def test_long_round_trip_does_not_shrink_the_window() -> None:
     box.put(publication(bytes(16 * MIB)))
     SimulatedLink(box, 500 * MIB, rtt_s=0.3).run(until=9.0)
     assert box.window.bytes == MIB
+
+
+def link_with_short_round_trip(bytes_per_s: float) -> SimulatedLink:
+    line = SimulatedLink(outbox(), 500 * MIB)
+    line.box.put(publication(bytes(16 * 1024)))
+    line.run(until=1.0)
+    line.bytes_per_s = bytes_per_s
+    return line
+
+
+@pytest.mark.parametrize("rtt_s", [0.15, 0.3, 2.0])
+def test_window_opens_after_a_lasting_rise_of_the_round_trip(rtt_s: float) -> None:
+    line = link_with_short_round_trip(500 * MIB)
+    line.rtt_s = rtt_s
+    line.box.put(publication(bytes(8 * MIB)))
+    line.run(until=4.0 + 25 * rtt_s)
+    assert line.box.window.bytes == MIB
+
+
+@pytest.mark.parametrize("bytes_per_s", [30_000, 60_000, 125_000, 250_000])
+def test_own_delay_never_opens_the_window(bytes_per_s: int) -> None:
+    line = link_with_short_round_trip(bytes_per_s)
+    line.box.put(publication(bytes(16 * MIB)))
+    line.run(until=60.0)
+    assert line.now >= 60.0
+    assert line.longest_s * bytes_per_s < 2.5 * WINDOW_MIN_BYTES
 
 
 @given(st.lists(st.integers(0, 3000), max_size=12), st.randoms(use_true_random=False))
