@@ -13,11 +13,12 @@ from copy import copy
 from dataclasses import MISSING, Field, dataclass, fields, is_dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from enum import Enum
+from enum import Enum, IntEnum, StrEnum
 from functools import cache, lru_cache, reduce
 from importlib import import_module
 from operator import getitem
-from typing import Any, Final, NamedTuple
+from types import NoneType, UnionType
+from typing import Any, Final, NamedTuple, Union, get_args, get_origin, get_type_hints
 from uuid import UUID
 
 from crdtpubsub.errors import ConfigError, PayloadError, short_repr
@@ -109,11 +110,13 @@ class Codec:
 
         It also converts date, time and timedelta. A value is sent as a dict whose first key is
         `$type`, such as `{"$type": "UUID", "value": "6ba7..."}`, and a dataclass with its fields as
-        further keys, and `$tuples` if they contain tuples. A value either round-trips unchanged, or
-        the publisher raises `PayloadError`. To check that, the publisher calls the constructor of a
-        dataclass in `types` that has a `__post_init__` or a field with `init=False`. It rejects a
-        masked numpy array, `pandas.NaT`, and a model with a `SecretStr` or a changed private
-        attribute. If only the receiver has this codec, avoid the key `$type` in your own dicts.
+        further keys, and `$tuples` if they contain tuples. With the exceptions below, a value
+        either round-trips unchanged, or the publisher raises `PayloadError`.
+
+        To check that, the publisher calls the constructor of a dataclass in `types` that has a
+        `__post_init__` or a field with `init=False`. It rejects a masked numpy array, `pandas.NaT`,
+        and a model with a `SecretStr` or a changed private attribute. If only the receiver has this
+        codec, avoid the key `$type` in your own dicts.
 
         A model of pydantic 2.11 or later is sent as its `model_dump`, and validated by its reader.
         The publisher checks that this gives an equal model. Only the outermost model must be in
@@ -121,7 +124,9 @@ class Codec:
 
         A subclass of these types arrives as its base class, an `IntEnum` or `StrEnum` as its value,
         a numpy number as a Python number, and a numpy array read-only. A time zone other than a
-        `ZoneInfo` arrives as its UTC offset.
+        `ZoneInfo` arrives as its UTC offset. An `IntEnum` or `StrEnum` in `types` is restored in a
+        dataclass's field that is annotated with it, as in `team: Team` or `team: Team | None`,
+        unless the reader does not know the value or cannot resolve the annotation.
 
         Args:
             types: the dataclasses, enums and models that this node creates from received data. All
@@ -232,11 +237,21 @@ class _Standard:
             with suppress(TypeError, ValueError, LookupError, ArithmeticError, AttributeError):
                 return _BY_NAME[table[TYPE]].read(table)
             return table  # plain data from a node without a codec
+        if _is_model(cls):
+            return _read_model(cls, table)
         if not issubclass(cls, Enum):
-            return (_read_model if _is_model(cls) else _read_dataclass)(cls, table)
+            self._restore_enums(cls, table)
+            return _read_dataclass(cls, table)
         if "name" in table:
             return cls[table["name"]]
         return cls(_as_tuple(table["value"]))
+
+    def _restore_enums(self, cls: type, table: Table) -> None:
+        """Restore the fields of a dataclass that msgpack has packed as a plain str or int."""
+        for name, enum, members in _enum_fields(cls):
+            value = table.get(name)
+            if type(value) in (str, int) and enum in self._types.values():
+                table[name] = members.get(value, value)
 
     def _write_form(self, value: Any) -> Table:
         """Convert a value of a built-in type. Reject a subclass whose value would change."""
@@ -358,6 +373,33 @@ def _layout(cls: Any) -> _DataclassFields:
     )
     arguments = tuple([x.name for x in fields(cls) if x.init])
     return _DataclassFields(arguments, tuple([x for x in fields(cls) if not x.init]), not is_plain)
+
+
+@lru_cache(maxsize=1024)
+def _enum_fields(cls: Any) -> list[tuple[str, type, Mapping[object, Enum]]]:
+    """Return each `StrEnum` or `IntEnum` field: its name, its enum, and the members by value."""
+    found: list[tuple[str, type, Mapping[object, Enum]]] = []
+    for field in fields(cls):
+        hint = _annotation(cls, field)
+        options = get_args(hint) if get_origin(hint) in (Union, UnionType, Final) else (hint,)
+        match [option for option in options if option is not NoneType]:
+            case [type() as enum] if issubclass(enum, StrEnum | IntEnum):
+                found.append((field.name, enum, {member.value: member for member in enum}))
+    return found
+
+
+def _annotation(cls: type, field: Field[Any]) -> object:
+    """Resolve one field's annotation, or return None. Other fields may be unresolvable."""
+    declaring = next(
+        base for base in reversed(cls.__mro__) if is_dataclass(base) and field in fields(base)
+    )
+    holder = type("Holder", (), {"__annotations__": {field.name: field.type}})
+    try:
+        module = sys.modules.get(declaring.__module__)
+        hints = get_type_hints(holder, vars(module) if module else {}, dict(vars(declaring)))
+    except Exception:  # noqa: BLE001  (an annotation can be any expression)
+        return None
+    return hints[field.name]
 
 
 def _is_dataclass_value(value: Any) -> bool:

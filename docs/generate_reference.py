@@ -26,7 +26,6 @@ from crdtpubsub.engine.legacy.confirmed_sender import OPEN_MAX
 from crdtpubsub.runtime.clients.watchers import CHANGES_MAX, ROWS_MAX
 from crdtpubsub.runtime.reports.counters import TOPICS
 from crdtpubsub.runtime.reports.notices import FEED_MAX
-from crdtpubsub.transport.options import FDS_PER_LINK
 from crdtpubsub.wire import limits
 
 PAGES: Final = Path(__file__).resolve().parent / "reference"
@@ -317,7 +316,7 @@ def limits_page() -> Iterator[str]:
             ),
             (
                 "connections",
-                f"set by `ulimit -n`; each peer needs {FDS_PER_LINK} file descriptors",
+                "set by `ulimit -n`; each peer needs [several files](../deployment.md#resources)",
                 "the node opens no new connection, and closes the newest incoming connections",
             ),
         ],

@@ -7,6 +7,7 @@ RUN pip install --no-cache-dir '/src[cli]'
 COPY examples/app.py /app.py
 USER 10001
 # An init process: as process 1, Python would ignore SIGTERM until the program has set a handler.
-ENTRYPOINT ["tini", "--"]
+# With -s, tini also works below another init process, as with Compose's `init: true`.
+ENTRYPOINT ["tini", "-s", "--"]
 # The exec form: a shell would not pass SIGTERM on to Python.
 CMD ["python", "/app.py"]

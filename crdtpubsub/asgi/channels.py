@@ -35,7 +35,7 @@ from crdtpubsub.asgi.lifespan import Application, serve_lifespan
 from crdtpubsub.asgi.limits import Limits
 from crdtpubsub.asgi.origins import Origins
 from crdtpubsub.asgi.outbox import Send
-from crdtpubsub.asgi.payloads import check_payload
+from crdtpubsub.asgi.payloads import for_browsers
 from crdtpubsub.asgi.people import person_of
 from crdtpubsub.asgi.removals import Removal
 from crdtpubsub.asgi.replies import expect_reply
@@ -178,7 +178,7 @@ class Channels:
 
         The function receives a `Push`, and returns the reply: a dict, bytes, or None for `{}`.
         `raise PushError("reason")` replies with an error. Any other error is logged, and the
-        browser gets `internal error`.
+        browser gets `internal error`. A dataclass or model of the node's codec counts as a dict.
 
         Args:
             event: the name of the event.
@@ -213,7 +213,7 @@ class Channels:
         Args:
             topic: the topic, such as `room:1`.
             payload: a dict, or bytes, which arrive as an `ArrayBuffer`. Other data arrives as
-                `{"data": ...}`.
+                `{"data": ...}`, but a dataclass or model of the node's codec as a JSON object.
             event: the name of the event, for `channel.on(event, ...)` in the browser.
             exclude: the `Push` of a handler. The connection that pushed it does not get the event
                 in that topic; the other tabs of its user do.
@@ -239,7 +239,7 @@ class Channels:
             headers["exclude"] = exclude._id  # noqa: SLF001  (the member id of its sender)
         node = await self._service.started()
         channel = self._channel(topic)
-        await check_payload(node, "payload", event, payload)
+        payload = for_browsers(node, "payload", event, payload)
         receipt = await node.publish(channel, payload, headers=headers or None, confirm=confirm)
         if not receipt.members:
             _report_no_page(node, receipt, channel, topic)

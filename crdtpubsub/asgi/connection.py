@@ -43,6 +43,7 @@ from crdtpubsub.asgi.inbox import DELAY_S, SUPERSEDED, TopicQueues
 from crdtpubsub.asgi.limits import Bucket
 from crdtpubsub.asgi.monitor import SocketMonitor
 from crdtpubsub.asgi.outbox import CLOSE_S, BrowserOutbox, Send
+from crdtpubsub.asgi.payloads import as_received, without_objects
 from crdtpubsub.asgi.removals import REMOVALS, spared_by_own_removals
 from crdtpubsub.asgi.replies import HandlerCall, handling, wait_for_replies
 from crdtpubsub.asgi.rooms import Rooms
@@ -353,13 +354,13 @@ class Connection:
         elif not isinstance(frame.payload, dict | bytes):
             self._fail(frame, "invalid payload")
         else:
-            response: dict[str, Any] | bytes | None = {}
+            response: object = {}
             try:
                 if event in service.relay:
                     await self._relay(frame, session)
                 else:
                     response = await self._call(frame, session)
-                self._succeed(frame, {} if response is None else response)
+                self._reply(frame, session, {} if response is None else response)
             except PushError as error:
                 self._fail(frame, error.reason)
             except Exception:  # noqa: BLE001  (a handler can raise anything)
@@ -374,7 +375,16 @@ class Connection:
                 if self._calls and (call := self._calls.pop(frame.topic, None)):
                     call.end()
 
-    def _succeed(self, frame: Incoming, response: dict[str, Any] | bytes) -> None:
+    def _reply(self, frame: Incoming, session: Session, response: object) -> None:
+        try:
+            self._succeed(frame, response)
+        except TypeError:  # it may be, or contain, a dataclass or a model
+            node = session.rooms.node.node
+            if node.codec is None:
+                raise
+            self._succeed(frame, without_objects(as_received(node, response)))
+
+    def _succeed(self, frame: Incoming, response: object) -> None:
         if not isinstance(response, dict | bytes):
             raise _wrong_result("a handler must return a dict, bytes or None", response)
         if frame.ref is not None:
@@ -399,7 +409,7 @@ class Connection:
         except (PayloadError, PayloadTooLargeError):  # a lone surrogate, or nested too deeply
             raise PushError("invalid payload") from None
 
-    async def _call(self, frame: Incoming, session: Session) -> dict[str, Any] | bytes | None:
+    async def _call(self, frame: Incoming, session: Session) -> object:
         handler = self._service.handlers[frame.event]
         push = Push(
             frame.topic, frame.event, frame.payload, session.presence, session.update, session.id

@@ -36,6 +36,7 @@ from crdtpubsub import Change, ClosedError, CrdtPubSubError, Exit, Message, Node
 from crdtpubsub.asgi import frames, removals
 from crdtpubsub.asgi.admissions import Admissions, Attempt, Socket
 from crdtpubsub.asgi.outbox import SEND_BYTES, BrowserOutbox
+from crdtpubsub.asgi.payloads import without_objects
 from crdtpubsub.asgi.people import MemberId, People, identity_of
 from crdtpubsub.asgi.removals import NEWER_WORKERS, REMOVALS, Removal
 from crdtpubsub.asgi.tasks import Tasks, log
@@ -133,7 +134,10 @@ class Room:
         try:
             if frames.is_reserved(event):
                 raise ValueError(f"event {event!r} is reserved")  # noqa: TRY301
-            frame = frames.broadcast(self.topic, event, message.data)
+            try:
+                frame = frames.broadcast(self.topic, event, message.data)
+            except TypeError:  # `Node.publish` may have sent a dataclass or a model
+                frame = frames.broadcast(self.topic, event, without_objects(message.data))
         except Exception as error:  # noqa: BLE001  (any program can publish here)
             self._counters["browser_messages_not_sent_invalid"] += 1
             if self._throttle.allows("not_sent"):

@@ -18,7 +18,7 @@ from crdtpubsub import ClosedError, Exit
 from crdtpubsub.asgi import frames
 from crdtpubsub.asgi.admissions import Socket
 from crdtpubsub.asgi.outbox import BrowserOutbox
-from crdtpubsub.asgi.payloads import check_payload
+from crdtpubsub.asgi.payloads import for_browsers
 from crdtpubsub.asgi.people import MemberId
 from crdtpubsub.asgi.rooms import Room, Rooms
 from crdtpubsub.asgi.types import Presence
@@ -79,7 +79,7 @@ class Session:
     async def join(self) -> None:
         """Become a member."""
         try:
-            await self._client.join(self.room.channel, meta=await self._member_meta(self.presence))
+            await self._client.join(self.room.channel, meta=self._member_meta(self.presence))
         except BaseException:
             self.end()
             raise
@@ -115,16 +115,16 @@ class Session:
         """Replace the metadata of this connection."""
         old = self.presence
         presence = Presence(old.key, meta, old.visible, expires_at=old.expires_at)
-        member_meta = await self._member_meta(presence)
+        member_meta = self._member_meta(presence)
         if not self.ended:
             await self._client.update(self.room.channel, meta=member_meta)
         self.presence = presence
         return presence
 
-    async def _member_meta(self, presence: Presence) -> dict[str, Any]:
+    def _member_meta(self, presence: Presence) -> dict[str, Any]:
         """Return the metadata of the member. Browsers list only the members that have `meta`."""
         if not presence.visible:
             return {"key": presence.key}
         # This raises `PayloadError` if browsers could not receive the metadata as JSON.
-        await check_payload(self.rooms.node, what="meta", event="", data=presence.meta)
-        return {"key": presence.key, "meta": presence.meta}
+        meta = for_browsers(self.rooms.node, what="meta", event="", data=presence.meta)
+        return {"key": presence.key, "meta": meta}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any
+from typing import Any, ClassVar, Protocol
 from uuid import UUID
 
 from crdtpubsub.asgi.expiry import unix_seconds
@@ -159,4 +159,14 @@ class PushError(CrdtPubSubError):
 
 Authorize = Callable[[Join], Awaitable[Presence | None]]
 OnLeave = Callable[[Leave], Awaitable[object]]
-Handler = Callable[[Push], Awaitable[dict[str, Any] | bytes | None]]
+
+
+class _Dataclass(Protocol):
+    __dataclass_fields__: ClassVar[dict[str, Any]]
+
+
+class _Model(Protocol):
+    def model_dump(self) -> Any: ...
+
+
+Handler = Callable[[Push], Awaitable[dict[str, Any] | bytes | _Dataclass | _Model | None]]

@@ -4,10 +4,15 @@ from __future__ import annotations
 
 import argparse
 import json
+from typing import Final
 
 from crdtpubsub import ConfigError, system
 from crdtpubsub.cli import stdin
+from crdtpubsub.wire.limits import PAYLOAD_BYTES_MAX
 from crdtpubsub.wire.payload import check_headers
+
+JSON_GROWTH: Final = 6
+"""JSON may be this many times as long as its packed value: an escape takes six bytes for one."""
 
 
 def add_data(parser: argparse.ArgumentParser) -> None:
@@ -29,12 +34,17 @@ def add_data(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
 
 
+def input_bytes_max(args: argparse.Namespace) -> int:
+    """Return how much of stdin to read for one message."""
+    return JSON_GROWTH * PAYLOAD_BYTES_MAX if args.parse else PAYLOAD_BYTES_MAX
+
+
 async def read_message(args: argparse.Namespace) -> object:
     """Return the data to send, from DATA or from stdin."""
     if args.data in (None, "-"):
         # Only a terminal shows this prompt. `END_OF_INPUT` names the key, such as Ctrl-D.
         stdin.invite(f"type the message; {system.END_OF_INPUT} on a line of its own ends it")
-        read: str | bytes = await stdin.whole()
+        read: str | bytes = await stdin.whole(input_bytes_max(args))
     else:
         read = args.data
     return payload(read, parse=args.parse)

@@ -28,7 +28,7 @@ from crdtpubsub import (
 from crdtpubsub.cli import stdin
 from crdtpubsub.cli.options import Subparsers
 from crdtpubsub.cli.output import notify, plural, print_json, print_line
-from crdtpubsub.cli.payload import add_data, payload, read_message
+from crdtpubsub.cli.payload import add_data, input_bytes_max, payload, read_message
 from crdtpubsub.cli.progress import Bar
 from crdtpubsub.cli.scopes import add_scope, joined_scope
 from crdtpubsub.cli.session import add_verb, patience_s, poll, wait_for_link, warn_of_silent
@@ -141,7 +141,7 @@ async def _lines(scope: Node | Scope, args: argparse.Namespace) -> int:
     stdin.invite(f"type messages, one per line; {system.END_OF_INPUT} ends the input")
     with Bar("published") as bar:
         try:
-            async for line in stdin.lines():
+            async for line in stdin.lines(input_bytes_max(args)):
                 if args.parse and not trim(line.decode(errors="replace")):
                     blank += 1
                     continue

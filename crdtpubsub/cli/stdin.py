@@ -11,9 +11,10 @@ from concurrent.futures import Future
 from threading import Thread
 from typing import Final
 
-from crdtpubsub import ConfigError, system
+from crdtpubsub import ConfigError, PayloadTooLargeError, system
 from crdtpubsub.cli.output import notify
 from crdtpubsub.support.text import encoding_of
+from crdtpubsub.wire.limits import PAYLOAD_BYTES_MAX
 
 STDIN: Final = 0
 READ_BYTES: Final = 65_536
@@ -28,15 +29,22 @@ def invite(text: str) -> None:
         notify(text)
 
 
-async def whole() -> bytes:
-    """Return all of standard input."""
-    parts = []
+async def whole(limit_bytes: int) -> bytes:
+    """Return all of standard input, or raise `PayloadTooLargeError` once it exceeds the limit."""
+    read = bytearray()
     while part := await _read_chunk():
-        parts.append(part)
-    return b"".join(parts)
+        read += part
+        _check_size(read, limit_bytes)
+    return bytes(read)
 
 
-async def lines() -> AsyncIterator[bytes]:
+def _check_size(read: bytearray, limit_bytes: int) -> None:
+    if len(read) > limit_bytes:
+        what = "the payload read so far"
+        raise PayloadTooLargeError(what=what, size_bytes=len(read), limit_bytes=limit_bytes)
+
+
+async def lines(limit_bytes: int = PAYLOAD_BYTES_MAX) -> AsyncIterator[bytes]:
     """Yield the lines one by one, without their line ends: LF, CR LF or a bare CR.
 
     UTF-16 input is converted to UTF-8. A byte-order mark is removed from the start of every line,
@@ -44,8 +52,9 @@ async def lines() -> AsyncIterator[bytes]:
 
     Raises:
         ConfigError: the input ends in the middle of a UTF-16 character.
+        PayloadTooLargeError: an unfinished line exceeds `limit_bytes`.
     """
-    rest = b""  # the beginning of a line whose end has not arrived
+    rest = bytearray()  # the beginning of a line whose end has not arrived
     after_cr = False
     async for part in _as_utf8():
         if not part:
@@ -55,12 +64,13 @@ async def lines() -> AsyncIterator[bytes]:
         *finished, unfinished = LINE_END.split(part.removeprefix(b"\n") if after_cr else part)
         after_cr = part.endswith(b"\r")
         for piece in finished:
-            yield (rest + piece).removeprefix(codecs.BOM_UTF8)
-            rest = b""
+            yield bytes(rest + piece).removeprefix(codecs.BOM_UTF8)
+            rest.clear()
         rest += unfinished
+        _check_size(rest, limit_bytes)
     rest = rest.removeprefix(codecs.BOM_UTF8)
     if rest:
-        yield rest
+        yield bytes(rest)
 
 
 async def _as_utf8() -> AsyncIterator[bytes]:
@@ -102,7 +112,7 @@ async def _read_chunk() -> bytes:
     def read() -> None:
         try:
             done.set_result(system.read_stdin(READ_BYTES))
-        except OSError as error:
+        except (OSError, MemoryError) as error:
             done.set_exception(error)
 
     Thread(target=read, daemon=True, name="crdtpubsub-stdin").start()

@@ -20,7 +20,7 @@ import stat
 import struct
 import time
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Final
 
@@ -28,14 +28,19 @@ _LINUX: Final = sys.platform == "linux"
 
 # -------------------------------------------------------------------- clocks
 
-monotonic: Final[Callable[[], float]] = partial(
-    time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+_CLOCK: Final[int] = getattr(
+    time,
+    "CLOCK_MONOTONIC_RAW" if sys.platform == "darwin" else "CLOCK_BOOTTIME",
+    time.CLOCK_MONOTONIC,
 )
+
+monotonic: Final[Callable[[], float]] = partial(time.clock_gettime, _CLOCK)
 """A clock with steps of a microsecond or less, which all processes of a host share.
 
 Unlike `time.monotonic`, it keeps running while the machine is suspended, so a node notices a
-suspend like any other pause. Linux has `CLOCK_BOOTTIME` for that, and on macOS `CLOCK_MONOTONIC`
-behaves so. `partial` avoids a call of Python code, because every message reads this clock.
+suspend like any other pause. Linux has `CLOCK_BOOTTIME` for that, and macOS `CLOCK_MONOTONIC_RAW`;
+its `CLOCK_MONOTONIC` can step back. `partial` avoids a call of Python code, because every message
+reads this clock.
 """
 
 SELECT_CAN_SLEEP: Final[bool] = True
@@ -134,6 +139,9 @@ O_NOFOLLOW: Final[int] = os.O_NOFOLLOW
 END_OF_INPUT: Final[str] = "Ctrl-D"
 """The keys that end the input from a terminal."""
 
+FDS_PER_ZMQ_SOCKET: Final[int] = 1 if _LINUX else 2
+"""How much of `file_limit` a ZeroMQ socket takes: an eventfd, or else a pair of sockets."""
+
 _OPEN_MAX: Final = 10_240
 """macOS may refuse a higher limit of open files, although its hard limit is infinite."""
 
@@ -151,7 +159,30 @@ def is_broken_pipe(error: OSError) -> bool:
 def file_limit() -> int | None:
     """Return how many files and sockets the process may open, or None if there is no limit."""
     soft, _hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return None if soft == resource.RLIM_INFINITY else soft
+    if _LINUX:
+        return None if soft == resource.RLIM_INFINITY else soft
+    cap = _kernel_file_limit()
+    return cap if soft == resource.RLIM_INFINITY else min(soft, cap)
+
+
+@cache
+def _kernel_file_limit() -> int:
+    """Return the limit that macOS enforces even if it has accepted, and reports, a higher one."""
+    with contextlib.suppress(ImportError, OSError, AttributeError):
+        import ctypes  # noqa: PLC0415  (Linux does not need it)
+
+        limit = ctypes.c_int()
+        size = ctypes.c_size_t(ctypes.sizeof(limit))
+        failed = ctypes.CDLL(None).sysctlbyname(
+            b"kern.maxfilesperproc",
+            ctypes.pointer(limit),
+            ctypes.pointer(size),
+            None,
+            ctypes.c_size_t(0),
+        )
+        if not failed:
+            return limit.value
+    return _OPEN_MAX
 
 
 def raise_file_limit(wanted: int) -> None:

@@ -73,6 +73,7 @@ def user_id() -> int | str:
 RUNTIME_VARIABLE: Final[str] = "LOCALAPPDATA"  # names the user's directory for local discovery
 SHORT_TMP: Final[str | None] = None  # without socket files, any temporary directory will do
 O_NOFOLLOW: Final[int] = 0
+FDS_PER_ZMQ_SOCKET: Final[int] = 1
 END_OF_INPUT: Final[str] = "Ctrl-Z"
 
 _LOCKED_BYTE: Final = 2**30

@@ -6,7 +6,9 @@ The first start needs npm, which fetches the client `phoenix` for the page into 
 from __future__ import annotations
 
 import argparse
+import shutil
 import subprocess
+import sys
 
 import uvicorn
 
@@ -18,5 +20,7 @@ if __name__ == "__main__":
     cli.add_argument("--port", type=int, default=8000)
     args = cli.parse_args()
     if not (HERE / "node_modules/phoenix").exists():
+        if shutil.which("npm") is None:
+            sys.exit("the first start needs npm to fetch the page's client; install Node.js")
         subprocess.run(["npm", "install", "--no-save", "--prefix", HERE, "phoenix"], check=True)
     uvicorn.run("examples.chat.app:app", workers=args.workers, port=args.port)

@@ -4,6 +4,7 @@ services:
       context: ../..
       dockerfile: examples/Dockerfile
     deploy:
+      mode: replicated  # podman-compose starts a single container without this
       replicas: 3
     environment:
       CRDTPUBSUB_BIND: tcp://*:7400-7431

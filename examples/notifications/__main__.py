@@ -6,7 +6,9 @@ The first start needs npm, which fetches the client `phoenix` for the page.
 from __future__ import annotations
 
 import argparse
+import shutil
 import subprocess
+import sys
 
 import uvicorn
 
@@ -19,6 +21,8 @@ if __name__ == "__main__":
     args = cli.parse_args()
     configure_logging()  # rejects a wrong LOG_LEVEL before the workers start
     if not PHOENIX.exists():
+        if shutil.which("npm") is None:
+            sys.exit("the first start needs npm to fetch the page's client; install Node.js")
         subprocess.run(
             ["npm", "install", "--no-save", "--prefix", NPM_PREFIX, "phoenix"], check=True
         )

@@ -10,12 +10,13 @@ from pathlib import Path
 DEFAULT_PATH = Path(__file__).with_name("notifications.db")
 TEXT_CHARS_MAX = 1000  # so that a full batch fits into a browser's send buffer
 SCHEMA = """
-CREATE TABLE IF NOT EXISTS inboxes (name TEXT PRIMARY KEY, seq INTEGER);
+CREATE TABLE IF NOT EXISTS inboxes (name TEXT PRIMARY KEY, seq BIGINT);
 CREATE TABLE IF NOT EXISTS notifications (
-    name TEXT, seq INTEGER, text TEXT, PRIMARY KEY (name, seq)
+    name TEXT, seq BIGINT, text TEXT, PRIMARY KEY (name, seq)
 );
 """
 # The row stays locked until the commit, so a user's number 8 cannot commit before number 7.
+# A transaction for several users must take them in sorted order, or it can deadlock on PostgreSQL.
 NEXT_SEQ = """
 INSERT INTO inboxes (name, seq) VALUES (:name, 1)
 ON CONFLICT (name) DO UPDATE SET seq = inboxes.seq + 1

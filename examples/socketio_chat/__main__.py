@@ -6,7 +6,9 @@ The first start needs npm, which fetches the Socket.IO client for the page into 
 from __future__ import annotations
 
 import argparse
+import shutil
 import subprocess
+import sys
 
 import uvicorn
 
@@ -18,6 +20,8 @@ if __name__ == "__main__":
     cli.add_argument("--port", type=int, default=8000)
     args = cli.parse_args()
     if not CLIENT.exists():
+        if shutil.which("npm") is None:
+            sys.exit("the first start needs npm to fetch the page's client; install Node.js")
         command = ["npm", "install", "--no-package-lock", "--no-audit", "--no-fund"]
         subprocess.run(command, cwd=HERE, check=True)
     uvicorn.run("examples.socketio_chat.app:app", workers=args.workers, port=args.port)

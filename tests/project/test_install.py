@@ -105,6 +105,17 @@ def test_dockerfile_copies_what_its_installation_needs(tmp_path: Path) -> None:
     project.run("test -x venv/bin/crdtpubsub && test -f ../image/app.py")
 
 
+@pytest.mark.usefixtures("machine_network")
+def test_readme_demo_runs_if_python_skips_the_pth_file(tmp_path: Path) -> None:
+    """iCloud marks the files in `.venv` as hidden, and Python skips a hidden .pth file."""
+    assert set(re.findall(r"\.venv/bin/(\w+ \S+)", README)) == {"pip install", "python -m"}
+    copy_checkout(tmp_path / "clone")
+    project = Project(tmp_path / "clone")
+    project.run("pip install -q -e '.[cli]' && rm venv/lib/*/site-packages/*.pth")
+    (demo,) = re.findall(r"venv/bin/[\w -]+ demo$", README, re.MULTILINE)
+    project.run(demo)
+
+
 def test_extras_of_the_readme_and_of_earlier_releases_exist() -> None:
     released = {"bench", "broadcaster", "cli", "dev", "django", "docs", "examples", "metrics"}
     released |= {"nightly", "portable", "schemas", "socketio"}

@@ -211,3 +211,30 @@ def test_node_with_a_full_backlog_is_dead_only_once_its_lock_is_free() -> None:
         lock.close()  # as the kernel does for a killed process
         judge()
     """) == ["[] True", "['DialRefused'] False"]
+
+
+@pytest.mark.parametrize(("status", "limit"), [(0, 2048), (-1, 10_240)])
+def test_limit_of_the_kernel_applies_although_a_higher_one_is_reported(status, limit) -> None:
+    assert on_macos(f"""
+        import ctypes
+        from crdtpubsub.transport.options import free_files
+
+        def sysctlbyname(_library, name, value, *_):
+            assert name == b"kern.maxfilesperproc"
+            value[0] = 2048
+            return {status}
+
+        ctypes.CDLL.sysctlbyname = sysctlbyname
+        resource.getrlimit = lambda _: (65_536, resource.RLIM_INFINITY)
+        with SyncNode() as node:
+            print(*free_files(1), core_of(node).transport.links_max)
+    """) == [f"{limit // 2 - 1} {(limit - 128) // 9}"]
+
+
+def test_clock_is_the_one_that_never_steps_back() -> None:
+    assert on_macos("""
+        import time
+        from crdtpubsub import system
+
+        print(system.monotonic.args == (time.CLOCK_MONOTONIC_RAW,))
+    """) == ["True"]

@@ -7,7 +7,7 @@ import importlib.util
 import itertools
 import sys
 import threading
-from dataclasses import InitVar, dataclass, field, fields, is_dataclass
+from dataclasses import InitVar, asdict, dataclass, field, fields, is_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from typing import Any, NamedTuple
@@ -333,3 +333,61 @@ def test_release_and_this_code_read_each_other(commit, tmp_path_factory, monkeyp
     values += [Shape.TUPLE, Shape.DAY, Right(3), Box([noon]), Cached(["a"])]
     assert through(values, CODEC, released) == through(values, released, CODEC) == values
     assert through(Job((1, 2)), CODEC, released).item == ([1, 2] if commit == "a6a80e1" else (1, 2))
+
+
+class Team(enum.StrEnum):
+    RED = "red"
+
+
+class Rank(enum.IntEnum):
+    FIRST = 1
+
+    @classmethod
+    def _missing_(cls, value):
+        return cls.FIRST
+
+
+@dataclass(frozen=True, slots=True)
+class Seat:
+    team: Team
+    rank: Rank | None
+    either: Team | str = "red"
+    unresolved: Nowhere = "red"  # noqa: F821
+
+
+@dataclass(frozen=True, slots=True)
+class BoxSeat(Seat):
+    __module__ = "enum"  # which cannot resolve the inherited annotations
+
+
+@pytest.mark.parametrize("cls", [Seat, BoxSeat])
+@pytest.mark.parametrize(
+    "values", [(Team.RED, Rank.FIRST), ("blue", 2), (["red"], True), (Team.RED, None)]
+)
+def test_field_keeps_its_registered_enum_and_any_other_value(cls, values) -> None:
+    codec = Codec.standard(cls, Team, Rank)
+    seat = cls(*values)
+    packed = pack(seat, codec=codec)
+    assert packed == pack({"$type": cls.__name__, **asdict(seat)})
+    assert repr(unpack(packed, codec.object_hook)) == repr(seat)
+
+
+def test_field_with_an_unregistered_enum_arrives_as_its_value() -> None:
+    codec = Codec.standard(Seat, Rank)
+    seat = unpack(pack(Seat(Team.RED, Rank.FIRST), codec=codec), codec.object_hook)
+    assert (type(seat.team), type(seat.rank)) == (str, Rank)
+
+
+@pytest.mark.parametrize(
+    ("data", "codec", "advice"),
+    [
+        ({"seats": [Seat(Team.RED, None)]}, None, "give the node codec=Codec.standard(Seat)"),
+        (Shape.TEXT, None, "give the node codec=Codec.standard(Shape)"),
+        (Decimal(1), None, "Codec.standard() converts datetimes, UUIDs and decimals"),
+        ({1}, Codec.standard(), "dicts of these, or convert it in a Codec(default=...)"),
+    ],
+)
+def test_advice_fits_the_value_and_the_codec(data, codec, advice) -> None:
+    with pytest.raises(PayloadError) as raised:
+        pack(data, codec=codec)
+    assert str(raised.value).endswith(advice)

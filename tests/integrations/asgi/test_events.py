@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from typing import Any
@@ -13,6 +14,7 @@ from crdtpubsub import Codec, ConfigError, PayloadError, UnreachableError
 from crdtpubsub.asgi import Channels, Join, Leave, Presence, Push, PushError, TestClient
 from tests.integrations.asgi.direct import Raw, await_in_thread, by_token, site
 from tests.integrations.gaps import signal_gap
+from tests.project.pages import ROOT
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of, paused_and_hidden
 from tests.support.nodes import PATIENT, WAIT_S, nodes, until
@@ -197,3 +199,19 @@ async def test_a_slow_on_leave_delays_joins_and_its_error_is_logged(
             done.set()
             await joining
         assert caplog.text.count("on_leave for topic 'room' failed") == 3
+
+
+@async_test
+async def test_the_guides_key_function_handles_pages_and_members_without_metadata() -> None:
+    guide = (ROOT / "docs/guide/membership.md").read_text("utf-8")
+    recipe = {}
+    exec(re.search(r"def user_of.*\n(    .*\n)+", guide)[0], recipe)
+    user_of = recipe["user_of"]
+    async with site() as (sockets, node), TestClient(sockets, token="ann") as ann:
+        await ann.join("room")
+        for name, meta in (("bot", None), ("counter", 5), ("tab", {"user": "bob"})):
+            await node.client(name).join("web:room", meta=meta)
+        async with node.watch("web:room", key=user_of) as watch:
+            assert {*map(user_of, (await anext(watch)).members)} == {"ann", "bob", "bot", "counter"}
+            await ann.leave("room")
+            assert [*map(user_of, (await anext(watch)).left)] == ["ann"]

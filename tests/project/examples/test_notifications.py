@@ -7,7 +7,9 @@ import logging
 import os
 import re
 import runpy
+import shutil
 import signal
+import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
@@ -345,3 +347,16 @@ async def test_page_recovers_notifications_without_an_event():
         await asyncio.to_thread(job.notify, MARKUP, MARKUP)
         await shows(other, ".message p", [MARKUP].__eq__)
         await check_page(other)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("example", ["notifications", "chat", "socketio_chat"])
+def test_first_start_without_npm_names_it(example, tmp_path):
+    ignored = shutil.ignore_patterns("node_modules")
+    shutil.copytree(ROOT / "examples", tmp_path / "examples", ignore=ignored)
+    ran = subprocess.run(
+        [sys.executable, "-m", f"examples.{example}"], cwd=tmp_path, env={**os.environ, "PATH": ""},
+        capture_output=True, text=True, timeout=WAIT_S, check=False,
+    )  # fmt: skip
+    assert ran.returncode == 1
+    assert ran.stderr.startswith("the first start needs npm")
