@@ -158,6 +158,7 @@ nav:
       - dev/architecture.md
       - dev/testing.md
       - dev/protocol.md
+      - dev/startup.md
       - dev/stored-format.md
       - dev/invariants.md
       - dev/design.md
