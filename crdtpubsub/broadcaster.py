@@ -21,6 +21,7 @@ from crdtpubsub.internal import (
     is_discovering,
     is_open_on_a_peer,
     join_and_wait,
+    learn_members,
     log_fields,
 )
 from crdtpubsub.names import quote
@@ -44,7 +45,7 @@ __all__ = ["Backend"]
 _log: Final = child_log("broadcaster")
 
 _WAIT_S: Final = 2.0
-"""How long `connect` and `disconnect` wait for the peers."""
+"""How long `disconnect` waits for the peers."""
 
 
 class Backend(BroadcastBackend):
@@ -92,8 +93,7 @@ class Backend(BroadcastBackend):
         self._scope = node if isinstance(node, Scope) else node.scope("broadcaster")
         # Wait for discovery, since peers send nothing to a node that they do not know. With
         # `count=0`, a process that is alone does not wait.
-        with suppress(TimeoutError):  # a peer is silent
-            await self._scope.met(count=0, timeout=_WAIT_S)
+        await learn_members(self._scope)
         warn = gap_warning(_log, "subscribers may have missed messages")
         client: Client = self._scope.client(on_gap=lambda: warn(client))
         self._client = client

@@ -39,7 +39,7 @@ from crdtpubsub.asgi.payloads import for_browsers
 from crdtpubsub.asgi.people import person_of
 from crdtpubsub.asgi.removals import Removal
 from crdtpubsub.asgi.replies import expect_reply
-from crdtpubsub.asgi.service import MET_S, BrowserService
+from crdtpubsub.asgi.service import BrowserService
 from crdtpubsub.asgi.tasks import log
 from crdtpubsub.asgi.types import Authorize, Handler, OnLeave, Push, check_key
 from crdtpubsub.errors import short_repr
@@ -60,6 +60,9 @@ SUBPROTOCOL: Final = "phoenix"
 TOKEN: Final = "base64url.bearer.phx."  # noqa: S105  (how the client marks its `authToken`)
 
 REASON_CHARS_MAX: Final = 4096
+
+FETCH_S: Final = 2.0
+"""The longest wait for the members of a topic in a sharded scope."""
 
 
 class Channels:
@@ -461,7 +464,7 @@ def _report_no_page(node: Node | Scope, receipt: Receipt, channel: str, topic: s
 async def _members(node: Node | Scope, channel: str) -> tuple[Member, ...]:
     with suppress(ConfigError):  # a sharded scope that does not follow the channel yet
         return node.members(channel)
-    return await node.wait_for(channel, 0, timeout=MET_S)  # 0: only wait for the list
+    return await node.wait_for(channel, 0, timeout=FETCH_S)  # 0: only wait for the list
 
 
 def _check_reason(reason: object) -> str | None:

@@ -8,9 +8,7 @@ attribute `.node`, which is the node itself.
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Final
 
 from crdtpubsub import CrdtPubSubError, Node, Scope
 from crdtpubsub.asgi.limits import Limits
@@ -19,13 +17,14 @@ from crdtpubsub.asgi.removals import REMOVALS
 from crdtpubsub.asgi.rooms import Rooms
 from crdtpubsub.asgi.tasks import Tasks, log
 from crdtpubsub.asgi.types import Authorize, Handler, OnLeave
-from crdtpubsub.internal import Reach, causes_of_isolation, finds_peers, log_fields, possible_owners
-
-MET_S: Final = 2.0
-"""The longest wait of a new node for the members of its peers. It takes 20 ms on one host."""
-
-PEERS_S: Final = 0.5
-"""The longest wait of a new process for another node, after a call reached nobody."""
+from crdtpubsub.internal import (
+    Reach,
+    causes_of_isolation,
+    finds_peers,
+    learn_members,
+    log_fields,
+    possible_owners,
+)
 
 
 @dataclass(slots=True, eq=False)
@@ -45,7 +44,6 @@ class BrowserService:
     tasks: Tasks = field(default_factory=Tasks)
     has_served: bool = False  # a browser has connected, so callers skip `warn_if_alone`
     _reach: Reach = field(default_factory=Reach, init=False)  # decides when to warn
-    _has_waited_for_peer: bool = field(default=False, init=False)
     _met_node: Node | Scope | None = field(default=None, init=False)  # `node()` has waited for it
     _rooms: dict[asyncio.AbstractEventLoop, Rooms] = field(default_factory=dict, init=False)
 
@@ -69,8 +67,7 @@ class BrowserService:
         node = await self.started()
         if node is not self._met_node:
             # Without this wait, a new worker would report that nobody is online.
-            with suppress(TimeoutError):
-                await node.met(0, timeout=MET_S)  # with 0, it also returns if there is no peer
+            await learn_members(node)
             self._met_node = node
         return node
 
@@ -86,11 +83,9 @@ class BrowserService:
 
         `call` describes what the process has sent, for the text of the warning.
         """
-        wait_s = 0.0 if self._has_waited_for_peer else PEERS_S
-        self._has_waited_for_peer = True
         # A hidden peer that serves browsers also counts. Each process with browsers is a member of
         # the channel `REMOVALS`, and `possible_owners` includes the hidden ones.
-        reached = await finds_peers(node, wait_s) or possible_owners(node, REMOVALS)
+        reached = await finds_peers(node) or possible_owners(node, REMOVALS)
         if self._reach.update(reached=reached):  # true once each time this process becomes alone
             log.warning(
                 "%s: %s reached nobody: this process serves no browsers, and has found no other "

@@ -24,16 +24,12 @@ from crdtpubsub.internal import (
 
 log: Final = child_log("django")
 
-SERVERS_S: Final = 0.5
-"""The longest wait of a new process for the list of servers, after a message reached nobody."""
-
 
 class LayerWarnings:
     """The warnings of one layer in one process."""
 
     def __init__(self, scope: Scope) -> None:
         self._scope = scope
-        self._has_waited = False  # only the first `check_sender` waits for the servers
         self._reach = Reach()  # `update` returns True once each time this process becomes isolated
         self._warned_server = False
         self._throttle = Throttle()
@@ -47,10 +43,8 @@ class LayerWarnings:
 
         With a server there is no warning, because it is normal for a group to be empty.
         """
-        wait_s = 0.0 if self._has_waited else SERVERS_S
-        self._has_waited = True
         # Servers of earlier releases do not join `SERVERS`, but any group with a member shows one.
-        found = await has_receivers(self._scope, SERVERS, wait_s) or self._scope.channels(GROUP)
+        found = await has_receivers(self._scope, SERVERS) or self._scope.channels(GROUP)
         if self._reach.update(reached=found):
             self._warn(
                 "reached_nobody",

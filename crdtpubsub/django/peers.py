@@ -15,6 +15,7 @@ from crdtpubsub import Address, NodeId, Outcome, QueueFullError, Receipt, Scope
 from crdtpubsub.django.isolation import log
 from crdtpubsub.internal import (
     ask_silent_peers,
+    awaited_dials,
     confirm_or_hold,
     confirmed_or_silent,
     silent_peers,
@@ -23,8 +24,6 @@ from crdtpubsub.internal import (
 )
 from crdtpubsub.system import monotonic
 
-START_S: Final = 0.6
-"""The longest wait of a new process for a process that is silent."""
 SEND_S: Final = 0.5
 """The longest wait of a sender for a process that is silent."""
 SILENT_SEND_S: Final = 0.005
@@ -43,12 +42,13 @@ class Peers:
 
     async def meet(self) -> None:
         """Wait until the other processes have answered. The node keeps messages for the rest."""
-        unanswered_endpoints = await wait_for_links(self._scope, START_S)
-        if unanswered_endpoints:
+        began_at = monotonic()
+        await wait_for_links(self._scope)
+        if unanswered_endpoints := awaited_dials(self._scope):
             log.info("some processes do not answer: %s", ", ".join(unanswered_endpoints))
             peers = self._scope.node.peers()
             unlinked = [peer.node for peer in peers if not peer.linked and peer.state != "down"]
-            self._skip(unlinked, START_S)
+            self._skip(unlinked, monotonic() - began_at)
 
     async def send(self, address: Address, data: bytes) -> Outcome:
         """Send to one client, and return when its process has the message, or is silent."""
@@ -93,8 +93,7 @@ class Peers:
 
     async def all_answer(self) -> bool:
         """Return whether no process is silent, including those that this one has not met yet."""
-        # Without a wait, `wait_for_links` just returns the endpoints that have not answered.
-        return not (self.silent() or await wait_for_links(self._scope, timeout_s=0.0))
+        return not (self.silent() or awaited_dials(self._scope))
 
     def silent(self) -> set[NodeId]:
         """Return the nodes that sends and joins do not wait for, and ask them again if due."""

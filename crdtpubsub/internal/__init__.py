@@ -34,6 +34,7 @@ from crdtpubsub.internal.access import (
     has_client,
     job_flusher_of,
     known_members,
+    learn_members,
     may_miss_members,
     names_of,
     nodes_with_unknown_members,
@@ -62,7 +63,8 @@ from crdtpubsub.internal.joining import (
 )
 from crdtpubsub.internal.scatter import Scatter
 from crdtpubsub.internal.starting import (
-    catch_up,
+    answers_due_within_s,
+    awaited_dials,
     check_node,
     check_node_type,
     confirm_or_hold,
@@ -71,6 +73,7 @@ from crdtpubsub.internal.starting import (
     has_receivers,
     is_discovering,
     is_loading_members,
+    load_members,
     publish_and_flush,
     wait_for_all_members,
     wait_for_links,

@@ -8,7 +8,7 @@ A `scope` argument is a `Scope`, or a `Node`, which stands for its default scope
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from crdtpubsub.api.client import Client
@@ -92,6 +92,11 @@ def possible_owners(scope: ScopeBase, channel: str) -> set[NodeId]:
 def names_of(scope: ScopeBase, node_ids: Iterable[NodeId]) -> list[str]:
     """Return the names of these nodes, sorted, for a warning."""
     return sorted(runtime_of(scope).queries.names_of(node_ids))
+
+
+async def learn_members(scope: ScopeBase, is_enough: Callable[[], object] | None = None) -> None:
+    """Wait for the members of the nodes that answer. A silent one delays only the first call."""
+    await scope._learn_members(is_enough)
 
 
 def runtime_of(scope: ScopeBase) -> Runtime:

@@ -1,27 +1,8 @@
 """What integrations and commands need from a node that has just started, beyond the public API.
 
 Such a node must not wait long for a process that is silent, or for the members of a large cluster.
-Its messages must arrive nevertheless. So the waits here have a timeout and return what is still
-missing, and the sending functions do not wait for the members of new nodes.
-
-The waits use `queries.unknown`, which names the nodes whose members this node lacks. With
-`GROUPS.need`, it names those whose queue groups are unknown instead. A node that has never answered
-is named by its endpoint. The result has two lists:
-
-    awaited   the nodes that are about to answer
-    missing   those, and the silent nodes, which probably run but may not answer for long
-
-The sending functions use `publisher.confirm(message, confirm_s, wait_s)`. The receivers must
-confirm the message within `confirm_s`, but the caller waits only for `wait_s`. So a paused node
-does not block the caller, and still gets the message. The call returns a *ticket*:
-
-    ready        the caller need not wait any more
-    overdue      it became ready because `wait_s` has passed; the message is still on its way
-    owners       the outcome for each node
-    in_doubt()   the nodes that have not answered for their members outside queue groups
-
-If a ticket is ready at once, the caller does not suspend. It then calls `pace`, which lets other
-tasks run after a burst of such messages.
+Its messages must arrive nevertheless. So the waits here follow the node's own table of doubts
+(docs/dev/startup.md), and the sending functions do not wait for the members of new nodes.
 """
 
 from __future__ import annotations
@@ -36,7 +17,7 @@ from crdtpubsub.api.types import Address
 from crdtpubsub.calls.suspending import run_steps, wait_for_members, wait_for_nodes
 from crdtpubsub.delivery.receipt import Receipt
 from crdtpubsub.errors import ConfigError, DrainError, QueueFullError, short_repr
-from crdtpubsub.internal.access import name_of, runtime_of, sending_of
+from crdtpubsub.internal.access import learn_members, name_of, runtime_of, sending_of
 from crdtpubsub.names import NodeId, check_channel
 from crdtpubsub.runtime.operations.publisher import wait_until_ready
 from crdtpubsub.runtime.operations.requests import Outcome
@@ -62,13 +43,33 @@ def check_node_type(node: object, types: tuple[type, ...], advice: str = "") -> 
         raise ConfigError(f"{problem}; {advice}" if advice else problem)
 
 
-async def wait_for_links(scope: ScopeBase, timeout_s: float) -> list[str]:
-    """Wait until the dialled nodes have answered; return the endpoints that have not."""
-    queries = runtime_of(scope).queries
-    # A dial without an answer counts as a node whose members are missing, so the wait for members
-    # covers it. The predicate ends that wait at the last answer, even if members are still due.
-    missing = await wait_until_known(scope, timeout_s, lambda: not queries.unanswered_dials())
-    return sorted(queries.unanswered_dials()) if missing else []
+def _is_any_node_awaited(scope: ScopeBase) -> bool:
+    runtime = runtime_of(scope)
+    name = name_of(scope)
+    return runtime.is_learning(name) and bool(runtime.queries.unknown(name).awaited)
+
+
+def answers_due_within_s(scope: ScopeBase) -> float:
+    """Return for how long a call should wait for a node that may only be paused."""
+    return runtime_of(scope).queries.patience_s if _is_any_node_awaited(scope) else 0.0
+
+
+def awaited_dials(scope: ScopeBase) -> list[str]:
+    """Return the endpoints that have not answered, as long as any node is awaited."""
+    return (
+        sorted(runtime_of(scope).queries.unanswered_dials()) if _is_any_node_awaited(scope) else []
+    )
+
+
+async def wait_for_links(scope: ScopeBase) -> None:
+    """Wait until the dialled nodes have answered or are silent, but not for their members."""
+    await learn_members(scope, lambda: not runtime_of(scope).queries.unanswered_dials())
+
+
+async def load_members(scope: ScopeBase) -> None:
+    """Wait for the members of the nodes that have answered, however many those are."""
+    limit_s = runtime_of(scope).config.resume_s
+    await wait_until_known(scope, limit_s, lambda: not is_loading_members(scope))
 
 
 async def wait_until_known(
@@ -78,10 +79,10 @@ async def wait_until_known(
     return await wait_for_members(runtime_of(scope), name_of(scope), timeout_s, enough)
 
 
-async def wait_for_all_members(scope: ScopeBase, timeout_s: float) -> None:
+async def wait_for_all_members(scope: ScopeBase) -> None:
     """Like `wait_until_known`, but also wait for the nodes that have stopped answering."""
     wait = MemberWait(runtime_of(scope).dispatcher, ALL_MEMBERS, name_of(scope))
-    await wait_for_nodes(runtime_of(scope), wait, timeout_s)
+    await wait_for_nodes(runtime_of(scope), wait, runtime_of(scope).queries.patience_s)
 
 
 def is_loading_members(scope: ScopeBase) -> bool:
@@ -114,20 +115,20 @@ def is_discovering(scope: ScopeBase) -> bool:
     return runtime_of(scope).queries.is_discovering()
 
 
-async def has_receivers(scope: ScopeBase, channel: str, timeout_s: float) -> bool:
+async def has_receivers(scope: ScopeBase, channel: str) -> bool:
     """Wait for a receiver; return False only if none is known and no node is still awaited."""
     found = partial(runtime_of(scope).queries.has_receivers, name_of(scope), channel)
-    missing = await wait_until_known(scope, timeout_s, found)
-    return bool(missing) or found()
+    await learn_members(scope, found)
+    return _is_any_node_awaited(scope) or found()
 
 
-async def finds_peers(scope: ScopeBase, timeout_s: float) -> bool:
+async def finds_peers(scope: ScopeBase) -> bool:
     """Wait for a peer; return False only if there is none and no node is still awaited."""
     has_peers = runtime_of(scope).queries.has_peers
     if has_peers():
         return True
-    missing = await wait_until_known(scope, timeout_s, has_peers)
-    return bool(missing) or has_peers()
+    await learn_members(scope, has_peers)
+    return _is_any_node_awaited(scope) or has_peers()
 
 
 async def confirm_or_hold(

@@ -22,7 +22,6 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Hashable
-from contextlib import suppress
 from typing import Any, ClassVar, Final
 from uuid import uuid4
 
@@ -53,7 +52,6 @@ from crdtpubsub.internal import (
     Throttle,
     asyncio_version,
     blocking_version,
-    catch_up,
     causes_of_isolation,
     check_node,
     child_log,
@@ -61,6 +59,7 @@ from crdtpubsub.internal import (
     has_receivers,
     job_flusher_of,
     join_and_wait,
+    learn_members,
     log_fields,
     nodes_with_unknown_members,
     open_client,
@@ -76,8 +75,6 @@ log: Final = child_log("socketio")
 EMITS: Final = "emits"
 """The channel in which all servers listen."""
 
-WAIT_S: Final = 1.0
-"""The longest wait of the first client, and of `participants`, for the other nodes."""
 
 _FLUSH_S: Final = 2.0
 """The longest wait of an emit from a process without clients. The node goes on sending it."""
@@ -223,11 +220,8 @@ class Base(BaseManager):
         state = self._state
         if state is None or not state.ready:
             state = await self._join()
-            with suppress(TimeoutError):
-                await state.node.met(0, timeout=WAIT_S)  # with 0, it also returns without peers
+            await learn_members(state.emits)
             if state.inbox is not None:
-                # `met` waits for the members of all open scopes. So the scope of the sessions opens
-                # only now, or the first clients would wait for the sessions of all servers.
                 self._open_sessions(state)
             state.has_met = True
         return state
@@ -250,7 +244,7 @@ class Base(BaseManager):
         state = await self._open()
         scope = self._open_sessions(state)
         if not state.knows_sessions:
-            await catch_up(state.node, WAIT_S)  # fetches the members that the peers have now
+            await learn_members(asyncio_version(scope))
             state.knows_sessions = True
         if include_down:  # first, or sessions that arrive in between would be missed silently
             self._warn_of_unknown_sessions(scope)
@@ -290,7 +284,7 @@ class Base(BaseManager):
         else:
             receipt = await scope.publish(EMITS, text)  # in an RQ job, `publish` itself waits
         # The event was sent to a server, or is held for one, or a server appears shortly.
-        reached = receipt.owners or receipt.held or await has_receivers(scope, EMITS, WAIT_S)
+        reached = receipt.owners or receipt.held or await has_receivers(scope, EMITS)
         # Warn at the first emit that reaches nobody, and again only after one has reached a server.
         should_warn = self._reach.update(reached=reached)
         if should_warn:

@@ -66,8 +66,6 @@ SWEEP_S: Final = 1.0
 """The interval at which expired streams are dropped."""
 REVIEW_SWEEPS: Final = 30
 """After this many sweeps, the keepers that have refused a copy are asked again."""
-DISCOVERY_S: Final = 5.0
-"""How long a block that opens waits for the listings and keepers of the other nodes."""
 
 
 class _WeakBell(Bell):
@@ -130,7 +128,7 @@ class StreamService:
             if block.keeps_copies or not self._knows_members:
                 # Learn the listings and keepers of the other nodes, and let them learn this keeper.
                 # `Node.met` would also wait for the members of all other scopes.
-                await wait_for_all_members(self.scope, DISCOVERY_S)
+                await wait_for_all_members(self.scope)
                 with suppress(TimeoutError):
                     await self.scope.synced(timeout=0.5)
                 self._knows_members = True

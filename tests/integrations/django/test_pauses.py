@@ -299,7 +299,7 @@ async def test_group_add_in_a_new_process_waits_for_a_paused_worker() -> None:
 @suspends
 @async_test
 async def test_group_add_warns_if_the_pause_outlasts_its_wait(caplog, monkeypatch) -> None:
-    monkeypatch.setattr(local, "PAUSED_S", 0.1)
+    monkeypatch.setattr(local, "answers_due_within_s", lambda _: 0.1)
     port, third = free_port(), ChannelLayer()
     async with running(*uvicorn(port), paused=True) as worker, browser(port):
         (consumer,) = await third.group_channels("room")
