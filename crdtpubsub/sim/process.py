@@ -627,7 +627,7 @@ class Process(NoClients):
         """End the local memberships of a scope, and wait for the peers, as `Node.drain` does."""
         rows = [*self.engine.member_set(scope).listing(self.node)]
         # The members leave at once, but still get the messages that are in flight to them.
-        self.engine.replication.scopes[scope].depart(rows)
+        self.engine.replication.scopes[scope].departed.on_leaving(rows)
         leaving = [(self.node, channel, client) for channel, client, _seq, _extra in rows]
         self.feed(lambda writer: writer.remove(scope, leaving, by_client=True))
         has_workers = any(group for _channel, _client, _seq, (_version, group, _meta) in rows)

@@ -24,6 +24,7 @@ sooner when an answer arrives or a link changes.
 from __future__ import annotations
 
 from contextlib import ExitStack, closing
+from functools import partial
 from math import inf
 from typing import Final
 
@@ -54,18 +55,12 @@ def jobs_routed(dispatcher: Dispatcher, until: float) -> Steps:
 
 
 def leaves_confirmed(dispatcher: Dispatcher, until: float, *, has_workers: bool) -> Steps:
-    """Ask all peers to confirm the leaves, and wait for them, at most until that time.
-
-    Each scope keeps its query as `departure`, which decides whose messages the former members still
-    get. The query stays open after the wait, so that a late confirmation counts too.
-    """
+    """Ask all peers to confirm the leaves, and wait for them, at most until that time."""
     engine = dispatcher.engine
     queries = []
     for scope in engine.scopes():
-        state = engine.replication.scopes[scope]
-        if state.departure is None:
-            state.departure = _ask_peers(engine, scope)
-        queries.append(state.departure)
+        departed = engine.replication.scopes[scope].departed
+        queries.append(departed.ask_once(partial(_ask_peers, engine, scope)))
     yield from _answers(dispatcher, queries, until, has_workers=has_workers)
 
 

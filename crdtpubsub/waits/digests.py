@@ -4,12 +4,6 @@ Both request digests. A request has a rising *stamp*, which its answer repeats, 
 earlier request does not count. `converged` needs equal digests, and so a moment without changes.
 `met` keeps each peer's first answer, and waits only until this node *covers* it: until it has all
 the changes that the answer shows. A digest has one *row* for each owner.
-
-`ScopeState.answers` has the latest answer of each peer:
-
-    stamp         of the request that it answers
-    equal_stamp   of the last request at which both nodes had the same members
-    ahead         the rows that this node did not cover when the answer arrived
 """
 
 from __future__ import annotations
@@ -66,11 +60,11 @@ class CatchUp:
         state = self._engine.replication.scopes[scope]
         ahead = self._ahead.get((scope, peer))
         if ahead is None:
-            answer = state.answers.get(peer)
+            answer = state.answers.latest.get(peer)
             if answer is None or answer.stamp < self._stamps[scope]:
                 return False
             ahead = answer.ahead
-        ahead = [row for row in ahead if not state.covers(peer, row)]
+        ahead = [row for row in ahead if not state.answers.covers(peer, row)]
         self._ahead[scope, peer] = ahead
         return not ahead
 
@@ -144,7 +138,7 @@ class Convergence(CatchUp):
     """Waits until all connected peers, also new ones, have the same members as this node."""
 
     def _is_awaited(self, scope: str, peer: NodeId) -> bool:
-        answer = self._engine.replication.scopes[scope].answers.get(peer)
+        answer = self._engine.replication.scopes[scope].answers.latest.get(peer)
         return answer is None or answer.equal_stamp < self._stamps[scope]
 
     def converged(self, timeout_s: float | None) -> Steps:

@@ -111,11 +111,11 @@ class Arrivals:
             if kind not in _RESPONSES:
                 if (state := self._scopes.get(envelope.scope)) is not None:
                     clients = state.router.clients_for(envelope)
-                    if state.departed is not None and kind == MESSAGE:
+                    if state.departed.is_draining and kind == MESSAGE:
                         # A rare case: this node is draining, and its members have left. They still
                         # get the unconfirmed messages that were sent to them. The sender would not
                         # learn of a refusal, and so would not send these to another member.
-                        departed = state.departed_clients(envelope, sender)
+                        departed = state.departed.clients_for(envelope, sender)
                         clients = tuple(dict.fromkeys(clients + departed))
                 if not clients:
                     counters["publications_nobody"] += end - start

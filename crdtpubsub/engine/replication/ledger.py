@@ -225,9 +225,10 @@ class Ledger:
     # ---------------------------------------------------------------- recording
 
     def joined(self, seqs: Ranges) -> None:
+        """Record consecutive joins."""
         earlier = self.fresh.joined or seqs
         self.fresh.joined = min(earlier[0], seqs[0]), max(earlier[-1], seqs[-1])
-        self._count(count(seqs))
+        self._count(seqs[-1] - seqs[0])
 
     def removed(self, owner: NodeId, seqs: Ranges) -> None:
         self.fresh.by_owner[owner].remove(seqs)

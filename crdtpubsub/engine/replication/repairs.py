@@ -141,7 +141,7 @@ class Repairs:
             )
         if digest.reply and digest.stamp:  # the reply to `request_digests`
             equal = compared.equal and lasting_agrees
-            state.record_answer(sender, digest.stamp, digest.rows, equal=equal)
+            state.answers.on_answer(sender, digest.stamp, digest.rows, equal=equal)
         self.answer(sender, list(compared.records))  # these repair the rows that differ
         if digest.reply:
             return  # a reply is never replied to

@@ -121,7 +121,7 @@ class MarkRepairs:
             self.send_digest(sender, reply=True, stamp=digest.stamp if lists_are_current else 0)
         elif digest.stamp:  # step 3 has arrived, and a local caller waits for it
             agrees = equal and lists_are_current
-            self._state.record_answer(sender, digest.stamp, senders_rows, equal=agrees)
+            self._state.answers.on_answer(sender, digest.stamp, senders_rows, equal=agrees)
 
     def pull(self, peer: NodeId, now: float, *, whole: bool = False) -> None:
         """Pull the marks of a peer that are missing here, or with `whole`, all of its marks.

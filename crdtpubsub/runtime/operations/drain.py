@@ -108,7 +108,7 @@ class Drain:
         """End one batch of memberships, and remember the clients that were in queue groups."""
         # Messages that are already on their way to these members must still reach them. So `depart`
         # keeps a copy of the members, by which this node routes the messages that still arrive.
-        self._core.scopes[scope].depart(rows)
+        self._core.scopes[scope].departed.on_leaving(rows)
         self._workers.update([client for _, client, _, (_version, group, _meta) in rows if group])
         return self._core.leave(scope, [(channel, client) for channel, client, _, _ in rows])
 

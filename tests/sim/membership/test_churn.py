@@ -17,9 +17,9 @@ from crdtpubsub.crdt.token import numbers
 from crdtpubsub.delivery.buffers.sender import BACKLOG_S, Sender
 from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.engine.replication import antientropy
+from crdtpubsub.engine.replication.digest_answers import DigestAnswers
 from crdtpubsub.engine.replication.join_acks import JoinAcks
 from crdtpubsub.engine.replication.ledger import Ledger
-from crdtpubsub.engine.replication.scopes import ScopeState
 from crdtpubsub.sim import World
 from crdtpubsub.sim.faults import CutMode, Weather
 from crdtpubsub.sim.process import GUEST
@@ -294,7 +294,7 @@ def met_needs_equal_digests(patch):
 
 
 def met_accepts_any_answer(patch):
-    patch.setattr(ScopeState, "_is_current", lambda *_: True)
+    patch.setattr(DigestAnswers, "_is_current", lambda *_: True)
     patch.setattr(CatchUp, "check_answer", lambda *_: True)
 
 

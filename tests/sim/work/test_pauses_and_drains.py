@@ -7,7 +7,7 @@ from crdtpubsub.delivery.buffers.outbox import Outbox
 from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.delivery.receipt import Receipt
 from crdtpubsub.engine.legacy.confirmed_sender import ConfirmedSender
-from crdtpubsub.engine.replication.scopes import ScopeState
+from crdtpubsub.engine.replication.departed_members import DepartedMembers
 from crdtpubsub.engine.replication.unknown import Need
 from crdtpubsub.engine.sharding.follows import REPEAT_S
 from crdtpubsub.errors import NoMembersError, UnreachableError
@@ -187,7 +187,7 @@ def test_drain_routes_nothing_to_a_member_that_was_removed_after_its_listing(sha
     rows = [*worker.engine.member_set("app").listing(worker.node)]
     caller.remove("app", [(worker.node, "jobs", "worker")])
     world.run_for(1)
-    worker.engine.replication.scopes["app"].depart(rows)
+    worker.engine.replication.scopes["app"].departed.on_leaving(rows)
     caller.publish(job(0))
     world.run_for(1)
     assert worker.delivered == [("witness", "jobs", b"0")]
@@ -226,7 +226,7 @@ def test_resent_confirmed_messages_keep_their_order(release):
 
 
 def test_drain_that_forgets_its_members_is_noticed(monkeypatch):
-    monkeypatch.setattr(ScopeState, "depart", lambda *_: None)
+    monkeypatch.setattr(DepartedMembers, "on_leaving", lambda *_: None)
     with pytest.raises(AssertionError):
         test_draining_node_receives_what_is_in_flight()
 

@@ -24,6 +24,7 @@ from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.engine.messaging.queue_groups import Grade, GroupMember, RoundRobin, rotated
 from crdtpubsub.engine.messaging.routes import Router
 from crdtpubsub.engine.replication import scopes
+from crdtpubsub.engine.replication.departed_members import DepartedMembers
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.envelope import envelope_of
 from crdtpubsub.wire.messages import MESSAGE, REPLY
@@ -170,7 +171,7 @@ def refused_turn_still_sent(patch):
 def draining_node_routes_by_channel_alone(patch):
     """The routing of c2cf8e1, which knows neither patterns nor `exclude`."""
 
-    def depart(self, rows):
+    def on_leaving(self, rows):
         def clients_for(to):
             here = [
                 (client, extra[1]) for channel, client, _, extra in rows if channel == to.channel
@@ -182,9 +183,10 @@ def draining_node_routes_by_channel_alone(patch):
                 return rotated(found, to.client)
             return tuple(client for client in found if to.client in ("", client))
 
-        self.departed = SimpleNamespace(clients_for=clients_for)
+        self.is_draining = True
+        self._router = SimpleNamespace(clients_for=clients_for)
 
-    patch.setattr(scopes.ScopeState, "depart", depart)
+    patch.setattr(DepartedMembers, "on_leaving", on_leaving)
 
 
 def held_message_called_unsent(patch):

@@ -1,0 +1,58 @@
+"""The single joins and leaves that the gossip and the ledger have yet to record.
+
+They are the hot path, so they are recorded in bulk. The unrecorded joins form one *series*, and the
+leaves another. The caller queues the first of each series for the next push, so that one is due:
+
+    join, seq 7    `on_first_join(7)`; the caller queues 7
+    join, seq 8    nothing: the series has all seqs from 7 on
+    leave, seq 3   `on_left(3)`; the caller queues 3
+    the push       `record` queues 8 too, and adds all three to the ledger
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from crdtpubsub.crdt.intervals import Ranges, from_seqs
+from crdtpubsub.engine.replication.antientropy import AntiEntropy
+from crdtpubsub.engine.replication.ledger import Ledger
+
+
+class DeferredWrites:
+    def __init__(
+        self, gossip: AntiEntropy, ledger: Ledger, on_recorded: Callable[[], None] | None = None
+    ) -> None:
+        self._gossip = gossip
+        self._members = gossip.members
+        self._ledger = ledger
+        self._on_recorded = on_recorded
+        self.first_joined_seq = 0  # 0 if no join is deferred
+        self.left_seqs: list[int] = []
+
+    def on_first_join(self, seq: int) -> None:
+        self.first_joined_seq = seq
+
+    def on_left(self, seq: int) -> None:
+        self.left_seqs.append(seq)
+
+    def record(self) -> None:
+        """Record both series. A call that was interrupted may be repeated."""
+        me = self._members.me
+        if first := self.first_joined_seq:
+            beyond = self._members.next_seq
+            joined = (first, beyond)
+            if beyond - first > 1:
+                self._gossip.push(me, joined)
+            if beyond > first:
+                self._ledger.joined(joined)
+            self.first_joined_seq = 0
+        if seqs := self.left_seqs:
+            if len(seqs) == 1:
+                left: Ranges = (seqs[0], seqs[0] + 1)
+            else:
+                left = from_seqs(seqs)
+                self._gossip.push(me, left)
+            self._ledger.removed(me, left)
+            self.left_seqs = []
+        if self._on_recorded is not None:
+            self._on_recorded()
