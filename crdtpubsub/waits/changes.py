@@ -160,7 +160,7 @@ def seen_unless_silent(dispatcher: Dispatcher, token: Token) -> Steps:
     """Wait until each live peer has seen a token, or is skipped as `subscribe` would skip it."""
     engine = dispatcher.engine
     # The engine adds a peer to this set if it leaves the query unanswered for a short time.
-    silent = engine.replication.join_acks.silent
+    silent = engine.replication.silent.ids
     with closing(engine.queries.open(token, engine.cluster.up(), skips_silent=True)) as query:
 
         def only_silent_peers_lack_it() -> bool:

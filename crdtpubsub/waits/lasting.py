@@ -73,7 +73,7 @@ class LastingCall:
             return
         clock = self._dispatcher.clock
         confirmations = self._scopes[self._scope].lasting.confirmations
-        silent = self._engine.replication.join_acks.silent
+        silent = self._engine.replication.silent.ids
         asked = confirmations.ask_about_last_change(self._engine.queries, self.writes)
 
         def is_over() -> bool:

@@ -114,7 +114,7 @@ def members_unless_silent(dispatcher: Dispatcher, scope: str, since: float) -> S
     time counts from `since`, so that a series of calls waits for a silent node only once.
     """
     wait = MemberWait(dispatcher, MEMBERS, scope)
-    awaited_until = dispatcher.engine.replication.join_acks.awaited_until
+    awaited_until = dispatcher.engine.replication.silent.awaited_until
     while True:
         until = max([awaited_until(node, since) for node in wait.check()], default=-inf)
         if dispatcher.clock() >= until:

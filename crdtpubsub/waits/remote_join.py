@@ -28,7 +28,7 @@ from crdtpubsub.delivery.dispatcher import Dispatcher
 from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.delivery.responses.requests import PendingRequest
 from crdtpubsub.engine.messaging.outcome import Outcome
-from crdtpubsub.engine.replication.join_acks import SILENT_S
+from crdtpubsub.engine.replication.silent_peers import SILENT_S
 from crdtpubsub.waits.digests import CatchUp
 from crdtpubsub.waits.members import CLIENT, MemberWait
 from crdtpubsub.waits.steps import Steps

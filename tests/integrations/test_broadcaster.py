@@ -18,7 +18,7 @@ from broadcaster import Broadcast
 
 from crdtpubsub import ConfigError, Node
 from crdtpubsub.broadcaster import Backend
-from crdtpubsub.engine.replication import join_acks
+from crdtpubsub.engine.replication import join_acks, silent_peers
 from tests.integrations.gaps import signal_gap
 from tests.project.pages import programs
 from tests.support.coroutines import async_test
@@ -187,7 +187,7 @@ async def test_cancelled_first_subscriber_does_not_affect_the_second(monkeypatch
             return (await messages.get()).message
 
     async with broadcasts("a", "b") as (a, b), asyncio.timeout(WAIT_S):
-        monkeypatch.setattr(join_acks, "SILENT_S", WAIT_S)
+        monkeypatch.setattr(silent_peers, "SILENT_S", WAIT_S)
         with monkeypatch.context() as patch:
             patch.setattr(join_acks.JoinAcks, "on_seen", lambda *_: None)
             first, second = asyncio.create_task(receive()), asyncio.create_task(receive())

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from crdtpubsub.engine.replication.join_acks import SILENT_S
+from crdtpubsub.engine.replication.silent_peers import SILENT_S
 
 
 def begin(world, i, channel, client="reader", *, scope="default", group="", meta=None):
@@ -11,7 +11,7 @@ def begin(world, i, channel, client="reader", *, scope="default", group="", meta
 
     def command(writer):
         writer.join(scope, channel, client, group, meta)
-        seq = writer.join_acks.subscribed(writer.scopes[scope], channel, client)
+        seq = writer.scopes[scope].reliances.on_subscribed(channel, client)
         rounds.append(writer.join_acks.request(scope, seq))
 
     with world.checks.joining(world.slots[i], scope, channel, client):

@@ -50,6 +50,7 @@ from crdtpubsub.crdt.token import TOKEN_NUMBERS_MAX, Token, Writes, combined, nu
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.peers import KnownPeer
 from crdtpubsub.engine.replication.queries import Queries, Query
+from crdtpubsub.engine.replication.reliances import Reliances
 from crdtpubsub.names import NodeId
 
 SEAL_S: Final = 0.5
@@ -165,12 +166,6 @@ class _Page:
         self.by_owner = defaultdict[NodeId, _Changes](_Changes)
         self.is_summarised = False  # a token has left out some of these changes
         self.sent_to: set[NodeId] = set()  # the peers that were sent the omitted changes again
-        # `(channel, client)` of a new subscriber -> the seq of an older join on this node.
-        # Peers send a channel's messages to nodes, not to clients. So if they know Ann, a second
-        # subscriber Bob does not wait until they know him: he *relies* on Ann's join. If Ann is
-        # removed before they do, Bob may miss messages. `JoinAcks` fills and reads this table, to
-        # give him a gap then. It is on the page, so that it ends when Bob's join is confirmed.
-        self.reliances: dict[tuple[str, str], int] = {}
 
     def extend(self, later: _Page) -> None:
         self.count += later.count
@@ -195,12 +190,14 @@ class Ledger:
         scope: str,
         members: MemberSet,
         cluster: Cluster,
+        reliances: Reliances,
         shares: Callable[[KnownPeer], bool],
         record_deferred: Callable[[], None],
     ) -> None:
         self._scope = scope
         self._members = members
         self._cluster = cluster
+        self._reliances = reliances
         self._shares = shares  # whether a peer replicates all members of this node
         # For speed, single joins and leaves are not recorded at once. This adds them to `fresh`.
         self._record_deferred = record_deferred
@@ -211,7 +208,6 @@ class Ledger:
         self._behind: set[NodeId] = set()  # the peers that lack `missed`
         # The open queries: none, or the one about `sealed` and perhaps a second about `missed`.
         self._queries: list[Query] = []
-        self.confirmed_top = 1  # for `JoinAcks`: the peers know this node's joins below this seq
 
         self.due_at = inf  # when to seal `fresh`; set only if it has `BUSY_CHANGES`
         self._fresh_since = -inf  # the time of the first change on `fresh`
@@ -309,6 +305,7 @@ class Ledger:
         self._sealed_at = now
         self.due_at = inf
         self._limit_at_count = LIMIT_CHECK_CHANGES
+        self._reliances.on_peers_asked()
 
     def _retire(self) -> None:
         """Drop the sealed page. If a peer has not confirmed it, its changes move to `missed`."""
@@ -320,15 +317,9 @@ class Ledger:
             self._missed.extend(self.sealed)
             self._missed.limit(MISSED_NUMBERS_MAX)
         if any(map(self._cluster.is_expected, about_sealed.pending)):
-            # A peer has not confirmed the page, and may still publish: it is visible, or messages
-            # are held for it. So the page's subscribers must go on relying on the older joins. Move
-            # the reliances of those that are still members to `fresh`.
-            members = self._members
-            for (channel, client), seq in self.sealed.reliances.items():
-                if client in members.clients(members.me, channel):
-                    self.fresh.reliances.setdefault((channel, client), seq)
+            self._reliances.on_unconfirmed()  # by a peer that may still publish
         else:  # only this node's part has a `top` above 1, so `max` finds that
-            self.confirmed_top = max([part.top for part in about_sealed.token.writes])
+            self._reliances.on_confirmed(max([part.top for part in about_sealed.token.writes]))
         self.close()
         self._count(0)  # this sets `due_at` if `fresh` has become busy meanwhile
 

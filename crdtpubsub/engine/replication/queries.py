@@ -23,37 +23,25 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
 from math import inf
-from typing import Final, Protocol
+from typing import Final
 
 from crdtpubsub.crdt.token import Token, Writes, split
 from crdtpubsub.engine.effects import Answered
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.peers import KnownPeer
 from crdtpubsub.engine.replication.backoff import Backoff
+from crdtpubsub.engine.replication.silent_peers import SilentPeers
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import ORDERED_IDS, Ask, Seen
 
 REPEATS_IN_PATIENCE: Final = 5
-"""The first pause before a repeat is `Patience.patience_s` divided by this: 0.1 s without load."""
+"""The first pause before a repeat is `patience_s` divided by this: 0.1 s without load."""
 
 PAUSE_MAX_S: Final = 1.0
 
 TICK_MIN_S: Final = 0.02
 """The shortest time between two ticks. A tick visits all open queries, so thousands of queries must
 not each cause their own tick."""
-
-
-class Patience(Protocol):
-    """The part of `JoinAcks` that decides when a peer counts as silent."""
-
-    def patience_s(self) -> float:
-        """Return for how long a peer may send nothing before it counts as silent."""
-
-    def skip(self, node_ids: Iterable[NodeId], since: float) -> float:
-        """Add those of `node_ids` to `JoinAcks.silent` that have sent nothing for too long.
-
-        The wait for them began at `since`. Return the time at which the next may become silent.
-        """
 
 
 class Query:
@@ -116,7 +104,7 @@ class Query:
 class Queries:
     """Repeats the open queries of this node, and records their answers."""
 
-    def __init__(self, cluster: Cluster, push: Callable[[str], None], patience: Patience) -> None:
+    def __init__(self, cluster: Cluster, push: Callable[[str], None], silent: SilentPeers) -> None:
         """`push` sends the pending changes of a scope."""
         self.due_at = inf
         # The engine cannot see the send buffers, so `Sender` replaces these two functions.
@@ -126,7 +114,7 @@ class Queries:
         self.holds_messages: Callable[[NodeId], bool] = lambda _: False
         self._cluster = cluster
         self._push = push
-        self._patience = patience
+        self._silent = silent
         self._by_id: dict[int, Query] = {}  # by the id of each part; `tick` drops the closed ones
         self._next_id = 1
 
@@ -142,12 +130,12 @@ class Queries:
     ) -> Query:
         """Ask these peers; with None, all, also those that come later.
 
-        With `skips_silent`, each tick lets `Patience` mark the peers that send nothing as silent.
+        With `skips_silent`, each tick marks the peers that send nothing as silent.
         They stay `pending`, but the caller can then stop waiting for them, as `subscribe` does.
 
         `concerns` selects the peers that can answer: by default, those with the token's scope.
         """
-        pause_s = max(pause_min_s, self._patience.patience_s() / REPEATS_IN_PATIENCE)
+        pause_s = max(pause_min_s, self._silent.patience_s() / REPEATS_IN_PATIENCE)
         backoff = Backoff(self._cluster.clock.monotonic, pause_s, PAUSE_MAX_S, self.has_backlog)
         first_id = self._next_id
         if is_ordered:  # the peer recognises an ordered query by its id
@@ -200,7 +188,7 @@ class Queries:
             self.due_at = min(self.due_at, query.backoff.due_at)
             if query.skips_silent:
                 lacking = [peer.node for peer in query.update_lacking()]
-                next_silent_at = self._patience.skip(lacking, query.since)
+                next_silent_at = self._silent.skip(lacking, query.since)
                 self.due_at = min(self.due_at, next_silent_at)
         self.due_at = max(self.due_at, now + TICK_MIN_S)
 

@@ -14,8 +14,8 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from crdtpubsub.crdt.token import Token
-from crdtpubsub.engine.replication.join_acks import SILENT_S as SILENT_S  # noqa: PLC0414
 from crdtpubsub.engine.replication.join_acks import Round
+from crdtpubsub.engine.replication.silent_peers import SILENT_S as SILENT_S  # noqa: PLC0414
 from crdtpubsub.engine.replication.writer import LocalWriter
 from crdtpubsub.names import NodeId
 from crdtpubsub.runtime.core import Core
@@ -63,7 +63,7 @@ class Consistency:
     def silent(self) -> set[NodeId]:
         """Return the live peers that subscribers do not wait for, until they answer."""
         engine = self._core.engine
-        return set(filter(engine.is_visible, engine.replication.join_acks.silent.copy()))
+        return set(filter(engine.is_visible, engine.replication.silent.ids.copy()))
 
     def ask_silent(self) -> None:
         """Send the silent peers a question, whose answer shows that they have recovered."""
@@ -79,7 +79,7 @@ class Consistency:
 
         def command(writer: LocalWriter) -> None:
             wait_began_at = writer.cluster.clock.monotonic - waited_s
-            writer.join_acks.skip(node_ids, wait_began_at)
+            writer.silent.skip(node_ids, wait_began_at)
 
         self._core.write(command, lambda: None)
 

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 import pytest
 
 from crdtpubsub import ConfigError, Node, SyncNode
-from crdtpubsub.engine.replication import join_acks
+from crdtpubsub.engine.replication import silent_peers
 from tests.cluster.cluster import ROOT
 from tests.cluster.workers import Worker
 from tests.support.coroutines import async_test
@@ -38,7 +38,7 @@ with SyncNode("tcp://127.0.0.1:*", seeds=[]) as node:
 @pytest.fixture
 def patient(monkeypatch):
     """On a busy machine, a healthy peer must not count as hung."""
-    monkeypatch.setattr(join_acks, "SILENT_S", 1000.0)
+    monkeypatch.setattr(silent_peers, "SILENT_S", 1000.0)
 
 
 @contextmanager
@@ -95,12 +95,12 @@ async def test_hung_peer_is_skipped_and_only_later_subscribers_get_a_gap(monkeyp
     with publisher() as (worker, endpoint, pid):
         async with Node(BIND, seeds=[endpoint], config=PATIENT) as node:
             with monkeypatch.context() as patch:
-                patch.setattr(join_acks, "SILENT_S", WAIT_S)
+                patch.setattr(silent_peers, "SILENT_S", WAIT_S)
                 old = await node.subscribe("old", on_gap=lambda: gaps.append("old"))
             pause(pid)
             began_at = time.monotonic()
             first = await node.subscribe("first", on_gap=lambda: gaps.append("first"))
-            assert time.monotonic() - began_at >= join_acks.SILENT_S
+            assert time.monotonic() - began_at >= silent_peers.SILENT_S
             second = node.subscribe("second", on_gap=lambda: gaps.append("second"))
             at_once(second.__aenter__())
             worker.signal(signal.SIGCONT)

@@ -10,7 +10,7 @@ import zmq
 from crdtpubsub import Node
 from crdtpubsub.engine.membership import discovery
 from crdtpubsub.engine.membership.doubts import Reason
-from crdtpubsub.engine.replication import join_acks
+from crdtpubsub.engine.replication import silent_peers
 from crdtpubsub.runtime import runtime
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of
@@ -34,7 +34,7 @@ async def test_only_seeds_are_redialled_within_the_wait_of_a_restarted_seed() ->
 @pytest.mark.parametrize("scheme", ["tcp://127.0.0.1", "dns://localhost"])
 @async_test
 async def test_seed_and_its_sibling_wait_for_the_cluster(scheme: str, monkeypatch) -> None:
-    for module, name in ((discovery, "RETURN_S"), (join_acks, "SILENT_S")):
+    for module, name in ((discovery, "RETURN_S"), (silent_peers, "SILENT_S")):
         monkeypatch.setattr(module, name, 4 * WAIT_S)
     port = free_port(4)
     bind, seeds = f"tcp://127.0.0.1:{port}-{port + 3}", [f"{scheme}:{port}"]

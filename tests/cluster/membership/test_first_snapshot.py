@@ -23,7 +23,9 @@ def ids(members):
 @pytest.mark.parametrize("transport", ["mesh", *KINDS])
 @async_test
 async def test_first_snapshot_has_the_members_of_all_nodes(transport, monkeypatch):
-    monkeypatch.setattr("crdtpubsub.engine.replication.join_acks.SILENT_S", WAIT_S)  # slow machines
+    monkeypatch.setattr(
+        "crdtpubsub.engine.replication.silent_peers.SILENT_S", WAIT_S
+    )  # slow machines
     async with AsyncExitStack() as stack:
         if transport == "mesh":
             made = await stack.enter_async_context(nodes(2))

@@ -9,8 +9,8 @@ from math import inf
 import pytest
 
 from crdtpubsub import Config
-from crdtpubsub.engine.replication.join_acks import SILENT_S, JoinAcks
 from crdtpubsub.engine.replication.pace import Pace
+from crdtpubsub.engine.replication.silent_peers import SILENT_S, SilentPeers
 from crdtpubsub.internal.joining import silent_peers, wait_for_changes
 from crdtpubsub.runtime.io.thread import IOThread
 from tests.integrations.django.helpers import HELLO, got, joined, server
@@ -80,7 +80,7 @@ async def test_group_add_of_a_remote_consumer_waits_for_its_busy_owner(monkeypat
 @async_test
 async def test_wait_for_more_changes_than_fit_into_a_token_skips_a_silent_peer(monkeypatch):
     async with nodes(2, config=Config(suspicion_mult=100, forget_after_s=2000)) as (remover, peer):
-        monkeypatch.setattr(JoinAcks, "patience_s", lambda _: 0.05)
+        monkeypatch.setattr(SilentPeers, "patience_s", lambda _: 0.05)
         users = [("room", remover.client()) for _ in range(2400)]
         await remover.join_many(users)
         receive, deaf = IOThread._receive, peer._runtime.core

@@ -15,7 +15,7 @@ import pytest
 from crdtpubsub import Config, Node
 from crdtpubsub.django import ChannelLayer, local
 from crdtpubsub.django.addressing import GROUP, READERS
-from crdtpubsub.engine.replication.join_acks import SILENT_S
+from crdtpubsub.engine.replication.silent_peers import SILENT_S
 from crdtpubsub.waits import remote_join
 from tests.cluster.cluster import suspend
 from tests.integrations.asgi.direct import await_in_thread

@@ -8,7 +8,8 @@ import pytest
 
 from crdtpubsub.crdt.delta import PATTERN
 from crdtpubsub.engine.membership.discovery import RETURN_S
-from crdtpubsub.engine.replication.join_acks import CHURN_S, SILENT_S, JoinAcks
+from crdtpubsub.engine.replication.join_acks import CHURN_S, JoinAcks
+from crdtpubsub.engine.replication.silent_peers import SILENT_S
 from crdtpubsub.sim import World
 from crdtpubsub.wire.messages import Ask, Deltas, Seen
 from tests.sim.helpers import first_seeds, sent_messages, slow

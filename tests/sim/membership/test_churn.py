@@ -160,7 +160,7 @@ class Site:
         remover.remove(SCOPE, [(owner.node, room, first)])
         self.world.run_for(DELAY_S / 2)
         second, gaps = self.join(owner, room), len(owner.gap_times)
-        owner.feed(lambda x: x.join_acks.subscribed(x.scopes[SCOPE], room, second))
+        owner.feed(lambda x: x.scopes[SCOPE].reliances.on_subscribed(room, second))
         remover.publish(Outgoing(SCOPE, room, b"your turn"))
         self.world.run_for(0.3)
         has_message = (second, room, b"your turn") in owner.delivered

@@ -87,7 +87,7 @@ def test_silent_owner_costs_half_a_second_once_and_causes_a_warning():
     assert remover.call(RemovalCall(remover.dispatcher, "default", "room").steps()).is_done
     world.resume(OWNER)
     world.run_for(0.1)
-    assert not remover.engine.replication.join_acks.silent
+    assert not remover.engine.replication.silent.ids
 
 
 def test_second_subscriber_gets_a_gap_if_an_unlinked_peer_removes_the_first():
@@ -97,7 +97,7 @@ def test_second_subscriber_gets_a_gap_if_an_unlinked_peer_removes_the_first():
     world.run_for(3.0)
     world.partition([REMOVER], mode=CutMode.BREAK)
     world.join(OWNER, "hall", "second")
-    owner.feed(lambda x: x.join_acks.subscribed(x.scopes["default"], "hall", "second"))
+    owner.feed(lambda x: x.scopes["default"].reliances.on_subscribed("hall", "second"))
     world.run_for(2.5)
     ban(world, "first", channel="hall")
     world.heal()
