@@ -379,7 +379,9 @@ class Dispatcher:
             groups = (NO_GROUP,)
         picks: list[Pick] = []
         for group in groups:
-            candidates = router.candidates(message.channel, group, message.key, message.excluded)
+            candidates = router.eligible_members(
+                message.channel, group, message.key, message.excluded
+            )
             if (member := next(candidates, None)) is not None:
                 _, owner = member
                 picks.append((group, owner, Outcome.QUEUED))

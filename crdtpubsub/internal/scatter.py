@@ -167,7 +167,7 @@ class Scatter:
         members are unknown. Such a peer counts only while messages are held for it.
         """
         queries = self._runtime.queries
-        skipped = {NodeId(node) for node in wait.unknown.silent + wait.unknown.hidden}
+        skipped = {NodeId(node) for node in wait.unknown.overdue + wait.unknown.hidden}
         skipped -= {member.node for member in to_ask}  # these get a result of their own
         skipped -= {*wait.blocking}  # `wait_for_nodes` has named these
         held = [node for node in sorted(skipped) if queries.is_held(node)]

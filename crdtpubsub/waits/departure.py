@@ -12,8 +12,8 @@ A *worker* is a member of a queue group. A peer that does not confirm must not b
 this node gives up on it:
 
     this node has   it waits for the visible peers that   until
-    no workers      have a link                           `SILENT_S` after the start
-    workers         have not refused a dial               the linked ones are silent for `PAUSE_S`
+    no workers      have a link                           `CONFIRM_S` after the start
+    workers         have not refused a dial               the linked ones are quiet for `PAUSE_S`
 
 With workers, it also waits out a broker outage.
 
@@ -33,11 +33,11 @@ from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.replication.queries import Query
 from crdtpubsub.waits.steps import Steps
 
-SILENT_S: Final = 1.0
+CONFIRM_S: Final = 1.0
 """How long a node without workers waits for a peer that does not confirm."""
 
 PAUSE_S: Final = 2.5
-"""How long a node with workers waits for a silent peer. That peer may have jobs for them, and must
+"""How long a node with workers waits for a quiet peer. That peer may have jobs for them, and must
 lose none if it pauses for 2 s, or lacks its broker for 1.5 s and then reconnects."""
 
 
@@ -100,7 +100,7 @@ def _wait_ends_at(
     # `update_lacking` returns the peers that have not confirmed, except hidden ones.
     unconfirmed = [peer for query in queries for peer in query.update_lacking()]
     if not has_workers:
-        return began_at + SILENT_S if any(peer.linked for peer in unconfirmed) else -inf
+        return began_at + CONFIRM_S if any(peer.linked for peer in unconfirmed) else -inf
     # These peers may still have jobs for this node's workers. So also wait for a peer whose link is
     # broken, since it resends them on the next link. Frames from a linked peer extend the wait.
     running = [peer for peer in unconfirmed if not engine.cluster.has_refused(peer.node)]

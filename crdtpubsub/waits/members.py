@@ -1,11 +1,11 @@
 """How calls wait for the members of other nodes: on a new node, and in a new or sharded scope.
 
 `Engine.unknown` names the nodes whose members are missing. Every call waits for the *awaited* ones,
-which are about to answer. The *silent* ones may take long, so a call waits for them only if it
+which are about to answer. The *overdue* ones may take long, so a call waits for them only if it
 could do nothing without them. No call waits for the *hidden* ones, which may have ended.
 
 The table at the end of this module has a `Rule` for each call. For example, `RECEIPT` makes a
-confirmed message wait for the awaited nodes, and for the silent ones only while the channel has no
+confirmed message wait for the awaited nodes, and for the overdue ones only while the channel has no
 known receiver. The rule's `Need` says what the call must know:
 
     Need.NODES     which nodes the cluster has; every other need includes this
@@ -34,7 +34,7 @@ from crdtpubsub.waits.steps import Steps, deadline
 
 class Rule(NamedTuple):
     need: Need  # what the call must know
-    skips_silent: Callable[[MemberWait], bool]  # ends the wait if only silent nodes are unknown
+    skips_overdue: Callable[[MemberWait], bool]  # ends the wait if only overdue nodes are unknown
     is_enough: Callable[[MemberWait], bool]  # ends the wait, whoever is still unknown
 
 
@@ -64,7 +64,7 @@ class MemberWait:
         # A request waits for more workers until then at most. Its caller sets this from the
         # request's timeout, and `_check_workers` may lower it.
         self.spreads_until = inf
-        self.unknown = Unknown(awaited=[], silent=[], hidden=[])
+        self.unknown = Unknown(awaited=[], overdue=[], hidden=[])
         self.blocking: list[str] = []  # the nodes that the call waits for; none once it is over
         self._rule = rule
         self._covered: set[str] | None = None
@@ -76,20 +76,20 @@ class MemberWait:
         rule = self._rule
         self.unknown = unknown = self.engine.unknown(self.scope, self.channel, rule.need)
         awaited = unknown.awaited
-        silent = unknown.silent
+        overdue = unknown.overdue
         if self._covered is not None:
             awaited = [x for x in awaited if x in self._covered]
-            silent = [x for x in silent if x in self._covered]
+            overdue = [x for x in overdue if x in self._covered]
         elif not self.engine.cluster.doubts.missing() and rule is not LIST:
             # Discovery is over, so limit the wait to the nodes that are unknown at this moment.
             # `LIST` gets no such limit, because its callers can read only a complete list.
-            self._covered = {*unknown.missing, *unknown.hidden}  # `missing`: awaited and silent
-        if not (awaited or silent) or rule.is_enough(self):
+            self._covered = {*unknown.missing, *unknown.hidden}
+        if not (awaited or overdue) or rule.is_enough(self):
             self.blocking = []
         elif awaited:
             self.blocking = awaited
         else:
-            self.blocking = [] if rule.skips_silent(self) else silent
+            self.blocking = [] if rule.skips_overdue(self) else overdue
         return self.blocking
 
     def steps(self, timeout_s: float | None) -> Steps:
@@ -149,8 +149,10 @@ def _has_holders(wait: MemberWait) -> bool:
 def _has_key_owners(wait: MemberWait) -> bool:
     """Return whether the channel has a queue group, or any member that could own a key."""
     router = wait.engine.router(wait.scope)
-    candidates = router.candidates(wait.channel, NO_GROUP, key=b"", excluded=())  # any key will do
-    return bool(router.route(wait.channel).group_names or any(candidates))
+    eligible = router.eligible_members(
+        wait.channel, NO_GROUP, key=b"", excluded=()
+    )  # any key will do
+    return bool(router.route(wait.channel).group_names or any(eligible))
 
 
 def _is_reachable(wait: MemberWait, node_id: NodeId | None) -> bool:
@@ -207,13 +209,13 @@ def _follows_held_messages(wait: MemberWait) -> bool:
 
 
 # fmt: off
-# Calls                     need                         skip silent nodes   have enough
+# Calls                     need                         skip overdue nodes  have enough
 NODES: Final         = Rule(Need.NODES,                  _can_reach_peers,   _never)
 """`synced` and `join(wait="all")`, before they ask the peers."""
 MEMBERS: Final       = Rule(Need.MEMBERS,                _always,            _never)
 """A join with `replace=True`, the first read of a `watch`, and the integrations."""
 ALL_MEMBERS: Final   = Rule(Need.MEMBERS,                _never,             _never)
-"""Opening `Streams`: a silent node may have the only copy of a stream."""
+"""Opening `Streams`: an overdue node may have the only copy of a stream."""
 HOLDERS: Final       = Rule(Need.MEMBERS,                _has_holders,       _never)
 """`add_channel` with `outlives_node`."""
 CLIENT: Final        = Rule(Need.MEMBERS,                _never,             _reaches_owner)

@@ -65,7 +65,7 @@ class RemoteJoin:
         self._awaits_hidden_until = dispatcher.clock() + HIDDEN_S if for_integration else inf
         self._arrival_max_s = SILENT_S if for_integration else inf
         self.pending = PendingRequest()
-        self.is_known_here = False  # the membership has arrived, or has ended again
+        self.is_known_here = False  # the membership has arrived, or was removed again
         self._version_before: tuple[int, int] | None = None  # `_version` before the invitation
 
     def steps(self, timeout_s: float) -> Steps:
@@ -103,7 +103,7 @@ class RemoteJoin:
             yield inf  # the invitation has its own timeout
 
     def _wait_for_membership(self, until: float) -> Steps:
-        """Wait until the join is applied here, or the owner's digest shows that it has ended."""
+        """Wait until the join is applied here, or the owner's digest shows its removal."""
         scope = self._to.scope
         owner = self._owner
         # `catch_up` asks for the owner's digest, and waits until this node has all that it shows.
@@ -113,7 +113,7 @@ class RemoteJoin:
             resume_at = next(digest_steps, None)
             if resume_at is None:  # the wait for the digest is over
                 # If this node has all that the digest shows, the client has left again. If the
-                # owner's process has ended, the membership has ended with it.
+                # owner's process has ended, the membership is gone too.
                 if catch_up.check_answer(scope, owner) or not self._engine.cluster.may_run(owner):
                     break
                 if self._dispatcher.clock() >= until:

@@ -48,7 +48,7 @@ def test_followed_channels_equal_the_owners(steps, random) -> None:  # type: ign
             in_flight += [(channel, part) for part, _ in parts]
         else:
             follower.followed.end_channel(channel)
-            follower.followed.sweep_ended()
+            follower.followed.sweep_expired()
             in_flight = [row for row in in_flight if row[0] != channel]
         if random.random() < 0.3:
             random.shuffle(in_flight)

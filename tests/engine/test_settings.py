@@ -33,7 +33,7 @@ def test_hello_is_repeated_each_interval_until_answered(interval_s: float) -> No
 
 
 @pytest.mark.parametrize("interval_s", [1.0, 5.0])
-def test_gossip_round_is_sent_each_interval(interval_s: float) -> None:
+def test_gossip_cycle_is_sent_each_interval(interval_s: float) -> None:
     world = World(1, nodes=2, settle=True, config=Config(gossip_interval_s=interval_s))
     gossip, rounds = replication_of(world.slots[0].engine), 0
     before, until = gossip._gossip_at, world.now + 60.0

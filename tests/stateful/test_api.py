@@ -66,7 +66,7 @@ PLANTED: Final = {
         lambda *_: None,
     ),
     "keys ignore queue groups": (
-        "crdtpubsub.engine.messaging.routes.Router._key_candidates",
+        "crdtpubsub.engine.messaging.routes.Router._eligible_for_keys",
         lambda router, channel, _group, _hidden: router.all_members(channel),
     ),
     "a closed scope sends no exits": (

@@ -182,10 +182,10 @@ class Confirmations:
         channel = message.channel
         if message.key is not None:
             excluded = message.excluded + tried
-            yield from state.router.candidates(channel, group, message.key, excluded)
+            yield from state.router.eligible_members(channel, group, message.key, excluded)
             return
         nodes = {owner for _, owner in tried}
-        for member in state.router.candidates(channel, group, None, message.excluded):
+        for member in state.router.eligible_members(channel, group, None, message.excluded):
             _, owner = member
             if owner not in nodes:
                 nodes.add(owner)

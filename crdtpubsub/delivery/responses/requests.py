@@ -172,7 +172,9 @@ class Requests:
         unreachable = 0
         full_error = None
         # With `NO_GROUP`, all members of the channel are candidates, whatever their queue groups.
-        for member in router.candidates(channel, NO_GROUP, message.key, excluded, self._load_of):
+        for member in router.eligible_members(
+            channel, NO_GROUP, message.key, excluded, self._load_of
+        ):
             _, owner = member
             if not self._can_ask(owner):
                 if self._engine.is_visible(owner):

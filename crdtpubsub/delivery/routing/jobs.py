@@ -102,7 +102,7 @@ class Jobs:
         excluded = () if message.exclude is None else message.excluded
         first_refusal: Pick | None = None
         self._size_bytes = len(message.payload)
-        for member in router.candidates(
+        for member in router.eligible_members(
             message.channel, group, message.key, excluded, self._is_slow
         ):
             client, owner = member
@@ -166,7 +166,7 @@ class Jobs:
         """Yield the members of a group that could take a queued message, the best first."""
         to, _, _, _, _ = row
         excluded = _excluded_members(to.exclude)
-        return self._scopes[to.scope].router.candidates(to.channel, group, to.key, excluded)
+        return self._scopes[to.scope].router.eligible_members(to.channel, group, to.key, excluded)
 
     def assign(self, row: Row, group: str, member: GroupMember) -> Row:
         """Return a queued message as the job of a remote member, and advance the round robin."""

@@ -143,7 +143,7 @@ class LastingChannels:
         if now >= self.repairs.due_at:
             self.repairs.restart()
 
-    def on_gossip_round(self) -> None:
+    def on_gossip_cycle(self) -> None:
         self._absence.check_for_pause()
         self.store.forget_expired()
 
@@ -153,8 +153,8 @@ class LastingChannels:
 
     def on_purged(self, peer: NodeId) -> None:
         self._forget(peer)
-        was_silent = peer in self._cluster.former.forgotten
-        if was_silent and not self.confirmations.live_holders():
+        was_forgotten = peer in self._cluster.former.forgotten
+        if was_forgotten and not self.confirmations.live_holders():
             self._absence.on_cut_off()
 
     def _forget(self, peer: NodeId) -> None:

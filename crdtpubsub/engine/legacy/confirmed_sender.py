@@ -259,7 +259,7 @@ class ConfirmedSender:
         return min(self._deadline, self._poll_at)
 
     def tick(self, now: float) -> None:
-        """Expire overdue messages and poll silent owners."""
+        """Expire overdue messages and poll the owners that have not answered."""
         if now >= self._deadline:
             self._deadline = inf
             for node_id, owner in sorted(self._owners.items()):

@@ -129,6 +129,6 @@ class Pace:
         return max(LEAVE_DELAY_S, 2 * self.interval_s(peers, now))
 
     def extra_patience_s(self, peers: int, now: float) -> float:
-        """Return how much longer than in a calm cluster a healthy peer may be silent."""
+        """Return how much longer than in a calm cluster a healthy peer may send nothing."""
         excess_delay_s = max(self._longest_delay_s * self._delay_decay(now) - PROMPT_S, 0.0)
         return PATIENCE_FACTOR * (self.interval_s(peers, now) + excess_delay_s)

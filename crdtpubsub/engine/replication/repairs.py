@@ -7,7 +7,7 @@ A *row* of a digest summarises the members of one *owner*, the node that they li
 a hash over the rows of this node and its live peers. There are four forms of digest:
 
     form        root   rows                          sent by
-    root only   yes    none                          the usual gossip round
+    root only   yes    none                          the usual gossip cycle
     whole       yes    of all owners in the root     `send_digest`
     brief       yes    of its sender                 `request_digests`
     partial     no     of its sender and receiver    `send_own_rows`
@@ -124,7 +124,7 @@ class Repairs:
         # This node replicates the sender's members (`holds`), and does not have them all yet.
         if sender in state.unsynced.peers and state.members.holds(sender):
             _expect_own_members(state, digest, sender)
-        if digest.rows is None:  # a gossip round sends only the root
+        if digest.rows is None:  # a gossip cycle sends only the root
             if not (agrees and lasting_agrees) or gossip.dirty_for(sender):
                 self.send_digest(state, self._cluster.peers[sender])
             return

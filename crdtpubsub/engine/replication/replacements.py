@@ -30,10 +30,10 @@ from crdtpubsub.names import NodeId
 from crdtpubsub.support.dataclass import mutable_dataclass
 from crdtpubsub.wire.messages import KNOWS_RESUME, Rival
 
-ROUNDS_MAX: Final = 10
-"""After this many gossip rounds without the age of a live rival, the smaller node id loses."""
+CYCLES_MAX: Final = 10
+"""After this many gossip cycles without the age of a live rival, the smaller node id loses."""
 
-ANSWER_ROUNDS: Final = 0.5
+ANSWER_CYCLES: Final = 0.5
 """Step 4 waits for this share of a gossip interval after step 2. An age that arrives sooner may
 have left B before B had A's age."""
 
@@ -47,7 +47,7 @@ OpenedAt = Mapping[str, float]
 @mutable_dataclass
 class _Conflict:
     channels: set[str] = field(default_factory=set)
-    rounds: int = 0  # the gossip rounds in which the rival could have answered
+    cycles: int = 0  # the gossip cycles in which the rival could have answered
     # When this node first sent its age in step 2. This is a time of `clock.now`, which unlike the
     # monotonic `now` stands still while this node is paused or has lost its broker.
     answered_at: float = inf
@@ -100,14 +100,14 @@ class Replacements:
             losers += self._advance(owner, client, opened_at, now)
         return losers
 
-    def on_round(self, opened_at: OpenedAt, now: float) -> Losers:
-        """Repeat the ages, and count a round for each conflict whose rival could have answered."""
+    def on_gossip_cycle(self, opened_at: OpenedAt, now: float) -> Losers:
+        """Repeat the ages, and count a cycle for each conflict whose rival could have answered."""
         losers: Losers = []
         for (owner, client), conflict in [*self._conflicts.items()]:
             peer = self._cluster.peers.get(owner)
             is_alive = peer is not None and peer.state is PeerState.ALIVE
             if is_alive and not self._cluster.clock.halted:  # halted: this node has lost its broker
-                conflict.rounds += 1
+                conflict.cycles += 1
             losers += self._advance(owner, client, opened_at, now)
         return losers
 
@@ -123,9 +123,9 @@ class Replacements:
         if own_age_ms < rival.age_ms:  # steps 2 and 3: the local client is the newer one
             return self._losers(sender, client, loser=sender)
         if sender < me:
-            return []  # this node is B, which repeats its age in each gossip round
+            return []  # this node is B, which repeats its age in each gossip cycle
         waited_s = cluster.clock.now - conflict.answered_at
-        if waited_s >= ANSWER_ROUNDS * cluster.config.gossip_interval_s:  # step 4
+        if waited_s >= ANSWER_CYCLES * cluster.config.gossip_interval_s:  # step 4
             return self._losers(sender, client, loser=me)
         conflict.answered_at = min(conflict.answered_at, cluster.clock.now)  # step 2
         self._send_age(sender, client, now - opened_at[client])
@@ -142,7 +142,7 @@ class Replacements:
             del self._conflicts[owner, client]
             return []
         sends_no_ages = peer.linked and not peer.knows(KNOWS_RESUME)  # release 0.1
-        if sends_no_ages or self._conflicts[owner, client].rounds >= ROUNDS_MAX:
+        if sends_no_ages or self._conflicts[owner, client].cycles >= CYCLES_MAX:
             losers = self._losers(owner, client, loser=me) if me < owner else []
             del self._conflicts[owner, client]
             return losers

@@ -40,10 +40,10 @@ class Unknown(NamedTuple):
     """
 
     awaited: list[str]  # nodes that are about to answer, so calls wait for them
-    silent: list[str]  # nodes that probably run, but may take long; only some calls wait for them
+    overdue: list[str]  # nodes that probably run, but may take long; only some calls wait for them
     hidden: list[str]  # peers that may have ended; messages are held for them
 
     @property
     def missing(self) -> list[str]:
-        """The awaited and silent nodes. While any exist, a channel may have unknown members."""
-        return self.awaited + self.silent
+        """The awaited and overdue nodes. While any exist, a channel may have unknown members."""
+        return self.awaited + self.overdue

@@ -59,7 +59,7 @@ class Unsynced:
         self.peers: dict[NodeId, _Expected] = {}
         self.suspended: set[NodeId] = set()  # unsynced peers for which no messages are held
         # An unsynced peer gets publications on a *guess*: it may have no member that wants them.
-        # This has the monotonic time at which each guess ended, or infinity while it lasts.
+        # This has the monotonic time at which each guess expired, or infinity while it lasts.
         self._guessed_until: dict[NodeId, float] = {}
 
     def add(self, peer: NodeId) -> None:

@@ -108,9 +108,9 @@ class Follows:
         if (follow := self._follows.get(channel)) is not None:
             follow.until = now + FOLLOWED_S
             return
-        # The index entries of an ended follow are deleted in small steps. Finish that first, in
+        # The index entries of an expired follow are deleted in small steps. Finish that first, in
         # case this channel was followed before.
-        self._members.sweep_ended()
+        self._members.sweep_expired()
         self._follows[channel] = _FollowedChannel(now + FOLLOWED_S)
         self._ask(channel, now, is_first=True)
 
@@ -244,7 +244,7 @@ class Follows:
 
         A follow whose time is over is extended if its channel is still `wanted`.
         """
-        ended: list[str] = []
+        expired: list[str] = []
         for _ in range(SLICE_CHANNELS):
             if self.next_deadline() > now:
                 break
@@ -257,11 +257,11 @@ class Follows:
                         self._forget_in(channel, owner)
                     del self._follows[channel]
                     self._members.end_channel(channel)
-                    ended.append(channel)
+                    expired.append(channel)
                     continue
                 follow.until = now + FOLLOWED_S
             self._ask(channel, now)
-        return ended
+        return expired
 
     def _ask(self, channel: str, now: float, *, is_first: bool = False) -> None:
         """Send a FOLLOW to each owner for which one is due, and schedule the next check.

@@ -5,7 +5,7 @@ Two nodes compare *digests*. A digest has a *row* for each node whose members it
 send only their roots, and exchange the rows if those differ.
 
 But a full node also holds the members of other sharded nodes, so its root differs from this node's
-even if nothing needs repair. They would exchange all rows in every round. So this node *echoes*:
+even if nothing needs repair. They would exchange all rows in every cycle. So this node *echoes*:
 
     1. The full node sends its rows, with the root F. All rows that this node shares are equal.
     2. This node remembers the pair of F and its own root, S.
@@ -61,9 +61,8 @@ class FullNodes(AntiEntropy):
             self._equal[sender] = theirs.root, self.root(covered)
         return compared
 
-    def round(self, covered: Sequence[NodeId], peer: NodeId) -> Digest:
-        """Return the digest for the periodic comparison with a peer."""
-        return self._with_echoed_root(super().round(covered, peer), peer)
+    def periodic(self, covered: Sequence[NodeId], peer: NodeId) -> Digest:
+        return self._with_echoed_root(super().periodic(covered, peer), peer)
 
     def reply(self, covered: Sequence[NodeId], theirs: Digest, peer: NodeId) -> Digest:
         return self._with_echoed_root(super().reply(covered, theirs, peer), peer)

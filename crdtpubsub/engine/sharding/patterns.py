@@ -49,7 +49,7 @@ class SharedPatterns:
         # is closed and reopened. `members.next_seq` continues across a reopening. It is above all
         # earlier numbers of patterns, because each new pattern also uses a number in `members`.
         self._mine = MemberSet(members.me, first_seq=members.next_seq)
-        self._unannounced: list[int] = []  # the numbers of local patterns that were added or ended
+        self._unannounced: list[int] = []  # the seqs of added and removed patterns
         self.followers = Followers(scope, self._mine, part_size=part_size, send=send)
 
         self._theirs = Followed(members.me)  # the patterns of the peers

@@ -41,8 +41,8 @@ class ShardedRouter(Router):
         self._channels_of_mark: dict[int, tuple[str, ...]] = {}  # only channels with a cached route
         self.touched: dict[str, None] = {}
         """Channels that clients of this node joined or left: their marks may have to change.
-        Every change passes the router, so it collects this and `ended` for the `Announcer`."""
-        self.ended: list[int] = []
+        Every change passes the router, so it collects this for the `Announcer`."""
+        self.removed_seqs: list[int] = []
         """Sequence numbers of the local members that were removed, for example by a peer."""
 
     def forget(self, channel: str) -> None:
@@ -54,11 +54,11 @@ class ShardedRouter(Router):
         """Drop the routes that a change affects, and note the changes of local members."""
         super().changed(change)
         if change.owner == self.members.me:
-            ended = [*change.removed, *change.undeclared]  # `undeclared`: ends of `add_channel`
-            for rows in (change.joined, change.updated, ended):
+            removed = [*change.removed, *change.undeclared]  # `undeclared`: ends of `add_channel`
+            for rows in (change.joined, change.updated, removed):
                 self.touched.update([(channel, None) for channel, _, _, _ in rows])
             self.touched.update(dict.fromkeys(change.channels))  # bulk joins, which have no rows
-            self.ended += [seq for _, _, seq, _ in ended]
+            self.removed_seqs += [seq for _, _, seq, _ in removed]
 
     def marks_changed(self, marks: Iterable[int] | None) -> None:
         """Drop the routes of all channels with these marks; None: all routes."""

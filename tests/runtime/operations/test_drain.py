@@ -178,7 +178,7 @@ async def test_drain_of_a_single_node_and_of_one_that_does_not_run(
     client = node.client()
     await client.join("room")
     await node.publish("room", "mine")
-    monkeypatch.setattr("crdtpubsub.waits.departure.SILENT_S", 600.0)
+    monkeypatch.setattr("crdtpubsub.waits.departure.CONFIRM_S", 600.0)
     async with asyncio.timeout(WAIT_S):  # no wait runs to its end
         await node.drain(timeout=600)
     assert (await message(client)).data == "mine"

@@ -253,7 +253,7 @@ def _without_flush(patch: pytest.MonkeyPatch, cls: type, method: str) -> None:
 
 
 def round_before_the_deltas(patch: pytest.MonkeyPatch) -> None:
-    _without_flush(patch, Replication, "_gossip_round")
+    _without_flush(patch, Replication, "_gossip_cycle")
 
 
 def digest_before_the_deltas(patch: pytest.MonkeyPatch) -> None:

@@ -8,7 +8,7 @@ from itertools import product
 import pytest
 
 from crdtpubsub.crdt.delta import PATTERN
-from crdtpubsub.engine.replication.replacements import ROUNDS_MAX
+from crdtpubsub.engine.replication.replacements import CYCLES_MAX
 from crdtpubsub.sim import World
 from crdtpubsub.sim.process import Process
 from tests.conftest import NIGHTLY
@@ -54,7 +54,7 @@ def just_opened(world: World, old: Process, new: Process) -> None:
 def old_node_hangs(world: World, old: Process, new: Process) -> None:
     world.pause(old.index)
     just_opened(world, old, new)
-    world.run_for(2 * ROUNDS_MAX)
+    world.run_for(2 * CYCLES_MAX)
     world.resume(old.index)
 
 
@@ -113,8 +113,10 @@ def test_rounds_without_the_broker_do_not_decide() -> None:
     replacements.on_rival = lambda *_: []
     world.run_for(0.1)
     new.engine.cluster.clock.set_halted(halted=True)
-    for _ in range(2 * ROUNDS_MAX):
-        assert not replacements.on_round(new.engine.replication.commits.replacing, new.clock())
+    for _ in range(2 * CYCLES_MAX):
+        assert not replacements.on_gossip_cycle(
+            new.engine.replication.commits.replacing, new.clock()
+        )
 
 
 def test_older_client_yields_to_a_node_that_ignores_its_age(
@@ -196,7 +198,7 @@ def test_larger_node_id_wins_if_no_age_arrives(why: str) -> None:
     world.run_for(10.0)
     open_chat(small)
     connect(small)
-    world.run_until(lambda: remains(world, large), within=1.0 if earlier else 3.0 * ROUNDS_MAX)
+    world.run_until(lambda: remains(world, large), within=1.0 if earlier else 3.0 * CYCLES_MAX)
     assert not (earlier and large.sent["Rival"])
 
 
@@ -206,6 +208,6 @@ def test_age_is_not_repeated_for_ever_to_a_client_without_replace() -> None:
     connect(large)
     world.run_for(2.0)
     connect(small, replace=False)
-    world.run_for(3.0 * ROUNDS_MAX)
-    assert large.sent["Rival"] == ROUNDS_MAX
+    world.run_for(3.0 * CYCLES_MAX)
+    assert large.sent["Rival"] == CYCLES_MAX
     assert len(world.members(2, "room", scope=CHAT)) == 2

@@ -536,7 +536,7 @@ def test_quiet_mixed_cluster_compares_roots_alone(monkeypatch: pytest.MonkeyPatc
     assert [message for message in rounds if message.rows is not None] == []
 
 
-def test_groups_of_full_nodes_are_known_before_the_next_gossip_round() -> None:
+def test_groups_of_full_nodes_are_known_before_the_next_gossip_cycle() -> None:
     world = World(1, nodes=5, settle=True)
     for process in world.slots[1:]:
         process.feed(lambda writer: writer.open_scope(CHAT))
