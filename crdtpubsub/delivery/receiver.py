@@ -196,8 +196,7 @@ class Receiver:
                 outcome, clients = read_answer(answer)
                 self._questions.on_answer(peer, numbers[at], outcome, clients)
         # An answer proves delivery, so a flush need not wait for the acknowledgement of the frame.
-        stream = self._sender.sent.stream(peer)
-        stream.answered = max(stream.answered, numbers[end - 1])
+        self._sender.outbound.stream(peer).on_answered(numbers[end - 1])
 
     def on_invited(self, effect: Invited) -> None:
         """Answer an invitation: a peer's `join` of a local client, which the engine has applied."""

@@ -36,7 +36,7 @@ from crdtpubsub.config import Config
 from crdtpubsub.delivery.buffers.admission import Blockers
 from crdtpubsub.delivery.buffers.batch import discard
 from crdtpubsub.delivery.buffers.sender import Sender
-from crdtpubsub.delivery.buffers.streams import SendCounters
+from crdtpubsub.delivery.buffers.streams import Outbound
 from crdtpubsub.delivery.dispatcher import Dispatcher
 from crdtpubsub.delivery.driver import Waiter
 from crdtpubsub.delivery.outgoing import Outgoing
@@ -270,7 +270,7 @@ class Process(NoClients):
         process = ProcessInfo("sim", index, name, VERSION, int(1000 * world.now))
         self.engine.handshake.process = process
         self.engine.cluster.discovery.start(seeds, endpoint, process)
-        self.publications = SendCounters(self.report)
+        self.publications = Outbound(self.report)
         no_lock = nullcontext()
         self.sender = Sender(
             self.engine, no_lock, CLUSTER, world.encoder, self.clock, self.publications

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from crdtpubsub.delivery.buffers.budget import Budget
 from crdtpubsub.delivery.buffers.entry import MESSAGES, QueueEntry
 from crdtpubsub.delivery.buffers.outbox import Outbox
-from crdtpubsub.delivery.buffers.streams import SendCounters
+from crdtpubsub.delivery.buffers.streams import Outbound
 from crdtpubsub.delivery.buffers.window import SendWindow
 from crdtpubsub.names import NodeId
 
@@ -20,19 +20,19 @@ def gossip(record: bytes) -> QueueEntry:
     return QueueEntry(record)
 
 
-def send_counters() -> SendCounters:
-    return SendCounters(lambda _report: None)
+def unreported_outbound() -> Outbound:
+    return Outbound(lambda _report: None)
 
 
 def unbound_outbox(
     bytes_max: int,
     credit_bytes: int,
     *,
-    sent: SendCounters | None = None,
+    outbound: Outbound | None = None,
     budget: Budget | None = None,
     age: Callable[[NodeId, int, int], bytes | None] = lambda *_: None,
 ) -> Outbox:
     """Return an outbox that sends no `Terms`, by default with an unlimited budget."""
     budget = Budget(1 << 62) if budget is None else budget
     window = SendWindow(credit_bytes)
-    return Outbox(bytes_max, window, sent or send_counters(), budget, lambda _: None, age)
+    return Outbox(bytes_max, window, outbound or unreported_outbound(), budget, lambda _: None, age)

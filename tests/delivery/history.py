@@ -88,9 +88,9 @@ class History:
         self.refusals = 0  # of records
         self.reports = Counter[str]()  # by kind
         self.observed_lost: set[int] = set()
-        self.sender.sent.report = self.report
+        self.sender.outbound.report = self.report
         if rng.random() < 0.5:  # as during a `flush`, which also makes the sender ask for acks
-            self.sender.sent.backlogs.append(self)
+            self.sender.outbound.backlogs.append(self)
         driver: Any = SimpleNamespace(wake=self.wake, report=self.report)
         self.admission = Admission(self.publisher.engine, self.sender, driver)
 
@@ -216,11 +216,11 @@ class History:
         sender = self.sender
         held = sender.held.get(self.peer.id)
         blocker = held.unrouted[0] if held and held.follows_outbox and held.unrouted else None
-        unsent = sender.sent.unsent
+        unsent = sender.outbound.unsent
         left_bytes = self.rng.choice((0, 1000, 10_000))
         with patch.object(sender.spare, "bytes_max", sender.budget.bytes + left_bytes):
             sender.trim()
-        if blocker is not None and sender.sent.unsent > unsent:
+        if blocker is not None and sender.outbound.unsent > unsent:
             if isinstance(blocker, Barrier):
                 self.reached.add(State.OVERFLOW_BEHIND_BARRIER)
             else:
@@ -301,13 +301,18 @@ class History:
 
     def check_reports(self, received: int, lost: set[int]) -> None:
         """Check that each message was acknowledged, expired, or reported as refused or lost."""
-        peer, sent, reports = self.peer, self.sender.sent, self.reports
+        peer, outbound, reports = self.peer, self.sender.outbound, self.reports
         assert reports["refused_lagging"] + reports["refused_no_link"] == self.refusals
-        assert (reports["lost_unknown"], reports["lost_unsent"]) == (sent.unknown, sent.unsent)
+        assert (reports["lost_unknown"], reports["lost_unsent"]) == (
+            outbound.unknown,
+            outbound.unsent,
+        )
         queued = self.publisher.count - len(peer.refused)
-        assert queued == sent.acknowledged + sent.unknown + sent.unsent + sent.expired
-        assert sent.acknowledged <= received <= sent.acknowledged + sent.unknown
-        assert peer.lost <= sent.unknown + sent.unsent
-        assert len(lost) <= sent.unknown + sent.unsent, "a loss is not reported"
-        if sent.backlogs:
+        assert (
+            queued == outbound.acknowledged + outbound.unknown + outbound.unsent + outbound.expired
+        )
+        assert outbound.acknowledged <= received <= outbound.acknowledged + outbound.unknown
+        assert peer.lost <= outbound.unknown + outbound.unsent
+        assert len(lost) <= outbound.unknown + outbound.unsent, "a loss is not reported"
+        if outbound.backlogs:
             assert lost <= self.observed_lost, "a loss is not reported to `flush`"

@@ -18,7 +18,7 @@ from crdtpubsub.wire.assembly import Assemblies
 from crdtpubsub.wire.decode import Decoder
 from crdtpubsub.wire.encode import Encoder
 from crdtpubsub.wire.envelope import envelope_of
-from tests.delivery.helpers import send_counters
+from tests.delivery.helpers import unreported_outbound
 from tests.engine.helpers import ME
 
 MIB: Final = 1024 * 1024
@@ -45,7 +45,7 @@ class Publisher:
             set_alarm=lambda _at: None,
         )
         self.sender = Sender(
-            self.engine, nullcontext(), CLUSTER, Encoder(), lambda: self.now, send_counters()
+            self.engine, nullcontext(), CLUSTER, Encoder(), lambda: self.now, unreported_outbound()
         )
         self.count = 0
         self.blockers: list[str] = []  # the queues that `publish` was to wait for

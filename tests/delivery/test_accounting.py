@@ -12,14 +12,14 @@ from hypothesis import strategies as st
 
 from crdtpubsub.delivery.buffers.entry import MESSAGES, QueueEntry
 from crdtpubsub.delivery.buffers.outbox import Outbox
-from crdtpubsub.delivery.buffers.streams import SendCounters
+from crdtpubsub.delivery.buffers.streams import Outbound
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.messaging.accounting import ACK_LATEST_S, Inbound
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire import messages as msg
-from tests.delivery.helpers import gossip, send_counters, unbound_outbox
+from tests.delivery.helpers import gossip, unbound_outbox, unreported_outbound
 from tests.engine.helpers import ME, OTHER, PEER, engine, frame_from, linked, publication
 from tests.support.interrupts import interrupted
 
@@ -52,7 +52,9 @@ class Pair:
     gaps: int = 0
 
     def put(self) -> None:
-        taken = self.outbox.put(QueueEntry(b"publication", MESSAGES, messages=1, publications=1))
+        taken = self.outbox.add_if_room(
+            QueueEntry(b"publication", MESSAGES, messages=1, publications=1)
+        )
         self.queued += taken
         self.refused += not taken
 
@@ -60,10 +62,10 @@ class Pair:
         if (drawn := self.outbox.next_frame(20, 0.0)) is not None:
             _, records, published, _ = drawn
             here = records.count(b"publication")
-            self.way.append((self.outbox.link, self.outbox.next_seq(), published, here))
+            self.way.append((self.outbox.link_number, self.outbox.next_seq(), published, here))
 
     def send_other(self) -> None:
-        self.outbox.put(gossip(b"gossip"))
+        self.outbox.add_if_room(gossip(b"gossip"))
         self.draw()
 
     def arrive(self) -> None:
@@ -119,24 +121,26 @@ def test_every_publication_is_received_or_reported_lost(
             pair.late(step[1])
         else:
             getattr(pair, step)()
-        sent = pair.outbox.sent
-        assert sent.unsent + pair.received + pair.gaps <= pair.queued
+        outbound = pair.outbox.outbound
+        assert outbound.unsent + pair.received + pair.gaps <= pair.queued
         in_flight = pair.outbox.stream.in_flight
-        assert sent.publications == sent.acknowledged + sent.unknown + in_flight
+        assert outbound.publications == outbound.acknowledged + outbound.unknown + in_flight
     pair.settle()
-    sent = pair.outbox.sent
-    assert sent.publications == pair.received + pair.gaps  # the receiver's account is exact
-    assert pair.queued == sent.publications + sent.unsent  # and so is this part of the sender's
-    assert pair.gaps <= sent.unknown  # the sender's count is an upper bound
-    assert sent.dropped_publications == pair.refused + sent.unsent
+    outbound = pair.outbox.outbound
+    assert outbound.publications == pair.received + pair.gaps  # the receiver's account is exact
+    assert (
+        pair.queued == outbound.publications + outbound.unsent
+    )  # and so is this part of the sender's
+    assert pair.gaps <= outbound.unknown  # the sender's count is an upper bound
+    assert outbound.dropped_publications == pair.refused + outbound.unsent
 
 
 def test_interrupt_anywhere_in_a_lookup_keeps_the_stream() -> None:
     """A second stream for the node would number its messages anew."""
-    sent, place = SendCounters(print), 0
-    stream = sent.stream(OTHER)
-    while interrupted(place, lambda: sent.stream(OTHER)):
-        assert sent.stream(OTHER) is stream
+    outbound, place = Outbound(print), 0
+    stream = outbound.stream(OTHER)
+    while interrupted(place, lambda: outbound.stream(OTHER)):
+        assert outbound.stream(OTHER) is stream
         place += 1
     assert place
 
@@ -152,15 +156,15 @@ def test_sender_that_forgot_this_node_counts_anew_without_losses() -> None:
 
 
 def test_send_counters_evict_least_recently_used_nodes() -> None:
-    sent = send_counters()
-    bound = sent.stream(PEER)
+    outbound = unreported_outbound()
+    bound = outbound.stream(PEER)
     bound.in_use = True
-    for n in range(3 * SendCounters.NODE_IDS_MAX):
-        sent.stream(NodeId(f"{n + 16:032x}")).next_number += 1
-        sent.stream(OTHER).next_number += 1
-    assert sent.stream(OTHER).next_number == 3 * SendCounters.NODE_IDS_MAX
-    assert sent.stream(PEER) is bound
-    assert len(sent._streams) == SendCounters.NODE_IDS_MAX
+    for n in range(3 * Outbound.NODE_IDS_MAX):
+        outbound.stream(NodeId(f"{n + 16:032x}")).next_number += 1
+        outbound.stream(OTHER).next_number += 1
+    assert outbound.stream(OTHER).next_number == 3 * Outbound.NODE_IDS_MAX
+    assert outbound.stream(PEER) is bound
+    assert len(outbound._streams) == Outbound.NODE_IDS_MAX
 
 
 def test_publications_are_acknowledged_when_a_probe_follows() -> None:

@@ -79,4 +79,4 @@ def test_answers_exceed_a_full_buffer_up_to_a_bound(monkeypatch):
     for number in range(100):
         sender.put_answers(peer.id, [(ANSWER_ENVELOPE, b"", {}, number, 1)])
     assert 1000 < sender.links[peer.endpoint].outbox.queued_bytes - MIB < 1050
-    assert 0 < sender.sent.dropped_urgent < 100
+    assert 0 < sender.outbound.dropped_urgent < 100

@@ -26,7 +26,7 @@ def outboxes(count: int, budget: Budget) -> list[Outbox]:
 
 
 def fill(box: Outbox, size: int = 100_000) -> None:
-    while box.put(publication(random.Random(1).randbytes(size))):
+    while box.add_if_room(publication(random.Random(1).randbytes(size))):
         pass
 
 
@@ -52,7 +52,7 @@ def test_a_message_for_many_is_counted_once() -> None:
     budget = Budget(64 * MIB)
     record = bytes(16 * MIB)
     boxes = outboxes(100, budget)
-    assert all(box.put(publication(record)) for box in boxes)
+    assert all(box.add_if_room(publication(record)) for box in boxes)
     assert budget.bytes == 16 * MIB
     for box in boxes[1:]:
         box.clear()
@@ -64,8 +64,8 @@ def test_a_message_for_many_is_counted_once() -> None:
 def test_dropped_gossip_is_returned_to_the_budget() -> None:
     budget = Budget(64 * MIB)
     (box,) = outboxes(1, budget)
-    box.put(publication(b"p" * 5000))
-    while box.put(gossip(bytes(100_000))):
+    box.add_if_room(publication(b"p" * 5000))
+    while box.add_if_room(gossip(bytes(100_000))):
         pass
     assert box.lagging
     assert budget.bytes == box.queued_bytes == 5000
@@ -81,7 +81,7 @@ def test_budget_equals_the_sum_of_the_queues(steps: list[tuple[int, str]]) -> No
         box = boxes[number]
         record = {"p": b"small" * 5, "l": bytes(5000 + number), "s": shared}.get(step)
         if record is not None:
-            assert box.put(publication(record))
+            assert box.add_if_room(publication(record))
             held[number].append(record)
         elif step == "d" and box.next_frame(1 << 20, 0.0) is not None:
             box.on_acknowledged(1, box.next_seq(), 0.0)

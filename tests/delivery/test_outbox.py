@@ -63,7 +63,7 @@ class SimulatedLink:
 def test_slow_link_keeps_little_data_in_flight() -> None:
     """At 1 Mbit/s a megabyte in flight delays probe replies by 8 s, so the node seems down."""
     box = outbox()
-    box.put(publication(bytes(2 * MIB)))
+    box.add_if_room(publication(bytes(2 * MIB)))
     line = SimulatedLink(box, 125_000)
     line.run(until=8.0)
     assert box.window.bytes == WINDOW_MIN_BYTES
@@ -74,17 +74,17 @@ def test_light_traffic_does_not_open_the_window_for_a_later_burst() -> None:
     box = outbox()
     line = SimulatedLink(box, 125_000)
     for _ in range(200):  # 3 MiB, at an eighth of the link's speed
-        box.put(publication(bytes(16 * 1024)))
+        box.add_if_room(publication(bytes(16 * 1024)))
         line.run(until=line.now + 1.0)
         line.now += 1.0
-    box.put(publication(bytes(2 * MIB)))
+    box.add_if_room(publication(bytes(2 * MIB)))
     line.run(until=line.now + 20.0)
     assert line.longest_s < 2.0  # 8 s with the whole credit
 
 
 def test_fast_link_uses_the_whole_credit() -> None:
     box = outbox()
-    box.put(publication(bytes(16 * MIB)))
+    box.add_if_room(publication(bytes(16 * MIB)))
     line = SimulatedLink(box, 500 * MIB)
     line.run(until=0.2)
     assert not box.queued_bytes
@@ -93,14 +93,14 @@ def test_fast_link_uses_the_whole_credit() -> None:
 
 def test_long_round_trip_does_not_shrink_the_window() -> None:
     box = outbox()
-    box.put(publication(bytes(16 * MIB)))
+    box.add_if_room(publication(bytes(16 * MIB)))
     SimulatedLink(box, 500 * MIB, rtt_s=0.3).run(until=9.0)
     assert box.window.bytes == MIB
 
 
 def link_with_short_round_trip(bytes_per_s: float) -> SimulatedLink:
     line = SimulatedLink(outbox(), 500 * MIB)
-    line.box.put(publication(bytes(16 * 1024)))
+    line.box.add_if_room(publication(bytes(16 * 1024)))
     line.run(until=1.0)
     line.bytes_per_s = bytes_per_s
     return line
@@ -110,7 +110,7 @@ def link_with_short_round_trip(bytes_per_s: float) -> SimulatedLink:
 def test_window_opens_after_a_lasting_rise_of_the_round_trip(rtt_s: float) -> None:
     line = link_with_short_round_trip(500 * MIB)
     line.rtt_s = rtt_s
-    line.box.put(publication(bytes(8 * MIB)))
+    line.box.add_if_room(publication(bytes(8 * MIB)))
     line.run(until=4.0 + 25 * rtt_s)
     assert line.box.window.bytes == MIB
 
@@ -118,7 +118,7 @@ def test_window_opens_after_a_lasting_rise_of_the_round_trip(rtt_s: float) -> No
 @pytest.mark.parametrize("bytes_per_s", [30_000, 60_000, 125_000, 250_000])
 def test_own_delay_never_opens_the_window(bytes_per_s: int) -> None:
     line = link_with_short_round_trip(bytes_per_s)
-    line.box.put(publication(bytes(16 * MIB)))
+    line.box.add_if_room(publication(bytes(16 * MIB)))
     line.run(until=60.0)
     assert line.now >= 60.0
     assert line.longest_s * bytes_per_s < 2.5 * WINDOW_MIN_BYTES
@@ -131,7 +131,7 @@ def test_long_messages_stay_in_order_and_probes_pass_between(
     box = outbox()
     queued = [bytes([number % 100]) * size for number, size in enumerate(sizes)]
     for record in queued:
-        assert box.put(publication(record))
+        assert box.add_if_room(publication(record))
     received: list[bytes] = []
     open_id, begun = -1, b""
     while box:
@@ -166,16 +166,16 @@ def test_long_messages_stay_in_order_and_probes_pass_between(
 def test_dropping_a_partly_sent_record_resets_chunking() -> None:
     """Its gossip is dropped while the first half is out: the next record starts afresh."""
     box = outbox(bytes_max=1000)
-    box.put(gossip(b"a" * 900))
+    box.add_if_room(gossip(b"a" * 900))
     assert box.next_frame(300, 0.0) == (PEER, [chunk(0, 900, 0, b"a" * 300)], 0, 0)
     assert box.queued_bytes == 600
-    box.put(publication(b"c" * 400))
-    assert not box.put(gossip(b"b" * 900))  # lagging: gossip goes, publications stay
+    box.add_if_room(publication(b"c" * 400))
+    assert not box.add_if_room(gossip(b"b" * 900))  # lagging: gossip goes, publications stay
     assert (box.lagging, box.queued_bytes) == (True, 400)
     assert box.next_frame(300, 0.0) == (PEER, [chunk(1, 400, 0, b"c" * 300)], 0, 0)
     box.connected(2)
     box.bind(PEER)
-    box.put(publication(b"d" * 400))
+    box.add_if_room(publication(b"d" * 400))
     assert box.next_frame(300, 0.0) == (PEER, [chunk(2, 400, 0, b"d" * 300)], 0, 0)
 
 
@@ -183,7 +183,7 @@ def test_urgent_records_are_bounded_and_counted() -> None:
     box = outbox()
     for number in range(URGENT_MAX + 5):
         box.put_urgent(b"%d" % number)
-    assert box.sent.dropped_urgent == 5
+    assert box.outbound.dropped_urgent == 5
     drawn = box.next_frame(1000, 0.0)
     assert drawn is not None
     assert drawn[1][0] == b"5"
@@ -196,9 +196,9 @@ def test_urgent_records_are_bounded_and_counted() -> None:
 def test_drain_does_not_count_confirmed_messages_as_publications() -> None:
     """They have their own acknowledgement; `DrainError` would name them twice."""
     box = outbox()
-    box.put(QueueEntry(b"asked", LEGACY))
+    box.add_if_room(QueueEntry(b"asked", LEGACY))
     assert (box.has_messages, publications_in(box.unacknowledged())) == (False, 0)
-    box.put(publication(b"said"))
+    box.add_if_room(publication(b"said"))
     assert (box.has_messages, publications_in(box.unacknowledged())) == (True, 1)
     assert box.next_frame(1000, 0.0) is not None
     assert (box.has_messages, publications_in(box.unacknowledged())) == (True, 1)
@@ -209,10 +209,10 @@ def test_batch_is_sent_whole_when_the_window_is_large() -> None:
     record = bytes(BATCH_BYTES_MAX)
     box.window.bytes = 2 * MIB
     assert box.batch_bytes(64 * 1024) == BATCH_BYTES_MAX
-    box.put(publication(b"before"))
+    box.add_if_room(publication(b"before"))
     batch = QueueEntry(record, MESSAGES, messages=30, publications=30)
-    box.add(batch)
-    box.add(batch)  # an interrupt came after the first time
+    box.add_unlimited(batch)
+    box.add_unlimited(batch)  # an interrupt came after the first time
     assert (box.queued_bytes, publications_in(box.unacknowledged())) == (6 + len(record), 31)
     assert box.next_frame(64 * 1024, 0.0) == (PEER, [b"before"], 0, 0)
     assert box.next_frame(64 * 1024, 0.0) == (PEER, [record], 1, 0)
@@ -223,20 +223,22 @@ def test_batch_is_sent_whole_when_the_window_is_large() -> None:
         31,
     )
     box.on_acknowledged(1, 1, 0.0)
-    assert (box.sent.acknowledged, box.has_messages) == (31, False)
+    assert (box.outbound.acknowledged, box.has_messages) == (31, False)
 
 
 def test_batch_is_cut_when_the_link_is_slow() -> None:
     """The messages queued when the link breaks are counted one by one."""
     box = outbox()
     assert box.batch_bytes(64 * 1024) == WINDOW_MIN_BYTES // 2
-    box.add(QueueEntry(bytes(3 * WINDOW_MIN_BYTES // 4), MESSAGES, messages=30, publications=30))
+    box.add_unlimited(
+        QueueEntry(bytes(3 * WINDOW_MIN_BYTES // 4), MESSAGES, messages=30, publications=30)
+    )
     drawn = box.next_frame(64 * 1024, 0.0)
     assert drawn is not None
     assert sum(map(len, drawn[1])) < WINDOW_MIN_BYTES // 2 + 30
     assert (box.stream.next_number, publications_in(box.unacknowledged())) == (0, 30)
     box.clear()
-    assert (box.sent.unsent, box.sent.dropped_publications) == (30, 30)
+    assert (box.outbound.unsent, box.outbound.dropped_publications) == (30, 30)
 
 
 def test_waiting_time_is_sent_once_for_messages_of_one_age() -> None:
@@ -250,12 +252,12 @@ def test_waiting_time_is_sent_once_for_messages_of_one_age() -> None:
     for node_id, ages in ((PEER, [b"age"]), (NodeId("03" * 16), [])):
         box = unbound_outbox(MIB, MIB, age=age)
         box.bind(node_id)
-        box.put(QueueEntry(b"new", MESSAGES, 1.0, 0, 1, 1))
+        box.add_if_room(QueueEntry(b"new", MESSAGES, 1.0, 0, 1, 1))
         assert box.next_frame(MIB, 1.001) == (node_id, [b"new"], 0, 0)
         assert not encoded
         for record, since in ((b"a", 2.0), (b"b", 2.0), (b"c", 5.0)):
-            box.put(QueueEntry(record, MESSAGES, since, 0, 1, 1))
-        box.put(gossip(b"gossip"))
+            box.add_if_room(QueueEntry(record, MESSAGES, since, 0, 1, 1))
+        box.add_if_room(gossip(b"gossip"))
         drawn = box.next_frame(MIB, 5.0)
         assert drawn == (node_id, [*ages, b"a", b"b", *ages, b"c", b"gossip"], 1, 0)
         assert encoded == [(3000, 0), (0, 0)]
@@ -266,11 +268,11 @@ def test_waiting_time_is_sent_once_for_messages_of_one_age() -> None:
 def test_expired_messages_leave_no_trace() -> None:
     box = unbound_outbox(MIB, MIB)
     box.bind(PEER)
-    box.put(QueueEntry(b"old", MESSAGES, 1.0, 1000, 1, 1))
-    box.put(QueueEntry(b"asked", LEGACY, 1.0, 1000))
-    box.put(QueueEntry(b"kept", MESSAGES, 1.0, 0, 1, 1))
+    box.add_if_room(QueueEntry(b"old", MESSAGES, 1.0, 1000, 1, 1))
+    box.add_if_room(QueueEntry(b"asked", LEGACY, 1.0, 1000))
+    box.add_if_room(QueueEntry(b"kept", MESSAGES, 1.0, 0, 1, 1))
     assert publications_in(box.unacknowledged()) == 2
     assert box.next_frame(MIB, 2.5) == (PEER, [b"kept"], 0, 0)
-    assert (publications_in(box.unacknowledged()), box.sent.expired) == (1, 1)
-    assert box.sent.dropped_publications == 0
+    assert (publications_in(box.unacknowledged()), box.outbound.expired) == (1, 1)
+    assert box.outbound.dropped_publications == 0
     assert (box.queued_bytes, box.budget.bytes) == (0, 0)

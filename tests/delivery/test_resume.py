@@ -16,7 +16,7 @@ from crdtpubsub.delivery.buffers.outbox import RESENDS_MAX
 from crdtpubsub.wire.assembly import Assemblies
 from crdtpubsub.wire.decode import Decoder
 from tests.conftest import NIGHTLY, scaled
-from tests.delivery.helpers import send_counters
+from tests.delivery.helpers import unreported_outbound
 from tests.delivery.history import QUICK_SEEDS, Mode, State, run_histories
 from tests.delivery.pair import CLUSTER, GAP, MIB, Publisher
 from tests.engine.helpers import ME
@@ -94,7 +94,7 @@ def test_only_unacknowledged_publications_are_resent() -> None:
     del peer.frames[2]
     peer.exchange()
     assert peer.got == [0, 1, 2, 3, 4]
-    assert (publisher.sender.sent.publications, publisher.sender.sent.resent) == (5, 3)
+    assert (publisher.sender.outbound.publications, publisher.sender.outbound.resent) == (5, 3)
 
 
 def test_publication_that_the_receiver_cannot_take_is_given_up() -> None:
@@ -107,19 +107,19 @@ def test_publication_that_the_receiver_cannot_take_is_given_up() -> None:
         publisher.publish(peer, size=size)
     for _ in range(RESENDS_MAX + 2):
         peer.probe()
-    assert (peer.got, peer.lost, publisher.sender.sent.unknown) == ([0, GAP, 2], 1, 1)
+    assert (peer.got, peer.lost, publisher.sender.outbound.unknown) == ([0, GAP, 2], 1, 1)
 
 
 def test_expired_publications_are_no_loss_when_a_hold_ends() -> None:
     publisher = Publisher(Config())
-    peer, sent = publisher.add_peer(), publisher.sender.sent
+    peer, outbound = publisher.add_peer(), publisher.sender.outbound
     peer.unlink()
     publisher.publish(peer, count=2, max_age_ms=100)
     publisher.publish(peer, count=3)
     assert publisher.sender.counters()["publications_held"] == 5
     publisher.now = 1.0
     publisher.sender.give_up(peer.id)
-    assert (sent.expired, sent.unsent, publisher.memory_bytes) == (2, 3, 0)
+    assert (outbound.expired, outbound.unsent, publisher.memory_bytes) == (2, 3, 0)
     peer.settle()
     assert (peer.got, peer.lost) == ([GAP], 3)
 
@@ -250,8 +250,11 @@ def test_idle_queues_yield_their_memory_to_a_live_peer(stalled: bool, shared: bo
 
 
 def test_interrupted_add_to_a_held_queue_can_be_repeated() -> None:
-    sent, budget = send_counters(), Publisher(Config()).sender.spare
-    held, entry = Held(sent.stream(ME), sent, budget), QueueEntry(b"record", MESSAGES, 0.0, 0, 2, 2)
+    outbound, budget = unreported_outbound(), Publisher(Config()).sender.spare
+    held, entry = (
+        Held(outbound.stream(ME), outbound, budget),
+        QueueEntry(b"record", MESSAGES, 0.0, 0, 2, 2),
+    )
     held.add(entry)
     held.add(entry)
     assert (held.publications, held.bytes, budget.bytes) == (2, 6, 6 + ENTRY_BYTES)

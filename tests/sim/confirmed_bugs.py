@@ -68,7 +68,7 @@ def sequence_reused_after_re_admission(patch: pytest.MonkeyPatch) -> None:
     plain = Queues.resume
 
     def resume(self, node_id):
-        if (stream := self.sent.stream(node_id)).gaps:  # the node had been given up
+        if (stream := self.outbound.stream(node_id)).gaps:  # the node had been given up
             stream.next_number = 0
         plain(self, node_id)
 

@@ -157,7 +157,9 @@ class Admission:
         turn.refused = True
         self._driver.wake(turn)
         if turn.entry.publications:
-            self._queues.sent.refuse(turn.node_id, turn.entry)  # counts the loss, also for `flush`
+            self._queues.outbound.refuse(
+                turn.node_id, turn.entry
+            )  # counts the loss, also for `flush`
             self._count_refusal(turn.node_id, Outcome.REFUSED_LAGGING)
         if turn.on_refused is not None:
             turn.on_refused()

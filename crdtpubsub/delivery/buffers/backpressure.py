@@ -76,7 +76,7 @@ class Backpressure:
         if link is not None and not link.outbox.fits(entry, overdraw=False):
             link.outbox.count_refusal(entry)  # as below, but also reports an exhausted budget
         elif queues.reaches(node_id):  # the node has a buffer
-            queues.sent.dropped_publications += entry.publications
+            queues.outbound.dropped_publications += entry.publications
         return False
 
     def enqueue(self, node_id: NodeId, entry: QueueEntry, full: list[str | Turn]) -> None:

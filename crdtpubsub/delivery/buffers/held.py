@@ -38,7 +38,7 @@ from math import inf
 from crdtpubsub.delivery.buffers.batch import batch_in
 from crdtpubsub.delivery.buffers.budget import Budget
 from crdtpubsub.delivery.buffers.entry import GAP, Barrier, QueueEntry, RemovalEntry, Unrouted
-from crdtpubsub.delivery.buffers.streams import SendCounters, Stream
+from crdtpubsub.delivery.buffers.streams import Outbound, Stream
 from crdtpubsub.engine.effects import Guesses
 from crdtpubsub.wire.messages import MESSAGE
 
@@ -48,7 +48,7 @@ class Held:
 
     __slots__ = (
         "_budget",
-        "_sent",
+        "_outbound",
         "bytes",
         "entries",
         "follows_outbox",
@@ -59,9 +59,9 @@ class Held:
         "unrouted",
     )
 
-    def __init__(self, stream: Stream, sent: SendCounters, budget: Budget) -> None:
+    def __init__(self, stream: Stream, outbound: Outbound, budget: Budget) -> None:
         self.stream = stream
-        self._sent = sent  # counts and reports the losses
+        self._outbound = outbound
         self._budget = budget
         self.entries: deque[QueueEntry] = deque()
         self.unrouted: deque[Unrouted] = deque()  # the `Unrouted` ones among the entries
@@ -195,16 +195,16 @@ class Held:
             was_sent = number < stream.sent_max
             has_expired = 0 < entry.max_age_ms < 1000 * (now - entry.since)
             if isinstance(entry, RemovalEntry):  # a removal is never lost
-                stream.removals.append(entry)
+                stream.keep_removal(entry)
                 number += 1
             elif isinstance(entry, Barrier):
                 if entry.audience.scope not in barriers:
                     barrier_bytes += len(entry.record)
                 barriers[entry.audience.scope] = entry
             elif not is_needed:  # the mark of a gap, or such a job: flag a gap, but report no loss
-                stream.gap_due = True
+                stream.owe_gap()
             elif has_expired and not was_sent:
-                self._sent.expired += entry.publications
+                self._outbound.expired += entry.publications
             else:
                 number += entry.messages
                 lost.append(entry)
@@ -221,14 +221,14 @@ class Held:
         # stream past the lost numbers, from which the peer detects the loss. That cannot work if
         # the outbox or the kept removals take the next numbers, so the peer gets a gap then.
         if lost and (self.follows_outbox or stream.removals):
-            stream.gap_due = True
+            stream.owe_gap()
         if self.follows_outbox:
-            self._sent.lose(stream, unsent=lost, counts_jobs=counts_jobs)
+            self._outbound.lose(stream, unsent=lost, counts_jobs=counts_jobs)
         else:
             only_guesses = _are_guesses(lost, guesses) if guesses else False
             only_replies = left and all(map(_is_reply, lost))
             is_harmless = only_guesses or only_replies
-            self._sent.skip(stream, lost, harmless=is_harmless, counts_jobs=counts_jobs)
+            self._outbound.skip(stream, lost, harmless=is_harmless, counts_jobs=counts_jobs)
 
     def recount(self) -> None:
         """Repair the counts after an interrupt. The caller clears the budget first."""

@@ -59,7 +59,7 @@ from crdtpubsub.delivery.buffers.entry import (
     RemovalEntry,
     publications_in,
 )
-from crdtpubsub.delivery.buffers.streams import GAPS_MODULUS, SendCounters, Stream
+from crdtpubsub.delivery.buffers.streams import GAPS_MODULUS, Outbound, Stream
 from crdtpubsub.delivery.buffers.window import SendWindow
 from crdtpubsub.engine.effects import Report
 from crdtpubsub.names import NodeId
@@ -155,10 +155,10 @@ class Outbox:
         "bytes_max",
         "in_flight_bytes",
         "lagging",
-        "link",
+        "link_number",
         "node_id",
+        "outbound",
         "queued_bytes",
-        "sent",
         "seq",
         "stream",
         "translate",
@@ -169,7 +169,7 @@ class Outbox:
         self,
         bytes_max: int,
         window: SendWindow,
-        sent: SendCounters,
+        outbound: Outbound,
         budget: Budget,
         encode_terms: Callable[[NodeId], bytes | None],
         encode_age: Callable[[NodeId, int, int], bytes | None],
@@ -179,8 +179,7 @@ class Outbox:
         Args:
             bytes_max: the queue size beyond which records are refused.
             window: limits the bytes in flight.
-            sent: has the `Stream` of each peer, and counts and reports the outcomes of messages.
-                All outboxes of this node share it.
+            outbound: shared by all outboxes of this node.
             budget: the memory limit, which they share too.
             encode_terms: encodes a `Terms` record, which a release before 0.3 needs in order to
                 detect duplicates among the confirmed messages of a frame. If it returns None, the
@@ -190,7 +189,7 @@ class Outbox:
         """
         self.bytes_max = bytes_max
         self.window = window
-        self.sent = sent
+        self.outbound = outbound
         self.budget = budget
         self._encode_terms = encode_terms
         self._encode_age = encode_age
@@ -211,7 +210,7 @@ class Outbox:
         self._chunk_id = 0
 
         # What was sent.
-        self.link = 0  # the number of the connection
+        self.link_number = 0
         self.seq = 0  # the number of its next frame
         self._unacked: deque[_FrameInFlight] = deque()
         self.in_flight_bytes = 0
@@ -228,9 +227,9 @@ class Outbox:
             return True
         return bool(self._records) and self.in_flight_bytes < self.window.bytes
 
-    def connected(self, link: int) -> None:
-        """Start link `link` after a handshake: reset the numbering and drop older records."""
-        self.link = link
+    def connected(self, link_number: int) -> None:
+        """Start a connection after a handshake: reset the numbering and drop older records."""
+        self.link_number = link_number
         self.seq = self._rewound_seq = 0
         self.window.reset()
         self.clear()
@@ -239,9 +238,9 @@ class Outbox:
         """Address frames to `node_id`, dropping records that were queued for another node."""
         if node_id != self.node_id:
             self.unbind()
-            self.stream = self.sent.stream(node_id)
+            self.stream = self.outbound.stream(node_id)
             self.node_id = node_id  # after the call, so an interrupt finds both set or neither
-            self.stream.in_use = True  # so `sent` does not evict it
+            self.stream.retain()
 
     def suspend(self) -> list[QueueEntry]:
         """Unbind the node; return its unacknowledged messages, and the gaps between them."""
@@ -257,14 +256,14 @@ class Outbox:
         self._urgent.clear()
         if self.node_id is not None:
             unknown = self._in_flight()  # these may have arrived
-            stream.in_flight = 0
+            stream.abandon_in_flight()
             self._forget_in_flight()
             # Both calls count and report a loss. `skip` also uses up the numbers of the queued
             # messages, so that the peer notices that they are missing.
-            self.sent.lose(stream, unknown=unknown)
-            self.sent.skip(stream, self._records)
+            self.outbound.lose(stream, unknown=unknown)
+            self.outbound.skip(stream, self._records)
             self._drop_records()
-            stream.in_use = False
+            stream.release()
         self.node_id = None  # no calls from here on, so an interrupt finds it bound or unbound
         self.stream = _UNBOUND
         self.lagging = False
@@ -292,10 +291,10 @@ class Outbox:
             is_long and sum(map(len, self._urgent)) > URGENT_BYTES_MAX
         ):
             self._urgent.popleft()
-            self.sent.dropped_urgent += 1
-            self.sent.report(Report("dropped_urgent", self.node_id, 1))
+            self.outbound.dropped_urgent += 1
+            self.outbound.report(Report("dropped_urgent", self.node_id, 1))
 
-    def put(self, entry: QueueEntry) -> bool:
+    def add_if_room(self, entry: QueueEntry) -> bool:
         """Queue an entry. Return False if the outbox is full or not bound to a node.
 
         Gossip that does not fit marks the link as lagging; a digest exchange repairs the peer once
@@ -310,21 +309,21 @@ class Outbox:
             return True
         self.count_refusal(entry)
         if entry.kind == GOSSIP:
-            dropped_before = self.sent.dropped_gossip
-            self.sent.dropped_gossip += 1
+            dropped_before = self.outbound.dropped_gossip
+            self.outbound.dropped_gossip += 1
             if any(queued.kind != GOSSIP for queued in self._records):
                 self._drop_gossip()
             self.lagging = True
-            dropped = self.sent.dropped_gossip - dropped_before
-            self.sent.report(Report("dropped_gossip", self.node_id, dropped))
+            dropped = self.outbound.dropped_gossip - dropped_before
+            self.outbound.report(Report("dropped_gossip", self.node_id, dropped))
         return False
 
     def count_refusal(self, entry: QueueEntry) -> None:
         """Count an entry that does not fit."""
-        self.sent.dropped_publications += entry.publications
+        self.outbound.dropped_publications += entry.publications
         if self._fits_alone(entry):  # so the shared budget has refused it
             self.budget.refused += 1
-            self.sent.report(Report("outboxes_full", self.stream.node_id, 1))
+            self.outbound.report(Report("outboxes_full", self.stream.node_id, 1))
 
     def fits(self, entry: QueueEntry, *, overdraw: bool) -> bool:
         """Return whether an entry fits both this outbox and its share of the budget.
@@ -356,7 +355,7 @@ class Outbox:
         """The size up to which a batch is sent whole, even if it exceeds the usual frame size."""
         return min(BATCH_BYTES_MAX, self.window.bytes // 4)
 
-    def add(self, entry: QueueEntry) -> None:
+    def add_unlimited(self, entry: QueueEntry) -> None:
         """Queue an entry regardless of the limits, unless it is the last in the queue already.
 
         So several `GAP_ENTRY` or `ACK_REQUEST_ENTRY` in a row take only one place.
@@ -379,7 +378,7 @@ class Outbox:
         """
         if self._greetings:
             to, record = self._greetings.popleft()
-            stream = _UNBOUND if to == ANYBODY else self.sent.stream(to)
+            stream = _UNBOUND if to == ANYBODY else self.outbound.stream(to)
             return to, [record], stream.next_number, _flags(stream)
         if self.node_id is None:
             return None
@@ -413,8 +412,8 @@ class Outbox:
             stream.next_number += messages
             if stream.next_number > stream.sent_max:
                 stream.sent_max = stream.next_number
-            self.sent.publications += publications - resent
-            self.sent.resent += resent
+            self.outbound.publications += publications - resent
+            self.outbound.resent += resent
         return self.node_id, records, first_number, flags
 
     def _fill(
@@ -449,7 +448,7 @@ class Outbox:
                 waited_ms = int(1000 * waited_s) if waited_s >= STAMP_EVERY_S else 0
                 age = waited_ms, entry.max_age_ms
                 if 0 < entry.max_age_ms < waited_ms and self._may_expire(entry, messages):
-                    self.sent.expired += self._remove_first().publications
+                    self.outbound.expired += self._remove_first().publications
                     continue
 
             # 2. Stop if the record does not fit.
@@ -533,8 +532,8 @@ class Outbox:
     def record_direct_send(self, entry: QueueEntry, now: float) -> tuple[int, int, int]:
         """Account for one message that bypasses the queue of an `idle` outbox.
 
-        This shortcut does the work of `put`, `next_frame` and `next_seq`. Return the frame's `seq`,
-        the message's number and the flags.
+        This shortcut does the work of `add_if_room`, `next_frame` and `next_seq`. Return the
+        frame's `seq`, the message's number and the flags.
         """
         size_bytes = len(entry.record)
         seq = self.seq
@@ -548,7 +547,7 @@ class Outbox:
         self.in_flight_bytes += size_bytes
         stream.in_flight += 1
         stream.next_number = stream.sent_max = number + 1
-        self.sent.publications += entry.publications
+        self.outbound.publications += entry.publications
         self.seq = seq + 1
         return seq, number, flags
 
@@ -575,13 +574,13 @@ class Outbox:
         return seq
 
     def on_acknowledged(
-        self, link: int, seq: int, now: float, resend_from: int | None = None
+        self, link_number: int, seq: int, now: float, resend_from: int | None = None
     ) -> None:
-        """Handle the peer's acknowledgement of the frames of `link` up to `seq`.
+        """Handle the peer's acknowledgement of the frames of a connection up to `seq`.
 
         With `resend_from`, the peer has discarded the messages from that number on.
         """
-        if link != self.link:
+        if link_number != self.link_number:
             return
         # If `seq` is from before the last resend, that resend has already served this request.
         if resend_from is not None and seq >= self._rewound_seq:
@@ -601,15 +600,14 @@ class Outbox:
         if last_built_at is None:  # no frame in flight was acknowledged
             return
         self.in_flight_bytes -= released_bytes
+        all_frames = resend_from is None and not self._unacked and not self._records
+        self.stream.on_acknowledged(messages, all_frames=all_frames)
         if messages:
-            self.stream.in_flight -= messages
             self._acknowledge(publications_in(entries))
-        if resend_from is None and not self._unacked and not self._records:
-            self.stream.gaps_acknowledged = self.stream.gaps  # the peer has got every frame
         self.window.adapt(released_bytes, self.in_flight_bytes, now - last_built_at, now)
 
     def _acknowledge(self, publications: int) -> None:
-        self.sent.acknowledged += publications
+        self.outbound.acknowledged += publications
         self._resends = 0
 
     def _resend(self, first: int) -> None:
@@ -626,10 +624,10 @@ class Outbox:
             if stream.next_number + queue[0].messages > received_until:
                 break
             entry = self._remove_first()
-            stream.next_number += entry.messages
+            stream.pass_received(entry.messages)
             self._acknowledge(entry.publications)
         if self._resends > RESENDS_MAX and queue and queue[0].messages:
-            self.sent.skip(stream, [self._remove_first()])  # gives it up, and reports the loss
+            self.outbound.skip(stream, [self._remove_first()])  # gives it up, and reports the loss
             self._resends = 0
         self.repeat_gap()
 
@@ -648,8 +646,7 @@ class Outbox:
         self._end_chunking()
         entries = self._in_flight()
         self._forget_in_flight()
-        self.stream.next_number -= self.stream.in_flight
-        self.stream.in_flight = 0
+        self.stream.rewind()
         self._rewound_seq = self.seq
         self._records.extendleft(reversed(entries))
         for entry in entries:
@@ -740,8 +737,8 @@ class Outbox:
             self.queued_bytes -= len(entry.record)
             self.budget.release(entry.record)
         if lost:
-            self.add(GAP_ENTRY)
-            self.sent.lose(self.stream, unsent=lost)
+            self.add_unlimited(GAP_ENTRY)
+            self.outbound.lose(self.stream, unsent=lost)
         queue.extend(reversed(kept))
 
     @property
@@ -768,7 +765,7 @@ class Outbox:
             if entry.kind == GOSSIP:
                 self.budget.release(entry.record)
         kept = deque(entry for entry in self._records if entry.kind != GOSSIP)
-        self.sent.dropped_gossip += len(self._records) - len(kept)
+        self.outbound.dropped_gossip += len(self._records) - len(kept)
         self._records = kept
         self.queued_bytes = sum(len(entry.record) for entry in kept) - self._chunk_offset
 
@@ -777,7 +774,7 @@ class Outbox:
         for entry in self._records:
             self.budget.release(entry.record)
             if entry.kind == GOSSIP:
-                self.sent.dropped_gossip += 1
+                self.outbound.dropped_gossip += 1
         self._records.clear()
         self.queued_bytes = 0
 

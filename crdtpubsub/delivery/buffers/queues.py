@@ -39,7 +39,7 @@ outboxes count against `spare`: what `budget` leaves free. `trim` drops messages
 Each node's `Stream` numbers its messages, across links. `stream.resumes` is whether the node
 accepts resent messages, as all releases after 0.1 do. The node learns of a loss in one of two ways:
 
-    skipped numbers   `sent.skip` counts messages as lost, and leaves their numbers unused
+    skipped numbers   `Outbound.skip` counts messages as lost, and leaves their numbers unused
     a flagged gap     the count of gaps in the frame header rises
 
 A flagged gap must not overtake the earlier messages, so it waits behind them as a `GAP_ENTRY`. If
@@ -66,7 +66,7 @@ from crdtpubsub.delivery.buffers.link import LinkSender
 from crdtpubsub.delivery.buffers.old_wire import OldWire
 from crdtpubsub.delivery.buffers.outbox import ACK_REQUEST_ENTRY, GAP_ENTRY, Outbox
 from crdtpubsub.delivery.buffers.replay import ReplayLog
-from crdtpubsub.delivery.buffers.streams import SendCounters, Stream
+from crdtpubsub.delivery.buffers.streams import Outbound, Stream
 from crdtpubsub.delivery.buffers.window import SendWindow
 from crdtpubsub.delivery.driver import Waiter
 from crdtpubsub.engine.effects import Guesses
@@ -115,13 +115,13 @@ class Queues:
         cluster: bytes,
         encoder: Encoder,
         clock: Callable[[], float],
-        sent: SendCounters,
+        outbound: Outbound,
     ) -> None:
         """Queue for `engine` in the cluster with the tag `cluster`. `clock` is the engine's."""
         self.config = config = engine.config
         self.encoder = encoder
         self.clock = clock
-        self.sent = sent  # has each node's `Stream`, and counts and reports the losses
+        self.outbound = outbound
         self.budget = Budget(config.outboxes_bytes_max)
         self.spare = SpareBudget(self.budget)
         self.outbox_bytes_max = config.outbox_bytes_max
@@ -151,7 +151,7 @@ class Queues:
             outbox = Outbox(
                 bytes_max=self.outbox_bytes_max,
                 window=SendWindow(min(credit_bytes, self.credit_bytes_max)),
-                sent=self.sent,
+                outbound=self.outbound,
                 budget=self.budget,
                 encode_terms=self._old_wire.terms,
                 encode_age=self._encode_age,
@@ -207,12 +207,7 @@ class Queues:
         link.outbox.bind(node_id)
         self.bound[node_id] = link
         link.outbox.translate = self._old_wire.translator(node_id)  # None from release 0.3 on
-        stream = link.outbox.stream
-        # Connections have rising numbers. The stream keeps the highest, for `is_superseded`.
-        stream.link = max(stream.link, link.outbox.link)
-        stream.set_resumes(resumes)
-        if stream.gap_due:
-            stream.count_gap_now()  # the next frame header shows it
+        link.outbox.stream.on_linked(link.outbox.link_number, resumes=resumes)
         if not link.outbox.queued_bytes:
             # Rare: the count of gaps in the header wraps around. After many gaps in lost frames,
             # the node might see its old value again. Only then does this call flag further gaps.
@@ -221,7 +216,7 @@ class Queues:
     def is_superseded(self, endpoint: str) -> bool:
         """Return whether the peer drops this connection's frames: a newer one was bound to it."""
         link = self.links.get(endpoint)
-        return link is not None and link.outbox.link < link.outbox.stream.link
+        return link is not None and link.outbox.link_number < link.outbox.stream.newest_link_number
 
     def reaches(self, node_id: NodeId) -> bool:
         """Return whether a node has an outbox, or messages are held for it."""
@@ -262,10 +257,12 @@ class Queues:
     def _held_for(self, node_id: NodeId) -> Held:
         """Return the held messages of a node; begin to hold if there are none."""
         if (held := self.held.get(node_id)) is None:
-            held = self.held[node_id] = Held(self.sent.stream(node_id), self.sent, self.spare)
+            held = self.held[node_id] = Held(
+                self.outbound.stream(node_id), self.outbound, self.spare
+            )
             held.since = self.clock()
             held.follows_outbox = node_id in self.bound
-        held.stream.in_use = True  # `sent` keeps a limited number of streams, but all those in use
+        held.stream.retain()
         return held
 
     def hold(self, node_id: NodeId, replay_since: float = inf) -> None:
@@ -281,7 +278,7 @@ class Queues:
         if replay_since < inf and peer is not None:
             # `lost` counts the messages that the log has dropped for lack of room.
             lost, entries = self.replay.replay(node_id, peer.info.scopes, replay_since)
-            self.sent.skip(held.stream, lost)
+            self.outbound.skip(held.stream, lost)
             held.extend(entries)
             self.trim()
 
@@ -298,8 +295,8 @@ class Queues:
         held = self.held.get(node_id)
         if held is not None and held.follows_outbox and stream.gap_due and stream.resumes:
             # Held messages were dropped while the link was up, so no `bind` flags their gap.
-            outbox.add(GAP_ENTRY)
-            stream.gap_due = False
+            outbox.add_unlimited(GAP_ENTRY)
+            stream.on_gap_queued()
         if stream.removals:
             outbox.extend(stream.take_removals())
             self.to_drain.add(link.endpoint)
@@ -315,15 +312,14 @@ class Queues:
                 link.stall(self.spare)
             link.progress_at = self.clock()
             outbox.extend(entries)
-            if entries and self.sent.backlogs:  # a flush waits for the acknowledgement
-                outbox.add(ACK_REQUEST_ENTRY)
+            if entries and self.outbound.backlogs:  # a flush waits for the acknowledgement
+                outbox.add_unlimited(ACK_REQUEST_ENTRY)
             link.awaited = link.room_bytes() < 0  # if so, wake the publishers once it has room
             self.to_drain.add(link.endpoint)
         self._queue_responses(stream)
 
     def _queue_responses(self, stream: Stream) -> None:
-        rows, stream.responses = stream.responses, []
-        for entry in entries_of(self.encoder, rows, self.clock()):
+        for entry in entries_of(self.encoder, stream.take_responses(), self.clock()):
             self.add_unlimited(stream.node_id, entry)
 
     def give_up(
@@ -340,17 +336,13 @@ class Queues:
         if (held := self.held.pop(node_id, None)) is not None:
             # Shrinking to 0 bytes drops all. The report also says how many of them were jobs.
             held.shrink(0, self.clock(), guesses=guesses, left=left, counts_jobs=True)
-        stream = self.sent.stream(node_id)
+        stream = self.outbound.stream(node_id)
         peer = self._engine.cluster.peers.get(node_id)
-        # A peer may return, and must then get this gap. So `sent` must keep its stream.
-        stream.in_use = peer is not None
-        stream.gap_due = True
-        if peer is None or peer.ended:  # it is purged, or its process has ended
-            stream.responses = []
+        stream.on_given_up(is_purged=peer is None, has_ended=peer is not None and peer.ended)
         # The node is purged, so its removals are dropped too. It may have received them and may
         # return, so their numbers are skipped, and not used again.
         if peer is None:
-            self.sent.skip(stream, stream.take_removals(), harmless=True)
+            self.outbound.skip(stream, stream.take_removals(), harmless=True)
 
     def flag_gap(self, node_id: NodeId) -> None:
         """Flag a gap for a node behind all its messages so far, including those in line.
@@ -367,9 +359,9 @@ class Queues:
         if (held := self.held.get(node_id)) is not None and held.entries:
             held.add(GAP_ENTRY)
         elif (link := self.link_of(node_id)) is None:
-            self.sent.stream(node_id).gap_due = True
+            self.outbound.stream(node_id).owe_gap()
         elif link.outbox.stream.resumes:
-            link.outbox.add(GAP_ENTRY)
+            link.outbox.add_unlimited(GAP_ENTRY)
             self.to_drain.add(link.endpoint)
 
     def trim(self) -> None:
@@ -403,7 +395,7 @@ class Queues:
         self.seal()
         if (link := self.links.get(endpoint)) is None:
             return False
-        if link.outbox.put(QueueEntry(record)):
+        if link.outbox.add_if_room(QueueEntry(record)):
             self.to_drain.add(endpoint)
             return False
         return link.outbox.lagging
@@ -419,7 +411,7 @@ class Queues:
         link = self.links.get(endpoint)
         if link is None:
             return
-        if link.outbox.put(QueueEntry(record, LEGACY, since, max_age_ms)):
+        if link.outbox.add_if_room(QueueEntry(record, LEGACY, since, max_age_ms)):
             self.to_drain.add(endpoint)
 
     def put_urgent(self, endpoint: str, record: bytes) -> None:
@@ -432,7 +424,7 @@ class Queues:
         self.seal()
         for endpoint, link in self.links.items():
             if link.outbox.has_messages:
-                link.outbox.add(ACK_REQUEST_ENTRY)
+                link.outbox.add_unlimited(ACK_REQUEST_ENTRY)
                 self.to_drain.add(endpoint)
 
     def on_acknowledged(
@@ -471,13 +463,13 @@ class Queues:
             self._add_held(held, entry)
         elif (link := self.link_of(node_id)) is None:  # the node has no queue, so it is lost
             if isinstance(entry, RemovalEntry):
-                self.sent.stream(node_id).removals.append(entry)
+                self.outbound.stream(node_id).keep_removal(entry)
             else:
-                self.sent.skip(self.sent.stream(node_id), [entry])
+                self.outbound.skip(self.outbound.stream(node_id), [entry])
         elif isinstance(entry, Unrouted):
             self._held_for(node_id).add(entry)
         else:
-            link.outbox.add(entry)
+            link.outbox.add_unlimited(entry)
             self.to_drain.add(link.endpoint)
 
     def _add_held(self, held: Held, entry: QueueEntry) -> None:
@@ -495,7 +487,7 @@ class Queues:
         # `lose` takes entries, and a stream for the name of the node. A `stand_in` is an empty
         # entry that only has a count. The node is no peer, so a temporary stream suffices.
         unsent = stand_in(self.replay.publications + self.replay.dropped, -inf)
-        self.sent.lose(Stream(node_id), unsent=[unsent], unknown=[stand_in(forgotten, -inf)])
+        self.outbound.lose(Stream(node_id), unsent=[unsent], unknown=[stand_in(forgotten, -inf)])
 
     def end_replay(self) -> None:
         """Drop the replay log if the view is complete.
@@ -505,7 +497,7 @@ class Queues:
         self.seal()
         if self.replay.entries and not self._engine.cluster.doubts.keeps_log:
             for owner, entries in self.replay.undeliverable().items():
-                self.sent.skip(self.sent.stream(owner), entries)
+                self.outbound.skip(self.outbound.stream(owner), entries)
             self.replay.clear()
 
     def seal(self) -> None:
@@ -553,7 +545,7 @@ class Queues:
             if to != ANYBODY:  # the node at the endpoint is known
                 # The frame header has the flags of the node's stream, which depend on `resumes`.
                 # This record may precede `bind`, so set that here.
-                stream = self.sent.stream(to)
+                stream = self.outbound.stream(to)
                 if not stream.in_flight:
                     stream.set_resumes(self._engine.knows(to, KNOWS_RESUME))
             link.outbox.greet(to, record)
@@ -586,7 +578,7 @@ class Queues:
         for held in self.held.values():
             yield held.stream, held.entries
         for node_id, line in self.lines.items():
-            yield self.sent.stream(node_id), [turn.entry for turn in line]
+            yield self.outbound.stream(node_id), [turn.entry for turn in line]
 
     def entries_for(self, node_id: NodeId, *, newest_first: bool = False) -> Iterator[QueueEntry]:
         """Return the unacknowledged entries for one node, in the order of their sending."""
@@ -594,7 +586,7 @@ class Queues:
         link = self.link_of(node_id)
         held = self.held.get(node_id)
         line = [turn.entry for turn in self.lines.get(node_id, ())]
-        removals = self.sent.stream(node_id).removals
+        removals = self.outbound.stream(node_id).removals
         held_entries = () if held is None else held.entries
         if newest_first:
             in_outbox = () if link is None else link.outbox.newest_first()
@@ -603,21 +595,21 @@ class Queues:
         return chain(in_outbox, removals, held_entries, line)
 
     def counters(self) -> dict[str, int]:
-        sent = self.sent
+        outbound = self.outbound
         batch = self.open
         uncounted = 0 if batch is None else len(batch.items) - batch.counted
         return {
             "publications": self.appended + uncounted,
-            "publications_sent": sent.publications,
-            "publications_resent": sent.resent,
+            "publications_sent": outbound.publications,
+            "publications_resent": outbound.resent,
             "publications_held": sum([held.publications for held in self.held.values()]),
-            "publications_acknowledged": sent.acknowledged,
-            "publications_unacknowledged": sent.unknown,
-            "publications_unsent": sent.unsent,
-            "dropped_publications": sent.dropped_publications,
-            "dropped_gossip": sent.dropped_gossip,
-            "dropped_urgent": sent.dropped_urgent,
-            "expired": sent.expired,
+            "publications_acknowledged": outbound.acknowledged,
+            "publications_unacknowledged": outbound.unknown,
+            "publications_unsent": outbound.unsent,
+            "dropped_publications": outbound.dropped_publications,
+            "dropped_gossip": outbound.dropped_gossip,
+            "dropped_urgent": outbound.dropped_urgent,
+            "expired": outbound.expired,
             "outbox_bytes": sum([link.outbox.queued_bytes for link in self.links.values()]),
             "outboxes_bytes": self.budget.bytes + self.spare.bytes,
             "outboxes_full": self.budget.refused + self.spare.refused,

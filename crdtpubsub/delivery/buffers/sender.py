@@ -43,7 +43,7 @@ from crdtpubsub.delivery.buffers.entry import Audience, Unrouted
 from crdtpubsub.delivery.buffers.link import LinkSender
 from crdtpubsub.delivery.buffers.outbox import STAMP_EVERY_S
 from crdtpubsub.delivery.buffers.queues import STREAM_MESSAGES_MIN, Queues
-from crdtpubsub.delivery.buffers.streams import SendCounters
+from crdtpubsub.delivery.buffers.streams import Outbound
 from crdtpubsub.engine.effects import Report
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.names import NodeId
@@ -97,9 +97,9 @@ class Sender(Queues):
         cluster: bytes,
         encoder: Encoder,
         clock: Callable[[], float],
-        sent: SendCounters,
+        outbound: Outbound,
     ) -> None:
-        super().__init__(engine, cluster, encoder, clock, sent)
+        super().__init__(engine, cluster, encoder, clock, outbound)
         engine.queries.has_backlog = self.has_backlog
         engine.queries.holds_messages = self.holds_messages
         self.backpressure = Backpressure(engine, self)
@@ -140,8 +140,7 @@ class Sender(Queues):
             self._used[link.endpoint] = None
             # The outbox numbers the frame and the message, and keeps the latter for a resend.
             seq, number, flags = link.outbox.record_direct_send(entry, now)
-            # `link.ends` names both nodes, and `outbox.link` is the number of the connection.
-            header = pack_header(link.ends, flags, link.outbox.link, seq, number, now_cs)
+            header = pack_header(link.ends, flags, link.outbox.link_number, seq, number, now_cs)
             data = header + ONE_RECORD + entry.record
             if not transport.send_asleep(link.endpoint, data):
                 link.parked = data
@@ -158,13 +157,13 @@ class Sender(Queues):
         if not self.reaches(node_id):  # it has no buffer, so keep the answers for its next link
             peer = self._engine.cluster.peers.get(node_id)
             if peer is not None and not peer.ended:
-                self.sent.stream(node_id).keep_responses(rows)
+                self.outbound.stream(node_id).keep_responses(rows)
             return
         self.seal()
         if self.queued_bytes(node_id) > self.outbox_bytes_max + ANSWERS_BYTES_MAX:
             # The peer keeps asking, but reads no answers.
-            self.sent.dropped_urgent += len(rows)
-            self.sent.report(Report("dropped_urgent", node_id, len(rows)))
+            self.outbound.dropped_urgent += len(rows)
+            self.outbound.report(Report("dropped_urgent", node_id, len(rows)))
             return
         for entry in entries_of(self.encoder, rows, self.clock()):
             self.add_unlimited(node_id, entry)
@@ -357,7 +356,7 @@ class Sender(Queues):
         has room for a publisher that waits. A link that fails is blocked, and passed to `on_error`.
         """
         caught_up: list[str] = []
-        sent_before = self.sent.publications
+        sent_before = self.outbound.publications
         if self.open is not None:
             with self.lock:
                 self.seal()
@@ -379,7 +378,7 @@ class Sender(Queues):
                         elif link.clear_if_caught_up():
                             caught_up.append(endpoint)
         # `seal` sets `streaming` after a batch of several messages, but long ones join no batch.
-        if self.sent.publications - sent_before >= STREAM_MESSAGES_MIN:
+        if self.outbound.publications - sent_before >= STREAM_MESSAGES_MIN:
             self.streaming = True
         return caught_up
 
@@ -425,4 +424,4 @@ class Sender(Queues):
         ends = link.ends if to == outbox.node_id else self._ends_to(to)
         seq = outbox.next_seq()
         now_cs = int(100 * now)
-        return pack_header(ends, flags, outbox.link, seq, first_number, now_cs), records
+        return pack_header(ends, flags, outbox.link_number, seq, first_number, now_cs), records

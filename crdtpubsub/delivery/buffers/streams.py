@@ -2,7 +2,7 @@
 
 The rule: the receiver can detect every loss. A frame header shows a loss in one of two ways.
 
-If the lost messages were the next to be sent, `SendCounters.skip` leaves out their numbers:
+If the lost messages were the next to be sent, `Outbound.skip` leaves out their numbers:
 
     0 and 1 are sent, 2 and 3 are given up, the next frame starts at 4: the receiver sees 2 lost
 
@@ -45,7 +45,11 @@ GAPS_MODULUS: Final = 256 // GAP_STEP
 
 @mutable_dataclass
 class Stream:
-    """The position in the sequence of messages for one node."""
+    """The position in the sequence of messages for one node.
+
+    `Outbox` advances `next_number`, `sent_max` and `in_flight` itself when it builds a frame: an
+    interrupt must find them in step with its frames, and a call would slow down every message.
+    """
 
     node_id: NodeId
     next_number: int = 0  # of the next message, for `Header.published`; a resend lowers it
@@ -55,9 +59,9 @@ class Stream:
     flags: int = 0  # for `Header.flags`: the bit `RESUMES` and the count of gaps; 0 for release 0.1
     gaps: int = 0  # how many were counted
     gaps_acknowledged: int = 0  # a count of gaps that the node has certainly seen
-    link: int = 0  # the number of the newest connection that was bound to the node
+    newest_link_number: int = 0
     gap_due: bool = False  # flag a gap on the next link
-    in_use: bool = False  # an outbox is bound to the node, or publications are held for it
+    in_use: bool = False  # it must not be evicted
     responses: list[Row] = field(default_factory=list)  # see `keep_responses`
     removals: list[QueueEntry] = field(default_factory=list)
     """The removals that remain after the messages around them were dropped. They are sent first on
@@ -74,6 +78,55 @@ class Stream:
         else:
             self.flags = 0
 
+    def retain(self) -> None:
+        """Protect the stream from eviction, while an outbox or held messages refer to it."""
+        self.in_use = True
+
+    def release(self) -> None:
+        self.in_use = False
+
+    def on_linked(self, link_number: int, *, resumes: bool) -> None:
+        """Continue on this connection. A gap that is due precedes all its messages."""
+        self.newest_link_number = max(self.newest_link_number, link_number)
+        self.set_resumes(resumes)
+        if self.gap_due:
+            self.count_gap_now()
+
+    def on_given_up(self, *, is_purged: bool, has_ended: bool) -> None:
+        """Note that all messages for the node were dropped."""
+        self.in_use = not is_purged  # a peer may return, and must then get this gap
+        self.gap_due = True
+        if is_purged or has_ended:
+            self.responses = []
+
+    def on_acknowledged(self, messages: int, *, all_frames: bool) -> None:
+        self.in_flight -= messages
+        if all_frames:
+            self.gaps_acknowledged = self.gaps
+
+    def on_answered(self, number: int) -> None:
+        self.answered = max(self.answered, number)
+
+    def rewind(self) -> None:
+        """Go back to the first message in flight, to send it again."""
+        self.next_number -= self.in_flight
+        self.in_flight = 0
+
+    def pass_received(self, messages: int) -> None:
+        """After `rewind`, go past messages that the node has received after all."""
+        self.next_number += messages
+
+    def abandon_in_flight(self) -> None:
+        """Stop expecting acknowledgements. The numbers stay used."""
+        self.in_flight = 0
+
+    def owe_gap(self) -> None:
+        """Remember a gap that has no place in a queue yet."""
+        self.gap_due = True
+
+    def on_gap_queued(self) -> None:
+        self.gap_due = False
+
     def count_gap_now(self) -> None:
         """Count a gap at once, ahead of all queued messages. One gap covers `gap_due` too."""
         self.count_gap()
@@ -84,9 +137,16 @@ class Stream:
         self.gaps += 1
         self.set_resumes(self.resumes)  # writes the new count into `flags`
 
+    def keep_removal(self, entry: QueueEntry) -> None:
+        self.removals.append(entry)
+
     def take_removals(self) -> list[QueueEntry]:
         removals, self.removals = self.removals, []
         return removals
+
+    def take_responses(self) -> list[Row]:
+        responses, self.responses = self.responses, []
+        return responses
 
     def keep_responses(self, rows: Iterable[Row]) -> None:
         """Keep the responses that were dropped or cannot be queued, to queue them later.
@@ -106,7 +166,7 @@ class LossObserver(Protocol):
     def on_loss(self, stream: Stream, entries: Iterable[QueueEntry]) -> None: ...
 
 
-class SendCounters:
+class Outbound:
     """This node's stream for each peer, and the total outcomes of their publications.
 
     Beyond `NODE_IDS_MAX` nodes, the oldest stream that is not in use is evicted and restarts at 0.
@@ -211,7 +271,7 @@ class SendCounters:
             if number > stream.sent_max:
                 stream.sent_max = number
         elif number > stream.next_number:  # release 0.1 counts only the messages that were sent
-            stream.gap_due = True
+            stream.owe_gap()
         self.lose(
             stream, unsent=unsent, unknown=unknown, harmless=harmless, counts_jobs=counts_jobs
         )

@@ -192,7 +192,7 @@ class Removals:
 
     def _oldest_message_at(self, owner: NodeId) -> float:
         """Return when the owner's oldest unacknowledged message was published, or infinity."""
-        stream = self._queues.sent.stream(owner)
+        stream = self._queues.outbound.stream(owner)
         for entry in self._queues.entries_for(owner):
             if is_unacknowledged(stream, entry):
                 return entry.since

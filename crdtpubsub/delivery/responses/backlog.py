@@ -76,11 +76,11 @@ class Backlog:
         # Only at start-up: the endpoints whose dial has timed out, and whose node a peer has then
         # reported as hidden. They were hidden before the wait, so `undiscovered` omits them.
         self._down_dials = engine.cluster.doubts.hidden_later()
-        queues.sent.backlogs.append(self)  # so that `on_loss` is called
+        queues.outbound.backlogs.append(self)  # so that `on_loss` is called
 
     def close(self) -> None:
-        if self in self._queues.sent.backlogs:
-            self._queues.sent.backlogs.remove(self)
+        if self in self._queues.outbound.backlogs:
+            self._queues.outbound.backlogs.remove(self)
 
     def on_loss(self, stream: Stream, entries: Iterable[QueueEntry]) -> None:
         if count := sum([self._count(stream, entry) for entry in entries]):

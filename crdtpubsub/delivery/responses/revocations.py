@@ -83,7 +83,7 @@ class Revocations:
         Such an invitation needs no `REVOKE`: the owner has sent the new membership ahead of its
         answer, so an ordinary removal ends it. `answered` is the highest number that was answered.
         """
-        return number <= self._queues.sent.stream(owner).answered
+        return number <= self._queues.outbound.stream(owner).answered
 
     def revoke(self, scope: str, rows: Iterable[tuple[NodeId, str, str]]) -> None:
         """Undo the unanswered invitations among these `(owner, channel, client)`."""

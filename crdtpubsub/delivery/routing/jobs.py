@@ -281,7 +281,7 @@ class Jobs:
         finally:
             if lost := len(moving) - moved:  # report them; `stand_in` carries only their number
                 since = min([entry.since for entry in staying])
-                sender.sent.lose(held.stream, unsent=[stand_in(lost, since)])
+                sender.outbound.lose(held.stream, unsent=[stand_in(lost, since)])
             self._engine.counters["jobs_rerouted"] += moved
 
 

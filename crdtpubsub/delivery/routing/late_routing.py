@@ -273,8 +273,8 @@ class LateRouting:
         still_unrouted.update(*[held.unrouted for held in sender.held.values()])
         for entry in missed:
             if entry not in still_unrouted and entry.audience.scope in self._scopes:
-                stream = sender.sent.stream(routed[entry][0])  # the report names the first node
-                sender.sent.lose(stream, unsent=[stand_in(entry.publications, entry.since)])
+                stream = sender.outbound.stream(routed[entry][0])  # the report names the first node
+                sender.outbound.lose(stream, unsent=[stand_in(entry.publications, entry.since)])
 
     def _waiting_nodes(
         self, routable: dict[NodeId, list[Unrouted]]
@@ -314,7 +314,7 @@ class LateRouting:
                 # Rare: this node has closed the scope, so it cannot choose workers any more. A
                 # worker on that node may miss its job: report a possible loss, and flag a gap.
                 # `is_needed_by` is false if the node could only get jobs, and others have got them.
-                self._sender.sent.lose(self._sender.held[node_id].stream, unknown=[entry])
+                self._sender.outbound.lose(self._sender.held[node_id].stream, unknown=[entry])
                 yield node_id, [*_broadcast(entry, node_id), GAP_ENTRY]
             else:
                 yield node_id, _broadcast(entry, node_id)
@@ -345,8 +345,8 @@ class LateRouting:
                 elif jobs.forward(job, group, entry.since, batch.after):  # to any other node
                     self._engine.counters["jobs_rerouted"] += 1
                 elif candidates or group in audience.promised_groups:  # a worker should have got it
-                    stream = self._sender.sent.stream(node_ids[0])
-                    self._sender.sent.lose(stream, unsent=[stand_in(1, entry.since)])
+                    stream = self._sender.outbound.stream(node_ids[0])
+                    self._sender.outbound.lose(stream, unsent=[stand_in(1, entry.since)])
         encoder = self._sender.encoder
         for node_id, rows in rows_of.items():
             if batch.after:  # only a record of one message can carry the changes of a token

@@ -155,8 +155,10 @@ async def test_losses_are_reported_with_their_numbers() -> None:
             for _ in range(3):
                 cluster_of(core.engine).out.append(ef.Report("gap", there.id, 2))
                 core.perform()
-            core.sender.sent.lose(
-                core.sender.sent.stream(there.id), unsent=[stand_in(4, 0)], unknown=[stand_in(5, 0)]
+            core.sender.outbound.lose(
+                core.sender.outbound.stream(there.id),
+                unsent=[stand_in(4, 0)],
+                unknown=[stand_in(5, 0)],
             )
         reported: set[Notice] = set()
         while len(reported) < 3:

@@ -8,7 +8,7 @@ import pytest
 
 from crdtpubsub.config import Config
 from crdtpubsub.delivery.buffers.held import Held
-from crdtpubsub.delivery.buffers.streams import SendCounters, Stream
+from crdtpubsub.delivery.buffers.streams import Outbound, Stream
 from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.delivery.responses.confirmations import Confirmations
 from crdtpubsub.engine.legacy.confirmed_sender import ConfirmedSender
@@ -378,7 +378,7 @@ def gap_never_flagged(patch: pytest.MonkeyPatch) -> None:
 
 
 def dropped_messages_not_counted(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(SendCounters, "skip", lambda *_, **__: None)
+    patch.setattr(Outbound, "skip", lambda *_, **__: None)
     patch.setattr(Stream, "count_gap_now", lambda _: None)
 
 

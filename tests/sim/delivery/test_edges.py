@@ -55,7 +55,7 @@ def overtake_unrouted(patch, applies):
         held, link = self.held.get(node_id), self.link_of(node_id)
         waits = held and link and held.unrouted and not isinstance(entry, Unrouted)
         if waits and applies(self._engine, held.unrouted[0].audience.scope):
-            link.outbox.add(entry)
+            link.outbox.add_unlimited(entry)
             self.to_drain.add(link.endpoint)
         else:
             plain(self, node_id, entry)

@@ -26,7 +26,7 @@ def test_path_that_drops_large_packets_is_reported(
 
     def send_small(link: SimulatedLink, data: bytes) -> None:
         """TCP delivers nothing behind a lost packet."""
-        connection = link.owner, link.owner.sender.links[link.endpoint].outbox.link
+        connection = link.owner, link.owner.sender.links[link.endpoint].outbox.link_number
         if len(data) > PACKET_BYTES and link.peer is world.slots[1]:
             stalled.append(connection)
         if connection not in stalled:

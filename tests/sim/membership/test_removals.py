@@ -200,7 +200,7 @@ def test_owner_that_was_forgotten_with_a_removal_in_flight_gets_the_next_message
     world.run_until(lambda: not world.slots[REMOVER].engine.peers(), within=90.0)
     world.heal()
     world.run_for(10.0)
-    stream = world.slots[REMOVER].sender.sent.stream(world.slots[OWNER].node)
+    stream = world.slots[REMOVER].sender.outbound.stream(world.slots[OWNER].node)
     assert stream.next_number == stream.sent_max == 2  # or the next would count as a repetition
     world.publish(REMOVER, "room", b"after")
     world.run_for(1.0)
