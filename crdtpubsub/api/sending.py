@@ -173,14 +173,12 @@ class Sending:
         channel lists them as failures. They do not matter to a message for one given client.
         """
         ticket = self.runtime.publisher.confirm(message, confirm_s)  # it collects the answers
-        is_for_channel = message.owner is None  # only a direct message to one client has an owner
-        if is_for_channel:
-            ticket.unanswered = unanswered
         if not ticket.ready:  # some answers are missing
             await wait_until_ready(ticket)
         else:
             await self.pace(message.payload)
-        return ticket.receipt(self.runtime.queries.names_of)
+        is_for_channel = message.owner is None
+        return ticket.receipt(self.runtime.queries.names_of, unanswered if is_for_channel else ())
 
     async def pace(self, payload: bytes) -> None:
         """Count a message that was sent without waiting, and yield at the end of a burst."""

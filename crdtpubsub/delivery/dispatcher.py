@@ -401,8 +401,8 @@ class Dispatcher:
             QueueFullError: see `Questions.send`; nothing was sent.
         """
         self.queue_preceding(message)
-        ticket = Ticket(message, self._sender.clock(), confirm_s)
-        ticket.reports_loss = wait_s is not None
+        reports_loss = wait_s is not None
+        ticket = Ticket(message, self._sender.clock(), confirm_s, reports_loss)
         try:
             if message.owner is None:
                 self._confirm_all(ticket, message)
@@ -411,8 +411,7 @@ class Dispatcher:
         except BaseException:
             self._confirmations.abandon(ticket)
             raise
-        ticket.routing = False  # all receivers have been asked
-        ticket.ready = not (ticket.waiting or ticket.waiting_groups)
+        ticket.on_all_asked()
         if wait_s is not None and not ticket.ready:
             self._confirmations.limit_wait(ticket, wait_s)
         self.engine.counters["confirmed"] += 1
@@ -421,33 +420,34 @@ class Dispatcher:
         return ticket
 
     def _confirm_all(self, ticket: Ticket, message: Outgoing) -> None:
-        route = self._scopes[message.scope].router.route(message.channel)
+        router = self._scopes[message.scope].router
+        route = router.routes.get(message.channel) or router.route(message.channel)
         confirmations = self._confirmations
         target: Target = route.target or self._cache_target(message, route)
         if message.key is not None and not target.groups:  # only the owner of the key gets it
             confirmations.ask_groups(ticket, _EMPTY_ROUTE, (NO_GROUP,))
             return
-        # The ticket compares the answers with the number of ungrouped members of each node.
-        ticket.listed = dict(route.counts)
-        ticket.owners_maybe_empty = route.maybe  # nodes with an unknown number, maybe zero
+        ticket.expect(route.counts, target.asked, maybe_empty=route.maybe)
         excluded = None if message.exclude is None else self._excluded_member(message)
         if excluded is not None:
             excluded_owner, _ = excluded
-            if excluded_owner in ticket.listed:
-                ticket.listed[excluded_owner] -= 1
+            ticket.exclude_member_of(excluded_owner)
         if target.asked:  # the visible peers that may have ungrouped members, linked or not
             confirmations.ask_peers(ticket, target.asked)
         if target.groups:
             confirmations.ask_groups(ticket, route, target.groups)
-        if route.learning:  # start-up: decide whether the replay log keeps a copy
+        logged = False
+        if route.learning:
             members = route.members if excluded is None else route.members - 1
-            ticket.logged = self._needs_replay_log(route, members)
-        if route.held or ticket.logged:
-            self._queue_unconfirmed_copy(ticket, route, target)
+            logged = self._needs_replay_log(route, members)
+        if route.held or logged:
+            self._queue_unconfirmed_copy(ticket, route, target, logged=logged)
         if route.clients:
             confirmations.ask_local(ticket)
 
-    def _queue_unconfirmed_copy(self, ticket: Ticket, route: Route, target: Target) -> None:
+    def _queue_unconfirmed_copy(
+        self, ticket: Ticket, route: Route, target: Target, *, logged: bool
+    ) -> None:
         """Rare: keep a confirmed message for the nodes that cannot be asked to confirm it.
 
         Those are the hidden nodes, and during start-up the nodes whose members are unknown.
@@ -457,7 +457,7 @@ class Dispatcher:
         unasked = frozenset(route.held).difference(target.asked)
         unrouted = frozenset(route.unrouted)
         audience = None
-        if ticket.logged:  # it goes into the replay log
+        if logged:
             audience = self._audience(message, target, groups_only=unrouted - unasked)
         entry = self._sender.entry(row)
         refused = self._put_alone(
@@ -465,8 +465,7 @@ class Dispatcher:
         )
         for owner, outcome in refused.items():
             self.admission.report_refusal(owner, outcome)
-        ticket.held = tuple(sorted(unasked - refused.keys()))
-        ticket.unrouted = unrouted - refused.keys()
+        ticket.on_copy_kept(unasked - refused.keys(), unrouted - refused.keys(), logged=logged)
 
     # ---------------------------------------------------------------- time and peers
 

@@ -47,7 +47,7 @@ def wrong_verdict(
     error = _error_of(receipt)
     # Flawless: a plain broadcast that every node has answered, and that no member has missed. A
     # message with a `key` or an `owner` is for one client, and so is no broadcast.
-    is_flawless = not (receipt.groups or ticket.unanswered or message.key or message.owner)
+    is_flawless = not (receipt.groups or message.key or message.owner)
     someone_left = False  # on some node, members were expected and none took the message
     # Check the first rule for each node.
     for there in world.processes:

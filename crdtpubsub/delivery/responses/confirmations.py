@@ -92,12 +92,12 @@ class Confirmations:
     def tick(self, now: float) -> None:
         for ticket in [ticket for ticket, at in self._wake_at.items() if now >= at]:
             del self._wake_at[ticket]
-            ticket.overdue = True
+            ticket.on_wait_expired()
             self._driver.wake(ticket)
         self._engine.set_alarm(min(self._wake_at.values(), default=inf))
 
     def ask_client(self, ticket: Ticket, owner: NodeId) -> None:
-        ticket.listed = {owner: 1}  # one client should accept it
+        ticket.expect(listed=((owner, 1),), asked=(owner,))
         if owner == self._engine.me:
             self.ask_local(ticket)
         elif self._engine.is_visible(owner):
@@ -109,7 +109,6 @@ class Confirmations:
         message = ticket.message
         number = self._questions.next_number()  # each answer repeats it
         row = message.envelope(CONFIRMED), message.payload, message.headers, number, NO_VALUE
-        ticket.waiting.update(owners)
         questions = [_Confirmation(self, ticket, ticket.since, owner) for owner in owners]
         self._questions.send(row, questions, number, ticket.deadline)
 
@@ -147,8 +146,7 @@ class Confirmations:
         for member in self._untried(message, group, tried):
             client, owner = member
             question = _Confirmation(self, ticket, ticket.since, owner, group, (*tried, member))
-            ticket.picked[group] = owner  # the node that was asked last
-            ticket.waiting_groups.add(group)
+            ticket.on_worker_asked(group, owner)
             if message.key is None:
                 self._engine.router(message.scope).round_robin.advance_past(
                     message.channel, group, member
@@ -217,8 +215,7 @@ class Confirmations:
         if not clients and ticket.reports_loss:  # its caller may not wait for the outcome
             self._report_loss(question, outcome)
         ticket.settle(question.owner, outcome, clients, question.group, question.refusals)
-        # While `routing` is set, the message is still being sent, so more questions may follow.
-        is_complete = not (ticket.waiting or ticket.waiting_groups or ticket.routing)
+        is_complete = ticket.all_asked and not (ticket.waiting or ticket.waiting_groups)
         if is_complete and not ticket.overdue:  # the caller of an overdue ticket was woken already
             self._wake_at.pop(ticket, None)
             self._driver.wake(ticket)

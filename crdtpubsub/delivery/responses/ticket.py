@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
+from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.delivery.driver import Waiter
 from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.delivery.receipt import Receipt
@@ -39,17 +40,17 @@ _UNSENT: Final = (Outcome.REFUSED_NO_LINK, Outcome.REFUSED_LAGGING)
 class Ticket(Waiter):
     """Collects the outcomes of one confirmed publication."""
 
-    def __init__(self, message: Outgoing, now: float, confirm_s: float) -> None:
-        super().__init__()
+    def __init__(self, message: Outgoing, now: float, confirm_s: float, reports_loss: bool) -> None:
+        self.bell = Bell()  # as `Waiter.__init__`, which would cost a call
         self.message = message
         self.since = now
         self.deadline = now + confirm_s
         # A caller may limit its wait to less than `confirm_s`, and so may never see the outcome.
         self.overdue = False  # that limit has passed, and the caller was woken without all answers
-        self.reports_loss = False  # there is such a limit, so the node itself reports a loss
+        self.reports_loss = reports_loss  # there is such a limit, so the node reports a loss
 
         # Who has yet to answer.
-        self.routing = True  # the message is still being sent, so the sets below may grow
+        self.all_asked = False  # until then, the sets below may grow
         self.waiting: set[NodeId] = set()  # the owners of ungrouped members that have not answered
         self.waiting_groups: set[str] = set()  # the queue groups that have not answered
         self.picked: dict[str, NodeId] = {}  # the node that was last asked, by queue group
@@ -72,7 +73,40 @@ class Ticket(Waiter):
         self.logged = False  # nodes that are found later get the message from the replay log
         # Nodes whose queue groups are not known yet. An unconfirmed copy is held for those groups.
         self.unrouted: frozenset[NodeId] = frozenset()
-        self.unanswered: Sequence[str] = ()  # nodes whose members were not known in time
+
+    def expect(
+        self,
+        listed: Iterable[tuple[NodeId, int]],
+        asked: Iterable[NodeId],
+        maybe_empty: frozenset[NodeId] = frozenset(),
+    ) -> None:
+        """Await answers from the `asked` owners. `listed` counts each owner's ungrouped members."""
+        self.listed = dict(listed)
+        self.waiting.update(asked)
+        self.owners_maybe_empty = maybe_empty
+
+    def exclude_member_of(self, owner: NodeId) -> None:
+        if owner in self.listed:
+            self.listed[owner] -= 1
+
+    def on_worker_asked(self, group: str, owner: NodeId) -> None:
+        self.picked[group] = owner
+        self.waiting_groups.add(group)
+
+    def on_copy_kept(
+        self, held: Iterable[NodeId], unrouted: frozenset[NodeId], *, logged: bool
+    ) -> None:
+        """Note who gets an unconfirmed copy, because it cannot be asked."""
+        self.held = tuple(sorted(held))
+        self.unrouted = unrouted
+        self.logged = logged
+
+    def on_all_asked(self) -> None:
+        self.all_asked = True
+        self.ready = not (self.waiting or self.waiting_groups)
+
+    def on_wait_expired(self) -> None:
+        self.overdue = True
 
     def settle(
         self,
@@ -116,15 +150,20 @@ class Ticket(Waiter):
         outcomes = self.ungrouped.copy()
         return [x for x in self.listed.copy() if outcomes.get(x) not in _ANSWERS]
 
-    def receipt(self, names_of: Callable[[Iterable[NodeId]], Iterable[str]]) -> Receipt:
-        """Build the receipt. `names_of` returns the names of nodes for error messages."""
+    def receipt(
+        self, names_of: Callable[[Iterable[NodeId]], Iterable[str]], unanswered: Sequence[str] = ()
+    ) -> Receipt:
+        """Build the receipt. `names_of` returns the names of nodes for error messages.
+
+        `unanswered` names the nodes whose members were not known in time.
+        """
         missing = self._owners_that_missed()
         failures = [*map(self._shortfall, names_of(missing), missing)] if missing else []
         for group, outcome in self.groups.items():
             if outcome is not Outcome.DELIVERED:
                 who = "the owner of the key" if group == NO_GROUP else f"queue group {group!r}"
                 failures.append(f"{who}: {_reason(outcome)}")
-        failures += [f"{name}: its members are not known yet" for name in self.unanswered]
+        failures += [f"{name}: its members are not known yet" for name in unanswered]
         members = sum(self.clients.values())
         owners = self.owners
         for owner in self.unrouted:

@@ -14,10 +14,10 @@ from crdtpubsub.delivery.buffers import held
 from crdtpubsub.delivery.buffers.admission import Admission
 from crdtpubsub.delivery.buffers.batch import OpenBatch
 from crdtpubsub.delivery.buffers.sender import Sender
+from crdtpubsub.delivery.dispatcher import Dispatcher
 from crdtpubsub.delivery.receipt import Receipt
 from crdtpubsub.delivery.responses.confirmations import Confirmations
 from crdtpubsub.delivery.responses.questions import Questions
-from crdtpubsub.delivery.responses.ticket import Ticket
 from crdtpubsub.delivery.routing.jobs import Jobs
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.messaging.outcome import Outcome
@@ -123,7 +123,7 @@ def questions_never_time_out(patch):
 
 
 def logged_message_called_unsent(patch):
-    patch.setattr(Ticket, "logged", property(lambda _: False, lambda *_: None), raising=False)
+    patch.setattr(Dispatcher, "_needs_replay_log", lambda *_: False)
 
 
 def _rows_dropped(patch, is_dropped):
