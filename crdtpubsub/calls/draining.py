@@ -115,5 +115,5 @@ def drain_in_background(runtime: Runtime, timeout_s: float) -> None:
 
     # The I/O thread starts the new thread, since `Thread.start` takes locks.
     runtime.call_soon("drain", start_thread)
-    status.draining = True
+    status.begin_drain()
     runtime.drain.in_background = True

@@ -264,7 +264,7 @@ def _stop_after_job() -> None:
     nodes = list(_running)
     for node in nodes:
         # While a node waits for a silent peer, it may say no goodbye. So end that wait early.
-        node.status.close_max_s = min(node.status.close_max_s, JOB_FLUSH_MAX_S)
+        node.status.limit_close(JOB_FLUSH_MAX_S)
         node.stop()
     for node in nodes:
         run(wait_until(node.end_bell, node.ended, timeout_s=until - monotonic()))

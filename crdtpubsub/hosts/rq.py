@@ -42,7 +42,7 @@ class JobFlusher:
         self._runtime = runtime
         self._stalled: Missing = {}
         # Each job has a new node, so each would take 2 s longer while no web server runs.
-        runtime.status.awaits_reconnects = False
+        runtime.status.trust_empty_broker()
 
     def flush_after(self, target: object, *methods: str) -> None:
         """Have these coroutine methods of `target` wait for their messages, unless they confirm."""

@@ -32,19 +32,17 @@ class Status:
 
     def __init__(self, name: str | None) -> None:
         self.given_name = name
-        # Empty until the node has started. Callers may proceed as soon as it is set, so the start
-        # sets it last.
-        self.endpoint = ""
+        self.endpoint = ""  # until the node has started
         self.closing = False
         # Set and tested under the lock. So it also refuses a caller that passed `check` earlier,
         # and has waited for the lock since.
         self.sealed = False
         self.forked = False  # the node was started in the parent of this process
-        self.refusing = False  # closing, sealed or forked, as one flag for a fast test
+        self.refusing = False  # asked to close, sealed or forked: one flag for a fast test
         self.draining = False  # no new clients and joins; implied by `sealed`
         self.close_max_s = CLOSE_MAX_S
-        self.awaits_reconnects = True  # whether a flush waits for other nodes on an empty broker
-        self.drain_deadline = inf  # of a finished drain; it also limits the wait of `close`
+        self.awaits_reconnects = True
+        self.drain_deadline = inf
         self.io_thread: int | None = None  # the thread id
         self.io_locks: tuple[Callable[[], bool], ...] = ()
         """One function for each lock that the I/O thread needs. It returns whether the calling
@@ -54,6 +52,52 @@ class Status:
     def renew_id(self) -> None:
         self.id = NodeId(os.urandom(16).hex())
         self.name = self.given_name or f"node-{self.id[:8]}"
+
+    def on_thread_started(self) -> None:
+        """Note that the calling thread is the I/O thread."""
+        self.io_thread = get_ident()
+
+    def on_thread_finished(self) -> None:
+        self.io_thread = None  # another thread may get this id
+
+    def on_bound(self, complete_name: Callable[[str], str]) -> None:
+        """Complete a given name, which may depend on the port."""
+        if self.given_name is not None:
+            self.name = complete_name(self.given_name)
+
+    def on_started(self, endpoint: str, io_locks: tuple[Callable[[], bool], ...]) -> None:
+        self.io_locks = io_locks
+        self.endpoint = endpoint  # last, because callers proceed as soon as it is set
+
+    def on_forked(self) -> None:
+        self.forked = self.refusing = True
+
+    def begin_drain(self) -> None:
+        self.draining = True
+
+    def seal(self) -> None:
+        """Refuse all new work but replies and leaves. Requires the lock."""
+        self.draining = self.sealed = self.refusing = True
+
+    def on_drained(self, deadline: float, *, waited_in_vain: bool) -> None:
+        """Keep `close` within the drain's deadline, and from waiting for the same peers again."""
+        self.drain_deadline = deadline
+        if waited_in_vain:
+            self.limit_close(0.0)
+
+    def begin_close(self) -> None:
+        self.closing = self.refusing = True
+
+    def on_stopped(self) -> None:
+        """Note that the I/O thread serves no more, or never will, even without a `close`."""
+        self.closing = True
+
+    def limit_close(self, wait_s: float) -> None:
+        self.close_max_s = min(self.close_max_s, wait_s)
+
+    def trust_empty_broker(self) -> None:
+        """Let no flush wait for other nodes to reconnect to an empty broker."""
+        self.awaits_reconnects = False
 
     def check(self) -> None:
         """Raise unless this node runs, in this process."""
@@ -77,10 +121,6 @@ class Status:
             raise ForkedError(
                 f"node {self.name} was started before os.fork(); create a new one in this process"
             )
-
-    def seal(self) -> None:
-        """Refuse all new work but replies and leaves. Requires the lock."""
-        self.draining = self.sealed = self.refusing = True
 
     def check_joining(self, *, outlives_drain: bool) -> None:
         """Raise `ClosedError` unless this draining node accepts a new client or a join.

@@ -290,7 +290,7 @@ async def test_node_waits_for_the_job_only_within_its_limit(
         running = asyncio.create_task(election.run(job))
         await until(lambda: job.begun)
         if how == "close":
-            core_of(node).status.close_max_s = 0.1
+            core_of(node).status.limit_close(0.1)
         await (node.close() if how == "close" else node.drain(timeout=0.1))
         job.may_end.set()
         await running

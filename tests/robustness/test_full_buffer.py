@@ -183,7 +183,7 @@ async def test_closing_the_node_ends_every_wait_in_line():
         stage.fill()
         calls = {kind: asyncio.create_task(call(stage)) for kind, call in CALLS.items()}
         await until(lambda: len(stage.lines.get(there.id, ())) == len(calls))
-        core_of(here).status.close_max_s = 0.0
+        core_of(here).status.limit_close(0.0)
         await here.close()
         async with asyncio.timeout(WAIT_S):
             with pytest.raises(ClosedError):

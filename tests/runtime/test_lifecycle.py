@@ -107,7 +107,7 @@ def test_messages_that_a_hung_peer_did_not_take_are_reported(
 async def test_close_does_not_report_a_slow_peer_as_down(caplog):
     async with nodes(2) as (node, slow), slow.subscribe("room"):
         await node.wait_for("room", timeout=WAIT_S)
-        core_of(node).status.close_max_s = 0.001
+        core_of(node).status.limit_close(0.001)
         async with stalled(slow):
             node.publish_nowait("room", None)
             await node.close()

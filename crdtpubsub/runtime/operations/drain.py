@@ -70,7 +70,7 @@ class Drain:
         core = self._core
         core.status.check()
         with core.lock:
-            core.status.draining = True
+            core.status.begin_drain()
             if self._flush is None:
                 self._flush = Flush(core, later=True)  # also tracks the messages still to come
         core.leader_jobs.stop()
@@ -205,11 +205,7 @@ class Drain:
         assert self._flush is not None
         self._warn_of_unread_jobs()
         self.missing = self._flush.end()
-        # `close` follows, and waits for acknowledgements too. The drain's deadline limits that
-        # wait. If the drain has waited in vain, `close` does not wait for the same peers again.
-        core.status.drain_deadline = deadline
-        if self.missing:
-            core.status.close_max_s = 0.0
+        core.status.on_drained(deadline, waited_in_vain=bool(self.missing))
 
     def _warn_of_unread_jobs(self) -> None:
         """Warn of the jobs that remain in the mailbox of a worker that no loop reads.

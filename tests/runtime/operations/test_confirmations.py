@@ -73,7 +73,7 @@ async def test_missing_acknowledgement_is_unknown_and_frees_its_ticket() -> None
             await until(lambda: not open_questions(a))
             last = asyncio.create_task(a.publish("room", 3, confirm=60))
             await until(lambda: open_questions(a))
-            core_of(a).status.close_max_s = 0.0
+            core_of(a).status.limit_close(0.0)
             await a.close()
             assert (await last).owners == {b.id: Outcome.UNKNOWN}
 
