@@ -15,7 +15,7 @@ from crdtpubsub.calls.suspending import run_steps, wait_for_members
 from crdtpubsub.crdt.delta import INVISIBLE, UNLISTED
 from crdtpubsub.errors import ClosedError, ConfigError, short_repr
 from crdtpubsub.names import NodeId, check_channel, check_group
-from crdtpubsub.runtime.clients.mailbox import Inbox
+from crdtpubsub.runtime.clients.inbox import Inbox
 from crdtpubsub.runtime.runtime import Runtime
 from crdtpubsub.waits.changes import seen_by_all, seen_by_some
 from crdtpubsub.wire.payload import pack, unpack

@@ -27,8 +27,8 @@ from crdtpubsub.concurrency.callers import Caller
 from crdtpubsub.concurrency.conditions import next_signal, pause
 from crdtpubsub.concurrency.signals import has_running_loop, wait_for_ring
 from crdtpubsub.errors import ClosedError
+from crdtpubsub.runtime.clients.inbox import Inbox
 from crdtpubsub.runtime.clients.loops import ReadLoop
-from crdtpubsub.runtime.clients.mailbox import Inbox
 from crdtpubsub.runtime.clients.message import Exit, Message
 from crdtpubsub.runtime.clients.request import RequestMessage
 from crdtpubsub.runtime.runtime import Runtime

@@ -20,7 +20,8 @@ from crdtpubsub.api.types import Member
 from crdtpubsub.hosts.rq import JobFlusher
 from crdtpubsub.names import NodeId
 from crdtpubsub.runtime.clients.gap_mark import GapMark
-from crdtpubsub.runtime.clients.mailbox import Inbox, Mailbox
+from crdtpubsub.runtime.clients.inbox import Inbox
+from crdtpubsub.runtime.clients.mailbox import Mailbox
 from crdtpubsub.runtime.runtime import Runtime
 
 

@@ -15,7 +15,7 @@ from typing import TypeVar
 from weakref import ref
 
 from crdtpubsub.concurrency.callers import Caller
-from crdtpubsub.runtime.clients.mailbox import Inbox
+from crdtpubsub.runtime.clients.inbox import Inbox
 from crdtpubsub.runtime.clients.request import OpenRequest
 
 T = TypeVar("T")

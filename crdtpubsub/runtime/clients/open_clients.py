@@ -15,7 +15,8 @@ from crdtpubsub.engine.effects import GapCause
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.runtime.clients.fan_out import FanOut
 from crdtpubsub.runtime.clients.gap_mark import GapMark
-from crdtpubsub.runtime.clients.mailbox import Inbox, Mailbox
+from crdtpubsub.runtime.clients.inbox import Inbox
+from crdtpubsub.runtime.clients.mailbox import Mailbox
 from crdtpubsub.runtime.clients.member_cache import MemberCaches
 from crdtpubsub.runtime.clients.watchers import Watchers
 from crdtpubsub.runtime.status import Status

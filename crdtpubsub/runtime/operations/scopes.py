@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from crdtpubsub.engine.membership.discovery import patience_s
-from crdtpubsub.runtime.clients.mailbox import Inbox
+from crdtpubsub.runtime.clients.inbox import Inbox
 from crdtpubsub.runtime.clients.message import Exit
 from crdtpubsub.runtime.core import Core
 from crdtpubsub.runtime.operations.sharding import Shard
@@ -118,7 +118,7 @@ class ScopeCloser:
                 self._channels += sorted(mailbox.channels)
                 # The recovery from an interrupt queues an `Exit` for each ended membership in
                 # `channels`. Clear them, since this object queues those exits.
-                mailbox.channels = ()
+                mailbox.leave_all()
         core.engine.writer(monotonic()).close_scope(self._scope, exits=False)
         core.perform()
 
