@@ -206,7 +206,7 @@ async def wait_until_closed(runtime: Runtime) -> None:
     # a finalizer in the I/O thread needs that lock, a wait without a limit would deadlock.
     limit_s = CLOSE_WAIT_MAX_S if blocking.in_blocking_call() else None
     try:
-        await wait_until(runtime.end_bell, runtime.ended, timeout_s=limit_s)
+        await wait_until(runtime.end_bell, runtime.stopped, timeout_s=limit_s)
     except TimeoutError:
         return  # the node ends once the caller has moved on
     runtime.close()  # joins the I/O thread

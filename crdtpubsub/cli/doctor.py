@@ -156,7 +156,7 @@ async def _run(args: argparse.Namespace) -> int:
         reader = asyncio.create_task(_collect_notices(notices, unanswered, rejections))
         answered = await _wait_for_peers(node, candidates, patience_s(args))  # up to --timeout
         reader.cancel()
-        silent_nodes = runtime_of(node).queries.silent_nodes()
+        silent_nodes = runtime_of(node).queries.unanswered_nodes()
         # Step 3.
         if broker is not None:
             _check_broker(findings, node, broker.label, cluster_of(args), rejections)

@@ -379,10 +379,10 @@ class Dispatcher:
             groups = (NO_GROUP,)
         picks: list[Pick] = []
         for group in groups:
-            candidates = router.eligible_members(
+            eligible = router.eligible_members(
                 message.channel, group, message.key, message.excluded
             )
-            if (member := next(candidates, None)) is not None:
+            if (member := next(eligible, None)) is not None:
                 _, owner = member
                 picks.append((group, owner, Outcome.QUEUED))
         refused = {x: Outcome.REFUSED_NO_LINK for x in route.unlinked if x not in route.held}
@@ -517,7 +517,7 @@ class Dispatcher:
         """End the waits of all callers."""
         for question in [*self.questions.open.values()]:
             if isinstance(question, PendingRequest):
-                question.ended = True
+                question.node_closed = True
             self.questions.settle(question, Outcome.UNKNOWN)
         for node_id in [*self._sender.lines]:
             self.admission.refuse_all(node_id)

@@ -76,7 +76,7 @@ class Driver(Protocol):
         """Report changes of members to watchers."""
 
     def on_exited(self, effect: ef.Exited) -> None:
-        """Notify a client that its membership was ended by others."""
+        """Notify a client that others have removed it from a channel."""
 
     def on_missed(self, effect: ef.SignalGap) -> None:
         """Signal a gap to the clients that want to know."""

@@ -267,7 +267,7 @@ def _stop_after_job() -> None:
         node.status.limit_close(JOB_FLUSH_MAX_S)
         node.stop()
     for node in nodes:
-        run(wait_until(node.end_bell, node.ended, timeout_s=until - monotonic()))
+        run(wait_until(node.end_bell, node.stopped, timeout_s=until - monotonic()))
 
 
 def _forget_in_child() -> None:

@@ -149,7 +149,7 @@ class UwsgiSupport:
         if get_ident() in self._threads_in_os_fork:
             return
         for node in self._running():
-            if node.status.endpoint and not node.ended():  # its I/O thread is serving
+            if node.status.endpoint and not node.stopped():  # its I/O thread is serving
                 self._gates.append(pause_io_thread(node))
         for handler in zap_handlers():  # the threads that authenticate connections with a secret
             self._gates.append(_pause_thread(handler.call_soon))

@@ -171,7 +171,7 @@ class Scatter:
         skipped -= {member.node for member in to_ask}  # these get a result of their own
         skipped -= {*wait.blocking}  # `wait_for_nodes` has named these
         held = [node for node in sorted(skipped) if queries.is_held(node)]
-        return queries.names_of([*queries.silent_processes(), *held])
+        return queries.names_of([*queries.unanswered_processes(), *held])
 
     def _enqueue(self, members: list[Member]) -> None:
         """Queue a request for each visible member, and an error for each hidden one."""

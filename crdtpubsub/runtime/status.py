@@ -88,7 +88,7 @@ class Status:
     def begin_close(self) -> None:
         self.closing = self.refusing = True
 
-    def on_stopped(self) -> None:
+    def on_not_serving(self) -> None:
         """Note that the I/O thread serves no more, or never will, even without a `close`."""
         self.closing = True
 

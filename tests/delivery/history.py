@@ -218,7 +218,7 @@ class History:
         blocker = held.unrouted[0] if held and held.follows_outbox and held.unrouted else None
         unsent = sender.outbound.unsent
         left_bytes = self.rng.choice((0, 1000, 10_000))
-        with patch.object(sender.spare, "bytes_max", sender.budget.bytes + left_bytes):
+        with patch.object(sender.leftover, "bytes_max", sender.budget.bytes + left_bytes):
             sender.trim()
         if blocker is not None and sender.outbound.unsent > unsent:
             if isinstance(blocker, Barrier):
@@ -284,7 +284,7 @@ class History:
             self.check_gap(number)
         self.check_reports(len(numbers), missing - {*peer.refused})
         assert not self.turns, "a caller still waits"
-        assert (sender.budget.bytes, sender.spare.bytes) == (0, 0), "memory is still charged"
+        assert (sender.budget.bytes, sender.leftover.bytes) == (0, 0), "memory is still charged"
         assert sender.links[peer.endpoint].outbox.in_flight_bytes == 0, "credit is still used"
 
     def check_gap(self, number: int) -> None:

@@ -250,7 +250,7 @@ def test_idle_queues_yield_their_memory_to_a_live_peer(stalled: bool, shared: bo
 
 
 def test_interrupted_add_to_a_held_queue_can_be_repeated() -> None:
-    outbound, budget = unreported_outbound(), Publisher(Config()).sender.spare
+    outbound, budget = unreported_outbound(), Publisher(Config()).sender.leftover
     held, entry = (
         Held(outbound.stream(ME), outbound, budget),
         QueueEntry(b"record", MESSAGES, 0.0, 0, 2, 2),

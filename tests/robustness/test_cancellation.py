@@ -61,7 +61,7 @@ async def test_start_and_close() -> None:
         await cancelling(node.close())
         with pytest.raises(ClosedError):
             node.members("room")
-        await until(runtime_of(node).ended)
+        await until(runtime_of(node).stopped)
 
     await start(whole)
     gc.collect()

@@ -61,7 +61,7 @@ def test_node_runs_and_closes_while_logging_is_locked(
     with caplog.handler.lock if lock == "handler" else logging._lock:
         with SyncNode(BIND) as node:
             cause_warning(node)
-        assert runtime_of(node).ended()
+        assert runtime_of(node).stopped()
     wait_until(lambda: "something_new" in caplog.text)
 
 
@@ -72,7 +72,7 @@ def test_handler_may_close_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
     with SyncNode(BIND) as node, handled_by(lambda _: returned.append(node.close())):
         cause_warning(node)
         wait_until(lambda: returned)
-        wait_until(runtime_of(node).ended)
+        wait_until(runtime_of(node).stopped)
 
 
 @pytest.mark.parametrize("error", [ValueError, SystemExit, asyncio.CancelledError])
@@ -143,8 +143,8 @@ def test_close_returns_if_the_io_thread_waits_for_the_caller(
     with SyncNode(BIND) as node, caplog.handler.lock:
         cause_warning(node)
         node.close()
-        assert not runtime_of(node).ended()
-    wait_until(runtime_of(node).ended)
+        assert not runtime_of(node).stopped()
+    wait_until(runtime_of(node).stopped)
 
 
 def output_of(program: str, *arguments: str) -> list[str]:

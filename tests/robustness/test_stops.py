@@ -312,4 +312,4 @@ async def test_block_that_raises_closes_its_node() -> None:
     with pytest.raises(LookupError, match="mine"):
         async with node:
             raise LookupError("mine")
-    assert runtime_of(node).ended()
+    assert runtime_of(node).stopped()

@@ -136,8 +136,8 @@ class Admission:
         for node_id, line in [*self._lines.items()]:
             if not line:  # the `advance` below has emptied it, in an earlier iteration
                 continue
-            silent_s = now - max(line[0].since, self._backpressure.progress_at(node_id))
-            stalled = silent_s >= queues.config.publish_stall_s
+            without_progress_s = now - max(line[0].since, self._backpressure.progress_at(node_id))
+            stalled = without_progress_s >= queues.config.publish_stall_s
             if stalled:
                 self._backpressure.stall(node_id)
                 # A stalled outbox is limited by the memory that the healthy ones leave free,

@@ -12,7 +12,7 @@ The argument `full` collects what the publisher must wait for. This module appen
 queues to that list, and `admission.py` appends the publisher's turns in line.
 
 All outboxes also share one memory *budget*. An outbox may use as much as is still free in it: its
-*share*. Stalled outboxes and held messages count against `Queues.spare` instead, the memory that
+*share*. Stalled outboxes and held messages count against `Queues.leftover` instead, the memory that
 healthy links leave free. When that shrinks, `Queues.trim` drops some of their messages.
 
 `stream.resumes` is False only for a peer of release 0.1, which accepts no resent messages. If such
@@ -83,7 +83,7 @@ class Backpressure:
         """Queue or hold an entry that has room; add its queue to `full` if callers should wait."""
         queues = self._queues
         queues.add_unlimited(node_id, entry)
-        if queues.spare.bytes:  # the new entry may need memory that held or stalled messages use
+        if queues.leftover.bytes:  # the new entry may need memory that held or stalled messages use
             queues.trim()
         if self.progress_if_full(node_id) is not None:
             full.append(node_id)
@@ -163,7 +163,7 @@ class Backpressure:
         elif (held := queues.held.get(NodeId(queue))) is not None:
             held.stalled = True
         elif (link := queues.link_of(NodeId(queue))) is not None:
-            link.stall(queues.spare)
+            link.stall(queues.leftover)
             cutoff = queues.clock() - self._config.publish_stall_s
             for other in queues.links.values():
                 if other.stalled or not other.outbox.stream.resumes:
@@ -171,5 +171,5 @@ class Backpressure:
                 # `busy_since` is the time of the oldest frame in flight, and infinite if idle.
                 without_progress_since = max(other.outbox.busy_since, other.progress_at)
                 if without_progress_since <= cutoff:
-                    other.stall(queues.spare)
+                    other.stall(queues.leftover)
             queues.trim()

@@ -79,7 +79,7 @@ class Budget:
         self._holders.clear()
 
 
-class SpareBudget(Budget):
+class LeftoverBudget(Budget):
     """Counts held messages and stalled outboxes, which get the memory that the others leave."""
 
     __slots__ = ("_live",)

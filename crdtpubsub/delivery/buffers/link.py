@@ -44,15 +44,15 @@ class LinkSender:
         self.parked = None
         self.blocked = True
 
-    def stall(self, spare: Budget) -> None:
-        """Stop making publishers wait, and count the outbox against the budget `spare`.
+    def stall(self, leftover: Budget) -> None:
+        """Stop making publishers wait, and count the outbox against the budget `leftover`.
 
-        All outboxes share one memory limit. `spare` is the part that the healthy links leave free,
+        All outboxes share one memory limit. `leftover` is the part that the healthy links leave free,
         so a stalled outbox takes no room from them.
         """
         self.stalled = True
         if self.outbox.stream.resumes:
-            self.outbox.charge_to(spare)
+            self.outbox.charge_to(leftover)
 
     def room_bytes(self, *, refusing: bool = False) -> float:
         """Return the bytes that are free below the outbox's limit; negative if it is exceeded.

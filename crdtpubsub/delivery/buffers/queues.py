@@ -34,7 +34,7 @@ Three stores are outside that order:
 Publishers wait while an outbox is above its high-water mark. If they wait in vain, the link is
 *stalled*, and they stop waiting for it. Outboxes and held messages share one memory limit. The
 outboxes that are not stalled count against `budget`, and have priority. Held messages and stalled
-outboxes count against `spare`: what `budget` leaves free. `trim` drops messages beyond that.
+outboxes count against `leftover`: what `budget` leaves free. `trim` drops messages beyond that.
 
 Each node's `Stream` numbers its messages, across links. `stream.resumes` is whether the node
 accepts resent messages, as all releases after 0.1 do. The node learns of a loss in one of two ways:
@@ -59,7 +59,7 @@ from typing import Final
 from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.delivery.buffers.batch import OpenBatch, entries_of, entry_of
-from crdtpubsub.delivery.buffers.budget import Budget, SpareBudget
+from crdtpubsub.delivery.buffers.budget import Budget, LeftoverBudget
 from crdtpubsub.delivery.buffers.entry import LEGACY, QueueEntry, RemovalEntry, Unrouted, stand_in
 from crdtpubsub.delivery.buffers.held import Held
 from crdtpubsub.delivery.buffers.link import LinkSender
@@ -123,7 +123,7 @@ class Queues:
         self.clock = clock
         self.outbound = outbound
         self.budget = Budget(config.outboxes_bytes_max)
-        self.spare = SpareBudget(self.budget)
+        self.leftover = LeftoverBudget(self.budget)
         self.outbox_bytes_max = config.outbox_bytes_max
         self.credit_bytes_max = config.link_credit_bytes
         self.links: dict[str, LinkSender] = {}  # by endpoint
@@ -249,7 +249,7 @@ class Queues:
                 held.extend([*entries, *held.stream.take_removals(), *held.take()])
                 held.stalled = stalled
         outbox.unbind()  # counts any remaining messages as lost
-        outbox.charge_to(self.budget)  # it has counted against `spare` if the link was stalled
+        outbox.charge_to(self.budget)  # it has counted against `leftover` if the link was stalled
         link.stalled = False
 
     # ---------------------------------------------------------------- held publications
@@ -258,7 +258,7 @@ class Queues:
         """Return the held messages of a node; begin to hold if there are none."""
         if (held := self.held.get(node_id)) is None:
             held = self.held[node_id] = Held(
-                self.outbound.stream(node_id), self.outbound, self.spare
+                self.outbound.stream(node_id), self.outbound, self.leftover
             )
             held.since = self.clock()
             held.follows_outbox = node_id in self.bound
@@ -309,7 +309,7 @@ class Queues:
             if backlog_bytes > 2 * self.config.outbox_high_water_bytes:
                 # Publishers would wait long for such a backlog. On a stalled link they wait only if
                 # the outbox would overflow.
-                link.stall(self.spare)
+                link.stall(self.leftover)
             link.progress_at = self.clock()
             outbox.extend(entries)
             if entries and self.outbound.backlogs:  # a flush waits for the acknowledgement
@@ -366,8 +366,8 @@ class Queues:
 
     def trim(self) -> None:
         """Keep the total within the budget: shrink the longest held queues, then stalled ones."""
-        spare = self.spare
-        while spare.excess_bytes > 0:
+        leftover = self.leftover
+        while leftover.excess_bytes > 0:
             queues = [held for held in self.held.values() if held.bytes]
             if not queues:
                 break
@@ -377,11 +377,11 @@ class Queues:
             limit_bytes = longest_bytes - longest_bytes // TRIM_STEPS - 1
             for held in queues:
                 held.shrink(limit_bytes, self.clock())
-        if spare.excess_bytes <= 0:
+        if leftover.excess_bytes <= 0:
             return
         for link in self.links.values():
-            if link.outbox.budget is spare and spare.excess_bytes > 0:
-                link.outbox.shed(max(spare.excess_bytes, link.outbox.queued_bytes // TRIM_STEPS))
+            if link.outbox.budget is leftover and leftover.excess_bytes > 0:
+                link.outbox.shed(max(leftover.excess_bytes, link.outbox.queued_bytes // TRIM_STEPS))
 
     # ---------------------------------------------------------------- queueing
 
@@ -527,7 +527,7 @@ class Queues:
                 self.replay.add(entry)
             del batch.entries[-1]
         self.open = None
-        if self.spare.bytes:
+        if self.leftover.bytes:
             self.trim()
 
     def held_room_bytes(self, held: Held) -> float:
@@ -555,7 +555,7 @@ class Queues:
         """Repair the state after an interrupt: recount the bytes and mark every link as ready."""
         self.seal()
         self.budget.clear()
-        self.spare.clear()
+        self.leftover.clear()
         self.replay.recount()
         for held in self.held.values():
             held.recount()
@@ -611,6 +611,6 @@ class Queues:
             "dropped_urgent": outbound.dropped_urgent,
             "expired": outbound.expired,
             "outbox_bytes": sum([link.outbox.queued_bytes for link in self.links.values()]),
-            "outboxes_bytes": self.budget.bytes + self.spare.bytes,
-            "outboxes_full": self.budget.refused + self.spare.refused,
+            "outboxes_bytes": self.budget.bytes + self.leftover.bytes,
+            "outboxes_full": self.budget.refused + self.leftover.refused,
         }

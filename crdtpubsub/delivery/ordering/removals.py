@@ -268,7 +268,7 @@ class Removals:
                 self._warn_if_overtaking(removal, members)
 
     def _remove_from_set(self, scope: str, owner: NodeId, ranges: Ranges) -> Sequence[MemberRow]:
-        """Remove these sequence numbers from the member set; return the ended memberships."""
+        """Remove these sequence numbers from the member set; return the removed memberships."""
         return self._engine.writer(self._queues.clock()).remove_seqs(scope, owner, ranges).removed
 
     def _warn_if_overtaking(self, removal: PendingRemoval, members: Sequence[MemberRow]) -> None:

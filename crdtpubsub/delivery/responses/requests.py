@@ -73,7 +73,7 @@ class PendingRequest(Question, Waiter):
     discarded = False  # the recipient's node has reported that there will be no reply
     read = False  # if discarded: whether the recipient had read the request
     gone = False  # the recipient's node is hidden, or has left
-    ended = False  # this node has closed
+    node_closed = False  # the caller's own
     excluded: Collection[GroupMember] = ()  # the members that the caller does not want asked
     invitation: Invitation | None = None  # lets a removal revoke it while it is unanswered
     message: Outgoing
@@ -156,7 +156,7 @@ class Requests:
             members outside `excluded`, none of which is reachable.
 
         Raises:
-            QueueFullError: no candidate's node accepts more; nothing was sent.
+            QueueFullError: no eligible member's node accepts more; nothing was sent.
         """
         self._order.queue_preceding(message)
         pending.requests = self
@@ -171,7 +171,7 @@ class Requests:
         channel = message.channel
         unreachable = 0
         full_error = None
-        # With `NO_GROUP`, all members of the channel are candidates, whatever their queue groups.
+        # With `NO_GROUP`, all members of the channel are eligible, whatever their queue groups.
         for member in router.eligible_members(
             channel, NO_GROUP, message.key, excluded, self._load_of
         ):

@@ -1,6 +1,6 @@
 """Routes jobs: unconfirmed messages for one member of a queue group, or for the owner of a key.
 
-If all candidates are hidden, a job is held for one of them, in order with that node's other
+If all eligible members are hidden, a job is held for one of them, in order with that node's other
 messages. A held job that is still unsent moves to the first member that becomes *available*, which
 means that it is on this node or on a linked one:
 
@@ -9,7 +9,7 @@ means that it is on this node or on a linked one:
 2. `reroute` checks the recorded pools at intervals, and finds an available worker on node B.
 3. `_move` takes the pool's jobs out of A's held messages, and `forward` queues each for B.
 
-The *candidates* of a job are the members that the router offers for it, the best first. A job with
+The *eligible members* of a job are those that the router offers for it, the best first. A job with
 a key has only one, the key's owner. If the channel has no queue group, the group of such a job is
 `NO_GROUP`: the empty name, which stands for all members of the channel.
 
@@ -92,9 +92,9 @@ class Jobs:
         refused: Container[NodeId],
         blockers: Blockers | None,
     ) -> Pick | None:
-        """Queue a message for the first candidate that accepts it, and return that pick.
+        """Queue a message for the first eligible member that accepts it, and return that pick.
 
-        If all refuse, return the first refusal; if there is no candidate, None. The router yields
+        If all refuse, return the first refusal; if none is eligible, None. The router yields
         the candidates in round-robin order, with the slow ones last.
         """
         router = self._scopes[message.scope].router
@@ -162,7 +162,7 @@ class Jobs:
             return not self._driver.has_room(client, self._size_bytes)
         return self._sender.backpressure.is_slow(owner)
 
-    def candidates(self, row: Row, group: str) -> Iterator[GroupMember]:
+    def eligible_members(self, row: Row, group: str) -> Iterator[GroupMember]:
         """Yield the members of a group that could take a queued message, the best first."""
         to, _, _, _, _ = row
         excluded = _excluded_members(to.exclude)
@@ -187,7 +187,7 @@ class Jobs:
         """
         sender = self._sender
         message = _message_of(row)
-        for member in self.candidates(row, group):
+        for member in self.eligible_members(row, group):
             client, owner = member
             if sender.reaches(owner):
                 job = self.assign(row, group, member)

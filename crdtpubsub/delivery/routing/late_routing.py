@@ -336,15 +336,15 @@ class LateRouting:
                 envelope = envelope._replace(key=audience.key)
             job = envelope, payload, headers, NO_NUMBER, NO_VALUE
             for group in groups:
-                candidates = [*jobs.candidates(job, group)]
+                eligible = [*jobs.eligible_members(job, group)]
                 # On one of these nodes, the job takes the entry's place, and so keeps its order.
-                in_place = [(client, owner) for client, owner in candidates if owner in rows_of]
+                in_place = [(client, owner) for client, owner in eligible if owner in rows_of]
                 if in_place:
                     client, owner = in_place[0]
                     rows_of[owner].append(jobs.assign(job, group, (client, owner)))
                 elif jobs.forward(job, group, entry.since, batch.after):  # to any other node
                     self._engine.counters["jobs_rerouted"] += 1
-                elif candidates or group in audience.promised_groups:  # a worker should have got it
+                elif eligible or group in audience.promised_groups:  # a worker should have got it
                     stream = self._sender.outbound.stream(node_ids[0])
                     self._sender.outbound.lose(stream, unsent=[stand_in(1, entry.since)])
         encoder = self._sender.encoder

@@ -2,7 +2,7 @@
 
 Here a *job* is the function that the leader of an election runs, not a message for a queue group.
 Each candidate is a member of the election's channel. The other candidates elect a successor as soon
-as the leader's membership ends. So that membership must last until the job has ended, or the jobs
+as the leader's membership ends. So that membership must last until the job has finished, or the jobs
 of two leaders would overlap.
 """
 
@@ -63,7 +63,7 @@ class LeaderJobs:
                 job.is_awaited = False
 
     def awaited(self) -> list[LeaderJob]:
-        """Return the jobs to wait for, except those whose task or event loop has ended."""
+        """Return the jobs to wait for, except those whose task or event loop has finished."""
         return [job for job in self._jobs.copy() if job.is_awaited and job.runner.is_running()]
 
     def give_up(self, node_name: str) -> None:

@@ -126,33 +126,35 @@ class MemberWaiters:
     Thousands of callers may be waiting at a time.
     """
 
-    __slots__ = ("_ended", "bells", "to_wake")
+    __slots__ = ("_finished", "bells", "to_wake")
 
     def __init__(self, to_wake: set[Bell]) -> None:
         self.to_wake = to_wake  # the node rings these bells once the lock is free
         # Each waiter has its own bell, which wakes it. The key is `(scope, channel)`.
         self.bells: dict[tuple[str, str], dict[Bell, None]] = {}
-        self._ended: deque[tuple[tuple[str, str], Bell]] = deque()  # appended to without the lock
+        self._finished: deque[tuple[tuple[str, str], Bell]] = (
+            deque()
+        )  # appended to without the lock
 
     def begin(self, scope: str, channel: str) -> Bell:
         """Return a new bell that rings when the members of `channel` change. Requires the lock."""
-        self._remove_ended()
+        self._remove_finished()
         bell = Bell()
         self.bells.setdefault((scope, channel), {})[bell] = None
         return bell
 
     def wants(self, scope: str, channel: str) -> bool:
         """Return whether `channel` has a waiter. Requires the lock."""
-        self._remove_ended()
+        self._remove_finished()
         return (scope, channel) in self.bells
 
     def end(self, scope: str, channel: str, bell: Bell) -> None:
         """Unregister `bell`. Safe from any thread, and in a finalizer."""
-        self._ended.append(((scope, channel), bell))
+        self._finished.append(((scope, channel), bell))
 
     def touch(self, scope: str, channels: Iterable[str]) -> None:
         """Schedule a wake-up for the waiters of `channels`. Requires the lock."""
-        self._remove_ended()
+        self._remove_finished()
         for channel in channels:
             self.to_wake.update(self.bells.get((scope, channel), ()))
 
@@ -161,9 +163,9 @@ class MemberWaiters:
         bells_by_channel = list(self.bells.values())  # a copy, since the caller may lack the lock
         self.to_wake.update(*bells_by_channel)
 
-    def _remove_ended(self) -> None:
-        while self._ended:
-            key, bell = self._ended.popleft()
+    def _remove_finished(self) -> None:
+        while self._finished:
+            key, bell = self._finished.popleft()
             bells = self.bells.get(key, {})
             bells.pop(bell, None)
             if not bells:

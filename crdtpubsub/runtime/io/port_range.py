@@ -73,9 +73,9 @@ def cover_first_port(
     ]
     workers = 1 + len(peers_on_this_host)
     # A reload needs two ports for each worker: one for the old process, and one for the new.
-    has_spare_port = 2 * workers < len(ports)
+    has_extra_port = 2 * workers < len(ports)
     endpoint = f"{_without_port(bound)}:{ports[0]}"
-    if has_spare_port and _is_free(endpoint):
+    if has_extra_port and _is_free(endpoint):
         with suppress(BindError):  # another worker was faster
             transport.bind(endpoint)
             log.info(

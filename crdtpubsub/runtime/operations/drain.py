@@ -85,7 +85,7 @@ class Drain:
                 for scope in core.engine.scopes()
             ]
         staying = core.read(self._clients_that_outlive_drain)
-        # A leader's client leaves only when its function has ended. `begin` has called `stop`
+        # A leader's client leaves only when its function has finished. `begin` has called `stop`
         # already, but this step needs its result: the ids of those clients.
         staying |= core.leader_jobs.stop()
         for scope, listing in listings:

@@ -116,7 +116,7 @@ class ScopeCloser:
             if mailbox.scope == self._scope:
                 self._mailboxes += [mailbox] * len(mailbox.channels)
                 self._channels += sorted(mailbox.channels)
-                # The recovery from an interrupt queues an `Exit` for each ended membership in
+                # The recovery from an interrupt queues an `Exit` for each removed membership in
                 # `channels`. Clear them, since this object queues those exits.
                 mailbox.leave_all()
         core.engine.writer(monotonic()).close_scope(self._scope, exits=False)

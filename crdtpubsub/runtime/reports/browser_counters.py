@@ -33,7 +33,7 @@ CLOSE_CODES: Final = {
     "1013": "the page reads too slowly, and has exceeded max_pending_bytes",
     "3000": "the user was logged out with disconnect, or expires_at has passed",
 }
-"""Why a WebSocket has ended: its close code, the HTTP status of a rejection, or "browser"."""
+"""Why a WebSocket closed: its close code, the HTTP status of a rejection, or "browser"."""
 
 BROWSER_GAUGES: Final = {
     "browser_sockets": "Open WebSockets of Channels.",

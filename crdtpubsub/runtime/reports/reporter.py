@@ -42,7 +42,7 @@ FLAPS_LOGGED_MAX = 1_000
 """The most lines about suspect, down and returned peers in one interval of the throttle."""
 
 TROUBLED_MAX = 4096
-"""The most suspect or down peers, and the most silent endpoints, remembered for logging."""
+"""The most suspect or down peers, and unanswered endpoints, remembered for logging."""
 
 TRANSIENT: Final = frozenset({"unanswered", "unresolved"})
 """Reports that also occur while a cluster starts. `io/isolation.py` warns if they last."""

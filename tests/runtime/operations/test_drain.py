@@ -115,7 +115,7 @@ async def test_drain_timeout_names_the_stalled_peer(monkeypatch: pytest.MonkeyPa
                 await node.drain(timeout=0.3)
             assert waits == [False], "the close after it does not wait for that peer again"
             assert caught.value.publications == {stalls.id: ("n1", 100)}
-        assert runtime_of(node).ended()
+        assert runtime_of(node).stopped()
         assert clients[1].pending == 100
 
 
@@ -220,7 +220,7 @@ async def test_drain_that_is_cancelled_anywhere_closes() -> None:
             await node.wait_for("room", timeout=WAIT_S)
             node.publish_nowait("room", 1)
             await cancelling(node.drain(timeout=WAIT_S))
-            await until(runtime_of(node).ended)
+            await until(runtime_of(node).stopped)
             assert len(runtime_of(node).bell) == 0
 
         assert await cancelled_everywhere(attempt) >= 3
