@@ -19,7 +19,12 @@ from crdtpubsub.runtime.clients.mailbox import MAX_PENDING_BYTES
 from crdtpubsub.support.spelling import spelled
 from crdtpubsub.support.text import unquote
 from crdtpubsub.transport.base import is_endpoint
-from crdtpubsub.transport.endpoints import PortError, is_everywhere, is_for_this_host, read_endpoint
+from crdtpubsub.transport.endpoints import (
+    PortError,
+    is_everywhere,
+    is_loopback_or_path,
+    read_endpoint,
+)
 
 
 def read_seeds(seeds: object) -> tuple[str, ...]:
@@ -242,7 +247,7 @@ def check_reach(bind: str, advertise: str | None, seeds: Sequence[str], *, meant
             f"{spelled('advertise')} must name a port, got {short_repr(advertise)}: `*` stands for "
             f"the bound port, and {given} has none"
         )
-    if is_for_this_host(bind):  # loopback or ipc
+    if is_loopback_or_path(bind):  # loopback or ipc
         return
     if not meant:
         raise ConfigError(

@@ -14,7 +14,12 @@ from __future__ import annotations
 
 from crdtpubsub.names import is_via
 from crdtpubsub.system import address_of_interface
-from crdtpubsub.transport.endpoints import each_port, is_everywhere, is_for_this_host, is_here
+from crdtpubsub.transport.endpoints import (
+    each_port,
+    is_everywhere,
+    is_loopback_or_path,
+    is_on_this_machine,
+)
 from crdtpubsub.transport.options import is_interface
 
 
@@ -58,11 +63,11 @@ def is_of_service(endpoint: str, bind: str | None, own: str) -> bool:
     """
     if bind is None or is_via(endpoint):  # there is no service, or that node uses only a broker
         return False
-    if is_for_this_host(bind):
+    if is_loopback_or_path(bind):
         # The service listens on loopback or on a path. All nodes are then on this host, so only
         # the whole endpoint tells the service from the others.
         return endpoint == service_endpoint(bind)
-    has_address_of_this_machine = is_here(endpoint)
+    has_address_of_this_machine = is_on_this_machine(endpoint)
     return has_address_of_this_machine or _without_port(endpoint) == _without_port(own)
 
 

@@ -60,7 +60,7 @@ from crdtpubsub.internal import runtime_of, survey_nodes
 from crdtpubsub.names import DEFAULT_SCOPE, is_via
 from crdtpubsub.support.spelling import spelling
 from crdtpubsub.system import monotonic
-from crdtpubsub.transport.endpoints import is_for_this_host, is_here
+from crdtpubsub.transport.endpoints import is_loopback_or_path, is_on_this_machine
 from crdtpubsub.wire.messages import NodeInfo
 
 POLL_S: Final = 0.05
@@ -333,8 +333,8 @@ async def _check_own_endpoint(findings: _Findings, node: Node, seeds: Collection
             "this node advertises this endpoint, which is unreachable even from this host: "
             f"{seen.complaint}. Correct --advertise",
         )  # fmt: skip
-    far = [seed for seed in seeds if not is_for_this_host(seed)]
-    if far and is_for_this_host(advertised):
+    far = [seed for seed in seeds if not is_loopback_or_path(seed)]
+    if far and is_loopback_or_path(advertised):
         findings.report(
             advertised, "advertised",
             f"this node advertises this endpoint, and {far[0]} on another host cannot connect to "
@@ -530,7 +530,9 @@ async def _diagnose_silent(
     cluster = cluster_of(args)
     if cluster != "default" and await _is_in_default(args, endpoint):
         return "cluster", f"that node is in another cluster: 'default', and this one in {cluster!r}"
-    if is_for_this_host(node.endpoint) and not (is_for_this_host(endpoint) or is_here(endpoint)):
+    if is_loopback_or_path(node.endpoint) and not (
+        is_loopback_or_path(endpoint) or is_on_this_machine(endpoint)
+    ):
         return "silent", f"that node cannot answer, because this one listens at {node.endpoint}"
     return "silent", (
         f"that node runs, but does not answer, so it is probably not in cluster {cluster!r}: "

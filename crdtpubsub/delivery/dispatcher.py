@@ -19,18 +19,7 @@ A message to a channel has up to three parts:
 The caller gets a `Receipt`, with the number of members and the outcome for each node. For a
 confirmed message it gets a `Ticket`, which collects the answers.
 
-The channel's `Route` lists the receivers, and its `Target` caches what follows from that list. A
-node is *visible* unless it is hidden. These fields describe the broadcast:
-
-    route.clients      the ungrouped members on this node
-    route.counts       the number of ungrouped members on each visible node
-    route.unlinked     the visible peers with such members that have no link
-    route.held         the peers without a link, visible or hidden, for which the broadcast is held
-    target.receivers   the peers for which it is queued: the linked ones, and `route.held`
-    target.refused     the rest of `route.unlinked`, which do not get it
-
-For the jobs, `route.groups` has the workers on visible nodes, by group, and `route.hidden` those on
-hidden nodes for which messages are held. `target.groups` has the names of all these groups.
+The channel's `Route` lists the receivers, and its `Target` caches what follows from that list.
 
 Start-up is the rare case, and has its own section at the end. `Route.learning` is set while this
 node may not know all receivers, as after its start or after it has opened a scope. Then:
@@ -99,7 +88,6 @@ class Dispatcher:
         self._driver = driver
         self.admission = admission = Admission(engine, sender, driver)
         self.questions = Questions(engine, sender, admission)
-        # Through `order`, a request or a reply calls the `queue_preceding` methods below.
         self.requests = Requests(
             engine, sender, admission, questions=self.questions, driver=driver, order=self
         )
@@ -124,7 +112,6 @@ class Dispatcher:
         state = self._scopes[message.scope]
         route = state.router.route(message.channel)
         target: Target = route.target or self._cache_target(message, route)
-        # `gossip.writes` counts the scope's changes. The target has that count as of its last push.
         if target.pushed_writes != state.gossip.writes:
             # During start-up, or if a worker is on a hidden node, the message may later go to a
             # node that is not among `target.nodes`. So all nodes need the changes then.
@@ -240,7 +227,7 @@ class Dispatcher:
         if after or not self._sender.put(target.receivers, row):
             entry = self._sender.entry(row, after)
             refused = self._put_alone(entry, route, target.receivers, blockers)
-        for owner in target.refused:  # these nodes have no link, and nothing is held for them
+        for owner in target.refused:
             refused[owner] = Outcome.REFUSED_NO_LINK
         return refused
 
@@ -258,7 +245,7 @@ class Dispatcher:
         The last two arguments are for start-up. The nodes in `unrouted` get the message once their
         queue groups are known. With an `audience`, the replay log keeps it too.
         """
-        counts = dict(route.counts)  # of the ungrouped members, by node
+        counts = dict(route.counts)
         refused: dict[NodeId, Outcome] = {}
         late_entry = entry if audience is None else Unrouted(entry, audience)
         for owner in sorted(receivers | unrouted):
@@ -368,7 +355,7 @@ class Dispatcher:
     def expected_receipt(self, message: Outgoing) -> Receipt:
         """Return what `publish` or `send` would most likely return, and change nothing."""
         if (owner := message.owner) is not None:
-            if owner == self.engine.me or self._sender.reaches(owner):
+            if owner == self.engine.me or self._sender.has_buffer(owner):
                 return Receipt(members=1, owners={owner: Outcome.QUEUED})
             return Receipt(members=0, owners={owner: Outcome.REFUSED_NO_LINK})
         router = self._scopes[message.scope].router
@@ -432,7 +419,7 @@ class Dispatcher:
         if excluded is not None:
             excluded_owner, _ = excluded
             ticket.exclude_member_of(excluded_owner)
-        if target.asked:  # the visible peers that may have ungrouped members, linked or not
+        if target.asked:
             confirmations.ask_peers(ticket, target.asked)
         if target.groups:
             confirmations.ask_groups(ticket, route, target.groups)
@@ -540,7 +527,7 @@ class Dispatcher:
             return False
         worker_nodes = _unrouted_nodes(route, deferred=True)
         about_to_answer = self.engine.unknown(message.scope).awaited
-        if not about_to_answer or not all(map(self._sender.reaches, worker_nodes)):
+        if not about_to_answer or not all(map(self._sender.has_buffer, worker_nodes)):
             return False
         if not self.late_routing.awaits_more_workers(message.scope, message.channel):
             return False  # no awaited node has unknown groups here, or the time for it is over
@@ -607,7 +594,7 @@ class Dispatcher:
 
     def _needs_replay_log(self, route: Route, members: int) -> bool:
         """Return whether to keep a confirmed message for the receivers that are found later."""
-        if route.unrouted or self._doubts.unanswered_count:  # a peer or a dial has yet to answer
+        if route.unrouted or self._doubts.unanswered_count:
             return True
         # If the receipt reports no members, the caller may publish the message again. A copy in the
         # replay log would then be a duplicate.

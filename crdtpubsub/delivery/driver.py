@@ -18,7 +18,7 @@ class Waiter:
     ready = False  # set before the bell rings
 
     def __init__(self) -> None:
-        self.bell = Bell()  # wakes the waiting task or thread when it rings
+        self.bell = Bell()
 
     def is_ready(self) -> bool:
         return self.ready
@@ -28,7 +28,7 @@ class Driver(Protocol):
     """Connections, clients and reports. `delivery/` calls these methods under the lock."""
 
     def dial(self, effect: ef.Connect | ef.Redial | ef.Disconnect) -> None:
-        """Open, renew or close a connection. Call `Sender.add` for a valid new endpoint."""
+        """Open, renew or close a connection. Call `Sender.add_link` for a valid new endpoint."""
 
     def deliver(
         self,
@@ -78,7 +78,7 @@ class Driver(Protocol):
     def on_exited(self, effect: ef.Exited) -> None:
         """Notify a client that others have removed it from a channel."""
 
-    def on_missed(self, effect: ef.SignalGap) -> None:
+    def signal_gap(self, effect: ef.SignalGap) -> None:
         """Signal a gap to the clients that want to know."""
 
     def on_hold(self, effect: ef.Hold | ef.Resume | ef.Release) -> None:

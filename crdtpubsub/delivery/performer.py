@@ -10,9 +10,6 @@ steps that compare the two, such as moving held jobs to another node, follow the
 A link gets `Connect`, `Greet` for its handshake, `Bind` once a node has answered, any number of
 `Send`, and `Disconnect`. A peer without a link gets `Hold`. `Resume` follows if it has a link in
 time, and otherwise `Release`, which drops its messages.
-
-`driver.on_progress` wakes the callers that wait for peers, and `driver.on_hold` only logs. The
-`dispatcher` has what waits for a peer: jobs, questions, removals, barriers and unrouted messages.
 """
 
 from __future__ import annotations
@@ -53,8 +50,8 @@ class Performer:
         dispatcher = self._dispatcher
         effects = engine.take()
         learned = False  # something is known that unrouted messages or the replay log may wait for
-        peers_changed = False  # a peer's link or state has changed
-        acknowledged = False  # a peer has acknowledged frames
+        peers_changed = False
+        acknowledged = False
         for effect in effects:
             match effect:
                 case ef.Send():
@@ -88,7 +85,7 @@ class Performer:
                 case ef.Hold():
                     driver.on_hold(effect)
                     sender.hold(effect.node_id, effect.replay_since)
-                    dispatcher.jobs.on_hold(effect.node_id)  # notes the jobs that may have to move
+                    dispatcher.jobs.on_hold(effect.node_id)
                     if effect.replay_since < inf:
                         # The node is new, and has got the replay log. It must confirm the tokens
                         # of the barriers in that log.
@@ -104,19 +101,18 @@ class Performer:
                         learned = True
                 case ef.Release():
                     driver.on_hold(effect)
-                    dispatcher.before_release(effect.node_id)  # moves or settles what waits for it
-                    # `guesses` and `left` exempt broadcasts and replies from the report of losses.
-                    left = effect.node_id in engine.cluster.former.left  # it has said goodbye
-                    sender.give_up(effect.node_id, guesses=effect.guesses, left=left)
-                case ef.ReplayMissed():  # a node has not answered in time to get the replay log
+                    dispatcher.before_release(effect.node_id)
+                    said_goodbye = effect.node_id in engine.cluster.former.left
+                    sender.give_up(effect.node_id, guesses=effect.guesses, left=said_goodbye)
+                case ef.ReplayMissed():
                     sender.lose_replay(NodeId(effect.name), effect.forgotten)
-                case ef.BlockLinks():  # the broker of these links is lost
+                case ef.BlockLinks():
                     sender.block(effect.endpoints)
                 case ef.FlagGap():  # a peer may have missed messages
                     sender.flag_gap(effect.node_id)
                 case ef.SignalGap():  # local clients may have missed messages
-                    driver.on_missed(effect)
-                case ef.Learned():  # more is known of the cluster, or of a new peer's members
+                    driver.signal_gap(effect)
+                case ef.Learned():
                     learned = True
                     driver.on_progress(effect)
                 case ef.Answered() | ef.JoinsAcked():
@@ -128,20 +124,20 @@ class Performer:
                 case ef.PeerChanged():
                     driver.report(effect)
                     peers_changed = True
-                case ef.Surveyed():  # a peer asks for statistics, or sends its own
+                case ef.Surveyed():
                     driver.on_surveyed(effect)
-                case ef.Invited():  # a peer's invitation was handled, and needs its answer
+                case ef.Invited():
                     self.receiver.on_invited(effect)
-                case ef.Settled():  # the outcome of a question to an earlier release
+                case ef.Settled():
                     dispatcher.questions.on_answer(
                         effect.node, effect.number, effect.outcome, effect.clients
                     )
                 case ef.Alarm():
                     dispatcher.tick()
         if peers_changed:
-            dispatcher.review()  # moves or settles the messages for those peers
+            dispatcher.review()
         elif acknowledged and dispatcher.removals.pending:
-            dispatcher.removals.advance()  # commits the removals that waited for acknowledgements
+            dispatcher.removals.advance()
         if learned:
             dispatcher.late_routing.schedule()
             # This drops the replay log if the view is complete. In the loop, that would be too
@@ -165,13 +161,12 @@ class Performer:
         """
         sender = self._sender
         caught_up = sender.drain(transport, on_error)
-        if sender.lines:  # messages wait for room in a full buffer
+        if sender.lines:
             with sender.lock:
                 self._dispatcher.admission.advance()
         for endpoint in caught_up:
             with sender.lock:
                 link = sender.links.get(endpoint)
-                # An outbox is `lagging` from when it drops gossip until it has emptied.
                 if link is not None and not link.outbox.lagging:
                     self._engine.handle(LinkDrained(endpoint), sender.clock())
         return bool(caught_up)

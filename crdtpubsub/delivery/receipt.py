@@ -92,7 +92,6 @@ def receipt_of(
 
     `exclude` is the node and the id of such a member that does not get the message.
     """
-    # The visible peers with members: those with a link, and those without. Then this node.
     owners = {owner: Outcome.QUEUED for owner, _ in route.links}
     owners.update(dict.fromkeys(route.unlinked, Outcome.QUEUED))
     if route.clients:
@@ -103,7 +102,7 @@ def receipt_of(
         excluded_owner, _ = exclude
         if excluded_owner in owners and excluded_owner not in refused:
             members -= 1
-    held = route.held  # the nodes with members that have no link, and whose messages are held
+    held = route.held
     if held or route.unrouted:
         # `route.unrouted` has the nodes whose queue groups are not known yet. The message is held
         # for them too, in case they have a worker.

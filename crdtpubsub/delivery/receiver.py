@@ -142,8 +142,6 @@ class Receiver:
             if kind == ANSWER:
                 self._on_answers(peer, columns, start, end)
                 continue
-            # `answer_of` encodes how many clients accepted the message or, if none did, the reason.
-            # A peer with `KNOWS_BOTH_COUNTS` also learns how many queues were full.
             encode_answer = answer_of
             is_batched_confirm = kind == CONFIRMED and not legacy_counter
             if is_batched_confirm and self._engine.knows(peer, KNOWS_BOTH_COUNTS):
@@ -209,6 +207,6 @@ class Receiver:
             self._engine.legacy.answered(peer, legacy_counter, answer)
         else:
             self._sender.put_answers(peer, answers)
-        # `put_answers` may have sent the answers at once. `ready` means that something is unsent.
-        if legacy_counter or self._sender.ready:
+        # `put_answers` may have sent the answers at once.
+        if legacy_counter or self._sender.has_unsent:
             self.answers_due = True

@@ -141,7 +141,7 @@ class Status:
         """Return why the calling thread must not wait for this node, or "" if it may."""
         if self.io_thread == get_ident():
             return "this is the I/O thread of the node"
-        if any(map(call, self.io_locks)):  # this thread holds one of these locks
+        if any(map(call, self.io_locks)):
             return "this thread is inside another call of the same node"
         return ""
 

@@ -200,7 +200,6 @@ class Work:
     def _flood(self, process: Process) -> None:
         """Shrink a node's memory budget, and fill its buffer for a peer that reads nothing."""
         world = self._world
-        # `spare` limits the memory for all peers that are stalled or have no link.
         process.sender.leftover.bytes_max = 2 * world.outbox_bytes_max
         # A random node stops reading from this one for a while.
         world.lag(process.index, self._rng.choice(world.slots).index)

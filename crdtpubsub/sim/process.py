@@ -505,7 +505,7 @@ class Process(NoClients):
 
     def send_queued(self) -> None:
         """Send until each queue is empty, or its peer reads nothing."""
-        while self.sender.ready:
+        while self.sender.has_unsent:
             link_has_caught_up = self._performer.drain(self, on_error=_raise)
             if link_has_caught_up:  # the engine has learned of that, and may have new effects
                 self._perform_effects()
@@ -543,7 +543,7 @@ class Process(NoClients):
         self._io_sleeps = False
         yield
         self._io_sleeps = slept
-        batch = self.sender.open
+        batch = self.sender.open_batch
         has_batched = batch is not None and len(batch.items) > 1
         if has_batched:
             self.engine.counters["batched"] += 1
@@ -645,7 +645,7 @@ class Process(NoClients):
             case Connect():
                 if endpoint not in self.links:
                     link = self.links[endpoint] = SimulatedLink(self, endpoint)
-                    self.sender.add(endpoint)
+                    self.sender.add_link(endpoint)
                     self.world.dial_later(link, TURN_S)
             case Redial():
                 if (silent := self.links.get(endpoint)) is not None:
@@ -739,7 +739,7 @@ class Process(NoClients):
     def on_hold(self, effect: object) -> None:
         pass  # a real node only logs that it begins or stops holding a peer's messages
 
-    def on_missed(self, effect: SignalGap) -> None:
+    def signal_gap(self, effect: SignalGap) -> None:
         """Record that a real node would call `on_gap` now."""
         del effect
         self.gaps_at.append(len(self.delivered))

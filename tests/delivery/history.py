@@ -168,7 +168,7 @@ class History:
 
     def add_barrier(self) -> None:
         """Add a barrier as `TokenBarriers.add` does."""
-        if self.sender.reaches(self.peer.id):
+        if self.sender.has_buffer(self.peer.id):
             barrier = Barrier(self.rng.choice(("s", "t")), self.publisher.now)
             self.sender.add_unlimited(self.peer.id, barrier)
 

@@ -54,7 +54,7 @@ class Publisher:
         peer = Peer(self, NodeId(f"{len(self.peers) + 2:032x}"))
         self.peers[peer.id] = self.peers[peer.endpoint] = peer
         self.engine.cluster.peers[peer.id] = SimpleNamespace(ended=False)
-        self.sender.add(peer.endpoint)
+        self.sender.add_link(peer.endpoint)
         peer.link()
         return peer
 

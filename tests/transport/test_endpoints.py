@@ -12,7 +12,7 @@ from crdtpubsub.transport.endpoints import (
     PortError,
     each_port,
     is_everywhere,
-    is_for_this_host,
+    is_loopback_or_path,
     only_this_host,
     read_endpoint,
     with_port_of,
@@ -135,7 +135,7 @@ def test_port_ranges_and_stars_are_resolved() -> None:
     ],
 )
 def test_node_is_open_unless_its_whole_host_is_loopback(endpoint: str, local: bool) -> None:
-    assert is_for_this_host(endpoint) is local
+    assert is_loopback_or_path(endpoint) is local
     if local:
         Node(endpoint)
     else:

@@ -78,8 +78,6 @@ class Admission:
         """
         queues = self._queues
         backpressure = self._backpressure
-        # `backpressure.publish` queues the entry if it has room, and otherwise refuses it. Its last
-        # argument collects the blockers.
         if blockers is None:
             return backpressure.publish(node_id, entry, [])
         if backpressure.has_room(node_id, entry) or backpressure.is_stalled(node_id):
@@ -157,9 +155,7 @@ class Admission:
         turn.refused = True
         self._driver.wake(turn)
         if turn.entry.publications:
-            self._queues.outbound.refuse(
-                turn.node_id, turn.entry
-            )  # counts the loss, also for `flush`
+            self._queues.outbound.refuse(turn.node_id, turn.entry)
             self._count_refusal(turn.node_id, Outcome.REFUSED_LAGGING)
         if turn.on_refused is not None:
             turn.on_refused()

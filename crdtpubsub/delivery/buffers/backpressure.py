@@ -11,10 +11,6 @@ A node's buffer is its held messages if it has any, and otherwise the outbox of 
 The argument `full` collects what the publisher must wait for. This module appends the names of
 queues to that list, and `admission.py` appends the publisher's turns in line.
 
-All outboxes also share one memory *budget*. An outbox may use as much as is still free in it: its
-*share*. Stalled outboxes and held messages count against `Queues.leftover` instead, the memory that
-healthy links leave free. When that shrinks, `Queues.trim` drops some of their messages.
-
 `stream.resumes` is False only for a peer of release 0.1, which accepts no resent messages. If such
 a peer stalls, its messages are refused above the high-water mark already.
 """
@@ -62,8 +58,8 @@ class Backpressure:
             return False  # a stalled peer of release 0.1 gets nothing beyond the mark
         # An outbox can reach its share before any publisher was told to wait: one record is long,
         # or other outboxes have grown. Publishers must wait before they are refused. So the outbox
-        # may exceed its share until it is above its mark and a publisher waits for it (`awaited`).
-        may_overdraw = below_mark or not link.awaited
+        # may exceed its share until it is above its mark and a publisher waits for it.
+        may_overdraw = below_mark or not link.publisher_waits
         return link.outbox.fits(entry, overdraw=may_overdraw)
 
     def publish(self, node_id: NodeId, entry: QueueEntry, full: list[str | Turn]) -> bool:
@@ -75,7 +71,7 @@ class Backpressure:
         link = queues.link_of(node_id)
         if link is not None and not link.outbox.fits(entry, overdraw=False):
             link.outbox.count_refusal(entry)  # as below, but also reports an exhausted budget
-        elif queues.reaches(node_id):  # the node has a buffer
+        elif queues.has_buffer(node_id):
             queues.outbound.dropped_publications += entry.publications
         return False
 
@@ -88,7 +84,7 @@ class Backpressure:
         if self.progress_if_full(node_id) is not None:
             full.append(node_id)
             if (link := queues.link_of(node_id)) is not None:
-                link.awaited = True
+                link.publisher_waits = True
 
     def keep_for_replay(self, entry: Unrouted, full: list[str | Turn]) -> None:
         """Add an entry to the replay log; add the log to `full` if callers should wait."""
@@ -168,7 +164,6 @@ class Backpressure:
             for other in queues.links.values():
                 if other.stalled or not other.outbox.stream.resumes:
                     continue
-                # `busy_since` is the time of the oldest frame in flight, and infinite if idle.
                 without_progress_since = max(other.outbox.busy_since, other.progress_at)
                 if without_progress_since <= cutoff:
                     other.stall(queues.leftover)

@@ -11,10 +11,6 @@ rows, and nodes that get the same rows share that record:
 
 The buffers are checked once for each set of receivers, and not for each row: `Sender._admit`
 *admits* the set to the batch, and decides how many more bytes the batch takes.
-
-Each encoded record becomes a `QueueEntry`. Besides the bytes, the entry has what the send buffers
-need to know: how many messages and publications it has, its age limit, and the numbers that pair
-its confirmed messages with their answers.
 """
 
 from __future__ import annotations
@@ -58,8 +54,6 @@ _EXPIRING: Final = frozenset((MESSAGE, CONFIRMED))
 """The kinds that can expire in a send buffer. A request expires only at its receiver, which then
 notifies the caller."""
 
-# A `Row` is `(envelope, payload, headers, number, value)`. The number pairs a message with its
-# response, and the meaning of the value depends on the kind of message.
 _ENVELOPE_OF: Final = itemgetter(0)
 _PAYLOAD_OF: Final = itemgetter(1)
 _HEADERS_OF: Final = itemgetter(2)

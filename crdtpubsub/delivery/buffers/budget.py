@@ -82,16 +82,16 @@ class Budget:
 class LeftoverBudget(Budget):
     """Counts held messages and stalled outboxes, which get the memory that the others leave."""
 
-    __slots__ = ("_live",)
+    __slots__ = ("_unstalled",)
 
-    def __init__(self, live: Budget) -> None:
-        super().__init__(live.bytes_max)
-        self._live = live  # the budget of the outboxes that are not stalled
+    def __init__(self, unstalled: Budget) -> None:
+        super().__init__(unstalled.bytes_max)
+        self._unstalled = unstalled
 
     @property
     def excess_bytes(self) -> int:
         """The bytes to drop from this budget, because the other outboxes need the room."""
-        return self.bytes + self._live.bytes - self.bytes_max
+        return self.bytes + self._unstalled.bytes - self.bytes_max
 
     def fits(self, record: bytes, queued_bytes: int, *, overdraw: bool = False) -> bool:
         del queued_bytes, overdraw

@@ -189,7 +189,6 @@ class Held:
             is_needed = entry.kind != GAP  # whether dropping the entry loses a message
             if isinstance(entry, Unrouted):
                 del self.unrouted[0]
-                # False if the peer could only have got a job, and other workers have got the jobs.
                 is_needed = entry.is_needed_by(stream.node_id)
             # A sent entry counts as lost even if it has expired: its numbers must be skipped.
             was_sent = number < stream.sent_max
@@ -257,8 +256,6 @@ def _are_guesses(entries: Iterable[QueueEntry], guesses: Guesses) -> bool:
 def _is_addressed(entry: QueueEntry) -> bool:
     """Return whether an entry has a direct message or a job, whose receiver certainly existed."""
     if isinstance(entry, Unrouted):
-        # A queue group is promised if the publisher's receipt lists it, and served once it has got
-        # its job.
         return bool(entry.audience.promised_groups - entry.served_groups)
     batch = batch_in(entry)
     return batch is not None and any(to.kind == MESSAGE and to.client for to in batch.envelopes)

@@ -34,7 +34,7 @@ class LinkSender:
         self.blocked = False  # until the transport reports that it takes frames again
         self.progress_at = 0.0  # when the peer last acknowledged, or held messages entered the link
         self.stalled = False  # publishers do not wait at the high-water mark
-        self.awaited = False  # a publisher waits until the outbox is below its high-water mark
+        self.publisher_waits = False  # until the outbox is below its high-water mark
 
     def block(self) -> None:
         """Build no more frames, because the connection or the broker is lost, or a send failed.
@@ -45,11 +45,7 @@ class LinkSender:
         self.blocked = True
 
     def stall(self, leftover: Budget) -> None:
-        """Stop making publishers wait, and count the outbox against the budget `leftover`.
-
-        All outboxes share one memory limit. `leftover` is the part that the healthy links leave free,
-        so a stalled outbox takes no room from them.
-        """
+        """Stop making publishers wait, and count the outbox against the budget `leftover`."""
         self.stalled = True
         if self.outbox.stream.resumes:
             self.outbox.charge_to(leftover)
@@ -68,7 +64,6 @@ class LinkSender:
         """
         outbox = self.outbox
         config = self._config
-        # `mark_bytes` raises the setting for an open send window, and lowers it if memory is short.
         below_mark_bytes = outbox.mark_bytes(config.outbox_high_water_bytes) - outbox.queued_bytes
         if not self.stalled or below_mark_bytes >= 0 or not outbox.stream.resumes:
             return below_mark_bytes
@@ -78,15 +73,15 @@ class LinkSender:
         return outbox.bytes_max - outbox.queued_bytes if refusing else inf
 
     def clear_if_caught_up(self) -> bool:
-        """Clear `lagging` if the outbox is empty, and `awaited` if it has room.
+        """Clear `lagging` if the outbox is empty, and `publisher_waits` if it has room.
 
         An outbox is `lagging` after it has dropped gossip. Return whether either flag was cleared.
         The caller then informs the engine, and the waiting publishers are woken.
         """
         has_drained = self.outbox.lagging and not self.outbox.queued_bytes
-        has_room = self.awaited and self.room_bytes() >= 0
+        has_room = self.publisher_waits and self.room_bytes() >= 0
         if has_drained:
             self.outbox.lagging = False
         if has_room:
-            self.awaited = False
+            self.publisher_waits = False
         return has_drained or has_room

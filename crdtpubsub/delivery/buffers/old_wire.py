@@ -36,11 +36,11 @@ class OldWire:
         return partial(self._translate, node_id) if is_before_0_3 else None
 
     def _translate(self, node_id: NodeId, entry: QueueEntry) -> list[QueueEntry]:
-        batch = batch_in(entry)  # decodes the entry
+        batch = batch_in(entry)
         assert batch is not None
         entries: list[QueueEntry] = []
         for record, max_age_ms in self._legacy.records(batch, node_id):
-            count = numbered(record)  # its messages, which take numbers in the peer's stream
+            count = numbered(record)
             encoded = self._encoder.record(record)
             kind = MESSAGES if count else GOSSIP
             translated = QueueEntry(encoded, kind, entry.since)

@@ -25,18 +25,6 @@ its highest value. For example, the peer misses the last two of five messages:
     0 to 4 were sent        5             5          5
     "resend from 3"         3             5          0           3 and 4 are queued again
     3 and 4 were resent     5             5          2
-
-`stream.resumes` is whether the peer accepts resent messages, as all releases after 0.1 do.
-
-Each entry of the queue has a kind:
-
-    MESSAGES   numbered, and kept until the peer has acknowledged it
-    GOSSIP     may be dropped
-    GAP        raises the count of gaps in the frame header, which tells the peer of a loss
-    LEGACY     a confirmed message for a release before 0.3, which `engine/legacy` resends itself
-
-An entry has two counts. `messages` counts all its messages, for the numbering. `publications`
-counts only the unconfirmed messages and the replies, for the statistics and the reports of losses.
 """
 
 from __future__ import annotations
@@ -258,8 +246,6 @@ class Outbox:
             unknown = self._in_flight()  # these may have arrived
             stream.abandon_in_flight()
             self._forget_in_flight()
-            # Both calls count and report a loss. `skip` also uses up the numbers of the queued
-            # messages, so that the peer notices that they are missing.
             self.outbound.lose(stream, unknown=unknown)
             self.outbound.skip(stream, self._records)
             self._drop_records()
@@ -524,7 +510,6 @@ class Outbox:
     @property
     def idle(self) -> bool:
         """Whether a bound outbox is empty and within its send window, and sends batches."""
-        # `translate` is set for a peer of an earlier release, which cannot read batches.
         if self._records or self._urgent or self._greetings or self.translate:
             return False
         return self.in_flight_bytes < self.window.bytes
@@ -627,7 +612,7 @@ class Outbox:
             stream.pass_received(entry.messages)
             self._acknowledge(entry.publications)
         if self._resends > RESENDS_MAX and queue and queue[0].messages:
-            self.outbound.skip(stream, [self._remove_first()])  # gives it up, and reports the loss
+            self.outbound.skip(stream, [self._remove_first()])
             self._resends = 0
         self.repeat_gap()
 
@@ -792,7 +777,7 @@ def _resent_in(entries: Sequence[QueueEntry], stream: Stream) -> int:
 
 def _flags(stream: Stream) -> int:
     """Return `Header.flags` for the next frame of a stream."""
-    flags = stream.flags  # the bit `RESUMES`, and the count of gaps
+    flags = stream.flags
     if not flags:  # release 0.1 knows no flags
         return 0
     if stream.next_number < stream.sent_max:

@@ -16,7 +16,7 @@ A *link* is the connection to one endpoint, with its outbox. A handshake shows w
 there, and the link is then *bound* to that node. For example, the link to node B breaks once:
 
     step                            method             B's messages
-    this node dials B               add, connected     are held, if there are any
+    this node dials B               connected          are held, if there are any
     B answers the handshake         bind, resume       move to the outbox, as do new ones
     the connection breaks           disconnected       are held again, even those in flight
     B answers on a new connection   bind, resume       move to the outbox, and are sent again
@@ -35,15 +35,6 @@ Publishers wait while an outbox is above its high-water mark. If they wait in va
 *stalled*, and they stop waiting for it. Outboxes and held messages share one memory limit. The
 outboxes that are not stalled count against `budget`, and have priority. Held messages and stalled
 outboxes count against `leftover`: what `budget` leaves free. `trim` drops messages beyond that.
-
-Each node's `Stream` numbers its messages, across links. `stream.resumes` is whether the node
-accepts resent messages, as all releases after 0.1 do. The node learns of a loss in one of two ways:
-
-    skipped numbers   `Outbound.skip` counts messages as lost, and leaves their numbers unused
-    a flagged gap     the count of gaps in the frame header rises
-
-A flagged gap must not overtake the earlier messages, so it waits behind them as a `GAP_ENTRY`. If
-it has no place in a queue, `stream.gap_due` remembers it for the next `bind` or `resume`.
 """
 
 from __future__ import annotations
@@ -131,18 +122,18 @@ class Queues:
         self.lines: dict[NodeId, deque[Turn]] = {}
         self.replay = ReplayLog(config.outbox_bytes_max)
         self.to_drain: set[str] = set()  # endpoints that may have a frame to send
-        self.open: OpenBatch | None = None  # being filled; ordered after all queued records
+        self.open_batch: OpenBatch | None = None  # being filled; ordered after all queued records
         self.appended = 0  # total of the publications that joined a batch without the lock
         self.streaming = False  # callers send faster than frames can leave; the driver resets this
         self._engine = engine
         self._old_wire = OldWire(engine.legacy, encoder)
-        self._ends_to = partial(pack_ends, cluster, engine.me)  # packs a frame header's addresses
+        self._ends_to = partial(pack_ends, cluster, engine.me)
         self.bound: dict[NodeId, LinkSender] = {}  # the links whose node is known: see `bind`
         self.link_of = self.bound.get
 
     # ---------------------------------------------------------------- links
 
-    def add(self, endpoint: str) -> None:
+    def add_link(self, endpoint: str) -> None:
         """Create the outbox for a newly dialled link. Idempotent."""
         if endpoint not in self.links:
             # The messages in flight return to the queue when the link breaks, and must fit there.
@@ -206,11 +197,9 @@ class Queues:
         link.ends = self._ends_to(node_id)
         link.outbox.bind(node_id)
         self.bound[node_id] = link
-        link.outbox.translate = self._old_wire.translator(node_id)  # None from release 0.3 on
+        link.outbox.translate = self._old_wire.translator(node_id)
         link.outbox.stream.on_linked(link.outbox.link_number, resumes=resumes)
         if not link.outbox.queued_bytes:
-            # Rare: the count of gaps in the header wraps around. After many gaps in lost frames,
-            # the node might see its old value again. Only then does this call flag further gaps.
             link.outbox.repeat_gap()
 
     def is_superseded(self, endpoint: str) -> bool:
@@ -218,13 +207,13 @@ class Queues:
         link = self.links.get(endpoint)
         return link is not None and link.outbox.link_number < link.outbox.stream.newest_link_number
 
-    def reaches(self, node_id: NodeId) -> bool:
+    def has_buffer(self, node_id: NodeId) -> bool:
         """Return whether a node has an outbox, or messages are held for it."""
         return node_id in self.held or node_id in self.bound
 
     def refusal(self, node_id: NodeId) -> Outcome:
         """Return why a message for a node was not accepted."""
-        return Outcome.REFUSED_LAGGING if self.reaches(node_id) else Outcome.REFUSED_NO_LINK
+        return Outcome.REFUSED_LAGGING if self.has_buffer(node_id) else Outcome.REFUSED_NO_LINK
 
     def is_unlinked(self, node_id: NodeId) -> bool:
         """Return whether messages are held for a node because it has no link."""
@@ -243,12 +232,12 @@ class Queues:
                 self.held[node_id].follows_outbox = False
             if outbox.stream.resumes:
                 stalled = link.stalled
-                entries = outbox.suspend()  # takes out its messages and gaps, and drops its gossip
+                entries = outbox.suspend()
                 held = self._held_for(node_id)
                 # The entries of the outbox are older than those that were held behind it.
                 held.extend([*entries, *held.stream.take_removals(), *held.take()])
                 held.stalled = stalled
-        outbox.unbind()  # counts any remaining messages as lost
+        outbox.unbind()
         outbox.charge_to(self.budget)  # it has counted against `leftover` if the link was stalled
         link.stalled = False
 
@@ -314,7 +303,7 @@ class Queues:
             outbox.extend(entries)
             if entries and self.outbound.backlogs:  # a flush waits for the acknowledgement
                 outbox.add_unlimited(ACK_REQUEST_ENTRY)
-            link.awaited = link.room_bytes() < 0  # if so, wake the publishers once it has room
+            link.publisher_waits = link.room_bytes() < 0
             self.to_drain.add(link.endpoint)
         self._queue_responses(stream)
 
@@ -334,7 +323,6 @@ class Queues:
         if (link := self.link_of(node_id)) is not None:
             self._unbind(link)
         if (held := self.held.pop(node_id, None)) is not None:
-            # Shrinking to 0 bytes drops all. The report also says how many of them were jobs.
             held.shrink(0, self.clock(), guesses=guesses, left=left, counts_jobs=True)
         stream = self.outbound.stream(node_id)
         peer = self._engine.cluster.peers.get(node_id)
@@ -505,7 +493,7 @@ class Queues:
 
         After an interrupt the next call resumes, without loss or duplication.
         """
-        if (batch := self.open) is None:
+        if (batch := self.open_batch) is None:
             return
         # This is first: a publisher without the lock checks it after it has appended an item.
         batch.closed = True
@@ -526,7 +514,7 @@ class Queues:
             elif isinstance(entry, Unrouted):  # true for every entry without a node
                 self.replay.add(entry)
             del batch.entries[-1]
-        self.open = None
+        self.open_batch = None
         if self.leftover.bytes:
             self.trim()
 
@@ -564,9 +552,9 @@ class Queues:
             self.to_drain.add(endpoint)
 
     @property
-    def ready(self) -> bool:
+    def has_unsent(self) -> bool:
         """Whether the I/O thread has something to drain."""
-        return self.open is not None or bool(self.to_drain)
+        return self.open_batch is not None or bool(self.to_drain)
 
     def unacknowledged(self) -> Iterator[tuple[Stream, Iterable[QueueEntry]]]:
         """Yield each queue of each node: its outbox, its held messages and its line."""
@@ -596,7 +584,7 @@ class Queues:
 
     def counters(self) -> dict[str, int]:
         outbound = self.outbound
-        batch = self.open
+        batch = self.open_batch
         uncounted = 0 if batch is None else len(batch.items) - batch.counted
         return {
             "publications": self.appended + uncounted,

@@ -7,18 +7,6 @@ A message takes the first of these ways that is open to it:
 2. The open batch: `gather` adds it there. The I/O thread later seals the batch, and sends it in
    `drain`. If that thread sleeps, the caller may do so instead, in `send_directly`.
 3. If the batch cannot take it, `put` returns False, and the caller passes it to `Admission`.
-
-The base class `Queues` has this state:
-
-    open           the open batch, or None
-    links, bound   all links by endpoint; those whose node is known, by node id
-    held, lines    by node, the messages that wait before they enter the outbox of its link
-    to_drain       the endpoints with something to send
-    streaming      set during a burst: the I/O thread then pauses briefly, so that the batch fills
-
-A link is `blocked` while the transport takes no frames, and its `parked` frame is one that the
-transport has not taken yet. Publishers wait while its outbox is above the *high-water mark*. If the
-link then makes no progress for `publish_stall_s`, it is `stalled`, and they stop waiting for it.
 """
 
 from __future__ import annotations
@@ -119,7 +107,7 @@ class Sender(Queues):
         During start-up, the replay log keeps the message too, for the nodes that are found later.
         The caller then passes an `audience`, which says whom the message is for.
         """
-        if self.open is not None or self.to_drain:  # earlier records wait for the I/O thread
+        if self.open_batch is not None or self.to_drain:  # earlier records wait for the I/O thread
             return self.gather(receivers, row, audience)
         transport = self.direct()
         if transport is None:
@@ -135,10 +123,9 @@ class Sender(Queues):
 
         # A direct send: each frame has the header, and this message as its only record.
         entry = entry_of(self.encoder, row, now)
-        now_cs = int(100 * now)  # a frame header has the time in hundredths of a second
+        now_cs = int(100 * now)
         for link in links:  # bypassing the queue saves 11 % of the latency
             self._used[link.endpoint] = None
-            # The outbox numbers the frame and the message, and keeps the latter for a resend.
             seq, number, flags = link.outbox.record_direct_send(entry, now)
             header = pack_header(link.ends, flags, link.outbox.link_number, seq, number, now_cs)
             data = header + ONE_RECORD + entry.record
@@ -154,7 +141,7 @@ class Sender(Queues):
         """Queue answers without waiting for room, or two full peers would block each other."""
         if len(rows) == 1 and self.put(frozenset((node_id,)), rows[0]):
             return
-        if not self.reaches(node_id):  # it has no buffer, so keep the answers for its next link
+        if not self.has_buffer(node_id):
             peer = self._engine.cluster.peers.get(node_id)
             if peer is not None and not peer.ended:
                 self.outbound.stream(node_id).keep_responses(rows)
@@ -204,7 +191,7 @@ class Sender(Queues):
         if headers:
             size_bytes += headers_bytes(headers)
         now = self.clock() if envelope.max_age_ms else 0.0  # only an age limit needs the time
-        batch = self.open
+        batch = self.open_batch
         if (
             batch is None
             or batch.closed  # `seal` has begun, and was interrupted
@@ -220,10 +207,10 @@ class Sender(Queues):
         if audience is not None:
             # The replay log is checked only for the first message that this batch adds to it.
             if not batch.for_replay and self.backpressure.progress_if_full(REPLAY_LOG) is not None:
-                return False  # the replay log is full
+                return False
             # No calls from here on: an interrupt adds all or nothing.
             batch.for_replay += ((audience, row),)
-        self.open = batch
+        self.open_batch = batch
         if not batch.since:
             batch.since = now
         batch.room_bytes -= size_bytes
@@ -259,7 +246,7 @@ class Sender(Queues):
         buffer_bytes = batch.room_bytes + batch.reserve_bytes
         frame_bytes = buffer_bytes
         for node_id in receivers - batch.nodes:
-            if node_id in self.lines or not self.reaches(node_id):
+            if node_id in self.lines or not self.has_buffer(node_id):
                 return False
             if (held := self.held.get(node_id)) is not None:
                 free_bytes = self.held_room_bytes(held)
@@ -293,14 +280,14 @@ class Sender(Queues):
         An interrupt may lose a frame; the peer then asks for its publications again.
         """
         link_count = len(self.to_drain)
-        if self.open is not None:
-            link_count += len(self.open.nodes)
+        if self.open_batch is not None:
+            link_count += len(self.open_batch.nodes)
         now = self.clock()
         if not link_count or link_count > DIRECT_LINKS_MAX:
             return
         if now < self._direct_at and not self.response_due:  # over the rate limit
-            if self.open is not None:
-                self.streaming = True  # tells the I/O thread that more messages will follow
+            if self.open_batch is not None:
+                self.streaming = True
             return
         self.seal()
         for endpoint in sorted(self.to_drain):
@@ -357,7 +344,7 @@ class Sender(Queues):
         """
         caught_up: list[str] = []
         sent_before = self.outbound.publications
-        if self.open is not None:
+        if self.open_batch is not None:
             with self.lock:
                 self.seal()
         for endpoint in sorted(self.to_drain):
@@ -390,7 +377,7 @@ class Sender(Queues):
                 # The goodbye overtakes the messages, which may then never arrive. So flag a gap.
                 if link.outbox.has_messages:
                     link.outbox.stream.count_gap_now()
-                self.greet(endpoint, link.outbox.node_id, record)  # queues it first, as a greeting
+                self.greet(endpoint, link.outbox.node_id, record)
 
     def _drain_link(self, transport: FrameSink, endpoint: str, link: LinkSender) -> bool:
         """Send up to `FRAMES_PER_TURN` frames. Return whether the link is empty or blocked."""

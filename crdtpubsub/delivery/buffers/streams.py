@@ -227,7 +227,7 @@ class Outbound:
         self.unknown += unknown_count
         for entry in (*unknown, *unsent):
             if entry.has_responses and len(stream.responses) < RESPONSES_MAX:
-                batch = batch_in(entry)  # decodes the entry
+                batch = batch_in(entry)
                 if batch is not None:
                     stream.keep_responses(batch.rows())
         if harmless:

@@ -51,7 +51,7 @@ class LastRemovals:
         # Nothing is written here. Like every local command, this one calls `writer` to bring the
         # engine's time up to date, before it opens queries.
         writer = engine.writer(self._queues.clock())
-        scopes = writer.scopes  # the open scopes of this node
+        scopes = writer.scopes
         may_be_confirmed = False
         for (owner, scope), entry in self._at_risk.items():
             if any(scope in peer.info.scopes for peer in engine.cluster.reachable()):

@@ -109,7 +109,6 @@ class Removals:
         return [
             node_id
             for node_id, held in self._queues.held.items()
-            # `follows_outbox` means that the node has a link. The first entry is the oldest.
             if held.follows_outbox and held.unrouted and held.unrouted[0].since <= since
         ]
 
@@ -228,7 +227,7 @@ class Removals:
         engine = self._engine
         now = self._queues.clock()
         seqs_left = seqs_max or engine.config.transfer_births
-        committed: set[str] = set()  # the scopes
+        committed_scopes: set[str] = set()
         for owner, removals in sorted(self.pending.items()):
             oldest_at = self._oldest_message_at(owner)
             is_linked = bool(engine.link_of(owner))
@@ -242,13 +241,13 @@ class Removals:
                 else:
                     self._commit(removal, may_overtake=has_earlier_messages)
                     seqs_left -= sum(map(len, removal.delta.entries.values()))
-                    committed.add(removal.state.scope)
+                    committed_scopes.add(removal.state.scope)
                     removals.remove(removal)
                     removal.is_committed = True
-                    self._driver.on_progress(Answered(removal.state.scope, owner))  # wakes callers
+                    self._driver.on_progress(Answered(removal.state.scope, owner))
             if not removals:
                 del self.pending[owner]
-        for scope in sorted(committed):  # send the committed removals to all peers at once
+        for scope in sorted(committed_scopes):  # send the committed removals to all peers at once
             engine.writer(now).pushes.push_pending(scope)
         # Drop the cached addressees of the owners that are purged or have a link.
         peers = engine.cluster.peers
@@ -264,7 +263,7 @@ class Removals:
         is_scope_open = self._scopes.get(state.scope) is state  # not closed, or opened anew
         if is_scope_open and state.members.holds(owner):  # the owner was not purged meanwhile
             members = self._remove_from_set(state.scope, owner, removal.delta.ranges)
-            if may_overtake and self._engine.cluster.may_run(owner):  # not known to have ended
+            if may_overtake and self._engine.cluster.may_run(owner):
                 self._warn_if_overtaking(removal, members)
 
     def _remove_from_set(self, scope: str, owner: NodeId, ranges: Ranges) -> Sequence[MemberRow]:

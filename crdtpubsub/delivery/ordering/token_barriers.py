@@ -68,9 +68,12 @@ class TokenBarriers:
         # hidden its members since they confirmed, so their confirmations do not count.
         if cluster.clock.recent_pause_s > cluster.config.suspicion_min_s(nodes=1):
             confirmed = ()
-        # `reaches`: the node has a queue here. `add_unlimited` adds to it even if it is full.
         for node_id, peer in sorted(cluster.peers.items()):
-            if scope in peer.info.scopes and node_id not in confirmed and queues.reaches(node_id):
+            if (
+                scope in peer.info.scopes
+                and node_id not in confirmed
+                and queues.has_buffer(node_id)
+            ):
                 self._require(node_id, token)
                 if not self._has_barrier(node_id, scope):
                     queues.add_unlimited(node_id, Barrier(scope, queues.clock()))

@@ -13,10 +13,6 @@ A message that its node may lack is in one of four places:
     nowhere, as it was lost  `on_loss` has counted it
 
 The caller waits until `is_settled`, and then reads the total from `missing`.
-
-An *entry* is one encoded record in a buffer or in the replay log, published at `entry.since`. It
-has `entry.messages` messages. Of these, `entry.publications` are unconfirmed messages or replies,
-and `entry.confirmed` lists the numbers of the confirmed ones.
 """
 
 from __future__ import annotations
@@ -65,7 +61,7 @@ class Backlog:
         self, engine: Engine, queues: Queues, questions: Questions, *, later: bool
     ) -> None:
         """Track the messages published so far; with `later`, also all that follow."""
-        queues.seal()  # turns the messages of the open batch into entries
+        queues.seal()
         self._engine = engine
         self._queues = queues
         self._questions = questions
@@ -98,8 +94,8 @@ class Backlog:
         The queues do not show them all: a job may be acknowledged, then refused, and sent to
         another member. And `engine/legacy` keeps the messages for earlier releases itself.
         """
-        questions = self._questions.open.values()  # `flushed` is False for the requests among them
-        return Counter([x.owner for x in questions if x.flushed and x.since <= self._until])
+        questions = self._questions.open.values()
+        return Counter([x.owner for x in questions if x.blocks_flush and x.since <= self._until])
 
     def is_settled(self) -> bool:
         """Return whether each message is acknowledged or lost, or not awaited."""
@@ -144,10 +140,8 @@ class Backlog:
         """Name the nodes that the replay log keeps messages for, as they have not answered yet."""
         log = self._queues.replay
         doubts = self._engine.cluster.doubts
-        # `log.dropped` counts the oldest publications, which a full log has dropped.
         has_covered_messages = log.entries and (log.dropped or log.entries[0].since <= self._until)
         if has_covered_messages:
-            # The dials without an answer, and the unknown nodes that a `send` has addressed.
             undiscovered = [*doubts.missing(), *sorted(log.addressed)]
             if undiscovered:
                 return undiscovered

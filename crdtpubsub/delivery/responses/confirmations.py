@@ -11,9 +11,6 @@ client; `message.owner` is then that client's node.
     3. `ticket.settle` records the outcome, and removes the question from `ticket.waiting` (nodes)
        or `ticket.waiting_groups`. When both are empty, the caller is woken.
 
-A caller may limit its wait (`limit_wait`). If it is woken before the last outcome, its ticket is
-*overdue*. Such a caller can miss a loss, so its ticket has `reports_loss`, and the node reports it.
-
 Only a refused job goes to another member. An unanswered job may have arrived, so its outcome stays
 unknown. A message with a key goes to another member only if the key's owner has ended or is hidden.
 """
@@ -107,7 +104,7 @@ class Confirmations:
 
     def ask_peers(self, ticket: Ticket, owners: tuple[NodeId, ...]) -> None:
         message = ticket.message
-        number = self._questions.next_number()  # each answer repeats it
+        number = self._questions.next_number()
         row = message.envelope(CONFIRMED), message.payload, message.headers, number, NO_VALUE
         questions = [_Confirmation(self, ticket, ticket.since, owner) for owner in owners]
         self._questions.send(row, questions, number, ticket.deadline)
@@ -129,7 +126,6 @@ class Confirmations:
             try:
                 self._ask_member(ticket, group, tried=())
             except QueueFullError:
-                # The route lists such members on linked peers, on unlinked peers, and on this node.
                 has_ungrouped_members = route.links or route.unlinked or route.clients
                 if len(groups) == 1 and not has_ungrouped_members:
                     raise  # this group is the only recipient, so nothing was sent
@@ -208,8 +204,6 @@ class Confirmations:
         if not clients and outcome.refused:
             if question.group is not None and self._ask_again(question, question.group, outcome):
                 return
-            # `gap_flagged`: `Questions` has taken the message out of its buffer, and has put a gap
-            # in its place already.
             if outcome in _UNSENT and not question.gap_flagged and self.leaves_gap(question):
                 self._sender.flag_gap(question.owner)
         if not clients and ticket.reports_loss:  # its caller may not wait for the outcome

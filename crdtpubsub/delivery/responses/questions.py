@@ -63,8 +63,8 @@ class Question:
     requests, invitations, and replies to an earlier release.
     """
 
-    flushed = True  # `flush`, `drain` and `close` wait for the outcome
-    since = inf  # when a `flushed` message was published
+    blocks_flush = True
+    since = inf  # when it was published, if it blocks a flush
     gap_flagged = False  # a gap has taken the place of the withdrawn message
     owner = NodeId("")
     number = 0  # the owner's response repeats it
@@ -144,7 +144,7 @@ class Questions:
             return
         # The message usually joins the open batch. But an invitation (a `join` of the owner's
         # client) needs a record of its own. So does a message that will be held, so that it can be
-        # withdrawn, and one that `put` declines. `sender.held` has the nodes with held messages.
+        # withdrawn, and one that `put` declines.
         envelope, _, _, _, _ = row
         is_held = sender.held and not sender.held.keys().isdisjoint(owners)
         if envelope.kind == INVITE or is_held or not sender.put(frozenset(owners), row):
@@ -175,9 +175,8 @@ class Questions:
                 refused.append(question)
             elif question.owner in self._sender.held:  # `review` may have to withdraw the message
                 self.check_at(self._sender.clock() + REVIEW_INTERVAL_S)
-        # `reaches` is whether the owner has a send buffer. If so, the entry was refused because
-        # that buffer is full and the owner is stalled. If not, the owner has no link.
-        stalled = [x for x in refused if self._sender.reaches(x.owner)]
+        # A buffer refuses the entry only if it is full and its owner is stalled.
+        stalled = [x for x in refused if self._sender.has_buffer(x.owner)]
         if len(stalled) == len(questions):
             for question in questions:
                 del self.open[question.owner, question.number]
@@ -232,9 +231,9 @@ class Questions:
         question.gap_flagged = gap
         cluster = self._engine.cluster
         peer = cluster.peers.get(owner)
-        if owner in cluster.former.left:  # it has said goodbye
+        if owner in cluster.former.left:
             outcome = Outcome.REFUSED_LEFT
-        elif peer is not None and peer.replaced:  # another process answers at its endpoint
+        elif peer is not None and peer.replaced:
             outcome = Outcome.REFUSED_RESTARTED
         elif peer is not None and peer.linked:  # the message has waited despite a link
             outcome = Outcome.REFUSED_LAGGING
@@ -281,14 +280,14 @@ class Questions:
         cluster = self._engine.cluster
         unlinked = self._to_unlinked()
         for question in unlinked:
-            is_held = cluster.is_held(question.owner)  # its messages are kept for its next link
+            is_held = cluster.is_held(question.owner)
             if question.entry is not None and (not is_held or question.should_move()):
                 self._withdraw(question)
             if cluster.is_visible(question.owner):
                 continue  # it may reconnect, and answer before the deadline
-            # A hidden owner can still get the message if it is held. A `flushed` message to an
+            # A hidden owner can still get the message if it is held. A confirmed message to an
             # earlier release may arrive too, because `engine.legacy` resends it.
-            may_arrive = is_held or (question.legacy and question.flushed)
+            may_arrive = is_held or (question.legacy and question.blocks_flush)
             if not (may_arrive and question.waits_while_hidden()):
                 self.give_up(question)
         self._move_at = now + MOVE_PAUSE_S * len(unlinked)

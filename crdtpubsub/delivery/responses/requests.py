@@ -64,7 +64,7 @@ class PendingRequest(Question, Waiter):
     `Questions` calls the methods.
     """
 
-    flushed = False  # `flush` does not wait for it
+    blocks_flush = False
     kind = REQUEST
     client = ""
     member: GroupMember  # `client` and `owner`
@@ -137,7 +137,7 @@ class Requests:
         self._questions = questions
         self._driver = driver
         self._order = order
-        self.is_paused = engine.cluster.is_paused  # hidden, but its host still accepts connections
+        self.is_paused = engine.cluster.is_paused
         self.revocations = Revocations(engine, sender, admission, next_number=questions.next_number)
         self._load: dict[GroupMember, int] = {}  # the number of open requests to each member
         self._load_of = self._load.get
@@ -247,7 +247,6 @@ class Requests:
             questions.track(pending, number, deadline)
             clients = engine.router(message.scope).clients_for(envelope)
             age_ms = 0
-            # How many clients have taken it, and how many had a full mailbox.
             took, full = self._driver.offer_request(owner, row, clients, age_ms)
             outcome = outcome_of(took, full)
             if outcome.refused:
@@ -276,12 +275,11 @@ class Requests:
         # Without a link, the request would have to wait among the peer's held messages.
         if not cluster.is_held(owner) or self._engine.legacy.serves(owner):
             return False
-        if not peer.up:  # it is hidden
+        if not peer.up:
             return cluster.is_paused(owner)
         # The peer or this node has lost the broker. The peer soon returns, or else is hidden.
         if peer.off_broker:
             return True
-        # A `new` peer has never had a link.
         was_just_linked = not peer.new and cluster.clock.now - peer.unlinked_at < RECONNECT_S
         return was_just_linked and not cluster.has_refused(owner)
 

@@ -121,7 +121,7 @@ class Jobs:
                 # A shortcut: the open batch records in `healthy` the nodes that are linked, and
                 # neither suspect nor slow. Until that batch is sealed, `_is_slow` does not check
                 # them again, and `Publisher.append` may add jobs for them without the lock.
-                batch = sender.open
+                batch = sender.open_batch
                 if batch is not None and owner in batch.nodes and owner not in batch.healthy:
                     is_good = router.round_robin.grade(owner) == _GOOD
                     if is_good and not sender.backpressure.is_slow(owner):
@@ -155,7 +155,7 @@ class Jobs:
 
     def _is_slow(self, member: GroupMember) -> bool:
         client, owner = member
-        batch = self._sender.open
+        batch = self._sender.open_batch
         if batch is not None and owner in batch.healthy:
             return False
         if owner == self._engine.me:
@@ -189,7 +189,7 @@ class Jobs:
         message = _message_of(row)
         for member in self.eligible_members(row, group):
             client, owner = member
-            if sender.reaches(owner):
+            if sender.has_buffer(owner):
                 job = self.assign(row, group, member)
                 sender.add_unlimited(owner, entry_of(sender.encoder, job, since, after))
                 return True
@@ -279,7 +279,7 @@ class Jobs:
                     continue
                 moved += 1
         finally:
-            if lost := len(moving) - moved:  # report them; `stand_in` carries only their number
+            if lost := len(moving) - moved:
                 since = min([entry.since for entry in staying])
                 sender.outbound.lose(held.stream, unsent=[stand_in(lost, since)])
             self._engine.counters["jobs_rerouted"] += moved

@@ -32,14 +32,7 @@ The two queues share each `Unrouted` entry, and with it the served groups. So if
 3. `_route` puts these in the entry's place, and moves the held messages to the node's outbox.
 
 A `Barrier` is an `Unrouted` entry without messages. It waits until its node has seen a token, and
-then has no successors. The code reads these fields of `buffers/`:
-
-    held.unrouted             the `Unrouted` entries among one node's held messages
-    held.follows_outbox       the node has a link, so only those entries delay its messages
-    entry.since               when the entry's messages were published
-    entry.audience            what the publisher knew of the receivers at that time
-    audience.groups_only      the nodes that may get a job, but must not get the broadcast
-    audience.expects_worker   a sharded peer had announced a queue group in the channel
+then has no successors.
 """
 
 from __future__ import annotations
@@ -198,7 +191,7 @@ class LateRouting:
             # channel, and whether the entry is older than the HELLO on the peer's latest link.
             case = scope, channel, entry.since < peer.groups.asked_at
             if isinstance(entry, Barrier):
-                if (node_id, scope) in self._barriers.unconfirmed:  # it has not seen the token yet
+                if (node_id, scope) in self._barriers.unconfirmed:
                     break
             elif case not in checked:
                 if self._may_have_unknown_groups(peer, entry):
@@ -313,7 +306,6 @@ class LateRouting:
             if is_scope_closed and (groups or entry.is_needed_by(node_id)):
                 # Rare: this node has closed the scope, so it cannot choose workers any more. A
                 # worker on that node may miss its job: report a possible loss, and flag a gap.
-                # `is_needed_by` is false if the node could only get jobs, and others have got them.
                 self._sender.outbound.lose(self._sender.held[node_id].stream, unknown=[entry])
                 yield node_id, [*_broadcast(entry, node_id), GAP_ENTRY]
             else:
@@ -329,7 +321,7 @@ class LateRouting:
         assert batch is not None
         rows_of: dict[NodeId, list[Row]] = {node_id: [] for node_id in node_ids}
         for row in batch.rows():
-            for node_id in rows_of.keys() - audience.groups_only:  # those get only jobs
+            for node_id in rows_of.keys() - audience.groups_only:
                 rows_of[node_id].append(row)
             envelope, payload, headers, _, _ = row
             if audience.key is not None:  # the envelope of a broadcast lacks the key

@@ -10,15 +10,7 @@ only if a message needs nothing but one row in the open batch:
     any other mix, or not all are known yet   no shortcut           no shortcut
 
 A *worker* is a member of a queue group. A *broadcast* reaches the members that are in no such
-group. A `Route` lists the receivers of a channel, in these fields:
-
-    links      the visible peers that get a broadcast, and have a link
-    unlinked   the visible peers that should get it, but have no link
-    held       the peers without a link, visible or hidden, for which it is held
-    clients    the local clients that get it
-    groups     each queue group, with its visible workers
-    hidden     each queue group, with its workers on hidden nodes
-    learning   whether more nodes, members or queue groups may be found, as during start-up
+group.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Here a *job* is the function that the leader of an election runs, not a message for a queue group.
 Each candidate is a member of the election's channel. The other candidates elect a successor as soon
-as the leader's membership ends. So that membership must last until the job has finished, or the jobs
+as the leader's membership ends. So that membership must last until the job finishes, or the jobs
 of two leaders would overlap.
 """
 
@@ -22,7 +22,7 @@ class LeaderJob:
         self.client = client  # the candidate's member in that channel
         self.stop = stop
         """Ends the leadership, without waiting. Any thread may call it."""
-        self.runner = Caller()  # the current task or thread
+        self.runner = Caller()
         self.is_awaited = True  # `drain` and `close` wait for this job
 
 

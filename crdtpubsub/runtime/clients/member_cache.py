@@ -87,7 +87,7 @@ class MemberCache(Generic[T]):
         if len(self._empty) > EMPTY_CHANNELS_MAX:
             oldest = next(iter(self._empty))
             del self._empty[oldest]
-            if self.listed.get(oldest) == ():  # it is still empty
+            if self.listed.get(oldest) == ():
                 del self.listed[oldest]
                 del self.entries[oldest]
 
@@ -129,12 +129,11 @@ class MemberWaiters:
     __slots__ = ("_finished", "bells", "to_wake")
 
     def __init__(self, to_wake: set[Bell]) -> None:
-        self.to_wake = to_wake  # the node rings these bells once the lock is free
+        self.to_wake = to_wake
         # Each waiter has its own bell, which wakes it. The key is `(scope, channel)`.
         self.bells: dict[tuple[str, str], dict[Bell, None]] = {}
-        self._finished: deque[tuple[tuple[str, str], Bell]] = (
-            deque()
-        )  # appended to without the lock
+        # Appended to without the lock.
+        self._finished: deque[tuple[tuple[str, str], Bell]] = deque()
 
     def begin(self, scope: str, channel: str) -> Bell:
         """Return a new bell that rings when the members of `channel` change. Requires the lock."""

@@ -40,11 +40,11 @@ class OpenClients:
         self.mailboxes = mailboxes  # the inboxes of both kinds, by client id
         self._fan_out = fan_out
         self._member_caches = member_caches
-        self._to_wake = to_wake  # the node rings these once the lock is free, to wake readers
-        self.gap_mailboxes: dict[str, Mailbox] = {}  # those of the clients with `on_gap`
+        self._to_wake = to_wake
+        self.gap_mailboxes: dict[str, Mailbox] = {}
         # The clients that an overflow or a finalizer has closed, and whose memberships the I/O
         # thread has yet to end.
-        self.to_remove: set[Inbox] = set()
+        self.closed_but_listed: set[Inbox] = set()
 
     def mailbox_of(self, client: str) -> Mailbox | None:
         """Return the mailbox of `client`, or None if it is unknown or receives no messages."""

@@ -24,7 +24,7 @@ class Failures:
     """Attempts the work of one node's I/O thread, and reports what failed."""
 
     def __init__(self, core: Core) -> None:
-        self.fresh = False  # something has failed; the I/O thread then pauses, and clears this
+        self.just_failed = False  # the I/O thread then pauses, and clears this
         self._core = core
         self._unlogged: deque[tuple[str, int, Exception]] = deque()  # label, its count, error
 
@@ -44,7 +44,7 @@ class Failures:
         counters = self._core.counters
         counters["internal_errors"] += 1
         counters[f"internal_errors_{what}"] += 1
-        self.fresh = True
+        self.just_failed = True
         if self._core.reporter.throttle.allows(f"internal_errors_{what}"):
             self._unlogged.append((what, counters[f"internal_errors_{what}"], error))
 

@@ -9,7 +9,12 @@ from crdtpubsub import system
 from crdtpubsub.discovery.seeds import Seeds
 from crdtpubsub.errors import BindError
 from crdtpubsub.transport.base import Transport
-from crdtpubsub.transport.endpoints import is_everywhere, is_for_this_host, is_here, source_to
+from crdtpubsub.transport.endpoints import (
+    is_everywhere,
+    is_loopback_or_path,
+    is_on_this_machine,
+    source_to,
+)
 from crdtpubsub.transport.options import is_interface, needs_ipv6
 
 _DEFAULT_ROUTES: Final = ("tcp://198.51.100.1:1", "tcp://[2001:db8::1]:1")
@@ -41,8 +46,7 @@ class OwnAddress:
     def _advertise(self, endpoint: str) -> None:
         self.endpoint = endpoint
         self._initial = endpoint
-        # `is_for_this_host`: loopback or a path. `is_here`: any address that this machine has.
-        self._watched = not is_for_this_host(endpoint) and is_here(endpoint)
+        self._watched = not is_loopback_or_path(endpoint) and is_on_this_machine(endpoint)
 
     def derive(self, seeds: Seeds) -> None:
         """Advertise the address from which this host reaches the first seed that is not loopback.
@@ -53,14 +57,14 @@ class OwnAddress:
         """
         host = self._source_to(seeds.current)
         self.provisional = host is None
-        if host is None and not all(map(is_for_this_host, seeds.given)):
+        if host is None and not all(map(is_loopback_or_path, seeds.given)):
             host = self._source_to(_DEFAULT_ROUTES)
         self._advertise(_with_host(self._bound[0], host or "127.0.0.1"))
 
     def _source_to(self, endpoints: Iterable[str]) -> str | None:
         """Return the local address from which this host reaches one of `endpoints`."""
         has_ipv6 = needs_ipv6(self._bind)
-        remote = [endpoint for endpoint in endpoints if not is_for_this_host(endpoint)]
+        remote = [endpoint for endpoint in endpoints if not is_loopback_or_path(endpoint)]
         if not has_ipv6:  # the node listens only on IPv4: skip IPv6 addresses, which have brackets
             remote = [endpoint for endpoint in remote if "[" not in endpoint]
         return source_to(remote)
@@ -73,10 +77,10 @@ class OwnAddress:
         if self.provisional or not self._watched:
             return False
         before = self.endpoint, self.lost
-        if is_here(self._initial):
+        if is_on_this_machine(self._initial):
             self.endpoint = self._initial
             self.lost = False
-        elif is_here(self.endpoint):
+        elif is_on_this_machine(self.endpoint):
             self.lost = False
         else:
             host = self._find_replacement(transport, peers)

@@ -98,7 +98,6 @@ def _is_free(endpoint: str) -> bool:
     family, address = found
     try:
         with socket.socket(family, socket.SOCK_STREAM) as trial:
-            # The option with which listeners are bound on this system, such as SO_REUSEADDR.
             trial.setsockopt(socket.SOL_SOCKET, system.SO_LISTENER, 1)
             trial.bind(address)
     except OSError:

@@ -4,9 +4,6 @@
 - A peer is *silent* if it has not acknowledged a join in time. Later joins do not wait for it
   until it answers.
 - `unlinked` and `overfull` name the nodes with which member lists may fail to converge.
-
-`Core.write(command, expected)` runs `command` under the lock, and returns its result. Rarely, the
-call is reentrant, as from a signal handler. It then postpones `command`, and returns `expected()`.
 """
 
 from __future__ import annotations

@@ -16,9 +16,6 @@ application that reads a client, not the event loop. It is *busy* while it has a
 queued ones. The accepted work consists of the busy loops, the unanswered requests, and the
 functions that this node runs as an elected leader (`leader_jobs`). Apart from that name, a *job*
 is a message for a *worker*, a member of a queue group.
-
-`Core.submit` runs a function under the lock. With `while_sealed`, it does so even on a sealed node.
-With `expected`, it postpones a reentrant call, and returns the result of that function at once.
 """
 
 from __future__ import annotations
@@ -94,8 +91,8 @@ class Drain:
                 for channel, client, seq, extra in listing
                 if client not in staying
             )
-            batch_size = core.config.slice_births  # in memberships
-            while batch := list(islice(rows, batch_size)):
+            memberships_max = core.config.slice_births
+            while batch := list(islice(rows, memberships_max)):
                 depart = partial(self._depart, scope, batch)
                 with contextlib.suppress(ClosedError):  # a scope that was closed meanwhile
                     core.submit(depart, expected=lambda: 0, while_sealed=True)
@@ -158,7 +155,7 @@ class Drain:
             )
             log.warning(text, core.status.name, extra=log_fields("drain_timeout", core.status.name))
         core.submit(core.status.seal, while_sealed=True)
-        core.leader_jobs.give_up(core.status.name)  # warns of the functions that still run
+        core.leader_jobs.give_up(core.status.name)
 
     def warn_of_busy_loops(self) -> None:
         core = self._core

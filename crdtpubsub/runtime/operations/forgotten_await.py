@@ -27,7 +27,7 @@ class TrafficAtSubscribe:
         self._published, self._received = _counts(core)
         # A message that is appended to the open batch, which is not encoded yet, appears in the
         # counters only later. But it reduces the room in that batch at once, so note the room too.
-        batch = core.sender.open
+        batch = core.sender.open_batch
         self._batch = batch
         self._batch_room_bytes = 0.0 if batch is None else batch.room_bytes
         self._is_late = False

@@ -2,10 +2,6 @@
 
 Closing a scope ends the memberships of its local clients, each with an `Exit`. With few members,
 one transaction does that. With many, a `ScopeCloser` queues the exits in batches.
-
-`Core.transaction` and `Core.write` run their first function under the lock. A signal handler may
-call them while its own thread holds the lock. Such a *reentrant* call is postponed, and the second
-function only predicts its result.
 """
 
 from __future__ import annotations
@@ -71,10 +67,10 @@ class Scopes:
         """
         core = self._core
         core.status.check()
-        batch_size = core.config.slice_births  # in memberships
+        memberships_max = core.config.slice_births
         with core.lock as reentrant:
             state = None if reentrant else core.engine.replication.scopes.get(scope)
-            if state is not None and state.members.size(core.engine.me) > batch_size:
+            if state is not None and state.members.size(core.engine.me) > memberships_max:
                 return ScopeCloser(core, scope)
         self.close_at_once(scope)
         return None
@@ -131,7 +127,7 @@ class ScopeCloser:
             # close.
             if channel not in mailbox.channels:
                 exits_before = mailbox.exits_total
-                self._core.wakeups.to_wake.add(mailbox.bell)  # wakes its readers after the lock
+                self._core.wakeups.to_wake.add(mailbox.bell)
                 try:
                     mailbox.put_exit(Exit(channel, "closed"))
                 except BaseException:  # an interrupt: the next batch must not repeat this exit

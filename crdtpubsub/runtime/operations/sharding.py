@@ -4,12 +4,6 @@ In a sharded scope, a node knows the members on other nodes only for the channel
 A broadcast does not need them, but a job does: the publisher chooses one member of each queue
 group. So publishing to a channel with queue groups follows that channel, or renews the follow,
 which would otherwise expire.
-
-The engine caches a `Route` for each channel. Three of its fields concern queue groups:
-
-    groups     the known members of queue groups, on visible nodes
-    hidden     the same, on hidden nodes for which messages are held
-    unrouted   the nodes that may have queue groups which are not known here yet
 """
 
 from __future__ import annotations
@@ -46,7 +40,6 @@ class Shard:
             route = router.route(channel)
             must_follow = self._must_follow(channel, route)
         if must_follow:
-            # `write` takes the lock. Its second function gives the result of a reentrant call.
             self._core.write(lambda writer: writer.follow(self._scope, channel), lambda: None)
         return bool(route.unrouted)
 
@@ -59,7 +52,6 @@ class Shard:
         state = self._core.engine.sharded_state(self._scope)
         if state is None or state.follows.fresh(channel, monotonic()):
             return False
-        # `has_groups`: a peer has announced a queue group here, whose members may be unknown.
         return bool(route.groups or route.hidden or state.has_groups(channel))
 
     def awaits_group_members(self, channel: str) -> bool:
@@ -76,6 +68,5 @@ class Shard:
             state = self._core.engine.sharded_state(self._scope)
             if state is None or state.lists.check_complete(channel):
                 return False
-            # The peers that have announced a queue group in this channel, but sent no list.
             unanswered = set(state.group_owners(channel)) - state.follows.answered(channel)
             return any(map(self._core.engine.link_of, unanswered))

@@ -116,10 +116,10 @@ class Surveys:
             engine.cluster.send({*receivers} - current, replace(survey.request, links=False))
             self._core.perform()
 
-        self._core.submit(send, while_sealed=True)  # runs it under the lock, also during a drain
+        self._core.submit(send, while_sealed=True)
 
     def is_complete(self, survey: Survey) -> bool:
-        self._core.status.check()  # raises unless the node is running
+        self._core.status.check()
         with self._core.lock:
             return not self._awaited(survey)
 
@@ -208,7 +208,7 @@ class Surveys:
             survey = self._open.get(record.id)
             if survey is not None and sender in survey.asked:
                 survey.replies[sender] = record
-                core.wakeups.ring_due = True  # wakes the caller that waits for the survey
+                core.wakeups.ring_due = True
             return
         peer = core.engine.cluster.peers.get(sender)
         if peer is not None:
@@ -232,7 +232,7 @@ class Surveys:
         channels_by_client = map(attrgetter("channels"), core.mailboxes.values())
         gauges["own_members"] = sum(map(len, channels_by_client))
         gauges["clock_us"] = int(1e6 * now)
-        gauges["delay_us"] = int(1e6 * engine.cluster.clock.delay_s(now))  # how late timers run
+        gauges["delay_us"] = int(1e6 * engine.cluster.clock.delay_s(now))
         gauges["age_us"] = int(1e6 * (now - self._started_at))
         gauges["closing"] = int(core.status.closing)
         gauges["observer"] = int(engine.cluster.is_observer)
@@ -243,7 +243,7 @@ class Surveys:
         if request.count_ms:
             counted_s, busiest = self._extend_meter(request.count_ms / 1000, now).read(now)
         gauges["counted_us"] = int(1e6 * counted_s)
-        gauges.update(core.candidates.gauges())  # for each election, whether this node leads it
+        gauges.update(core.candidates.gauges())
         return StatsReply(
             id=request.id,
             counters=_positive_items(core.snapshot()),

@@ -386,7 +386,7 @@ class NoticeFeed(Feed[Notice]):
                 self._queue.popleft()
                 self._missed += 1
             self._queue.append(notice)
-        self.bell.ring()  # wakes the reader
+        self.bell.ring()
 
     def take(self) -> Notice | None:
         with self._lock:
@@ -405,7 +405,7 @@ class NoticeBoard:
     def __init__(self) -> None:
         self._feeds: list[ref[NoticeFeed]] = []
         self._lock = RLock()  # reentrant: a signal handler may read during a read
-        self.held_here = owner_check(self._lock)  # returns whether the calling thread holds it
+        self.held_here = owner_check(self._lock)
         self._closed = False
 
     def feed(self) -> NoticeFeed:

@@ -3,9 +3,7 @@
 The rule: under the node's lock, reports are only counted. Notices are posted, and lines are logged,
 after the lock is released.
 
-A *report* describes an event by its kind, its subject (such as a peer or a client), a count and a
-text. A *notice* is the public object that the application reads from `Node.events`. There are two
-ways from one to the other:
+A report takes one of two ways:
 
     count > report_due   for frequent kinds: `tallies` adds them up for a notice, and `_losses`
                          adds up lost messages for a warning

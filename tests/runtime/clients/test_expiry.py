@@ -72,7 +72,7 @@ async def test_time_in_the_outbox_of_the_publisher_counts() -> None:
         hold(there, here, held=True)
         await there.publish("room", "old")
         await there.publish("room", "old, too", headers={"a": "header"})
-        await until(lambda: core_of(there).sender.open is None)  # now they are in the outbox
+        await until(lambda: core_of(there).sender.open_batch is None)  # now they are in the outbox
         began = monotonic() + 0.001  # ages travel in whole milliseconds
         await until(lambda: monotonic() > began + WAITED_S)
         await there.publish("room", "new", headers={"a": "header"})
@@ -92,7 +92,7 @@ async def test_expired_messages_are_not_sent() -> None:
         hold(there, here, held=True)
         await there.publish("room", "old", max_age_s=0.01)
         await there.send(member, "old", max_age_s=0.01)
-        await until(lambda: core_of(there).sender.open is None)  # a batch expires as a whole
+        await until(lambda: core_of(there).sender.open_batch is None)  # a batch expires as a whole
         await there.publish("room", "old", max_age_s=0.01)
         await there.publish("room", "kept", max_age_s=HOUR_S)
         began = monotonic()

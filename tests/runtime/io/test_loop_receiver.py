@@ -216,9 +216,9 @@ async def test_backoff_resets_while_the_loop_is_responsive(monkeypatch: pytest.M
     monkeypatch.setattr(loop_receiver, "CHECK_INTERVAL_S", 0.4)
     monkeypatch.setattr(loop_receiver, "LOCK_TIMEOUT_S", 0.4)
     async with loop_receiving() as (here, messages, receiver):
-        receiver._busy_s = 2 * BUSY_MIN_S  # it was blocked before
+        receiver._backoff_s = 2 * BUSY_MIN_S  # it was blocked before
         began_at = monotonic()
-        while receiver._busy_s > BUSY_MIN_S:
+        while receiver._backoff_s > BUSY_MIN_S:
             assert monotonic() - began_at < WAIT_S
             await lend_to_loop(here, messages, receiver)
         assert monotonic() - began_at > BUSY_MIN_S
@@ -379,13 +379,13 @@ def test_stopped_loop_is_not_asked_to_receive_again_and_again(
 
             if closed:
                 await publish_until(lambda: receiver._loop() is None)
-                assert receiver._busy_s == BUSY_MIN_S
+                assert receiver._backoff_s == BUSY_MIN_S
             else:
-                await publish_until(lambda: receiver._busy_s > BUSY_MIN_S)  # it was blocked
+                await publish_until(lambda: receiver._backoff_s > BUSY_MIN_S)  # it was blocked
                 receiver._lend_at = 0.0
                 await publish_until(lambda: receiver._loan)
                 await until(lambda: receiver._loan is None)  # nothing came
-                assert receiver._busy_s > BUSY_MIN_S
+                assert receiver._backoff_s > BUSY_MIN_S
             await there.close()
 
         messages = first.run_until_complete(begin())

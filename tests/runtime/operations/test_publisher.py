@@ -143,7 +143,7 @@ async def test_invalid_channel_is_refused_when_no_batch_is_open() -> None:
     async with stage("room") as (node, _):
         core = core_of(node)
         for channel in (["room"], {"room": 1}, b"room", 5):
-            await until(lambda: core.wakeups.sleeping and core.sender.open is None)
+            await until(lambda: core.wakeups.sleeping and core.sender.open_batch is None)
             with pytest.raises(InvalidNameError):
                 node.publish_nowait(channel, 1)  # type: ignore[arg-type]
 
@@ -172,7 +172,7 @@ async def test_batched_messages_count_towards_the_high_water_mark() -> None:
             line = sender.links.get(client.node.endpoint)
             assert line is not None
             outbox = line.outbox
-            assert sender.open is None
+            assert sender.open_batch is None
             waiting_bytes = outbox.in_flight_bytes + outbox.queued_bytes
             assert 8192 < waiting_bytes - outbox.window.bytes < 8192 + 300
         assert await data(client, sent) == [bytes(100)] * sent
@@ -251,7 +251,7 @@ async def test_interrupt_while_a_batch_closes_delays_no_message() -> None:
         place, broken = 0, True
         while broken:
             with batches_held_open():
-                while (batch := core.sender.open) is None:
+                while (batch := core.sender.open_batch) is None:
                     await node.publish("room", "one")
                 items = batch.items = ClosesOnce(batch.items, core)
                 sent = partial(node.publish_nowait, "room", "broken")
@@ -277,7 +277,7 @@ async def test_message_for_a_closing_batch_is_sent_another_way() -> None:
         core = core_of(node)
         sent = 0
         with batches_held_open():
-            while (batch := core.sender.open) is None:  # the first may leave at once
+            while (batch := core.sender.open_batch) is None:  # the first may leave at once
                 await node.publish("room", sent)
                 sent += 1
             items = batch.items = ClosesOnce(batch.items, core)

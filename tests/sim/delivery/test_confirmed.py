@@ -249,7 +249,7 @@ def test_acknowledgement_outlasts_the_hold_for_its_publisher(release: str) -> No
     world.run_for(0.1)
     world.pause(0, clock_stands=True)
     world.run_for(20.0)
-    assert not world.slots[1].sender.reaches(world.slots[0].node)
+    assert not world.slots[1].sender.has_buffer(world.slots[0].node)
     world.heal()
     world.resume(0)
     assert settle(confirmed) is Outcome.DELIVERED

@@ -397,8 +397,8 @@ def unanswered_confirmation_forgotten(patch: pytest.MonkeyPatch) -> None:
 
 
 def gap_signalled_late(patch: pytest.MonkeyPatch) -> None:
-    plain = Process.on_missed
-    patch.setattr(Process, "on_missed", lambda self, x: self.world.later(1.0, plain, self, x))
+    plain = Process.signal_gap
+    patch.setattr(Process, "signal_gap", lambda self, x: self.world.later(1.0, plain, self, x))
 
 
 PLANTS = [

@@ -162,7 +162,7 @@ def refused_turn_still_sent(patch):
 
     def refuse(self, turn):
         plain(self, turn)
-        if turn.refused and turn.on_refused is None and self._queues.reaches(turn.node_id):
+        if turn.refused and turn.on_refused is None and self._queues.has_buffer(turn.node_id):
             self._queues.add_unlimited(turn.node_id, turn.entry)
 
     patch.setattr(Admission, "refuse", refuse)

@@ -175,7 +175,7 @@ class BrokeredProcess(Process):
     def dial(self, effect: Connect | Redial | Disconnect) -> None:
         match effect:
             case Connect():
-                self.sender.add(effect.endpoint)
+                self.sender.add_link(effect.endpoint)
                 self.roster.connect(effect.endpoint)
             case Redial():
                 self.roster.redial(effect.endpoint)
