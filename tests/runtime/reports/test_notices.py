@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 from collections.abc import AsyncIterator
-from typing import Final
+from typing import Final, get_args
 
 import pytest
 
@@ -193,3 +193,8 @@ async def test_refused_publications_are_reported_with_their_number() -> None:
                 reported.append(notice)
         assert sum(notice.publications for notice in reported) == refused
         assert {(notice.node, notice.reason) for notice in reported} == {(there.id, "no link")}
+
+
+@pytest.mark.parametrize("notice", get_args(Notice))
+def test_events_documents_every_notice(notice):
+    assert f"`{notice.__name__}`" in str(Node.events.__doc__)
