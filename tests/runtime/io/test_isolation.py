@@ -99,10 +99,11 @@ async def test_listener_warns_of_a_wrong_secret_once_it_has_started(caplog, monk
 
 
 @async_test
-async def test_seed_whose_name_resolves_late_is_no_warning(caplog) -> None:
+async def test_unresolved_seed_is_no_warning_until_the_node_closes_without_it(caplog) -> None:
     async with Node(BIND, seeds=["tcp://nowhere:7400"]) as node:
         await until(lambda: node.stats().counters["noted_unresolved"])
-    assert caplog.messages == []
+    (warning,) = caplog.messages
+    assert "closed without reaching a seed" in warning
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "twice"])

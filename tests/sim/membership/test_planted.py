@@ -59,7 +59,7 @@ def entry_dropped_from_a_chunk(patch: pytest.MonkeyPatch) -> None:
 
 
 def seen_before_the_entries_are_in(patch: pytest.MonkeyPatch) -> None:
-    plain = AntiEntropy._pull
+    plain = AntiEntropy.pull
 
     def pull(
         self: AntiEntropy, owner: NodeId, ranges: Ranges, peer: NodeId, now: float
@@ -69,7 +69,7 @@ def seen_before_the_entries_are_in(patch: pytest.MonkeyPatch) -> None:
         held.seen = union(held.seen, ranges)
         return asked
 
-    patch.setattr(AntiEntropy, "_pull", pull)
+    patch.setattr(AntiEntropy, "pull", pull)
 
 
 def unobserved_dots_removed(patch: pytest.MonkeyPatch) -> None:
