@@ -520,7 +520,7 @@ class Dispatcher:
         """
         if not route.groups or route.hidden:
             return False
-        local_workers_by_group = dict(route.mine)
+        local_workers_by_group = dict(route.local_groups)
         if any(local_workers_by_group.values()):
             return False
         if message.key is not None or message.after is not None or message.exclude:

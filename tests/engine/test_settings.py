@@ -36,11 +36,11 @@ def test_hello_is_repeated_each_interval_until_answered(interval_s: float) -> No
 def test_gossip_cycle_is_sent_each_interval(interval_s: float) -> None:
     world = World(1, nodes=2, settle=True, config=Config(gossip_interval_s=interval_s))
     gossip, rounds = replication_of(world.slots[0].engine), 0
-    before, until = gossip._gossip_at, world.now + 60.0
+    before, until = gossip._next_cycle_at, world.now + 60.0
     while world.now < until:
         world.run_for(0.1)
-        rounds += gossip._gossip_at != before
-        before = gossip._gossip_at
+        rounds += gossip._next_cycle_at != before
+        before = gossip._next_cycle_at
     assert 0.8 * 60 / interval_s <= rounds <= 60 / 0.8 / interval_s + 1
 
 

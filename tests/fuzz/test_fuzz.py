@@ -61,7 +61,7 @@ def _plant(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
             def gap(*_args: object) -> None:
                 raise KeyError("planted")
 
-            monkeypatch.setattr(Replication, "gap", gap)
+            monkeypatch.setattr(Replication, "repair_lost_frames", gap)
         case "a client gets no Exit":
             monkeypatch.setattr(Commits, "emit_exits", lambda *_, **__: None)
         case "own births run away":

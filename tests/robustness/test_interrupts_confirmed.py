@@ -51,7 +51,7 @@ def left_open(core: Core) -> dict[str, object]:
             "window": [counter for owner in owners for counter in owner.asked],
             "bytes": [owner.bytes for owner in owners if owner.bytes],
             "all bytes": asking._bytes,
-            "at how many": dict(asking._asked),
+            "at how many": dict(asking._open_owners_by_counter),
             "questions": list(core.dispatcher.questions.open),
         }
     return {what: some for what, some in kept.items() if some}

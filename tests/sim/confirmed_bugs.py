@@ -138,7 +138,7 @@ def duplicates_not_recognised(patch: pytest.MonkeyPatch) -> None:
     plain = ConfirmedReceiver.take
 
     def take(self: ConfirmedReceiver, question: Addressed, sender: NodeId) -> bool:
-        table = self._current
+        table = self._table_of_frame
         if table is not None and table.answers.pop(question.counter, None) is not None:
             table.order.remove(question.counter)
         return plain(self, question, sender)
@@ -150,8 +150,8 @@ def done_ones_delivered(patch: pytest.MonkeyPatch) -> None:
     plain = ConfirmedReceiver.take
 
     def take(self: ConfirmedReceiver, question: Addressed, sender: NodeId) -> bool:
-        if self._current is not None:
-            self._current.lowest = 0
+        if self._table_of_frame is not None:
+            self._table_of_frame.lowest = 0
         return plain(self, question, sender)
 
     patch.setattr(ConfirmedReceiver, "take", take)
@@ -178,7 +178,7 @@ def counter_reused_after_re_admission(patch: pytest.MonkeyPatch) -> None:
 
     def purged(self: ConfirmedSender, node_id: NodeId, cause: Cause) -> None:
         plain(self, node_id, cause)
-        self._next = 1
+        self._next_counter = 1
 
     patch.setattr(ConfirmedSender, "purged", purged)
 

@@ -62,7 +62,7 @@ def _at_once(*_: Any) -> Any:
 PLANTED: Final = {
     "synced does not wait": ("crdtpubsub.api.scope_base.seen_by_all", _at_once),
     "changes of other nodes leave routes stale": (
-        "crdtpubsub.engine.messaging.routes.Router.changed",
+        "crdtpubsub.engine.messaging.routes.Router.on_change",
         lambda *_: None,
     ),
     "keys ignore queue groups": (

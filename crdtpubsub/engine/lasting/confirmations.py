@@ -34,7 +34,7 @@ class Confirmations:
         self._store = store
         self._cluster = cluster
         self._sharded_name = marks_scope(store.scope)
-        self._changes = 0  # made by this node
+        self._own_changes = 0
         self._confirmed: dict[NodeId, int] = {}  # the peer has all changes up to this number
         self._shared = 0  # the last change that any peer has confirmed
         self._last_question: Asked | None = None
@@ -56,15 +56,15 @@ class Confirmations:
 
     def on_local_change(self) -> None:
         """Call this before the write, which an interrupt may end halfway."""
-        self._changes += 1
+        self._own_changes += 1
 
     def on_first_channels(self, peer: NodeId) -> None:
         """Count the source of this node's channels as a copy, for a close that cannot ask."""
         self._confirmed.setdefault(peer, 0)
 
     def on_equal_root(self, peer: NodeId) -> None:
-        self._confirmed[peer] = self._changes
-        self._shared = self._changes
+        self._confirmed[peer] = self._own_changes
+        self._shared = self._own_changes
 
     def forget(self, peer: NodeId) -> None:
         self._confirmed.pop(peer, None)
@@ -72,13 +72,13 @@ class Confirmations:
     # ---------------------------------------------------------------- asking
 
     def ask_about_last_change(self, queries: Queries, writes: tuple[Writes, ...]) -> Asked:
-        return self._ask(queries, writes, self.live_holders(), first=self._changes)
+        return self._ask(queries, writes, self.live_holders(), first=self._own_changes)
 
     def ask_about_all_changes(self, queries: Queries) -> Asked | None:
         """Ask the holders that may lack a change of this node; None if there are none."""
-        if not self._changes:
+        if not self._own_changes:
             return None
-        behind = [x for x in self.live_holders() if self._confirmed.get(x, 0) < self._changes]
+        behind = [x for x in self.live_holders() if self._confirmed.get(x, 0) < self._own_changes]
         return self._ask(queries, self._store.all_writes(), behind, first=1) if behind else None
 
     def _ask(
@@ -86,7 +86,7 @@ class Confirmations:
     ) -> Asked:
         token = Token(self._store.wire_scope, tuple(writes))
         query = queries.open(token, peers, skips_silent=True, concerns=self.may_hold)
-        return Asked(query, first, self._changes)
+        return Asked(query, first, self._own_changes)
 
     def update_lacking(self, asked: Asked) -> list[KnownPeer]:
         """Record the answers so far, and return the live holders that have not confirmed."""
@@ -121,7 +121,7 @@ class Confirmations:
         members = self._store.members
         holders = [x for x, peer in cluster.peers.items() if self.may_hold(peer)]
         running = [*filter(cluster.may_run, holders)]
-        if self._shared < self._changes and (running or members.size(members.me)):
+        if self._shared < self._own_changes and (running or members.size(members.me)):
             return True
         has_successor = any(map(cluster.is_visible, running))
         is_copied = any(map(self._has_copy, running))

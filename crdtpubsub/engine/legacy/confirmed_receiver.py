@@ -53,11 +53,10 @@ class ConfirmedReceiver:
         self._cluster = cluster
         self._tables: dict[NodeId, _Table] = {}
         self.due: dict[NodeId, None] = {}  # the senders that get `Answers` at the next `tick`
-        self._current: _Table | None = None  # the table that the current frame refers to
+        self._table_of_frame: _Table | None = None
 
     def begin_frame(self) -> None:
-        """Reset the terms at the start of a frame."""
-        self._current = None
+        self._table_of_frame = None
 
     def _table(self, sender: NodeId) -> _Table:
         table = self._tables.get(sender)
@@ -82,12 +81,12 @@ class ConfirmedReceiver:
             self._cluster.count("terms_of_no_table")
             self.due[sender] = None  # the `Answers` have the current id
             return
-        self._current = table
+        self._table_of_frame = table
         if terms.lowest > table.lowest:
             table.lowest = terms.lowest
             while table.order and table.order[0] < terms.lowest:
                 del table.answers[table.order.popleft()]
-        # A poll causes a long reply, so the peer's token bucket, its allowance, limits their rate.
+        # A poll causes a long reply.
         if terms.stamp and self._cluster.check_allowance(sender, now):
             self._cluster.peers[sender].allowance.spend(len(table.answers))
             table.stamp = terms.stamp
@@ -95,7 +94,7 @@ class ConfirmedReceiver:
 
     def take(self, record: Counted, sender: NodeId) -> bool:
         """Return whether to deliver the message; if so, the caller must call `answered`."""
-        table = self._current
+        table = self._table_of_frame
         counter = record.counter
         if table is None:
             self._cluster.count("confirmed_without_terms")

@@ -85,12 +85,12 @@ class ConfirmedSender:
 
     def __init__(self, cluster: Cluster, bytes_max: int, all_bytes_max: int) -> None:
         self._cluster = cluster
-        self._bytes_max = bytes_max  # for the open messages of one owner
-        self._all_bytes_max = all_bytes_max  # for those of all owners
+        self._owner_bytes_max = bytes_max
+        self._all_bytes_max = all_bytes_max
         self._bytes = 0  # of all open messages; a payload for several owners counts once
-        self._asked: dict[int, int] = {}  # counter -> number of owners yet to answer
+        self._open_owners_by_counter: dict[int, int] = {}
         self._owners: dict[NodeId, _OwnerWindow] = {}
-        self._next = 1  # the counter of the next message
+        self._next_counter = 1
         self._deadline = inf  # a lower bound of all open deadlines
         self._poll_at = inf  # a lower bound of the owners' `poll_at`
 
@@ -98,15 +98,16 @@ class ConfirmedSender:
 
     def _check_limits(self, owners: Sequence[NodeId], size_bytes: int) -> None:
         if self._bytes and self._bytes + size_bytes > self._all_bytes_max:
+            open_count = len(self._open_owners_by_counter)
             raise QueueFullError(
-                f"{len(self._asked)} confirmed messages of {self._bytes} bytes are unanswered, the "
+                f"{open_count} confirmed messages of {self._bytes} bytes are unanswered, the "
                 "limit of this node; nothing was sent: wait for answers, or publish less"
             )
         for node_id in owners:
             owner = self._owners.get(node_id)
             if owner is None or not owner.asked:
                 continue
-            if len(owner.asked) >= OPEN_MAX or owner.bytes + size_bytes > self._bytes_max:
+            if len(owner.asked) >= OPEN_MAX or owner.bytes + size_bytes > self._owner_bytes_max:
                 raise QueueFullError(
                     f"node {node_id[:8]} has not answered {len(owner.open)} confirmed messages of "
                     f"{owner.bytes} bytes, the limit for one node; nothing was sent: wait for "
@@ -122,11 +123,11 @@ class ConfirmedSender:
             QueueFullError: the window of an owner is full; nothing was sent.
         """
         self._check_limits(owners, len(record.payload))
-        counter = self._next
-        self._next += 1
+        counter = self._next_counter
+        self._next_counter += 1
         record = replace(record, counter=counter)
         if owners:
-            self._asked[counter] = len(owners)
+            self._open_owners_by_counter[counter] = len(owners)
             self._bytes += len(record.payload)
         endpoints: list[str] = []  # of the owners that get the message at once
         for node_id in owners:
@@ -164,7 +165,7 @@ class ConfirmedSender:
         return Terms(owner.table, self._lowest(owner))
 
     def _lowest(self, owner: _OwnerWindow) -> int:
-        return owner.asked[0] if owner.asked else self._next
+        return owner.asked[0] if owner.asked else self._next_counter
 
     def _send(
         self, node_id: NodeId, owner: _OwnerWindow, questions: Iterable[_Open], now: float
@@ -227,9 +228,9 @@ class ConfirmedSender:
         question = owner.open.pop(counter)
         size_bytes = len(question.record.payload)
         owner.bytes -= size_bytes
-        self._asked[counter] -= 1
-        if not self._asked[counter]:
-            del self._asked[counter]
+        self._open_owners_by_counter[counter] -= 1
+        if not self._open_owners_by_counter[counter]:
+            del self._open_owners_by_counter[counter]
             self._bytes -= size_bytes
         while owner.asked and owner.asked[0] not in owner.open:
             owner.asked.popleft()
@@ -300,16 +301,18 @@ class ConfirmedSender:
     def recover(self, now: float) -> None:
         """Rebuild derived state from the open messages after an interrupt, and poll the owners."""
         self._bytes = 0
-        self._asked = {}
+        self._open_owners_by_counter = {}
         self._deadline = inf
         for node_id, owner in sorted(self._owners.items()):
             owner.bytes = 0
             for counter, question in owner.open.items():
                 size_bytes = len(question.record.payload)
                 owner.bytes += size_bytes
-                if counter not in self._asked:
+                if counter not in self._open_owners_by_counter:
                     self._bytes += size_bytes
-                self._asked[counter] = self._asked.get(counter, 0) + 1
+                self._open_owners_by_counter[counter] = (
+                    self._open_owners_by_counter.get(counter, 0) + 1
+                )
                 self._deadline = min(self._deadline, question.deadline)
                 if not owner.asked or counter > owner.asked[-1]:
                     owner.asked.append(counter)

@@ -77,16 +77,15 @@ class Arrivals:
             #   REVOKE   end the membership
             #   RENEW    join the client, and replace an existing membership by a new one
             value = batch.values[0]
-            # `took` counts the clients that joined or left, and `full` those refused at a limit.
             if value == REVOKE:
-                took = self._invitations.revoke(first)
-                full = 0
+                changed = self._invitations.revoke(first)
+                refused = 0
             else:
                 renews = value == RENEW
                 has_meta = value != 0 and not renews
                 meta = batch.payloads[0] if has_meta else None
-                took, full = self._invitations.accept(first, meta, sender, now, renews=renews)
-            cluster.out.append(Invited(sender, batch.numbers[0], took, full, legacy_counter))
+                changed, refused = self._invitations.accept(first, meta, sender, now, renews=renews)
+            cluster.out.append(Invited(sender, batch.numbers[0], changed, refused, legacy_counter))
         else:
             age = cluster.inbound.ages.get(sender)  # a record before the batch, if it has waited
             waited_ms = 0 if age is None else age.waited_ms

@@ -27,13 +27,13 @@ class Backoff:
         self._pause_s = pause_s
         self._pause_max_s = max(pause_s, pause_max_s)
         self._has_backlog = has_backlog
-        self._all_due_at = now + REPEAT_BUSY_S  # the next repeat that includes peers with a backlog
+        self._backlogged_due_at = now + REPEAT_BUSY_S
 
     def repeat(self, node_ids: Iterable[NodeId], now: float) -> list[NodeId]:
         """Begin the next pause, and return the peers among `node_ids` to ask now."""
         self._pause_s = min(2 * self._pause_s, self._pause_max_s)
         self.due_at = now + self._pause_s
-        if now < self._all_due_at:
+        if now < self._backlogged_due_at:
             return [node_id for node_id in node_ids if not self._has_backlog(node_id)]
-        self._all_due_at = now + REPEAT_BUSY_S
+        self._backlogged_due_at = now + REPEAT_BUSY_S
         return [*node_ids]

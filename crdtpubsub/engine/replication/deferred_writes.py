@@ -42,7 +42,7 @@ class DeferredWrites:
             beyond = self._members.next_seq
             joined = (first, beyond)
             if beyond - first > 1:
-                self._gossip.push(me, joined)
+                self._gossip.queue_push(me, joined)
             if beyond > first:
                 self._ledger.joined(joined)
             self.first_joined_seq = 0
@@ -51,7 +51,7 @@ class DeferredWrites:
                 left: Ranges = (seqs[0], seqs[0] + 1)
             else:
                 left = from_seqs(seqs)
-                self._gossip.push(me, left)
+                self._gossip.queue_push(me, left)
             self._ledger.removed(me, left)
             self.left_seqs = []
         if self._on_recorded is not None:

@@ -30,7 +30,7 @@ class DepartedMembers:
         A drain lists its members in advance. One that was removed since then gets nothing more.
         """
         self.is_draining = True
-        self._router.clear()
+        self._router.drop_routes()
         for channel, client, _, (_, group, meta) in rows:
             if seq := self._current.clients(self._current.me, channel).get(client):
                 self._departed.add(channel, client, group=group, meta=meta)
@@ -57,7 +57,7 @@ class DepartedMembers:
         names = [client] if client else clients
         seqs = [clients[name] for name in names if name in clients]
         departed.remove(departed.me, from_seqs(seqs))
-        self._router.clear()
+        self._router.drop_routes()
 
     def clients_for(self, to: Envelope, sender: NodeId) -> tuple[str, ...]:
         """Return the departed members that this message was meant for.

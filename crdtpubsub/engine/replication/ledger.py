@@ -17,14 +17,6 @@ For example, with the peers B and C, of which C has no link:
     0.5 s   B confirms                    the removal moves to `missed`, and C is *behind*
     9.0 s   C returns and confirms        `missed` is emptied, and tokens omit the removal
 
-This node joins and updates only its own members, but may remove those of any *owner*. A token has
-one *part*, a `Writes`, for each owner. It names members by their sequence numbers (seqs):
-
-    top        a peer must have seen all seqs below this one; 1 asks for nothing
-    written    the ranges of the unconfirmed joins
-    removed    the ranges of the removed members
-    updates    `(seq, version)` of the updated members
-
 Sizes are counted in *numbers*: a range takes two, and so does an update. There are two limits:
 
 - A token with too many numbers is *summarised*: of each page and owner, it names only the last
@@ -165,7 +157,7 @@ class _Page:
         self.joined: Ranges = EMPTY  # one range, of this node's members
         self.by_owner = defaultdict[NodeId, _Changes](_Changes)
         self.is_summarised = False  # a token has left out some of these changes
-        self.sent_to: set[NodeId] = set()  # the peers that were sent the omitted changes again
+        self.omitted_resent_to: set[NodeId] = set()
 
     def extend(self, later: _Page) -> None:
         self.count += later.count
@@ -199,7 +191,6 @@ class Ledger:
         self._cluster = cluster
         self._reliances = reliances
         self._shares = shares  # whether a peer replicates all members of this node
-        # For speed, single joins and leaves are not recorded at once. This adds them to `fresh`.
         self._record_deferred = record_deferred
 
         self.fresh = _Page()
@@ -210,9 +201,9 @@ class Ledger:
         self._queries: list[Query] = []
 
         self.due_at = inf  # when to seal `fresh`; set only if it has `BUSY_CHANGES`
-        self._fresh_since = -inf  # the time of the first change on `fresh`
+        self._first_fresh_change_at = -inf
         self._sealed_at = -inf
-        self._limit_at_count = LIMIT_CHECK_CHANGES  # the `fresh.count` at which to check its size
+        self._check_size_at_count = LIMIT_CHECK_CHANGES
 
     def __bool__(self) -> bool:
         """Return whether any change is unconfirmed."""
@@ -243,12 +234,12 @@ class Ledger:
         """Count changes on `fresh`; schedule its sealing if it is busy, and limit its size."""
         fresh = self.fresh
         if not fresh.count:
-            self._fresh_since = self._cluster.clock.monotonic
+            self._first_fresh_change_at = self._cluster.clock.monotonic
         fresh.count += changes
         if fresh.count >= BUSY_CHANGES and not self._queries:
             self.due_at = self._sealed_at + SEAL_BUSY_S * self._slowdown()
-        if fresh.count >= self._limit_at_count:
-            self._limit_at_count = fresh.count + LIMIT_CHECK_CHANGES
+        if fresh.count >= self._check_size_at_count:
+            self._check_size_at_count = fresh.count + LIMIT_CHECK_CHANGES
             fresh.limit(NUMBERS_MAX)
 
     def _slowdown(self) -> float:
@@ -276,7 +267,9 @@ class Ledger:
             self._missed = _Page()
         behind = self._sharing_peers(self._behind)
         returned = [peer.node for peer in behind if peer.linked and peer.up]
-        is_old = self.fresh.count > 0 and now >= self._fresh_since + SEAL_S * self._slowdown()
+        is_old = (
+            self.fresh.count > 0 and now >= self._first_fresh_change_at + SEAL_S * self._slowdown()
+        )
         if returned or is_old or now >= self.due_at:
             self._seal(queries, returned, now)
 
@@ -304,7 +297,7 @@ class Ledger:
         self._queries = opened
         self._sealed_at = now
         self.due_at = inf
-        self._limit_at_count = LIMIT_CHECK_CHANGES
+        self._check_size_at_count = LIMIT_CHECK_CHANGES
         self._reliances.on_peers_asked()
 
     def _retire(self) -> None:
@@ -396,9 +389,9 @@ class Ledger:
             pages.append(self._missed)
         found: dict[NodeId, Ranges] = {}
         for page in pages:
-            if not page.is_summarised or (once and peer in page.sent_to):
+            if not page.is_summarised or (once and peer in page.omitted_resent_to):
                 continue
-            page.sent_to.add(peer)
+            page.omitted_resent_to.add(peer)
             for owner, changes in page.by_owner.items():
                 named = changes.named(owner, summarise=True)
                 omitted = difference(changes.bounds(), named.seqs)

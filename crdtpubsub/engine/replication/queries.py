@@ -63,7 +63,7 @@ class Query:
         self.backoff = backoff
         self.concerns = concerns or (lambda peer: token.scope in peer.info.scopes)
         self.since = cluster.clock.monotonic
-        self.skips_silent = False  # see `Queries.open`
+        self.skips_silent = False
         self._includes_new_peers = peers is None
         self.pending = dict.fromkeys(peers or (), 0)  # peer -> how many parts it has confirmed
         self.confirmed: set[NodeId] = set()  # the peers that have confirmed all parts
@@ -104,8 +104,9 @@ class Query:
 class Queries:
     """Repeats the open queries of this node, and records their answers."""
 
-    def __init__(self, cluster: Cluster, push: Callable[[str], None], silent: SilentPeers) -> None:
-        """`push` sends the pending changes of a scope."""
+    def __init__(
+        self, cluster: Cluster, push_pending: Callable[[str], None], silent: SilentPeers
+    ) -> None:
         self.due_at = inf
         # The engine cannot see the send buffers, so `Sender` replaces these two functions.
         # Whether records queue up on a peer's link. `Backoff.repeat` then mostly omits that peer.
@@ -113,7 +114,7 @@ class Queries:
         # Whether messages for a peer are held or wait in line, which delays an ordered yes.
         self.holds_messages: Callable[[NodeId], bool] = lambda _: False
         self._cluster = cluster
-        self._push = push
+        self._push_pending = push_pending
         self._silent = silent
         self._by_id: dict[int, Query] = {}  # by the id of each part; `tick` drops the closed ones
         self._next_id = 1
@@ -162,7 +163,7 @@ class Queries:
         """Send these pending peers the first part that each has not confirmed."""
         scope = query.token.scope
         if node_ids:
-            self._push(scope)  # the changes must precede the ASK
+            self._push_pending(scope)  # the changes must precede the ASK
         # The peers that are at the same part share one record.
         for index in sorted({query.pending[node_id] for node_id in node_ids}):
             asked = [node_id for node_id in node_ids if query.pending[node_id] == index]
@@ -212,4 +213,4 @@ class Queries:
             return
         del query.pending[sender]
         query.confirmed.add(sender)
-        self._cluster.out.append(Answered(query.token.scope, sender))  # wakes the waiting callers
+        self._cluster.out.append(Answered(query.token.scope, sender))

@@ -3,8 +3,7 @@
 `antientropy.py` computes and compares the digests; this module decides when to send which. The
 rule: a digest follows the pending changes that it counts, or the peer would pull them needlessly.
 
-A *row* of a digest summarises the members of one *owner*, the node that they live on. The *root* is
-a hash over the rows of this node and its live peers. There are four forms of digest:
+There are four forms of digest:
 
     form        root   rows                          sent by
     root only   yes    none                          the usual gossip cycle
@@ -12,24 +11,12 @@ a hash over the rows of this node and its live peers. There are four forms of di
     brief       yes    of its sender                 `request_digests`
     partial     no     of its sender and receiver    `send_own_rows`
 
-The root omits hidden owners, so it cannot reveal that one of their members was removed. After such
-a removal, the owner's row is *dirty*: it is added to the digests until each peer has confirmed it.
-
 A new peer usually gets no digest. It gets this node's members, and a *summary*: a record with the
 sequence numbers of this node's joins, from which the peer knows when it has them all.
-
-`state` is one open scope. These of its methods recur:
-
-    state.shares(peer)             the two nodes replicate members; false between two sharded nodes
-    state.hashed_owners()          the owners that the root covers
-    state.gossip.dirty_for(peer)   the owners whose dirty rows that peer has yet to confirm
 
 Each peer has an *allowance*, a token bucket that limits the work that it can cause here. A peer
 causes digests by asking, and also by reconnecting or losing frames, so this module charges those to
 it. `request_digests` charges nothing, because a local caller has caused it.
-
-Times are monotonic, both `now` and `clock.monotonic`. `clock.now` is the local clock of failure
-detection, which stops during a pause; only the calls into `engine/membership/` take it.
 """
 
 from __future__ import annotations
@@ -67,7 +54,7 @@ class Repairs:
         self._scopes = scopes
         self._pushes = pushes
         self._last_stamp = 0  # numbers the requests for digests; a reply repeats the number
-        self._gaps: set[NodeId] = set()  # the peers whose lost frames are not repaired yet
+        self._gaps: set[NodeId] = set()
 
     def send_digest(self, state: ScopeState, peer: KnownPeer) -> None:
         """Send the peer a digest, after the pending deltas that the digest counts."""
@@ -121,7 +108,6 @@ class Repairs:
         is_partial = digest.root == PARTIAL and digest.rows is not None
         owners = [self._me, sender] if is_partial else state.hashed_owners()
         agrees = not is_partial and gossip.agrees(digest.root, owners, sender)
-        # This node replicates the sender's members (`holds`), and does not have them all yet.
         if sender in state.unsynced.peers and state.members.holds(sender):
             _expect_own_members(state, digest, sender)
         if digest.rows is None:  # a gossip cycle sends only the root
@@ -129,12 +115,8 @@ class Repairs:
                 self.send_digest(state, self._cluster.peers[sender])
             return
         compared = gossip.compare(digest, sender, owners, now, gap_free=gap_free)
-        # Rare: the peer's row for this node has sequence numbers that this node has never issued.
-        # Skip them, or the peer would treat the next joins as removed.
-        if compared.claimed > state.members.next_seq:
-            state.skip_claimed(compared.claimed, sender, now)
-        # The digest has rows of these owners, which are unknown or hidden here. Check whether they
-        # run. A row has only the owner's id, so the argument for its node info is None.
+        if compared.claimed_below > state.members.next_seq:
+            state.skip_claimed(compared.claimed_below, sender, now)
         for node_id in compared.strangers:
             unverified.learn_indirectly(
                 self._cluster, None, node_id, reported_by=sender, now=self._cluster.clock.now
@@ -142,7 +124,7 @@ class Repairs:
         if digest.reply and digest.stamp:  # the reply to `request_digests`
             equal = compared.equal and lasting_agrees
             state.answers.on_answer(sender, digest.stamp, digest.rows, equal=equal)
-        self.answer(sender, list(compared.records))  # these repair the rows that differ
+        self.answer(sender, list(compared.repairs))
         if digest.reply:
             return  # a reply is never replied to
         self._pushes.push_ahead(state, [sender])

@@ -83,15 +83,14 @@ class Replacements:
         """Start to resolve the conflicts that a peer's joins have caused."""
         members = self._members
         owner = change.owner
-        # The peer's joins whose client id is that of a local replacing client.
-        joins = [
+        rival_joins = [
             (channel, client) for channel, client, _, _ in change.joined if client in opened_at
         ]
         for channel in change.channels:  # `change.joined` omits the bulk joins of these channels
             theirs = members.clients(owner, channel).keys()
-            joins += [(channel, client) for client in sorted(theirs & opened_at.keys())]
+            rival_joins += [(channel, client) for client in sorted(theirs & opened_at.keys())]
         contested_clients: dict[str, None] = {}
-        for channel, client in joins:
+        for channel, client in rival_joins:
             if client in members.clients(members.me, channel):
                 self._conflicts.setdefault((owner, client), _Conflict()).channels.add(channel)
                 contested_clients[client] = None

@@ -14,9 +14,6 @@ Joins are named by their sequence numbers. A *run* is a range of joins that wait
     the peer answers round 5                      none                           12 and later joins
 
 The last run includes all later joins, because a channel's second subscriber may need no round.
-
-This module only keeps the runs. The caller reads `first_seq` before and after `drop_answered`, and
-signals the gap to the joins in between.
 """
 
 from __future__ import annotations

@@ -13,8 +13,6 @@ it holds the messages for such a channel as unrouted.
 
 An unsynced peer that has no link, and for which no messages are held, is *suspended*: it gets
 nothing, and no caller waits for it, until it has a link or a hold again.
-
-The effect `Learned` wakes the callers that wait for members.
 """
 
 from __future__ import annotations
@@ -50,12 +48,12 @@ class Unsynced:
     """The peers whose members have not all arrived yet."""
 
     def __init__(
-        self, scope: str, members: MemberSet, cluster: Cluster, on_change: Callable[[], None]
+        self, scope: str, members: MemberSet, cluster: Cluster, drop_routes: Callable[[], None]
     ) -> None:
         self._scope = scope
         self._members = members
         self._cluster = cluster
-        self._on_change = on_change  # drops the cached routes
+        self._drop_routes = drop_routes
         self.peers: dict[NodeId, _Expected] = {}
         self.suspended: set[NodeId] = set()  # unsynced peers for which no messages are held
         # An unsynced peer gets publications on a *guess*: it may have no member that wants them.
@@ -70,7 +68,7 @@ class Unsynced:
         self.suspended.discard(peer)
         self.peers.setdefault(peer, _Expected(self._cluster.clock.now))
         self._guessed_until[peer] = inf
-        self._on_change()
+        self._drop_routes()
 
     def suspend(self, peer: NodeId) -> None:
         """Stop sending to a peer and waiting for it, until `resume`."""
@@ -93,7 +91,7 @@ class Unsynced:
             expected.ranges = ranges
         if groups is not None:
             expected.groups = frozenset(read_marks(groups))
-            self._on_change()
+            self._drop_routes()
             self._cluster.out.append(Learned())
         self.check(peer)
 
@@ -112,7 +110,7 @@ class Unsynced:
             self._cluster.discovery.end_list_of(peer)
         if self.peers.pop(peer, None) is not None:
             self._guessed_until[peer] = self._cluster.clock.monotonic + SEAL_DELAY_S
-            self._on_change()
+            self._drop_routes()
             self._cluster.out.append(Learned())
         if peer not in self._cluster.peers:  # it is purged
             self._guessed_until.pop(peer, None)

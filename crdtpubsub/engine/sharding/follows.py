@@ -18,7 +18,7 @@ with seqs below n. A token names the owner's changes by such a version. But the 
 from the lists, so this node can have the version and lack the members. It therefore records which
 lists are *outdated*:
 
-    a frame of the owner is lost      `expect` records its lists as outdated, and asks again
+    a frame of the owner is lost      `ask_again` records its lists as outdated
     the marks of version 700 arrive   `is_current(owner, 700)` is False: the token is not seen yet
     the owner answers                 `take` ends that state, and the token is seen
 """
@@ -65,7 +65,7 @@ _STALE_ITEMS_MIN: Final = 16
 class _FollowedChannel:
     """One followed channel."""
 
-    until: float  # when the follow ends, unless it is extended
+    expires_at: float
     ask_at: dict[NodeId, float] = field(default_factory=dict)  # the next FOLLOW to each owner
     answered: set[NodeId] = field(default_factory=set)  # the owners whose whole list has arrived
     complete: bool = False  # see `Follows.check_complete`
@@ -76,14 +76,14 @@ class Follows:
 
     def __init__(
         self,
-        scope: str,
+        marks_scope: str,
         members: Followed,
         owners_of: Callable[[str], Iterable[NodeId]],
         send: Callable[[Iterable[NodeId], Follow], None],
     ) -> None:
-        self._scope = scope  # the scope's second name, which only sharded nodes use in records
-        self._members = members  # the members of the followed channels
-        self._owners_of = owners_of  # returns the peers to ask for a channel
+        self._marks_scope = marks_scope
+        self._members = members
+        self._owners_of = owners_of
         self._send = send
 
         self._follows: dict[str, _FollowedChannel] = {}
@@ -106,7 +106,7 @@ class Follows:
     def follow(self, channel: str, now: float) -> None:
         """Start following the channel, or extend the follow."""
         if (follow := self._follows.get(channel)) is not None:
-            follow.until = now + FOLLOWED_S
+            follow.expires_at = now + FOLLOWED_S
             return
         # The index entries of an expired follow are deleted in small steps. Finish that first, in
         # case this channel was followed before.
@@ -132,13 +132,13 @@ class Follows:
         follow = self._follows.get(channel)
         return frozenset() if follow is None else follow.answered
 
-    def fresh(self, channel: str, now: float) -> bool:
+    def was_extended_lately(self, channel: str, now: float) -> bool:
         """Return whether the follow was started or extended in the last `REPEAT_S` seconds.
 
         Callers do not extend such a follow again.
         """
         follow = self._follows.get(channel)
-        return follow is not None and follow.until - now > FOLLOWED_S - REPEAT_S
+        return follow is not None and follow.expires_at - now > FOLLOWED_S - REPEAT_S
 
     def recover(self, *, anew: bool) -> None:
         """Ask all owners again after an interrupt.
@@ -153,13 +153,13 @@ class Follows:
             if anew:
                 follow.answered.clear()
 
-    def refresh(self, channels: Iterable[str]) -> None:
+    def recheck_owners(self, channels: Iterable[str]) -> None:
         """Schedule a check for new and former owners of the channels."""
         for channel in channels:
             if channel in self._follows:
                 self._schedule(channel, _AT_ONCE)
 
-    def expect(self, owner: NodeId, channels: Iterable[str], version: int = 0) -> None:
+    def ask_again(self, owner: NodeId, channels: Iterable[str], version: int = 0) -> None:
         """Record the owner's lists for these channels as outdated, and ask for them again.
 
         The lists still have all changes up to `version` of the owner's marks; 0 promises none.
@@ -213,7 +213,7 @@ class Follows:
         if follow is None or delta.owner != sender:
             return None
         change = self._members.merge_in(channel, delta)
-        known_below = top(self._prefix(channel, sender))  # the first seq that is not known
+        known_below = top(self._prefix(channel, sender))
         is_part_of_list = record.list_end != 0
         if is_part_of_list and known_below >= record.list_end:  # the list is complete
             follow.ask_at[sender] = now + REPEAT_S
@@ -222,10 +222,10 @@ class Follows:
             self._end_request(channel, sender)
         elif is_part_of_list:  # ask again only if the other parts stop coming
             follow.ask_at[sender] = now + ANSWER_S
-            self.refresh((channel,))
+            self.recheck_owners((channel,))
         elif known_below < top(delta.ranges):  # an update, but an earlier record is missing
             follow.ask_at[sender] = min(follow.ask_at.get(sender, now), now + ANSWER_S)
-            self.refresh((channel,))
+            self.recheck_owners((channel,))
         return change
 
     # ---------------------------------------------------------------- time
@@ -251,7 +251,7 @@ class Follows:
             _at, channel = heappop(self._heap)
             del self._due[channel]
             follow = self._follows[channel]
-            if now >= follow.until:
+            if now >= follow.expires_at:
                 if not wanted(channel):
                     for owner in [*follow.ask_at]:
                         self._forget_in(channel, owner)
@@ -259,7 +259,7 @@ class Follows:
                     self._members.end_channel(channel)
                     expired.append(channel)
                     continue
-                follow.until = now + FOLLOWED_S
+                follow.expires_at = now + FOLLOWED_S
             self._ask(channel, now)
         return expired
 
@@ -269,7 +269,7 @@ class Follows:
         The first request of a follow bypasses the owner's window, because a caller waits for it.
         """
         follow = self._follows[channel]
-        due = follow.until
+        due = follow.expires_at
         owners = sorted(self._owners_of(channel))
         # A peer that is no owner any more gets no renewals, and so stops sending updates. Forget
         # its answer, so that it is awaited again if it becomes an owner again.
@@ -284,7 +284,7 @@ class Follows:
                     ask_at = inf  # until `_end_request` gives it a place
                 else:
                     entry = self._digest_entry(channel, owner)
-                    self._send([owner], Follow(self._scope, channel, entry))
+                    self._send([owner], Follow(self._marks_scope, channel, entry))
                     ask_at = now + (ANSWER_S if awaits_answer else REPEAT_S)
                 follow.ask_at[owner] = ask_at
             due = min(due, ask_at)
@@ -301,7 +301,6 @@ class Follows:
     def _digest_entry(self, channel: str, owner: NodeId) -> DigestEntry:
         """Describe this node's copy for a FOLLOW: `_prefix`, its member count and checksum."""
         ranges = self._prefix(channel, owner)
-        # `add_owner` returns the owner's tables. `tally_of` counts only the seqs below the limit.
         count, checksum = tally_of(self._members.add_owner(owner), channel, top(ranges))
         return DigestEntry(owner, ranges, count, checksum)
 
@@ -326,14 +325,14 @@ class Followers:
 
     def __init__(
         self,
-        scope: str,
+        marks_scope: str,
         members: MemberSet,
         part_size: int,
         send: Callable[[Iterable[NodeId], Members], None],
     ) -> None:
-        self._scope = scope  # the scope's second name, which only sharded nodes use in records
+        self._marks_scope = marks_scope
         self._members = members
-        self._part_size = part_size  # the maximum number of members per record
+        self._members_per_part = part_size
         self._send = send
 
         self._until: dict[str, dict[NodeId, float]] = {}  # channel -> follower -> when it expires
@@ -356,7 +355,7 @@ class Followers:
         row = request.row
         is_prefix = len(row.ranges) == 2 and row.ranges[0] == 1
         first = top(row.ranges) if is_prefix else 1
-        mine = members.add_owner(members.me)  # returns the tables of this node's own members
+        mine = members.add_owner(members.me)
         if first > members.next_seq or tally_of(mine, channel, first) != (row.count, row.sum):
             first = 1  # its count or checksum is wrong, so send the whole list
         self._queue_list(sender, channel, first)
@@ -385,7 +384,7 @@ class Followers:
         """Queue a list, which replaces an unfinished one for the same follower and channel."""
         mine = self._members.add_owner(self._members.me)
         list_end = self._members.next_seq
-        parts = parts_of(mine, channel, first, list_end, self._part_size)
+        parts = parts_of(mine, channel, first, list_end, self._members_per_part)
         self._transfers[peer, channel] = _Transfer(list_end, parts)
 
     def _cancel(self, peer: NodeId) -> None:
@@ -400,7 +399,7 @@ class Followers:
         """Send the next part of one queued member list."""
         (peer, channel), transfer = self._transfers.popitem(last=False)
         delta, more = next(transfer.parts)
-        self._send([peer], Members(self._scope, channel, delta, transfer.list_end))
+        self._send([peer], Members(self._marks_scope, channel, delta, transfer.list_end))
         if more:
             self._transfers[peer, channel] = transfer
 
@@ -422,7 +421,9 @@ class Followers:
             self._unsent_from[channel] = beyond
             unsent = (first, beyond) if first < beyond else EMPTY
             ranges = union(delta.ranges, unsent)
-            self._send(followers, Members(self._scope, channel, narrowed(delta, channel, ranges)))
+            self._send(
+                followers, Members(self._marks_scope, channel, narrowed(delta, channel, ranges))
+            )
 
     def forget(self, peer: NodeId) -> None:
         self._cancel(peer)

@@ -1,10 +1,6 @@
 """The gossip of a sharded node with the *full* nodes, which hold all members of the scope.
 
-Two nodes compare *digests*. A digest has a *row* for each node whose members it summarises, and a
-*root*: the hash of the rows of the `covered` nodes, which are the live ones. Normally two nodes
-send only their roots, and exchange the rows if those differ.
-
-But a full node also holds the members of other sharded nodes, so its root differs from this node's
+A full node also holds the members of other sharded nodes, so its root differs from this node's
 even if nothing needs repair. They would exchange all rows in every cycle. So this node *echoes*:
 
     1. The full node sends its rows, with the root F. All rows that this node shares are equal.

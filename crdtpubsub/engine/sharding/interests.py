@@ -48,9 +48,9 @@ class _Loading:
     number: int
     version: int
     marks: Sequence[int]
-    done: int = 0  # how many of `marks` are loaded
-    count: int = 0  # how many of those were distinct
-    waiting: deque[Marks] = field(default_factory=deque)  # the updates that arrived meanwhile
+    loaded: int = 0
+    distinct: int = 0
+    later_updates: deque[Marks] = field(default_factory=deque)
 
 
 @mutable_dataclass
@@ -140,7 +140,7 @@ class Interests:
         self._mutating = False
         return complete
 
-    def take_digest(self, entry: DigestEntry) -> None:
+    def adopt_row_if_refused(self, entry: DigestEntry) -> None:
         """Copy the version, count and sum from a refused peer's digest row about itself."""
         state = self.peers[entry.owner]
         version = top(entry.ranges) - 1  # a row has a version as the range from 1 to that number
@@ -172,8 +172,8 @@ class Interests:
 
         # The record is an update. First the cases in which it cannot be applied.
         if (loading := state.loading) is not None:
-            if len(loading.waiting) < WAITING_MAX:
-                loading.waiting.append(marks)
+            if len(loading.later_updates) < WAITING_MAX:
+                loading.later_updates.append(marks)
             return True
         if state.too_many:
             state.version = marks.version
@@ -230,15 +230,15 @@ class Interests:
         loading = state.loading
         assert loading is not None
         number = loading.number
-        part = loading.marks[loading.done : loading.done + SLICE_MARKS]
+        part = loading.marks[loading.loaded : loading.loaded + SLICE_MARKS]
         # `add_all` skips duplicates only within one call. If the peer has sent a duplicate, the
         # first mark may equal the last of the previous slice, so it goes through `add`, which
         # checks.
         if part and self.table.add(part[0], number):
-            loading.count += 1
-        loading.count += self.table.add_all(part[1:], number)
-        loading.done += len(part)
-        if loading.done < len(loading.marks):
+            loading.distinct += 1
+        loading.distinct += self.table.add_all(part[1:], number)
+        loading.loaded += len(part)
+        if loading.loaded < len(loading.marks):
             return
 
         # That was the last slice, so the new list replaces the old one.
@@ -248,12 +248,12 @@ class Interests:
         state.too_many = False
         state.number = number
         state.version = loading.version
-        state.count = loading.count
+        state.count = loading.distinct
         state.sum = sum(loading.marks)
         self._owners[number] = peer
         self.unknown.pop(peer, None)
         self._changed(peer, 0, None)
-        for marks in loading.waiting:
+        for marks in loading.later_updates:
             self._take(peer, marks)
 
     # ---------------------------------------------------------------- work in slices

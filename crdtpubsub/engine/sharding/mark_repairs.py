@@ -43,28 +43,38 @@ ANSWER_S: Final = 0.5
 
 
 class MarkRepairs:
-    __slots__ = ("_announcer", "_cluster", "_follows", "_interests", "_scope", "_state", "asked_at")
+    __slots__ = (
+        "_announcer",
+        "_cluster",
+        "_follows",
+        "_interests",
+        "_marks_scope",
+        "_state",
+        "asked_at",
+    )
 
     def __init__(
         self,
-        scope: str,
+        marks_scope: str,
         state: ScopeState,
         cluster: Cluster,
         announcer: Announcer,
         interests: Interests,
         follows: Follows,
     ) -> None:
-        self._scope = scope  # the scope's second name, which only sharded nodes use
+        self._marks_scope = marks_scope
         self._state = state
         self._cluster = cluster
-        self._announcer = announcer  # has the marks of this node
-        self._interests = interests  # has the copies of the peers' marks
-        self._follows = follows  # has the channels whose members this node gets from its peers
+        self._announcer = announcer
+        self._interests = interests
+        self._follows = follows
         self.asked_at: dict[NodeId, float] = {}  # peer -> the last request for its marks
 
     def send_root(self, peer: NodeId) -> None:
         """Send a digest without rows. The peer answers with its rows if its root differs."""
-        self._cluster.send([peer], Digest(self._scope, self._root(peer), rows=None, reply=False))
+        self._cluster.send(
+            [peer], Digest(self._marks_scope, self._root(peer), rows=None, reply=False)
+        )
 
     def _own_entry(self) -> DigestEntry:
         me = self._state.members.me
@@ -86,7 +96,7 @@ class MarkRepairs:
     def send_digest(self, peer: NodeId, *, reply: bool = False, stamp: int = 0) -> None:
         """Send the peer digest entries for this node's marks and for the copy of the peer's."""
         rows = tuple(self._digest_pair(peer))
-        self._cluster.send([peer], Digest(self._scope, self._root(peer), rows, reply, stamp))
+        self._cluster.send([peer], Digest(self._marks_scope, self._root(peer), rows, reply, stamp))
 
     def on_digest(self, digest: Digest, sender: NodeId, now: float) -> None:
         """Compare a peer's digest, pull the marks that are missing here, and reply."""
@@ -103,9 +113,7 @@ class MarkRepairs:
 
         senders_rows = [row for row in digest.rows or () if row.owner == sender]
         for row in senders_rows:
-            # If the sender has too many marks to store, this keeps its row in their place, so that
-            # the roots can still be equal. For any other sender it does nothing.
-            self._interests.take_digest(row)
+            self._interests.adopt_row_if_refused(row)
         equal = digest.root == self._root(sender)
         if not equal:
             for row in senders_rows:
@@ -124,11 +132,7 @@ class MarkRepairs:
             self._state.answers.on_answer(sender, digest.stamp, senders_rows, equal=agrees)
 
     def pull(self, peer: NodeId, now: float, *, whole: bool = False) -> None:
-        """Pull the marks of a peer that are missing here, or with `whole`, all of its marks.
-
-        Do nothing if a request was just sent. `wants_marks` is false while the marks of an earlier
-        answer are still being loaded, and if the peer has too many marks to store.
-        """
+        """Pull the marks of a peer that are missing here, or with `whole`, all of its marks."""
         known = self._interests.peers[peer]
         was_just_asked = now < self.asked_at.get(peer, -inf) + ANSWER_S
         if was_just_asked or not self._interests.wants_marks(peer):
@@ -138,4 +142,4 @@ class MarkRepairs:
         first_missing = 1 if whole or known.too_many else known.version + 1
         ranges = (first_missing, first_missing + 1)
         # The answer is a MARKS record, which has no id, so any id will do.
-        self._cluster.send([peer], Pull(self._scope, peer, ranges, id=1))
+        self._cluster.send([peer], Pull(self._marks_scope, peer, ranges, id=1))

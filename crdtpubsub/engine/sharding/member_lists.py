@@ -12,7 +12,7 @@ version. A new owner's mark arrives before its list, so the version alone does n
 node has seen the token. For example, this node follows "room":
 
 1. B's first client joins "room". B announces the mark, and its version rises from 7 to 8.
-2. `on_marks` finds that B has not answered for "room". `expect` asks B for the list, and until that
+2. `on_marks` finds that B has not answered for "room". It asks B for the list, and until that
    arrives, this node confirms B's tokens only up to version 7.
 3. `on_members` merges B's list, and wakes the callers that wait for it or for the token.
 """
@@ -36,7 +36,7 @@ class MemberLists:
     def __init__(
         self, state: ScopeState, members: ShardedMembers, cluster: Cluster, routes: ShardedRouter
     ) -> None:
-        scope = marks_scope(state.scope)  # the scope's name in records between sharded nodes
+        scope = marks_scope(state.scope)
         self.follows = Follows(
             scope, members.followed, owners_of=self._owners_of, send=cluster.send
         )
@@ -44,20 +44,20 @@ class MemberLists:
         self._members = members
         self._cluster = cluster
         self._routes = routes
-        # Mark -> the followed channels that have it. There are several if their hashes collide.
-        self._marked: dict[int, tuple[str, ...]] = {}
+        # A mark has several followed channels if their hashes collide.
+        self._channels_by_mark: dict[int, tuple[str, ...]] = {}
 
     def on_marks(self, owner: NodeId, version_before: int, marks: Iterable[int]) -> None:
         """Ask an owner for the members of the followed channels whose marks it has changed.
 
         `version_before` is the version of its marks before that change.
         """
-        if not self._marked:
+        if not self._channels_by_mark:
             return
-        channels = [channel for mark in marks for channel in self._marked.get(mark, ())]
-        self.follows.refresh(channels)  # schedules a check for new and former owners
+        channels = [channel for mark in marks for channel in self._channels_by_mark.get(mark, ())]
+        self.follows.recheck_owners(channels)
         unanswered = [channel for channel in channels if owner in self.unanswered(channel)]
-        self.expect(owner, unanswered, version_before)
+        self.ask_again(owner, unanswered, version_before)
 
     def tick(self, now: float, is_observed: Callable[[str], bool]) -> None:
         """Send the requests that are due, and end the follows that no caller needs."""
@@ -68,7 +68,7 @@ class MemberLists:
         """Follow the channel for the next `FOLLOWED_S` seconds."""
         if channel not in self.follows:
             for mark in marks_of(channel):
-                self._marked[mark] = (*self._marked.get(mark, ()), channel)
+                self._channels_by_mark[mark] = (*self._channels_by_mark.get(mark, ()), channel)
         self.follows.follow(channel, now)
 
     def check_complete(self, channel: str) -> bool:
@@ -104,14 +104,14 @@ class MemberLists:
         owners.update(self._members.followed.by_owner(channel))
         return owners
 
-    def expect(self, owner: NodeId, channels: Iterable[str], version: int = 0) -> None:
+    def ask_again(self, owner: NodeId, channels: Iterable[str], version: int = 0) -> None:
         """Ask `owner` again for those of the channels in which it may have members.
 
         Until it answers, this node confirms its tokens only up to `version` of its marks.
         """
         if self._cluster.is_visible(owner):
             of_owner = [channel for channel in channels if self._may_own(owner, channel)]
-            self.follows.expect(owner, of_owner, version)
+            self.follows.ask_again(owner, of_owner, version)
 
     def _may_own(self, owner: NodeId, channel: str) -> bool:
         """Return whether `_possible_owners` has this peer; if possible, without computing marks."""
@@ -127,7 +127,7 @@ class MemberLists:
         change = self.follows.take(record, sender, now)
         if change is None:  # the channel is not followed, or the members are not the sender's own
             return
-        self._routes.forget_routes([record.channel])
+        self._routes.drop_routes_of([record.channel])
         if change and self._cluster.is_visible(sender):
             joined = tuple(change.joined)
             left = tuple(change.removed)
@@ -135,16 +135,17 @@ class MemberLists:
             changed = Changed(self._state.scope, sender, joined, left, updated, Cause.OP)
             self._cluster.out.append(changed)
         if was_awaited:
-            self._cluster.out.append(Learned())  # wakes the callers that wait for the list
-        # This wakes the callers that wait for a change of this owner, such as one in a token.
+            self._cluster.out.append(Learned())
         self._cluster.out.append(Answered(self._state.scope, sender))
 
     def _unfollowed(self, channel: str) -> None:
         for mark in marks_of(channel):
-            others = tuple([other for other in self._marked.pop(mark, ()) if other != channel])
+            others = tuple(
+                [other for other in self._channels_by_mark.pop(mark, ()) if other != channel]
+            )
             if others:
-                self._marked[mark] = others
-        self._routes.forget_routes([channel])
+                self._channels_by_mark[mark] = others
+        self._routes.drop_routes_of([channel])
         # This effect lists no members. It only invalidates the channel's cached member list.
         me = self._members.me
         scope = self._state.scope

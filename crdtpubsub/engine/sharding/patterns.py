@@ -8,8 +8,6 @@ and `follows.py` transfers them like any member list. For example:
     B announces the mark for patterns       A learns that B has some, and sends B every publication
     A follows the pseudo-channel at B       B answers with its list
     A has the list                          A sends B only the publications that match "room.*"
-
-`Followers` is the side that sends such lists, and `Follows` the side that requests them.
 """
 
 from __future__ import annotations
@@ -48,27 +46,27 @@ class SharedPatterns:
         # The local patterns have their own sequence numbers, which must not repeat after the scope
         # is closed and reopened. `members.next_seq` continues across a reopening. It is above all
         # earlier numbers of patterns, because each new pattern also uses a number in `members`.
-        self._mine = MemberSet(members.me, first_seq=members.next_seq)
+        self._own_patterns = MemberSet(members.me, first_seq=members.next_seq)
         self._unannounced: list[int] = []  # the seqs of added and removed patterns
-        self.followers = Followers(scope, self._mine, part_size=part_size, send=send)
+        self.followers = Followers(scope, self._own_patterns, part_size=part_size, send=send)
 
-        self._theirs = Followed(members.me)  # the patterns of the peers
-        self._matcher = Patterns()  # finds those of `_theirs` that match a channel
+        self._peer_patterns = Followed(members.me)
+        self._matcher = Patterns()
         self._matcher.changed = changed
-        self._follows = Follows(scope, self._theirs, owners_of=lambda _: owners(), send=send)
+        self._follows = Follows(scope, self._peer_patterns, owners_of=lambda _: owners(), send=send)
 
     def __bool__(self) -> bool:
         """Return whether a local client subscribes to any pattern."""
-        return bool(self._mine.clients(self._mine.me, self._channel))
+        return bool(self._own_patterns.clients(self._own_patterns.me, self._channel))
 
     # ---------------------------------------------------------------- local patterns
 
     def put(self, pattern: str, *, subscribed: bool) -> bool:
         """Record whether a local client subscribes to the pattern; return whether that changed."""
         if subscribed:
-            seq = self._mine.add(self._channel, pattern)
+            seq = self._own_patterns.add(self._channel, pattern)
         else:
-            seq = self._mine.end(self._channel, pattern)
+            seq = self._own_patterns.end(self._channel, pattern)
         if seq:  # 0 if nothing has changed
             self._unannounced.append(seq)
         return bool(seq)
@@ -92,7 +90,7 @@ class SharedPatterns:
         subscribed: set[NodeId] = set()
         unknown: set[NodeId] = set()
         for node_id in among:
-            patterns = self._theirs.clients(node_id, self._channel)
+            patterns = self._peer_patterns.clients(node_id, self._channel)
             if any(pattern in patterns for pattern in matching):
                 subscribed.add(node_id)
             elif self._is_unknown(node_id):
@@ -102,9 +100,9 @@ class SharedPatterns:
     def refresh(self, now: float) -> None:
         """Schedule a request to any new peer that has patterns."""
         self._follows.follow(self._channel, now)  # only the first call starts the follow
-        self._follows.refresh((self._channel,))  # schedules a check for new and former owners
+        self._follows.recheck_owners((self._channel,))
 
-    def expect(self, peer: NodeId) -> None:
+    def ask_again(self, peer: NodeId) -> None:
         """Treat the peer's patterns as unknown, and ask for them again.
 
         Call this if this node may have missed changes: frames of the peer were lost, or the peer
@@ -113,7 +111,7 @@ class SharedPatterns:
         if peer in self._follows.answered(self._channel):
             self._matcher.changed(None)  # drops all routes
             self._follows.forget(peer)  # discards the fact that the peer has answered
-            self._follows.refresh((self._channel,))
+            self._follows.recheck_owners((self._channel,))
 
     def take(self, record: Members, sender: NodeId, now: float) -> None:
         """Merge a peer's patterns."""
@@ -136,18 +134,18 @@ class SharedPatterns:
         count as an answer.
         """
         answered = peer in self._follows.answered(self._channel)
-        return not (answered and self._theirs.clients(peer, self._channel))
+        return not (answered and self._peer_patterns.clients(peer, self._channel))
 
     def forget(self, node_id: NodeId) -> None:
-        theirs = [*self._theirs.clients(node_id, self._channel)]
+        theirs = [*self._peer_patterns.clients(node_id, self._channel)]
         self.followers.forget(node_id)
         self._follows.forget(node_id)
-        self._theirs.drop(node_id)
+        self._peer_patterns.drop(node_id)
         self._drop_unused(theirs)
 
     def _drop_unused(self, patterns: Iterable[str]) -> None:
         """Stop matching those of `patterns` that no peer has any more."""
-        patterns_by_peer = self._theirs.by_owner(self._channel)
+        patterns_by_peer = self._peer_patterns.by_owner(self._channel)
         for pattern in patterns:
             if not any(pattern in of_peer for of_peer in patterns_by_peer.values()):
                 self._matcher.forget(pattern)

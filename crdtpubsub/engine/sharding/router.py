@@ -1,12 +1,7 @@
 """Routes of a sharded scope, built from known members and otherwise from marks.
 
-A *mark* is a hash that stands for a channel in which a peer has members: see `crdt/marks.py`. A
-channel has one mark for its plain members, and another for its queue groups. A peer with pattern
-subscribers announces the fixed mark `PATTERNS`.
-
-A *route* is the cached list of a channel's receivers, in `Router.routes`. The base class builds it
-from the members that this node stores: its own, those of full nodes, and those of followed
-channels. An *owner* is a node that has members in the channel.
+The base class covers the members that this node stores: its own, those of full nodes, and those of
+followed channels.
 """
 
 from __future__ import annotations
@@ -28,7 +23,7 @@ class ShardedRouter(Router):
 
     # `ShardedState` sets these two afterwards, because they call back into the router.
     interests: Interests  # the marks of the peers
-    patterns: SharedPatterns  # the patterns of the peers
+    patterns: SharedPatterns
 
     def __init__(
         self,
@@ -45,14 +40,14 @@ class ShardedRouter(Router):
         self.removed_seqs: list[int] = []
         """Sequence numbers of the local members that were removed, for example by a peer."""
 
-    def forget(self, channel: str) -> None:
+    def on_local_change(self, channel: str) -> None:
         """Drop the route of a channel that a local client joined or left, and note the channel."""
         self.touched[channel] = None
-        super().forget(channel)
+        super().on_local_change(channel)
 
-    def changed(self, change: OwnerChange) -> None:
+    def on_change(self, change: OwnerChange) -> None:
         """Drop the routes that a change affects, and note the changes of local members."""
-        super().changed(change)
+        super().on_change(change)
         if change.owner == self.members.me:
             removed = [*change.removed, *change.undeclared]  # `undeclared`: ends of `add_channel`
             for rows in (change.joined, change.updated, removed):
@@ -65,14 +60,14 @@ class ShardedRouter(Router):
         if not self._channels_of_mark:
             return
         if marks is None or PATTERNS in marks:  # a pattern may match any channel
-            self.clear()
+            self.drop_routes()
             return
         for mark in marks:
             for channel in self._channels_of_mark.pop(mark, ()):
                 self.routes.pop(channel, None)
 
-    def clear(self) -> None:
-        super().clear()
+    def drop_routes(self) -> None:
+        super().drop_routes()
         self._channels_of_mark.clear()
 
     def _build(self, channel: str) -> Route:
@@ -83,7 +78,7 @@ class ShardedRouter(Router):
         unrouted    they may have unknown queue groups here; their messages wait for the members
         """
         if len(self._channels_of_mark) >= 2 * self.ROUTES_MAX:  # each route adds two marks
-            self.clear()
+            self.drop_routes()
         route = self._of_members(channel)
         members_mark = mark_of(channel)
         # Remember the channel under its marks, so that `marks_changed` can drop its route.

@@ -50,7 +50,7 @@ class Shard:
         """
         # The state is None if the scope was opened again without sharding.
         state = self._core.engine.sharded_state(self._scope)
-        if state is None or state.follows.fresh(channel, monotonic()):
+        if state is None or state.follows.was_extended_lately(channel, monotonic()):
             return False
         return bool(route.groups or route.hidden or state.has_groups(channel))
 

@@ -22,7 +22,7 @@ def question(size_bytes: int) -> msg.Addressed:
 
 def ask(node, message, owners, deadline, now):
     """Send a message whose number is its counter, and return that."""
-    number = node.legacy.sender._next
+    number = node.legacy.sender._next_counter
     node.legacy.sender.ask(message, owners, deadline, now, number)
     return number
 

@@ -129,7 +129,7 @@ def test_route_separates_queue_groups_from_plain_members() -> None:
     assert (route.links, route.unlinked, route.clients) == ((), (), ("plain",))
     assert route.counts == ((A, 1),)
     assert route.groups == (("audit", (("v", A),)), ("workers", (("u", A), ("u", B))))
-    assert route.mine == (("audit", ("v",)), ("workers", ("u",)))
+    assert route.local_groups == (("audit", ("v",)), ("workers", ("u",)))
     assert route.members == 4
     assert router.clients_for(envelope_of(MESSAGE, "s", "jobs")) == ("plain",)
     members.check()
@@ -149,10 +149,10 @@ def test_requests_can_go_to_members_of_every_group() -> None:
     asked = router.all_members("work")
     assert asked == (("plain", A), ("u", B), ("v", A))
     assert router.all_members("work") is asked
-    router.changed(members.join("work", "w")[0])
+    router.on_change(members.join("work", "w")[0])
     assert router.all_members("work") == (*asked, ("w", A))
     visible.remove(B)
-    router.clear()
+    router.drop_routes()
     assert router.all_members("work") == (("plain", A), ("v", A), ("w", A))
     assert router.all_members("room") == ()
 
@@ -161,7 +161,7 @@ def test_route_without_queue_groups_has_all_members() -> None:
     members, router = routed()
     members.join("room", "ann", meta=b"m")
     route = router.route("room")
-    assert (route.groups, route.mine, route.members) == ((), (), 1)
+    assert (route.groups, route.local_groups, route.members) == ((), (), 1)
 
 
 @pytest.mark.parametrize(("before", "after"), [("", "g"), ("g", "h"), ("g", "g")])
@@ -170,7 +170,7 @@ def test_changing_the_queue_group_changes_the_route(before: str, after: str) -> 
     members.join("jobs", "u", group=before)
     old = router.route("jobs")
     change, _ = members.join("jobs", "u", group=after, meta=b"other")
-    router.changed(change)
+    router.on_change(change)
     assert (router.route("jobs") is old) is False
     assert [group for group, _ in router.route("jobs").groups] == [after]
     assert not members.join("jobs", "u")[0]  # joining again without a group keeps it
@@ -183,5 +183,5 @@ def test_metadata_update_keeps_a_route_without_groups() -> None:
     members, router = routed()
     members.join("room", "ann", meta=b"1")
     old = router.route("room")
-    router.changed(members.join("room", "ann", meta=b"2")[0])
+    router.on_change(members.join("room", "ann", meta=b"2")[0])
     assert router.route("room") is old

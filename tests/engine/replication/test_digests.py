@@ -38,7 +38,7 @@ def test_hashes_over_all_possible_numbers_cost_nothing() -> None:
     theirs = msg.DigestEntry(PEER, members.seen(PEER), 1, 1)
     rows = msg.Digest(DEFAULT_SCOPE, 1, (theirs,), reply=False)
     compared = gossip.compare(rows, PEER, [ME, PEER], 1.0, gap_free=True)
-    (sums,) = compared.records
+    (sums,) = compared.repairs
     assert isinstance(sums, msg.SegmentHashes)
     assert 0 < len(sums.sums) <= SEGMENTS_MAX
     assert segment_count(sums.ranges) == len(sums.sums)

@@ -96,7 +96,7 @@ def test_renewals_are_sent_in_slices():
 
 def test_silent_owner_gets_a_limited_number_of_requests_and_later_all():
     site = Site(3 * REQUESTS_MAX)
-    site.follows.expect(OWNER, site.rooms)
+    site.follows.ask_again(OWNER, site.rooms)
     for now in (1, 1 + ANSWER_S):
         site.tick(now)
         assert len(site.requests) == REQUESTS_MAX
@@ -112,10 +112,10 @@ def test_silent_owner_gets_a_limited_number_of_requests_and_later_all():
 
 def test_request_to_a_former_owner_frees_its_place():
     site = Site(REQUESTS_MAX + 2)
-    site.follows.expect(OWNER, site.rooms)
+    site.follows.ask_again(OWNER, site.rooms)
     site.tick(1)
     site.requests.clear()
     site.vacated.update(site.rooms[:-1])
-    site.follows.refresh(site.rooms)
+    site.follows.recheck_owners(site.rooms)
     site.tick(1)
     assert [request.channel for request in site.requests] == site.rooms[-1:]

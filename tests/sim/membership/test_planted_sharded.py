@@ -62,8 +62,8 @@ def removals_not_sent_to_followers(patch: pytest.MonkeyPatch) -> None:
 
 
 def lost_follow_updates_not_detected(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Follows, "refresh", lambda *_: None)
-    patch.setattr(Follows, "expect", lambda *_: None)
+    patch.setattr(Follows, "recheck_owners", lambda *_: None)
+    patch.setattr(Follows, "ask_again", lambda *_: None)
     patch.setattr("crdtpubsub.engine.sharding.follows.REPEAT_S", 1000.0)
 
 

@@ -382,8 +382,8 @@ def sharded_token_names_no_leave(patch):
     plain = ShardedState.token
 
     def token(self):
-        full, self._full = self._full, set()
-        writes, self._full = plain(self), full
+        full, self._full_nodes = self._full_nodes, set()
+        writes, self._full_nodes = plain(self), full
         return writes
 
     patch.setattr(ShardedState, "token", token)

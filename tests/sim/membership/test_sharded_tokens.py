@@ -155,7 +155,7 @@ def test_own_removal_is_seen_without_a_new_list_of_the_owner() -> None:
     assert owner.node in [part.owner for part in token.writes]
     world.pause(OWNER)
     for i in (FOLLOWER, THIRD):
-        state(world.slots[i]).follows.expect(owner.node, ["room"])  # as after a lost frame
+        state(world.slots[i]).follows.ask_again(owner.node, ["room"])  # as after a lost frame
     assert third.call(seen_here(third.dispatcher, token, None)).is_done
     assert not world.slots[FOLLOWER].engine.seen_tokens.seen(token)
 

@@ -92,7 +92,7 @@ def delivered_to_the_wrong_group(patch):
     plain = Router.clients_for
 
     def clients_for(self, to):
-        others = [group for group, _ in self.route(to.channel).mine if group != to.group]
+        others = [group for group, _ in self.route(to.channel).local_groups if group != to.group]
         if to.group and others:
             to = envelope_of(to.kind, to.scope, to.channel, to.client, others[0])
         return plain(self, to)
