@@ -71,7 +71,7 @@ class Backlog:
         self._down = {x for x, peer in engine.cluster.peers.items() if not peer.up}
         # Only at start-up: the endpoints whose dial has timed out, and whose node a peer has then
         # reported as hidden. They were hidden before the wait, so `undiscovered` omits them.
-        self._down_dials = engine.cluster.doubts.hidden_later()
+        self._down_dials = engine.cluster.doubts.hidden_when_overdue()
         queues.outbound.backlogs.append(self)  # so that `on_loss` is called
 
     def close(self) -> None:
@@ -102,7 +102,7 @@ class Backlog:
         for stream, entries in self._queues.unacknowledged():
             if self._awaits(stream.node_id) and any(self._count(stream, x) for x in entries):
                 return False
-        return not (any(map(self._awaits, self._unanswered())) or self._undiscovered())
+        return not (any(map(self._awaits, self._unanswered())) or self._blocking_names())
 
     def _awaits(self, node_id: NodeId) -> bool:
         """Return whether to wait for a node. One that is hidden only during the wait may return."""
@@ -136,7 +136,7 @@ class Backlog:
         """
         return self._awaits(node_id) or entry.is_needed_by(node_id)
 
-    def _undiscovered(self) -> list[str]:
+    def _blocking_names(self) -> list[str]:
         """Name the nodes that the replay log keeps messages for, as they have not answered yet."""
         log = self._queues.replay
         doubts = self._engine.cluster.doubts
@@ -151,13 +151,13 @@ class Backlog:
         return [broker] if broker and self._engine.counters["publications"] else []
 
     def undiscovered(self) -> Counter[NodeId]:
-        """Count the messages for each node that `_undiscovered` names.
+        """Count the messages for each node that `_blocking_names` names.
 
         Also count them for a node whose dial has timed out, and which a peer then reports as hidden
-        during the wait. `_undiscovered` omits it so that the wait can end, but it lacks them too.
+        during the wait. `_blocking_names` omits it so that the wait can end, but it lacks them too.
         """
-        hidden_during_wait = self._engine.cluster.doubts.hidden_later() - self._down_dials
-        undiscovered = [*self._undiscovered(), *sorted(hidden_during_wait)]
+        hidden_during_wait = self._engine.cluster.doubts.hidden_when_overdue() - self._down_dials
+        undiscovered = [*self._blocking_names(), *sorted(hidden_during_wait)]
         if not undiscovered:
             return Counter()
         log = self._queues.replay

@@ -73,10 +73,12 @@ class DialReports:
 
     def _report(self, peer: KnownPeer) -> None:
         cluster = self._cluster
-        seeds = self._discovery.missing_seeds()
+        missing = self._discovery.missing_seeds()
+        # The peer's messages may be younger than this node's timeout, which proves nothing.
+        seeds = [*missing, *sorted(self._discovery.seeds.timed_out)]
         awaited = tuple([seed if is_name(seed) else Reason.DIAL.value for seed in seeds])
         newer = cluster.admitted_since(self._listeners.get(peer.node, 0))
         known = self._views.sample(newer, but=peer.node)
         cluster.send([peer.node], Dials(True, awaited, self._given_up(peer), known))
-        if not awaited:
+        if not missing:
             self._listeners.pop(peer.node, None)

@@ -1,6 +1,6 @@
 """The table of a new node's open questions about its cluster. Three answers follow from it:
 
-    awaited()   whom callers wait for
+    awaited()   whom `close` and the calls that need members wait for, for seconds
     missing()   who may have unknown members; `flush` waits for these, and errors name them
     keeps_log   whether messages are also kept in the replay log, for nodes that are found later
 
@@ -28,6 +28,7 @@ class Reason(Enum):
     LOOKUP = "a seed whose address is not known yet"
     RETURNING = "the nodes that return to a restarted seed or broker"
     BEHIND_SEED = "the seeds of a starting seed"
+    BEHIND_OLD_SEED = "the seeds of a starting seed of an earlier release"
 
     NO_SEED_ANSWER = "no seed has answered"
     STARTING_SEED = "the seeds that have answered do not know the cluster either"
@@ -38,13 +39,14 @@ class Reason(Enum):
     UNREACHED_BROKER = "this node has only a broker, and has never reached it"
 
 
+BEHIND_SEEDS: Final = (Reason.BEHIND_SEED, Reason.BEHIND_OLD_SEED)
 UNANSWERED: Final = (
     Reason.DIAL,
     Reason.SEED_LIST,
     Reason.ROLL,
     Reason.LOOKUP,
     Reason.RETURNING,
-    Reason.BEHIND_SEED,
+    *BEHIND_SEEDS,
 )
 """These rows stand for nodes that owe an answer, so callers can wait for them."""
 
@@ -54,8 +56,8 @@ UNSURE_OF_SEEDS: Final = (
     Reason.LATE_SEED,
     Reason.EMPTY_ROLL,
 )
-LOG_ONLY: Final = (*UNSURE_OF_SEEDS, Reason.RESTARTED_SEED)
-"""These rows only keep the replay log, because this node may be the first of its cluster."""
+PRECAUTIONS: Final = (*UNSURE_OF_SEEDS, Reason.RESTARTED_SEED)
+"""These rows keep the replay log, but no node is missing: this one may be the first."""
 
 
 class Key(NamedTuple):
@@ -71,7 +73,7 @@ class Wait(Enum):
     AWAITED = auto()
     OVERDUE = auto()
     HIDDEN = auto()  # a peer has reported the node as hidden, while callers waited
-    HIDDEN_LATER = auto()  # the same, when the node was overdue already
+    HIDDEN_WHEN_OVERDUE = auto()  # a `flush` that has waited for it then raises
 
 
 class Waiter(Enum):
@@ -114,7 +116,7 @@ class Doubt:
 
     @property
     def is_hidden(self) -> bool:
-        return self.wait in (Wait.HIDDEN, Wait.HIDDEN_LATER)
+        return self.wait in (Wait.HIDDEN, Wait.HIDDEN_WHEN_OVERDUE)
 
     @property
     def has_process(self) -> bool:
@@ -143,11 +145,11 @@ class Doubts:
     def __init__(self, clock: LocalClock) -> None:
         self._clock = clock
         self._rows: dict[Key, Doubt] = {}
-        self._evidence_of_missing = Evidence.NONE
+        self._min_evidence = Evidence.NONE
         # Derived from the rows. They are plain attributes, since each message reads some.
         self.unanswered_count = 0
         self.keeps_log = False
-        self.keeps_log_as_precaution = False  # for a row of `LOG_ONLY`
+        self.keeps_log_as_precaution = False  # for a row of `PRECAUTIONS`
         self.has_log_lapsed = False  # such a row has outlasted its `keep_until`
         self.unreached_broker = ""
         self.has_news = False
@@ -164,7 +166,7 @@ class Doubts:
         return names
 
     def is_missing(self, row: Doubt) -> bool:
-        return row.is_awaited or (row.evidence >= self._evidence_of_missing and not row.is_hidden)
+        return row.is_awaited or (row.evidence >= self._min_evidence and not row.is_hidden)
 
     # ---------------------------------------------------------------- single rows
 
@@ -190,11 +192,16 @@ class Doubts:
     def is_awaited_by(self, waiter: Waiter) -> bool:
         return any(row.is_awaited and waiter not in row.outlasted for row in self.unanswered())
 
-    def hidden_later(self) -> set[str]:
-        return {row.name for row in self.unanswered() if row.wait is Wait.HIDDEN_LATER}
+    def hidden_when_overdue(self) -> set[str]:
+        return {row.name for row in self.unanswered() if row.wait is Wait.HIDDEN_WHEN_OVERDUE}
 
     def may_hide_publishers(self) -> bool:
         return any(row.is_awaited or row.has_process for row in self.unanswered())
+
+    @property
+    def expects_reconnects(self) -> bool:
+        """Whether `flush` and `close` wait although no node is missing."""
+        return self.is_open(Reason.EMPTY_ROLL)
 
     @property
     def expects_nodes(self) -> bool:
@@ -244,16 +251,16 @@ class Doubts:
     def on_hidden(self, endpoint: str) -> None:
         if (row := self._rows.get(dial_of(endpoint))) is not None:
             if not row.is_hidden:
-                row.wait = Wait.HIDDEN if row.is_awaited else Wait.HIDDEN_LATER
+                row.wait = Wait.HIDDEN if row.is_awaited else Wait.HIDDEN_WHEN_OVERDUE
             self.has_news = True
 
-    def review(self, evidence_of_missing: Evidence) -> None:
+    def review(self, min_evidence: Evidence) -> None:
         """Drop the moot rows, and update the answers. Overdue rows with less evidence are spare."""
-        self._evidence_of_missing = evidence_of_missing
+        self._min_evidence = min_evidence
         now = self._clock.now
         for row in [row for row in self._rows.values() if now >= row.moot_at]:
             self.resolve(row.key)
-        log_only = [row for row in self._rows.values() if row.key.reason in LOG_ONLY]
+        log_only = [row for row in self._rows.values() if row.key.reason in PRECAUTIONS]
         is_kept = any(now < row.keep_until for row in log_only)
         self.has_news |= is_kept != self.keeps_log_as_precaution
         self.keeps_log_as_precaution = is_kept

@@ -20,6 +20,7 @@ class SeedAnswers:
         self.configured: set[str] = set()
         self.own: set[str] = set()  # addresses of this very node
         self.refused: set[str] = set()
+        self.timed_out: set[str] = set()
         self.unresolved: set[str] = set()
         self.best = Answer.NONE
         self.starting: dict[NodeId, bool] = {}  # whether that seed polls this node too
@@ -42,7 +43,7 @@ class SeedAnswers:
         return all(self.starting.values())
 
     @property
-    def evidence_of_missing(self) -> Evidence:
+    def min_evidence(self) -> Evidence:
         """The evidence from which an endpoint that does not answer may have unknown members."""
         if self.best is Answer.COMPLETE:  # that answer has named all nodes
             return Evidence.NAMED
@@ -66,6 +67,11 @@ class SeedAnswers:
     def on_refused(self, endpoint: str) -> None:
         if endpoint in self.configured:
             self.refused.add(endpoint)
+            self.timed_out.discard(endpoint)
+
+    def on_timed_out(self, endpoint: str) -> None:
+        if endpoint in self.configured:
+            self.timed_out.add(endpoint)
 
     def on_starting(self, seed: NodeId) -> None:
         self.starting.setdefault(seed, False)
@@ -77,3 +83,4 @@ class SeedAnswers:
         self.best = max(self.best, answer)
         if answer is Answer.COMPLETE:
             self.starting.clear()
+            self.timed_out.clear()

@@ -10,7 +10,7 @@ from typing import Final
 from crdtpubsub.engine.membership import absent_dials, silent_nodes, unverified
 from crdtpubsub.engine.membership.allowance import STATS_COST
 from crdtpubsub.engine.membership.cluster import Cluster
-from crdtpubsub.engine.membership.doubts import Evidence, Key, Reason, Wait, dial_of
+from crdtpubsub.engine.membership.doubts import BEHIND_SEEDS, Evidence, Key, Reason, Wait, dial_of
 from crdtpubsub.engine.membership.seed_answers import Answer
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import (
@@ -54,7 +54,7 @@ class ViewExchange:
         was_dialled = self._doubts.get(dial_of(endpoint)) is not None
         is_seed = endpoint in discovery.seeds.configured
         is_needed_seed = is_seed and self._doubts.keeps_log
-        if was_dialled or is_needed_seed or self._doubts.is_open(Reason.BEHIND_SEED):
+        if was_dialled or is_needed_seed or self._doubts.is_open(Reason.BEHIND_OLD_SEED):
             discovery.end_dial(endpoint)
             self._expect((welcome.info, *welcome.known))
         discovery.on_any_welcome(welcome)
@@ -113,7 +113,7 @@ class ViewExchange:
         self._poll_at = now + (now - self._discovery.started_at) * POLL_SHARE
         cluster.send(self._seeds_to_poll(now), View(complete=False))
         cluster.send(self._discovery.peers_behind_seeds(), Dials(reply=False))
-        rows = [x for x in self._doubts.unanswered() if x.key.reason is not Reason.BEHIND_SEED]
+        rows = [x for x in self._doubts.unanswered() if x.key.reason not in BEHIND_SEEDS]
         if any(row.evidence is Evidence.NAMED and row.wait is Wait.OVERDUE for row in rows):
             peers = [peer.node for peer in cluster.reachable() if peer.knows(KNOWS_VIEW)]
             one_peer = cluster.rng.sample(peers, min(1, len(peers)))

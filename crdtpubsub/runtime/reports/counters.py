@@ -378,7 +378,7 @@ _WARNINGS: Final = {
 
 # Each report that is passed to the log also counts as `noted_<kind>`. Most kinds have a counter of
 # their own, which the `noted_` counter only repeats: see `_LOG_REPEATS`.
-_LOG_ONLY: Final = {
+_PRECAUTIONS: Final = {
     "noted_address_lost": "Times that this machine lost the address that this node advertises.",
     "noted_unresolved": (
         "Times that the host name of a seed or a peer stopped resolving, or did not resolve at "
@@ -430,7 +430,7 @@ _LOGGED_LIMITS: Final = ("invites_full", "owner_full", "peers_full", "scope_larg
 _LOG_REPEATS: Final = {
     f"noted_{kind}": f"The events of `{kind}`, counted again when they are passed to the log."
     for kind in (*_WARNINGS, *_LOGGED_LIMITS)
-    if f"noted_{kind}" not in _LOG_ONLY
+    if f"noted_{kind}" not in _PRECAUTIONS
 }
 
 _LEGACY: Final = {
@@ -512,7 +512,7 @@ TOPICS: Final[Mapping[str, Mapping[str, str]]] = {
     "Discovery": _DISCOVERY,
     "Failure detection": _FAILURES,
     "Membership": _MEMBERSHIP,
-    "Warnings": _WARNINGS | _LOG_ONLY | _LOG_REPEATS,
+    "Warnings": _WARNINGS | _PRECAUTIONS | _LOG_REPEATS,
     "Peers of earlier releases": _LEGACY,
     "Internal errors": _ERRORS,
 }

@@ -53,7 +53,7 @@ def test_spare_and_hidden_nodes_are_not_missing_but_still_get_the_log():
     assert start.answers_at(5) == ([], ["paused"], True)
     start.doubts.on_hidden("paused")
     assert start.answers_at(6) == ([], [], True)
-    assert start.doubts.hidden_later() == {"paused"}
+    assert start.doubts.hidden_when_overdue() == {"paused"}
 
 
 def test_unreached_broker_stays_missing_after_the_log_is_gone():
@@ -68,9 +68,9 @@ def test_unreached_broker_stays_missing_after_the_log_is_gone():
 def test_each_better_answer_of_a_seed_makes_more_endpoints_spare():
     seeds = SeedAnswers()
     seeds.on_configured(["a", "b"])
-    assert (seeds.unanswered(), seeds.evidence_of_missing) == (["a", "b"], Evidence.NONE)
+    assert (seeds.unanswered(), seeds.min_evidence) == (["a", "b"], Evidence.NONE)
     seeds.on_answer(Answer.INCOMPLETE)
-    assert (seeds.unanswered(), seeds.evidence_of_missing) == ([], Evidence.LISTENS)
+    assert (seeds.unanswered(), seeds.min_evidence) == ([], Evidence.LISTENS)
     seeds.on_answer(Answer.COMPLETE)
     seeds.on_answer(Answer.INCOMPLETE)
-    assert seeds.evidence_of_missing is Evidence.NAMED
+    assert seeds.min_evidence is Evidence.NAMED

@@ -70,3 +70,18 @@ def test_long_suspended_process_does_not_fail_a_script(site_restarts, monkeypatc
     flush = world.flushing_script(0, site)
     world.run_until(flush.is_settled, within=1)
     assert (flush.missing(), received(world, site)) == ({}, [b"first"])
+
+
+def test_timeout_of_a_seed_does_not_end_the_flush_of_a_younger_script():
+    world = OneHost(1, 1)
+    world.join(0, "news")
+    world.run_for(5)
+    world.pause(0)
+    seed = world.start(0)
+    world.run_for(40)
+    flush = world.flushing_script(seed)
+    world.run_for(30)
+    assert not flush.is_settled()
+    world.resume(0)
+    world.run_until(flush.is_settled, within=10)
+    assert (flush.missing(), received(world, 0)) == ({}, [b"first"])

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from crdtpubsub.engine.membership.doubts import Reason, dial_of
+from crdtpubsub.engine.membership.doubts import dial_of
 from crdtpubsub.sim import World
 from crdtpubsub.sim.faults import CALM
 from crdtpubsub.waits.members import KEY, MemberWait
@@ -271,7 +271,7 @@ def test_first_message_reaches_all_nodes_that_reconnect_one_by_one(sharded):
 def test_outage_of_the_first_node_does_not_prolong_its_doubt_of_an_empty_roll():
     world = Roomy(1, 1)
     engine = world.slots[0].engine
-    seconds_until(world, lambda: engine.cluster.doubts.is_open(Reason.EMPTY_ROLL))
+    seconds_until(world, lambda: engine.cluster.doubts.expects_reconnects)
     world.outage(20)
     assert seconds_until(world, lambda: not engine.cluster.doubts.keeps_log) < 3
 
