@@ -266,7 +266,7 @@ class Process(NoClients):
             now=self.clock(),
             clients=self,
         )
-        self.engine.handshake.own_capabilities = capabilities
+        self.engine.capabilities.own = capabilities
         process = ProcessInfo("sim", index, name, VERSION, int(1000 * world.now))
         self.engine.handshake.process = process
         self.engine.cluster.discovery.start(seeds, endpoint, process)
@@ -369,7 +369,7 @@ class Process(NoClients):
         """Clear the capabilities that a process of an earlier release would ignore."""
         if not isinstance(record, Welcome):
             return record
-        ignored = CAPABILITIES & ~self.engine.handshake.own_capabilities
+        ignored = CAPABILITIES & ~self.engine.capabilities.own
         return replace(record, capabilities=record.capabilities & ~ignored)
 
     def resume(self, *, frames_first: bool) -> None:

@@ -33,7 +33,7 @@ def test_splitting_by_link_keeps_the_order_of_each_node(items):
 @pytest.mark.parametrize("reconnect", [False, True])
 def test_translated_batches_are_resent_once_and_in_order(lost, reconnect):
     publisher, node = Publisher(Config()), engine()
-    node.handshake.learn_capabilities(f"{2:032x}", msg.CAPABILITIES & ~msg.KNOWS_BATCH)
+    node.capabilities.learn(f"{2:032x}", msg.CAPABILITIES & ~msg.KNOWS_BATCH)
     publisher.sender._old_wire._legacy = node.legacy
     peer = publisher.add_peer()
     for _ in range(3):

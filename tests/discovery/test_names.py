@@ -20,7 +20,7 @@ import pytest
 from crdtpubsub import Config, ConfigError, DrainError, Node
 from crdtpubsub.discovery import names
 from crdtpubsub.discovery.names import Names
-from crdtpubsub.engine.membership import handshake
+from crdtpubsub.engine.membership import redialer
 from crdtpubsub.runtime.io import addresses as place
 from tests.cluster.cluster import ROOT
 from tests.support import tools
@@ -471,7 +471,7 @@ async def test_nodes_behind_a_load_balancer_discover_each_other(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A seed that has led to one node is dialled again, since it may lead to another."""
-    monkeypatch.setattr(handshake, "SELF_DIAL_INTERVAL_S", 0.5)
+    monkeypatch.setattr(redialer, "SELF_DIAL_INTERVAL_S", 0.5)
     config = Config(redial_interval_s=0.2)
     async with (
         Node(LOOPBACK, name="a") as a,

@@ -26,8 +26,8 @@ from typing import Any
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.engine.legacy.confirmed_receiver import ConfirmedReceiver
 from crdtpubsub.engine.legacy.confirmed_sender import ConfirmedSender
+from crdtpubsub.engine.membership.capabilities import Capabilities
 from crdtpubsub.engine.membership.cluster import Cluster
-from crdtpubsub.engine.membership.handshake import Handshake
 from crdtpubsub.engine.messaging.arrivals import Arrivals
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire import messages as msg
@@ -40,9 +40,9 @@ LegacyRecord = Content | msg.Terms | msg.Answers
 class Legacy:
     """Exchanges messages with the peers of earlier releases, in the records that they know."""
 
-    def __init__(self, cluster: Cluster, handshake: Handshake, arrivals: Arrivals) -> None:
+    def __init__(self, cluster: Cluster, capabilities: Capabilities, arrivals: Arrivals) -> None:
         config = cluster.config
-        self.serves = handshake.is_of_earlier_release  # whether a node needs the older records
+        self.serves = capabilities.is_of_earlier_release  # whether a node needs the older records
         self.sender = ConfirmedSender(cluster, config.outbox_bytes_max, config.outboxes_bytes_max)
         self.receiver = ConfirmedReceiver(cluster, self.serves)
         self.watchers = self.sender, self.receiver  # `Cluster` tells them of links and lost peers
@@ -56,7 +56,7 @@ class Legacy:
         self.answers_due = self.receiver.due
         self.send_answers = self.receiver.tick
         self._cluster = cluster
-        self._handshake = handshake
+        self._capabilities = capabilities
         self._arrivals = arrivals
 
     def ask(self, row: msg.Row, owners: Sequence[NodeId], number: int, deadline: float) -> None:
@@ -71,7 +71,7 @@ class Legacy:
     def records(self, batch: msg.Batch, node_id: NodeId) -> Iterator[tuple[Content, int]]:
         """Yield the records for the unconfirmed messages of a batch, each with its age limit."""
         # The oldest releases queue fewer messages for a client than one `Publications` may have.
-        has_large_queues = self._handshake.capabilities(node_id) & msg.HAS_LARGE_QUEUES
+        has_large_queues = self._capabilities.shared_with(node_id) & msg.HAS_LARGE_QUEUES
         for (to, headers), rows in groupby(batch.rows(), _envelope_and_headers):
             # Other kinds go through `ask`. They are in a batch only if the peer had first claimed
             # to know batches, and has then withdrawn that.

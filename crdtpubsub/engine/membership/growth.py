@@ -18,14 +18,21 @@ class Growth:
     """The admissions of this node, and the times of the latest ones."""
 
     def __init__(self, clock: LocalClock) -> None:
-        # `admission.py` writes both. The times omit the peers that answered only through a relay.
-        self.admissions = 0  # in total
-        self.admitted_at = deque([-inf] * FORMING_PEERS, maxlen=FORMING_PEERS)  # oldest first
+        self.admissions = 0
+        self._admitted_at = deque([-inf] * FORMING_PEERS, maxlen=FORMING_PEERS)
         self._clock = clock
+
+    def count_admission(self) -> int:
+        """Return the number of a new peer, counted from 1."""
+        self.admissions += 1
+        return self.admissions
+
+    def on_direct_admission(self, now: float) -> None:
+        self._admitted_at.append(now)
 
     @property
     def is_fast(self) -> bool:
-        return self._clock.now - self.admitted_at[0] < FORMING_S
+        return self._clock.now - self._admitted_at[0] < FORMING_S
 
     def postpones(self, due_at: float) -> bool:
         """Return whether a digest or an indirect probe that was due at `due_at` has to wait.

@@ -2,7 +2,7 @@
 
 The rule: a `Link` belongs to an endpoint, and a `KnownPeer` to a node id. A process that restarts
 on the same port is a new peer behind the same `Link`, so two peers can advertise one endpoint.
-`Handshake` moves a link through its states:
+The states of a link:
 
     DIALLING --connected--> GREETING --nonce echoed--> UP --peer hidden--> GREETING
     any state --connection broken--> DIALLING
@@ -28,7 +28,7 @@ from operator import attrgetter
 from typing import Final
 
 from crdtpubsub.config import Config
-from crdtpubsub.engine.effects import Connect, Disconnect, Effect
+from crdtpubsub.engine.effects import Connect, Disconnect, Effect, Redial
 from crdtpubsub.engine.membership.peers import KnownPeer, PeerState, without_port
 from crdtpubsub.names import NodeId, is_via
 from crdtpubsub.support.dataclass import mutable_dataclass
@@ -36,9 +36,25 @@ from crdtpubsub.wire.messages import NodeInfo
 
 PATIENCE_MIN_S: Final = 5.0
 PATIENCE_MAX_S: Final = 120.0
-"""Bounds of the exponential backoff for redialling a silent link. The transport would not redial
-it: ZeroMQ never retries a rejected handshake, and a partition that drops packets causes no error.
+"""Bounds of the exponential backoff for redialling an unanswered link. The transport would not
+redial it: ZeroMQ never retries a rejected handshake, and a partition that drops packets causes no
+error.
 """
+
+CURED_S: Final = 3.0
+STALLS_APART_S: Final = 60.0
+"""A *stall* is a fault of the network path: a connection gets no answers, but its replacement is
+answered within `CURED_S`. A single stall is a firewall that forgot the connection. Two within
+`STALLS_APART_S` mean that the path loses some of the packets."""
+
+TRIAL_S: Final = 3.0
+LONG_TRIAL_S: Final = 4 * TRIAL_S
+TRIAL_PER_PEER_S: Final = 1.0
+"""How long a link on trial waits for an answer: `TRIAL_S` if probably no node is there, and
+`LONG_TRIAL_S` if one may be. A new node gets at least `TRIAL_PER_PEER_S` for each peer."""
+
+OWED_WELCOMES_MAX: Final = 16
+"""The most nodes whose WELCOME waits for the connection of one link."""
 
 WELCOMES_REPEATED_MAX: Final = 3
 WELCOMES_PER_S: Final = 16
@@ -62,20 +78,34 @@ class LinkState(Enum):
 class Welcomes:
     """The WELCOMEs that this node sends on one link, in answer to HELLOs."""
 
-    # The last WELCOME.
-    guest: NodeId | None = None  # its recipient
-    echoed: int = 0  # the recipient's nonce, which it echoed
-    announced: NodeInfo | None = None  # the version of this node's info that it carried
-
-    # On a direct link, the first WELCOME for a HELLO also names this node's peers. This is how many
-    # peers this node had admitted then, so that it can name the later ones when the link is up.
-    admissions: int = 0
-
-    # The HELLOs that arrived while this link had no connection: sender -> nonce.
-    owed: dict[NodeId, int] = field(default_factory=dict)
-
-    _counted_from: float = -inf  # the start of the current second of the rate limit
+    last_recipient: NodeId | None = None
+    last_echo: int = 0
+    last_own_info: NodeInfo | None = None
+    admissions_named: int = 0  # the peers that were admitted later are named once the link is up
+    owed: dict[NodeId, int] = field(default_factory=dict)  # sender of a HELLO -> its nonce
+    _second_began_at: float = -inf
     _count: int = 0
+
+    def has_answered(self, sender: NodeId, nonce: int) -> bool:
+        return (self.last_recipient, self.last_echo) == (sender, nonce)
+
+    def on_sent(self, recipient: NodeId, echo: int, own_info: NodeInfo) -> None:
+        self.last_recipient = recipient
+        self.last_echo = echo
+        self.last_own_info = own_info
+
+    def on_peers_named(self, admissions: int) -> None:
+        self.admissions_named = admissions
+
+    def owe(self, sender: NodeId, nonce: int) -> None:
+        """Remember a HELLO that cannot be answered until the link has a connection."""
+        if len(self.owed) < OWED_WELCOMES_MAX or sender in self.owed:
+            self.owed[sender] = nonce
+
+    def take_owed(self) -> list[tuple[NodeId, int]]:
+        owed = sorted(self.owed.items())
+        self.owed.clear()
+        return owed
 
     def reserve(self, now: float, *, repeated: bool) -> bool:
         """Count a WELCOME against the rate limit; return whether it may be sent.
@@ -83,8 +113,8 @@ class Welcomes:
         Copies of one HELLO pile up while this node is paused. Their `repeated` answers have a lower
         limit, so that they leave room for the answer to a new HELLO.
         """
-        if now - self._counted_from >= 1.0:
-            self._counted_from = now
+        if now - self._second_began_at >= 1.0:
+            self._second_began_at = now
             self._count = 0
         if repeated and self._count >= WELCOMES_REPEATED_MAX:
             return False
@@ -94,14 +124,43 @@ class Welcomes:
 
 @mutable_dataclass
 class Redials:
-    """When a silent connection is replaced by a new one."""
+    """When an unanswered connection is replaced by a new one."""
 
-    silent_since: float | None = None  # time of the last dial, handshake or peer failure
-    patience_s: float = PATIENCE_MIN_S  # the silence that triggers a redial
-    # If a silent connection is redialled and the new one works at once, the network path was at
-    # fault, not the peer. `Handshake` warns if that happens twice within a minute.
-    fell_silent_at: float = -inf  # when an open but silent connection was redialled
-    cured_at: float = -inf  # when such a redial was last answered at once
+    unanswered_since: float | None = None
+    patience_s: float = PATIENCE_MIN_S
+    _possible_stall_at: float = -inf
+    _last_stall_at: float = -inf
+
+    @property
+    def is_first_attempt(self) -> bool:
+        return self.patience_s == PATIENCE_MIN_S
+
+    def restart_wait(self, now: float) -> None:
+        self.unanswered_since = now
+
+    def check_due(self, now: float, *, excused_until: float) -> bool:
+        """Return whether it is time to redial. The first check starts the wait, if none runs."""
+        if self.unanswered_since is None:
+            self.unanswered_since = now
+        if excused_until == inf:
+            return False
+        self.unanswered_since = max(self.unanswered_since, excused_until)
+        return now - self.unanswered_since >= self.patience_s
+
+    def on_redialled(self, now: float, *, had_direct_connection: bool) -> None:
+        if had_direct_connection and self.is_first_attempt:
+            self._possible_stall_at = now
+        self.unanswered_since = now
+        self.patience_s = min(2 * self.patience_s, PATIENCE_MAX_S)
+
+    def on_answered_again(self, now: float) -> bool:
+        """Record a stall if a redial has cured one; return whether the link stalls repeatedly."""
+        if now - self._possible_stall_at >= CURED_S:
+            return False
+        is_repeated = now - self._last_stall_at < STALLS_APART_S
+        self._possible_stall_at = -inf
+        self._last_stall_at = now
+        return is_repeated
 
 
 @mutable_dataclass
@@ -109,32 +168,28 @@ class Link:
     """An outgoing connection to an endpoint, whichever node listens there."""
 
     endpoint: str
-    order: int  # 1 for the first link that this node created, 2 for the second, and so on
+    serial: int
     state: LinkState = LinkState.DIALLING
     node_id: NodeId | None = None  # the node verified at the far end; None if none has answered
-    link: int = 0  # the number of the current connection, as in the header of its frames
+    connection_number: int = 0  # as in the header of its frames
 
     # This node's HELLO on the current connection.
     nonce: int = 0
-    nonce_at: float = 0.0  # monotonic: when it was first sent
-    hello_sent_at: float = 0.0  # monotonic: when it was last sent
-    hello_at: float = 0.0  # when it will be sent again
-    greeted_since: float = 0.0  # when this node began to wait for an answer
-    warned: bool = False  # this node has reported that it stays unanswered
+    first_hello_at: float = 0.0  # monotonic
+    last_hello_at: float = 0.0  # monotonic
+    next_hello_at: float = 0.0
+    greeted_since: float = 0.0
+    was_reported_unanswered: bool = False
 
     # Why the endpoint is dialled.
-    trial_ends_at: float | None = None  # the deadline of a link on trial
-    spare: bool = False  # dialled speculatively, in case a node has returned
-    # Set when a peer reports that it has hidden the node there, which is on this host. Until this
-    # time, this node assumes that a silent process runs there, unless it answers or refuses.
-    reported_until: float | None = None
+    trial_ends_at: float | None = None
+    speculative: bool = False  # only in case a node has returned; a refusal drops it at once
+    hidden_process_until: float | None = None  # on a peer's word, a hidden node runs there
 
-    # Whether the endpoint has refused a connection. The next connection resets all three.
+    # The last refusal, until the next connection.
     refused: bool = False
-    # `welcomes.guest`, which may be None, and `welcomes.owed` at the time of the refusal. These
-    # nodes had sent a HELLO from this endpoint, so they count as having refused.
     refusers: tuple[NodeId | None, ...] = ()
-    backing_off: bool = False  # since the refusal, the transport redials ever more rarely
+    _transport_backs_off: bool = False
 
     welcomes: Welcomes = field(default_factory=Welcomes)
     redials: Redials = field(default_factory=Redials)
@@ -155,6 +210,77 @@ class Link:
     def was_answered(self) -> bool:
         """Whether any node has ever completed a handshake on this link."""
         return self.node_id is not None
+
+    def on_connected(self, number: int, nonce: int, now: float, monotonic: float) -> None:
+        self.state = LinkState.GREETING
+        self.connection_number = number
+        # An endpoint that has refused before and accepts now has a new process, which needs time.
+        if self.refused and self.on_trial:
+            self.trial_ends_at = now + LONG_TRIAL_S
+        self.refused = False
+        self.refusers = ()
+        self._transport_backs_off = False
+        self.nonce = nonce
+        self.first_hello_at = monotonic
+        self.greeted_since = now
+        self.redials.restart_wait(now)
+        self.was_reported_unanswered = False
+        self.welcomes.last_echo = 0  # a WELCOME on the old connection may be lost
+
+    def on_disconnected(self) -> None:
+        self.state = LinkState.DIALLING
+
+    def on_refused(self) -> None:
+        self.refused = True
+        # The transport reports a refusal only once, perhaps before gossip names the node. So it
+        # counts for all nodes that have sent a HELLO from this endpoint.
+        self.refusers = (self.welcomes.last_recipient, *self.welcomes.owed)
+        self._transport_backs_off = True
+
+    def on_absent_at_broker(self) -> None:
+        self.refused = True
+
+    def end_backoff(self) -> bool:
+        """Return True, once for each refusal, if the transport redials ever more rarely."""
+        backs_off, self._transport_backs_off = self._transport_backs_off, False
+        return backs_off
+
+    def on_hello_sent(self, monotonic: float, *, repeat_at: float) -> None:
+        self.last_hello_at = monotonic
+        self.next_hello_at = repeat_at
+
+    def on_peer_back(self, now: float) -> None:
+        self.next_hello_at = now
+
+    def on_reported_unanswered(self) -> None:
+        self.was_reported_unanswered = True
+
+    def on_verified(self, node_id: NodeId) -> None:
+        self.state = LinkState.UP
+        self.node_id = node_id
+        self.end_trial()
+        self.speculative = False
+        self.redials.patience_s = PATIENCE_MIN_S
+
+    def on_peer_hidden(self, node_id: NodeId, now: float) -> None:
+        """Restart the handshake, unless another node has answered on this link."""
+        if self.was_answered and self.node_id != node_id:
+            return
+        if self.up:
+            self.state = LinkState.GREETING
+        self.next_hello_at = now
+        self.greeted_since = now
+        self.redials.restart_wait(now)
+
+    def on_hidden_process_reported(self, until: float) -> None:
+        if self.hidden_process_until is None:
+            self.hidden_process_until = until
+
+    def begin_trial(self, until: float) -> None:
+        self.trial_ends_at = until
+
+    def end_trial(self) -> None:
+        self.trial_ends_at = None
 
 
 class Links(dict[str, Link]):
@@ -193,10 +319,54 @@ class Links(dict[str, Link]):
         if link is None:
             self._dials += 1
             self.review(endpoint)
-            link = Link(endpoint, order=self._dials)
+            link = Link(endpoint, serial=self._dials)
             self[endpoint] = link
             self._emit(Connect(endpoint))
         return link
+
+    def connect_speculatively(self, endpoint: str, until: float) -> None:
+        """Dial an endpoint on trial, in case a node has returned. An existing link is unchanged."""
+        if endpoint not in self and (link := self.connect(endpoint)) is not None:
+            link.begin_trial(until)
+            link.speculative = True
+
+    def connect_seeds(self) -> None:
+        for seed in self.seeds:
+            if seed not in self.aliases:
+                self.connect(seed)
+
+    def first_answer_timeout_s(self) -> float:
+        """Return how long a new node gets to answer. It must first read the HELLOs of all peers."""
+        return max(LONG_TRIAL_S, TRIAL_PER_PEER_S * len(self._peers))
+
+    def on_connected(
+        self, link: Link, number: int, nonce: int, now: float, monotonic: float
+    ) -> None:
+        self.unopened.pop(link.endpoint, None)
+        self.nonces.pop(link.nonce, None)
+        link.on_connected(number, nonce, now, monotonic)
+        self.nonces[nonce] = link
+
+    def on_refused(self, endpoint: str) -> None:
+        self.book.refused(endpoint)
+        if (link := self.get(endpoint)) is not None:
+            link.on_refused()
+            if link.speculative:
+                self.disconnect(endpoint)
+
+    def on_peer_hidden(self, peer: KnownPeer, now: float) -> None:
+        if (link := self.get(peer.endpoint)) is not None:
+            link.on_peer_hidden(peer.node, now)
+        waiting_for_files = [endpoint for endpoint, at in self.unopened.items() if at == inf]
+        if waiting_for_files:
+            self.make_room(waiting_for_files[0], now)
+        self.forget_aliases(peer.node)
+
+    def retry_unopened(self, now: float) -> None:
+        for endpoint, retry_at in list(self.unopened.items()):
+            if now >= retry_at:
+                del self.unopened[endpoint]
+                self._emit(Redial(endpoint))
 
     def review(self, endpoint: str) -> None:
         """Let the timers visit a link, until it leads to a healthy peer."""
@@ -207,7 +377,7 @@ class Links(dict[str, Link]):
         reviewed = filter(None, map(self.get, self._to_review))
         links = [link for link in reviewed if not self.is_settled(link)]
         self._to_review = {link.endpoint for link in links}
-        return sorted(links, key=attrgetter("order"))
+        return sorted(links, key=attrgetter("serial"))
 
     def is_settled(self, link: Link) -> bool:
         if not link.up or link.on_trial:
@@ -217,7 +387,7 @@ class Links(dict[str, Link]):
 
     def peer_of(self, link: Link) -> KnownPeer | None:
         """Return the peer that has answered on `link`, unless it is purged."""
-        if link.node_id is None:  # nobody has answered
+        if link.node_id is None:
             return None
         return self._peers.get(link.node_id)
 
@@ -282,7 +452,7 @@ class AddressBook:
         return len(self._refused)
 
     def add(self, endpoint: str) -> None:
-        """Add an endpoint. If the book is full, evict refusing endpoints before silent ones."""
+        """Add an endpoint. If the book is full, evict refusing endpoints first."""
         # A via:// node uses only a broker. It announces its return, so it needs no dials.
         if endpoint in self._refused or is_via(endpoint):
             return

@@ -64,9 +64,10 @@ class Rumours:
         nodes = len(self._cluster.up()) + 2  # with this node, and with a subject that may be down
         frames = ceil(RETRANSMIT_MULT * log10(nodes))
         self._to_piggyback[subject.node] = _Rumour(record, frames_left=frames)
-        is_accusation = isinstance(record, Accuse)
-        # Record the accused incarnation, so that a higher one is recognised as a refutation.
-        subject.accusations.incarnation = subject.incarnation if is_accusation else None
+        if isinstance(record, Accuse):
+            subject.on_accused()
+        else:
+            subject.on_refuted()
         if at_once:
             self.new[subject.node] = record
 

@@ -19,16 +19,13 @@ from __future__ import annotations
 from math import inf
 
 from crdtpubsub.engine.membership.cluster import Cluster
-from crdtpubsub.engine.membership.peers import PeerState, UnverifiedPeer
+from crdtpubsub.engine.membership.peers import UnverifiedPeer
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import NodeInfo
 
 DIALS_MAX = 32
 """The most concurrent dials of candidates. Without a limit, the handshakes of nodes that start
 together on few cores queue up until they time out."""
-
-RECHECK_S = 1.0
-"""A down peer that a reporter names is probed through that reporter at most this often."""
 
 
 def learn_indirectly(
@@ -44,10 +41,7 @@ def learn_indirectly(
         # high for the peer to ever replace it.
         #
         # If the peer is down, the reporter may still reach it, so add it as a candidate at step 3.
-        # Skip that if it has only just gone down, since the reporter may not have noticed yet.
-        since = max(peer.down_since, peer.last.probed_for.get(reported_by, -inf))
-        if peer.state is PeerState.DOWN and now - since > RECHECK_S:
-            peer.last.probed_for[reported_by] = now
+        if peer.reserve_recheck(reported_by, now):
             cluster.candidates[node] = UnverifiedPeer(node, peer.info, reported_by, probe_at=now)
         return
     if (known := cluster.candidates.get(node)) is not None:
@@ -60,7 +54,7 @@ def learn_indirectly(
         cluster.report("candidates_refused", subject=reported_by)
         return
     if info is not None and not cluster.may_dial(info.endpoint):
-        info = None  # it has a loopback or ipc endpoint, and this node must not dial those
+        info = None
     probe_at = now if info is None else inf  # step 3 or step 1
     cluster.candidates[node] = UnverifiedPeer(node, info, reported_by, probe_at)
     if info is not None:
@@ -77,7 +71,7 @@ def dial_candidates(cluster: Cluster, now: float) -> None:
     # `pending` has candidates at all three steps. Only those at step 2 occupy a dial, unless their
     # endpoint has refused the connection.
     dialling = [c for c in pending if not (c.undialled or c.silences or c.refused)]
-    dials_max = DIALS_MAX // cluster.clock.slowdown  # the slowdown is 1, or up to 8 under overload
+    dials_max = DIALS_MAX // cluster.clock.slowdown
     free = max(0, dials_max - len(dialling))
     if len(to_dial) > free:
         to_dial = cluster.rng.sample(to_dial, free)

@@ -179,9 +179,9 @@ class Repairs:
             peer = self._cluster.peers.get(node_id)
             if peer is None or not peer.linked:
                 self._gaps.discard(node_id)  # its next link is compared anyway
-            elif now >= peer.last.gap_digest_at + GAP_DIGEST_S:
+            elif now >= peer.cooldowns.gap_digest.began_at + GAP_DIGEST_S:
                 self._gaps.discard(node_id)
-                peer.last.gap_digest_at = now
+                peer.cooldowns.gap_digest.begin(now)
                 self.repair_all_scopes(peer)
 
     def next_deadline(self) -> float:
@@ -189,7 +189,7 @@ class Repairs:
         for node_id in self._gaps:
             peer = self._cluster.peers.get(node_id)
             # A purged peer is due at once, so that `tick` drops it.
-            peer_due = 0.0 if peer is None else peer.last.gap_digest_at + GAP_DIGEST_S
+            peer_due = 0.0 if peer is None else peer.cooldowns.gap_digest.began_at + GAP_DIGEST_S
             due = min(due, peer_due)
         return due
 

@@ -9,7 +9,7 @@ from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.membership import admission, unverified
-from crdtpubsub.engine.membership.handshake import SELF_DIAL_INTERVAL_S
+from crdtpubsub.engine.membership.redialer import SELF_DIAL_INTERVAL_S
 from crdtpubsub.engine.messaging.accounting import STRANGERS_MAX, Inbound
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire import messages as msg

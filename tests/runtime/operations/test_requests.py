@@ -171,7 +171,7 @@ async def test_request_that_an_older_node_has_no_room_for_reaches_a_current_one(
         await there.client().join("work")
         bob = await joined(far, "bob", "work")
         await here.wait_for("work", 2, timeout=WAIT_S)
-        engine_of(here).handshake._capabilities[there.id] &= ~KNOWS_BATCH
+        engine_of(here).capabilities._by_node[there.id] &= ~KNOWS_BATCH
 
         def full(*_):
             raise QueueFullError("4096 are open")
@@ -375,7 +375,7 @@ async def test_interrupt_anywhere_in_a_request_leaves_no_entry() -> None:
 async def test_caller_of_an_earlier_release_gets_no_discard() -> None:
     async with nodes(2) as (caller, node):
         use_legacy_protocol(caller)
-        engine_of(node).handshake.own_capabilities = KNOWS_AGE | KNOWS_RESUME
+        engine_of(node).capabilities.own = KNOWS_AGE | KNOWS_RESUME
         worker = await joined(node, "ann", "work")
         asking = asyncio.create_task(caller.request("work", 1, timeout=WAIT_S))
         await until(lambda: worker.pending)

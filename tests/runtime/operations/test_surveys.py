@@ -143,7 +143,7 @@ async def test_reply_is_charged_for_the_clients_that_it_counts(
 @async_test
 async def test_earlier_release_is_sent_nothing_new() -> None:
     old = Node("tcp://127.0.0.1:*", name="old")
-    engine_of(old).handshake.own_capabilities = msg.CAPABILITIES - msg.KNOWS_STATS
+    engine_of(old).capabilities.own = msg.CAPABILITIES - msg.KNOWS_STATS
     async with old, Node(seeds=[old.endpoint]) as new:
         await new.met(timeout=WAIT_S)
         await old.met(timeout=WAIT_S)

@@ -233,7 +233,10 @@ def test_worker_that_joins_after_the_welcome_gets_the_jobs_published_after_its_j
     world.run_for(Config().resume_s + 1.0)  # a node with an incomplete view would wait
     publisher, links = world.slots[world.add_node()], world.slots[0].engine.cluster.links
     publisher.publish(Outgoing("default", "jobs", b"early"))
-    step_until(world, lambda: any(link.welcomes.guest == publisher.node for link in links.values()))
+    step_until(
+        world,
+        lambda: any(link.welcomes.last_recipient == publisher.node for link in links.values()),
+    )
     assert subscribe(world, 0, "jobs", group="pack") == 0
     publisher.publish(Outgoing("default", "jobs", b"job"))
     assert not publisher.engine.cluster.peers

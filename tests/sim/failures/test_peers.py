@@ -34,7 +34,7 @@ def _tables(world: World, i: int) -> dict[str, int]:
         "round trips": len(detector._rtt_s),
         "accusers": len(detector._accusers),
         "probing": len(detector._probing),
-        "helped": sum(len(p.last.probed_for) + len(p.refused_by) for p in cluster.peers.values()),
+        "helped": sum(len(p.rechecked_at) + len(p.refused_by) for p in cluster.peers.values()),
     }
 
 

@@ -5,7 +5,7 @@ import pytest
 from crdtpubsub import Config
 from crdtpubsub.broker import lag
 from crdtpubsub.engine.engine import Engine
-from crdtpubsub.engine.membership.handshake import Handshake
+from crdtpubsub.engine.membership.redialer import Redialer
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.sim import World
 from crdtpubsub.sim.faults import CALM, Weather
@@ -161,5 +161,5 @@ def test_planted_fixed_patience_makes_every_node_reconnect(monkeypatch):
 
 @pytest.mark.slow
 def test_planted_repeats_of_hello_keep_the_fleet_from_forming(monkeypatch):
-    monkeypatch.setattr(Handshake, "_waits_for_broker", lambda *_: False)
+    monkeypatch.setattr(Redialer, "_waits_for_broker", lambda *_: False)
     assert started_behind_a_slow_broker(1)[0] < 0.5
