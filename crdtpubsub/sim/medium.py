@@ -273,7 +273,7 @@ class Medium:
         # host. After a cut, that connection seems to work until its keepalive fails.
         before = self._host_checks.get(process, {})
         answers = self._host_checks[process] = {}
-        for endpoint in process.engine.cluster.silent_endpoints():
+        for endpoint in process.engine.cluster.endpoints_to_test():
             target = self.listening.get(endpoint)
             if target is not None and self._reaches(process.index, target.index):
                 answers[endpoint] = target, self.now

@@ -10,7 +10,7 @@ from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
-from crdtpubsub.engine.membership.handshake import MINE_MAX
+from crdtpubsub.engine.membership.handshake import OWN_ADDRESSES_MAX
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.encode import Encoder
@@ -93,7 +93,7 @@ def test_addresses_that_lead_elsewhere_are_not_collected() -> None:
 def test_own_addresses_are_limited() -> None:
     """A peer that knows the nonce of a link can send in the name of this node."""
     node = engine()
-    for number in range(MINE_MAX + 100):
+    for number in range(OWN_ADDRESSES_MAX + 100):
         node.receive(
             frame_from(node_id(number), msg.Hello(info_of(number), 7), to=ANYBODY), 100, 0.1
         )
@@ -103,7 +103,7 @@ def test_own_addresses_are_limited() -> None:
         node.receive(frame_from(ME, msg.Hello(mine, nonce), to=ANYBODY), 100, 0.1)
         node.take()
     cluster = cluster_of(node)
-    assert len(cluster.links.mine) == MINE_MAX
+    assert len(cluster.links.own_addresses) == OWN_ADDRESSES_MAX
     assert len(cluster.links) == 0
 
 

@@ -22,7 +22,7 @@ from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.membership.admission import INCARNATION_JUMP_MAX
-from crdtpubsub.engine.membership.handshake import MINE_MAX
+from crdtpubsub.engine.membership.handshake import OWN_ADDRESSES_MAX
 from crdtpubsub.engine.membership.links import WELCOMES_PER_S
 from crdtpubsub.engine.membership.peers import is_local
 from crdtpubsub.engine.membership.unverified import DIALS_MAX
@@ -376,7 +376,7 @@ def test_hostile_peer_leaves_room_for_other_unverified_peers() -> None:
     link_both(node)
     many = tuple(info_of(NodeId(f"{n + 10:032x}"), f"tcp://10.0.0.1:{n + 1}") for n in range(5000))
     node.receive(frame_from(PEER, msg.NodeInfos(many), seq=2), 100, 0.2)
-    assert len(cluster_of(node).candidates) == 128
+    assert len(cluster_of(node).unverified_peers) == 128
     assert len([e for e in node.take() if isinstance(e, ef.Connect)]) == DIALS_MAX
     honest = info_of(NodeId("a" * 32), "tcp://10.0.0.2:1")
     node.receive(frame_from(OTHER, msg.NodeInfos((honest,)), seq=2), 100, 0.3)
@@ -449,7 +449,7 @@ def test_own_addresses_and_aliases_are_bounded() -> None:
             welcome = msg.Welcome(nonce, 8, info_of(PEER, PEER_ENDPOINT), ())
             node.receive(frame_from(PEER, welcome, seq=number + 2), 100, now)
         node.take()
-    assert len(cluster_of(node).links.mine) <= MINE_MAX
+    assert len(cluster_of(node).links.own_addresses) <= OWN_ADDRESSES_MAX
     assert not cluster_of(node).links.aliases
     assert len(cluster_of(node).links) < 100
 

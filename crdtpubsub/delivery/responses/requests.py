@@ -280,7 +280,9 @@ class Requests:
         # The peer or this node has lost the broker. The peer soon returns, or else is hidden.
         if peer.off_broker:
             return True
-        was_just_linked = not peer.new and cluster.clock.now - peer.unlinked_at < RECONNECT_S
+        was_just_linked = (
+            not peer.is_first_meeting and cluster.clock.now - peer.unlinked_at < RECONNECT_S
+        )
         return was_just_linked and not cluster.has_refused(owner)
 
     def should_move(self, pending: PendingRequest) -> bool:

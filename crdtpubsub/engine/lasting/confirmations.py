@@ -44,7 +44,7 @@ class Confirmations:
 
     def may_hold(self, peer: KnownPeer) -> bool:
         """Return whether a peer is a holder. Its release is unknown before its first link."""
-        is_release_unknown = peer.new and not peer.linked
+        is_release_unknown = peer.is_first_meeting and not peer.linked
         is_capable = peer.knows(KNOWS_LASTING) or is_release_unknown
         return is_capable and self.is_unsharded(peer.info.scopes)
 

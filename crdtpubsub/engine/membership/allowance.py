@@ -3,7 +3,7 @@
 The cost of most records is proportional to their size, and flow control limits the bytes of a peer.
 But some requests amplify: a PULL of 60 bytes, which asks for memberships, is answered with 1,600 of
 them. Such requests are dropped and counted once the allowance is spent. An honest peer retries a
-round later, and gossip repairs the rest.
+gossip cycle later, and gossip repairs the rest.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The clock of the failure detector: it counts only the time in which this node could listen.
 
-A node that was paused, or that is behind with its input, cannot know whether a peer was silent.
+A node that was paused, or that is behind with its input, cannot know whether a peer has answered.
 So every timeout of `membership/` runs on this clock, which
 
 - stops while a tick is overdue, and
@@ -61,7 +61,7 @@ class LocalClock:
         self.backlog_until = -inf  # monotonic: a frame that is read before then may have waited
         self.paused_s = 0.0  # the longest that such a frame can have waited
         self._pause_taken_at = -inf  # `take_pause` has reported the time before this
-        self._overloads = 0  # the signs of overload since the last tick
+        self._overload_signs = 0  # since the last tick
         self._recovers_at = inf  # monotonic: when the slowdown falls by one
         self._delays_s = deque([0.0], maxlen=DELAYS_KEPT)
 
@@ -87,7 +87,7 @@ class LocalClock:
 
     @property
     def recent_pause_s(self) -> float:
-        """The length of a pause that has just ended, whether or not a tick has noticed it."""
+        """The length of a pause that is just over, whether or not a tick has noticed it."""
         noticed_s = self.paused_s if self.monotonic < self.backlog_until else 0.0
         unnoticed_s = self.monotonic - self.stops_at  # negative unless a tick is overdue
         return max(noticed_s, unnoticed_s)
@@ -130,7 +130,7 @@ class LocalClock:
 
     def record_overload(self) -> None:
         """Record a sign of overload. The clock slows down from the next tick on."""
-        self._overloads += 1
+        self._overload_signs += 1
 
     def tick(self) -> float:
         """Adjust the speed, and restart the clock. Return for how long it had stopped."""
@@ -140,12 +140,12 @@ class LocalClock:
         self._ticked_at = now
         # `_behind_s` includes the stop. A `stops_at` in the past would subtract that time again.
         self.stops_at = max(self.stops_at, now)
-        signs = self._overloads
+        signs = self._overload_signs
         if stopped_s > 0:
             signs += 1
         if signs:
             self.slowdown = min(self.slowdown + signs, SLOWDOWN_MAX)
-            self._overloads = 0
+            self._overload_signs = 0
             self._recovers_at = now + RECOVERY_S
         while self.slowdown > 1 and now >= self._recovers_at:
             self.slowdown -= 1

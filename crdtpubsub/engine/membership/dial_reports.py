@@ -61,7 +61,9 @@ class DialReports:
 
     def _knows_first_hand(self, endpoint: str) -> bool:
         cluster = self._cluster
-        is_dialled = endpoint in self._discovery.seeds.configured or endpoint in cluster.links.mine
+        is_dialled = (
+            endpoint in self._discovery.seeds.configured or endpoint in cluster.links.own_addresses
+        )
         return is_dialled or any(peer.linked for peer in cluster.at(endpoint))
 
     def _given_up(self, peer: KnownPeer) -> tuple[str, ...]:

@@ -301,25 +301,25 @@ class Links(dict[str, Link]):
         self._emit = emit
         self._counters = counters
         self.seeds: tuple[str, ...] = ()
-        self.mine: set[str] = set()  # addresses that lead to this node
+        self.own_addresses: set[str] = set()
         self.aliases: dict[str, NodeId] = {}  # seed address -> the node found there
-        self.nonces: dict[int, Link] = {}  # links by the nonce of their last handshake
+        self.by_nonce: dict[int, Link] = {}
         # The endpoints whose socket could not be opened for lack of file descriptors, and the time
         # of the next attempt. That is infinite while no other link can be dropped.
         self.unopened: dict[str, float] = {}
-        self.book = AddressBook(config.address_book_max)
-        self._dials = 0
+        self.address_book = AddressBook(config.address_book_max)
+        self._created = 0
         self._to_review: set[str] = set()  # all unsettled links, and some that have settled since
 
     def connect(self, endpoint: str) -> Link | None:
         """Return the link to `endpoint`, dialling if needed; None if it leads to this node."""
-        if endpoint in self.mine:
+        if endpoint in self.own_addresses:
             return None
         link = self.get(endpoint)
         if link is None:
-            self._dials += 1
+            self._created += 1
             self.review(endpoint)
-            link = Link(endpoint, serial=self._dials)
+            link = Link(endpoint, serial=self._created)
             self[endpoint] = link
             self._emit(Connect(endpoint))
         return link
@@ -343,12 +343,12 @@ class Links(dict[str, Link]):
         self, link: Link, number: int, nonce: int, now: float, monotonic: float
     ) -> None:
         self.unopened.pop(link.endpoint, None)
-        self.nonces.pop(link.nonce, None)
+        self.by_nonce.pop(link.nonce, None)
         link.on_connected(number, nonce, now, monotonic)
-        self.nonces[nonce] = link
+        self.by_nonce[nonce] = link
 
     def on_refused(self, endpoint: str) -> None:
-        self.book.refused(endpoint)
+        self.address_book.refused(endpoint)
         if (link := self.get(endpoint)) is not None:
             link.on_refused()
             if link.speculative:
@@ -396,13 +396,13 @@ class Links(dict[str, Link]):
 
         A seed needs no link if it is this node, or an alias of a node that has its own link.
         """
-        is_redundant = endpoint in self.aliases or endpoint in self.mine
+        is_redundant = endpoint in self.aliases or endpoint in self.own_addresses
         if endpoint not in self.seeds or is_redundant:
             self._drop(endpoint)
 
     def _drop(self, endpoint: str) -> None:
         if (link := self.pop(endpoint, None)) is not None:
-            self.nonces.pop(link.nonce, None)
+            self.by_nonce.pop(link.nonce, None)
             self.unopened.pop(endpoint, None)
             self._emit(Disconnect(endpoint))
 

@@ -86,7 +86,7 @@ class Redialer:
         if now >= self._dial_pass_at - SLACK_S:
             self._dial_pass_at = now + cluster.config.redial_interval_s
             self._dial_seeds(now)
-            if (endpoint := cluster.links.book.next()) is not None:
+            if (endpoint := cluster.links.address_book.next()) is not None:
                 self._cluster.links.connect_speculatively(endpoint, now + TRIAL_S)
             self._dial_down(now)
 
@@ -155,7 +155,7 @@ class Redialer:
         if cluster.discovery.awaits_addresses:
             # A lookup of this node's start is still awaited, so its addresses become pending dials,
             # unless a peer is there already. A seed whose name does not resolve may stay pending.
-            known = {*cluster.links.seeds, *cluster.links.mine}
+            known = {*cluster.links.seeds, *cluster.links.own_addresses}
             new = [seed for seed in seeds if seed not in known and not cluster.at(seed)]
             cluster.discovery.on_dialled(new, resolving=event.resolving)
             cluster.discovery.on_lookups(event.unresolved, found=new)
@@ -177,7 +177,7 @@ class Redialer:
         cluster = self._cluster
         if now >= self._self_dial_at:  # forget where the seeds led, and so dial all of them again
             self._self_dial_at = self._next_self_dial_at(now)
-            cluster.links.mine -= set(cluster.links.seeds) - {cluster.me.endpoint}
+            cluster.links.own_addresses -= set(cluster.links.seeds) - {cluster.me.endpoint}
             cluster.links.aliases.clear()
         cluster.links.connect_seeds()
 

@@ -44,10 +44,10 @@ class _Relay:
     """A probe that this node runs for `asker`, directly and through `next_hop`."""
 
     asker: NodeId
-    nonce: int  # of the asker
+    asker_nonce: int
     target: NodeId
     next_hop: NodeId | None
-    ends: float  # then the asker gets a negative answer
+    times_out_at: float
 
 
 class Relays:
@@ -65,10 +65,11 @@ class Relays:
         """Probe a target for `sender`; without a working link, forward the request."""
         cluster = self._cluster
         peer = cluster.peers.get(request.target)
-        candidate = cluster.candidates.get(request.target)  # as an unverified peer
-        has_endpoint = peer is not None or (candidate is not None and candidate.info is not None)
-        refused = cluster.has_refused(request.target)  # the target refused this node's connection
-        # A token bucket limits the sender's requests. `refill` returns whether it has tokens.
+        unverified_peer = cluster.unverified_peers.get(request.target)
+        has_endpoint = peer is not None or (
+            unverified_peer is not None and unverified_peer.info is not None
+        )
+        refused = cluster.has_refused(request.target)
         allowance = cluster.peers[sender].allowance
         busy = len(self._open) >= RELAYING_MAX or not allowance.refill(cluster.clock.monotonic)
         if not busy:  # charging rejected requests would leave a debt long after a burst
@@ -86,10 +87,10 @@ class Relays:
         hops = 1 if next_hop is None else 2
         self._open[nonce] = _Relay(
             asker=sender,
-            nonce=request.nonce,
+            asker_nonce=request.nonce,
             target=request.target,
             next_hop=next_hop,
-            ends=now + cluster.config.probe_timeout_max_s * hops,
+            times_out_at=now + cluster.config.probe_timeout_max_s * hops,
         )
         # Even if no PROBE is sent, the relay can end early: `answer_all` passes on the ack of an
         # earlier probe, and `report_refusals` passes on a refused connection.
@@ -103,7 +104,6 @@ class Relays:
     def _reserve_probe(self, peer: KnownPeer, now: float) -> bool:
         """Return whether to send a PROBE: the peer is linked, and its backoff allows one now.
 
-        The backoff doubles with each PROBE, because more of them would only burden a slow peer.
         If the peer's last ack was late, only about `LATE_PEER_HELPERS` random nodes probe it.
         """
         cluster = self._cluster
@@ -119,7 +119,6 @@ class Relays:
         report a failure. A request goes to at most one node and never revisits one, so forwarding
         terminates. The ack always originates at the target, however long the path is.
         """
-        # `relayed.count` is the number of relayed acks since the peer's last direct one.
         answers_directly = peer.linked and not peer.relayed.count
         if peer.relayed.helper is None or answers_directly:
             return None
@@ -139,7 +138,7 @@ class Relays:
         if sender not in (relay.target, relay.next_hop):
             return False
         self._close(nonce)
-        self._cluster.send([relay.asker], RelayedAck(relay.nonce, relay.target, info))
+        self._cluster.send([relay.asker], RelayedAck(relay.asker_nonce, relay.target, info))
         return True
 
     def answer_all(self, info: NodeInfo) -> None:
@@ -162,23 +161,23 @@ class Relays:
 
     def _answer_negatively(self, relay: _Relay) -> None:
         refused = self._cluster.has_refused(relay.target)
-        negative = RelayedAck(relay.nonce, relay.target, info=None, refused=refused)
+        negative = RelayedAck(relay.asker_nonce, relay.target, info=None, refused=refused)
         self._cluster.send([relay.asker], negative)
 
     def expire(self, now: float) -> None:
         """Answer the relays that timed out, and drop those that no asker waits for any more."""
         for nonce, relay in list(self._open.items()):
-            if now >= relay.ends:
+            if now >= relay.times_out_at:
                 self._overdue[nonce] = self._open.pop(nonce)
                 self._answer_negatively(relay)
         if self._overdue:
             # A late ack helps the asker for as long as its suspicion of the target can last.
             kept_s = self._cluster.config.suspicion_max_s(len(self._cluster.peers) + 1)
             for nonce, relay in list(self._overdue.items()):
-                if len(self._overdue) > RELAYING_MAX or now >= relay.ends + kept_s:
+                if len(self._overdue) > RELAYING_MAX or now >= relay.times_out_at + kept_s:
                     del self._overdue[nonce]
 
     def next_deadline(self) -> float:
         if not self._open:
             return inf
-        return min([relay.ends for relay in self._open.values()])
+        return min([relay.times_out_at for relay in self._open.values()])

@@ -52,7 +52,7 @@ class Rumours:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._to_piggyback: dict[NodeId, _Rumour] = {}  # by subject; next in turn first
-        self.new: dict[NodeId, Accuse | NodeInfos] = {}  # for the next `fan_out`
+        self.to_fan_out: dict[NodeId, Accuse | NodeInfos] = {}
 
     def spread(self, subject: KnownPeer, *, at_once: bool) -> None:
         """Spread this node's present opinion of `subject`, in place of an earlier one.
@@ -69,19 +69,19 @@ class Rumours:
         else:
             subject.on_refuted()
         if at_once:
-            self.new[subject.node] = record
+            self.to_fan_out[subject.node] = record
 
     def drop(self, subject: NodeId) -> None:
         self._to_piggyback.pop(subject, None)
-        self.new.pop(subject, None)
+        self.to_fan_out.pop(subject, None)
 
     def fan_out(self, among: Sequence[NodeId]) -> None:
         """Send the new rumours to the first `FAN_OUT` of these nodes."""
-        for subject, record in self.new.items():
+        for subject, record in self.to_fan_out.items():
             if self._is_current(subject, record):
                 others = [node_id for node_id in among if node_id != subject]
                 self._cluster.send(others[:FAN_OUT], record)
-        self.new.clear()
+        self.to_fan_out.clear()
 
     def piggyback(self, to: NodeId) -> None:
         """Add the rumours that are next in turn to a probe or an ack for `to`."""

@@ -7,7 +7,7 @@ from heapq import nsmallest
 from math import inf
 from typing import Final
 
-from crdtpubsub.engine.membership import absent_dials, silent_nodes, unverified
+from crdtpubsub.engine.membership import absent_dials, hidden_reports, unverified
 from crdtpubsub.engine.membership.allowance import STATS_COST
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.doubts import BEHIND_SEEDS, Evidence, Key, Reason, Wait, dial_of
@@ -99,7 +99,9 @@ class ViewExchange:
             known = info.node in cluster.peers or info.node in cluster.former.left
             link = cluster.links.get(info.endpoint)
             # The node has ended if its endpoint refuses connections, or leads to this node.
-            gone = info.endpoint in cluster.links.mine or (link is not None and link.refused)
+            gone = info.endpoint in cluster.links.own_addresses or (
+                link is not None and link.refused
+            )
             if not (known or gone) and cluster.may_dial(info.endpoint):
                 cluster.discovery.on_named(info.endpoint, info.node)
 
@@ -138,9 +140,9 @@ class ViewExchange:
         can_answer = is_brokered or not cluster.doubts.keeps_log
         if not can_answer or not cluster.check_allowance(asker, cluster.clock.monotonic):
             return
-        cluster.peers[asker].allowance.spend(STATS_COST)  # limits the rate of such answers
+        cluster.peers[asker].allowance.spend(STATS_COST)
         if is_brokered:  # the asker looks for an absent node, so a sample would not suffice
-            silent_nodes.send_silent(cluster, asker)
+            hidden_reports.send_report(cluster, asker)
             known = absent_dials.worth_waiting_for(cluster, asker)
         else:
             known = self.sample(cluster.up(), but=asker)

@@ -34,9 +34,9 @@ def test_only_a_direct_ack_restores_health_and_ends_the_probe_backoff():
 def test_link_disproves_a_firewall():
     peer = known_peer()
     peer.on_ack(1, relayed_by=OTHER)
-    assert peer.relayed.while_unlinked
+    assert peer.relayed.suggests_firewall
     peer.on_linked(0, None)
-    assert not peer.relayed.while_unlinked
+    assert not peer.relayed.suggests_firewall
 
 
 def test_only_consecutive_older_acks_expose_a_forged_incarnation():

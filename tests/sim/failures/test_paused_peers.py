@@ -2,7 +2,7 @@
 
 import pytest
 
-from crdtpubsub.engine.membership.silent_nodes import silent_processes
+from crdtpubsub.engine.membership.hidden_reports import unanswered_processes
 from crdtpubsub.sim import CutMode, World
 from tests.sim.helpers import slow
 
@@ -27,7 +27,7 @@ def hidden_by(fault, nodes=3):
         state_changed(peer, **details)
 
     cluster.listener.state_changed = record
-    assert not cluster.silent_endpoints()
+    assert not cluster.endpoints_to_test()
     fault(world)
     world.run_until(lambda: bool(verdicts), within=15)
     return world, lambda: cluster.is_paused(node_id), verdicts[0]
@@ -38,7 +38,7 @@ def test_peer_is_paused_from_being_hidden_until_its_hold_ends(nodes):
     world, is_paused, at_once = hidden_by(lambda world: world.pause(1), nodes)
     assert at_once
     assert world.run_until(lambda: not is_paused(), within=62) > 59
-    assert not world.slots[0].engine.cluster.silent_endpoints()
+    assert not world.slots[0].engine.cluster.endpoints_to_test()
 
 
 @pytest.mark.parametrize("loss", LOSSES)
@@ -73,7 +73,7 @@ def test_new_node_reports_a_hung_node_of_its_host(end, after_s):
     world.run_for(10)
     engine = world.slots[world.add_node()].engine
     world.run_until(lambda: not engine.unknown("default").awaited, within=1)
-    assert silent_processes(engine.cluster) == [world.slots[1].endpoint]
+    assert unanswered_processes(engine.cluster) == [world.slots[1].endpoint]
     getattr(world, end)(1)
     world.run_for(after_s)
-    assert silent_processes(engine.cluster) == []
+    assert unanswered_processes(engine.cluster) == []

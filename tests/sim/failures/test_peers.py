@@ -25,10 +25,10 @@ def _tables(world: World, i: int) -> dict[str, int]:
     return {
         "peers": len(cluster.peers),
         "links": len(cluster.links),
-        "nonces": len(cluster.links.nonces),
+        "nonces": len(cluster.links.by_nonce),
         "endpoints": len(cluster.directory._at),
         "names": len(cluster.directory._named),
-        "candidates": len(cluster.candidates),
+        "candidates": len(cluster.unverified_peers),
         "aliases": len(cluster.links.aliases),
         "owners": len(list(members.owners())),
         "round trips": len(detector._rtt_s),
@@ -69,7 +69,7 @@ def test_thousand_restarts_leave_nothing_behind() -> None:
         cluster = cluster_of(world.slots[i].engine)
         assert len(cluster.former.left) == 0
         assert len(cluster.inbound) <= STRANGERS_MAX
-        assert len(cluster.links.book) <= QUICK.address_book_max
+        assert len(cluster.links.address_book) <= QUICK.address_book_max
 
 
 @pytest.mark.nightly

@@ -211,7 +211,7 @@ def accusation_adopted(patch: pytest.MonkeyPatch) -> None:
         if peer is not None:
             self._cluster.transition(peer, PeerEvent.PROBE_FAILED, now)
             self._cluster.transition(peer, PeerEvent.EXPIRED, now)
-            self._cluster.candidates.clear()
+            self._cluster.unverified_peers.clear()
 
     patch.setattr(Liveness, "on_accuse", on_accuse)
 

@@ -71,7 +71,7 @@ class BrokerWorld(World):
 
     def check_hosts(self, process: Process) -> list[str]:
         assert isinstance(process, BrokeredProcess)
-        return [*filter(process.roster.address_of_link, process.engine.cluster.silent_endpoints())]
+        return [*filter(process.roster.address_of_link, process.engine.cluster.endpoints_to_test())]
 
 
 class BrokeredProcess(Process):

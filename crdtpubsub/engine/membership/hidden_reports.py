@@ -4,7 +4,7 @@ The new node then need not wait for those nodes, and can name them in its errors
 SILENT to each new peer, and again on request. An empty SILENT is such a request.
 
 A hidden node may be dead, paused, or cut off. If it is on this host, no partition is possible, so a
-dial tells the cases apart: a dead node refuses the connection, and a paused one stays silent.
+dial tells the cases apart: a dead node refuses the connection, and a paused one does not answer.
 An observer also dials those on other hosts, since it may reach both sides of a partition.
 """
 
@@ -19,12 +19,12 @@ from crdtpubsub.engine.membership.peers import PeerState, is_same_host
 from crdtpubsub.names import NodeId, is_via
 from crdtpubsub.wire.messages import NodeInfo, Silent
 
-SILENT_NAMED_MAX: Final = 32
+NAMED_MAX: Final = 32
 
 
-def send_silent(cluster: Cluster, to: NodeId) -> None:
+def send_report(cluster: Cluster, to: NodeId) -> None:
     if infos := _hidden_peers_that_may_run(cluster):
-        cluster.send([to], Silent(tuple(infos[:SILENT_NAMED_MAX])))
+        cluster.send([to], Silent(tuple(infos[:NAMED_MAX])))
 
 
 def _hidden_peers_that_may_run(cluster: Cluster) -> list[NodeInfo]:
@@ -42,13 +42,13 @@ def _hidden_peers_that_may_run(cluster: Cluster) -> list[NodeInfo]:
     return infos
 
 
-def on_silent(cluster: Cluster, silent: Silent, sender: NodeId) -> None:
+def on_report(cluster: Cluster, record: Silent, sender: NodeId) -> None:
     """Answer a request; or stop waiting for the named nodes, and dial those on this host."""
-    is_request = not silent.infos
+    is_request = not record.infos
     if is_request and cluster.check_allowance(sender, cluster.clock.monotonic):
         cluster.peers[sender].allowance.spend(STATS_COST)
-        send_silent(cluster, sender)
-    for info in silent.infos[:SILENT_NAMED_MAX]:
+        send_report(cluster, sender)
+    for info in record.infos[:NAMED_MAX]:
         if info.node in cluster.peers:
             continue
         cluster.doubts.on_hidden(info.endpoint)
@@ -66,7 +66,7 @@ def on_silent(cluster: Cluster, silent: Silent, sender: NodeId) -> None:
 
 
 def _watch(cluster: Cluster, endpoint: str) -> None:
-    """Dial a hidden node, and let `silent_processes` list it for at most `Config.resume_s`."""
+    """Dial a hidden node, and let `unanswered_processes` list it for at most `Config.resume_s`."""
     until = cluster.clock.now + cluster.config.resume_s
     has_room = len(cluster.links) < len(cluster.peers) + cluster.config.candidates_max
     if has_room:
@@ -75,15 +75,15 @@ def _watch(cluster: Cluster, endpoint: str) -> None:
         link.on_hidden_process_reported(until)
 
 
-def silent_processes(cluster: Cluster) -> list[str]:
+def unanswered_processes(cluster: Cluster) -> list[str]:
     """Return the endpoints where a process exists, but has never answered this node.
 
     They are those of `_watch`, and those that this node dialled in vain when it started.
     """
     now = cluster.clock.now
-    silent: list[str] = []
+    endpoints: list[str] = []
     for link in cluster.links.values():
         is_named = now < (link.hidden_process_until or 0.0)
         if is_named and not link.was_answered and not link.refused:
-            silent.append(link.endpoint)
-    return sorted({*silent, *cluster.doubts.overdue_processes()})
+            endpoints.append(link.endpoint)
+    return sorted({*endpoints, *cluster.doubts.overdue_processes()})
