@@ -184,7 +184,7 @@ class Medium:
             return
         if peer.running:
             self._guard_against_storms()
-            self._hash.update(_WHERE_AND_WHEN.pack(peer.index, self.now) + flight.data)
+            self.add_to_digest(peer, flight.data)
             if self.trace is not None:
                 self.say(peer.index, f"< {link.owner.index} {len(flight.data)} bytes")
             peer.receive(flight.data)
@@ -322,6 +322,9 @@ class Medium:
         """Add a line about node `index`, or with -1 about the network, to the trace, if any."""
         if self.trace is not None:
             self.trace.append(f"{self.now:10.4f} {'net' if index < 0 else index:>3} {text}")
+
+    def add_to_digest(self, receiver: Process, frame: bytes) -> None:
+        self._hash.update(_WHERE_AND_WHEN.pack(receiver.index, self.now) + frame)
 
     @property
     def digest(self) -> str:

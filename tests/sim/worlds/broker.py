@@ -154,6 +154,7 @@ class BrokeredProcess(Process):
     def _on_event(self, event: base.TransportEvent) -> None:
         match event:
             case base.FrameIn(data):
+                self.world.add_to_digest(self, data)
                 self.receive(data)
             case base.Connected(endpoint):
                 self._links_made += 1
