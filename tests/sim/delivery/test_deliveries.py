@@ -7,6 +7,7 @@ from random import Random
 import pytest
 
 from crdtpubsub.config import Config
+from crdtpubsub.delivery.buffers import held
 from crdtpubsub.delivery.buffers.held import Held
 from crdtpubsub.delivery.buffers.streams import Outbound, Stream
 from crdtpubsub.delivery.outgoing import Outgoing
@@ -214,6 +215,31 @@ def test_loss_for_a_known_member_is_reported_while_another_scope_is_unsynced(
     world.crash(1)
     world.run_for(5.0)
     assert world.slots[0].losses == [world.slots[1].node]
+
+
+def losses_to_an_unsynced_peer(*, is_direct):
+    world = World(1, nodes=3)
+    world.open_scope(1, "game")
+    world.join(1, "room", "ann", scope="game")
+    world.run_for(10.0)
+    world.pause(1)
+    world.open_scope(0, "game")
+    direct = Outgoing("game", "", b"7", owner=world.slots[1].node, client="ann")
+    world.slots[0].publish(direct if is_direct else Outgoing("game", "room", b"7"))
+    world.run_for(0.1)
+    world.crash(1)
+    world.run_for(5.0)
+    return len(world.slots[0].losses)
+
+
+def test_direct_message_to_an_unsynced_peer_is_no_guess():
+    assert losses_to_an_unsynced_peer(is_direct=False) == 0
+    assert losses_to_an_unsynced_peer(is_direct=True) == 1
+
+
+def test_planted_bug_that_takes_a_direct_message_for_a_guess_hides_its_loss(monkeypatch):
+    monkeypatch.setattr(held, "_is_addressed", lambda _: False)
+    assert losses_to_an_unsynced_peer(is_direct=True) == 0
 
 
 @pytest.mark.parametrize("age_s", [0.5, 10.0])

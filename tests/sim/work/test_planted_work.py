@@ -10,7 +10,6 @@ from typing import Final
 import pytest
 
 from crdtpubsub.delivery import receiver
-from crdtpubsub.delivery.buffers import held
 from crdtpubsub.delivery.buffers.admission import Admission
 from crdtpubsub.delivery.buffers.batch import OpenBatch
 from crdtpubsub.delivery.buffers.sender import Sender
@@ -149,10 +148,6 @@ def rerouted_job_dropped(patch):
     patch.setattr(Jobs, "forward", lambda *_: True)
 
 
-def addressed_loss_called_harmless(patch):
-    patch.setattr(held, "_is_addressed", lambda _: False)
-
-
 def replies_lead_their_batch(patch):
     _batch_sorted(patch, lambda row: row[0].kind != REPLY)
 
@@ -230,7 +225,6 @@ def test_planted_bug_is_noticed_by_simulated_work(plant, failure, pinned):
 REVERTS: Final = (
     (draining_node_routes_by_channel_alone, 4, "the draining"),
     (held_message_called_unsent, 4, "nothing was sent"),
-    (addressed_loss_called_harmless, 5, "lost without a report"),
     (rerouted_job_dropped, 4, "lost without a report"),
 )
 
