@@ -39,8 +39,8 @@ def test_slow_peers_share_a_budget_and_a_healthy_one_finds_room() -> None:
         fill(box)
     assert budget.bytes <= 64 * MIB + len(slow) * FLOOR_BYTES
     assert budget.refused > 0
-    assert healthy.put(publication(bytes(200_000)))
-    assert healthy.put(gossip(b"small"))
+    assert healthy.add_if_room(publication(bytes(200_000)))
+    assert healthy.add_if_room(gossip(b"small"))
     assert not healthy.lagging
     assert healthy.mark_bytes(MIB) >= FLOOR_BYTES // 2  # its publisher waits, and loses nothing
     for box in (*slow, healthy):
