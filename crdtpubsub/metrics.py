@@ -164,7 +164,11 @@ class NodeCollector(Collector):
     def _of_node(self) -> list[Metric]:
         no_labels = ()
         families = _families(no_labels, {no_labels: self._node.stats()})
-        return [self._info(no_labels, {no_labels: self._node.id}), *families]
+        # A stand-in for a node needs only `stats`.
+        ids: dict[Labels, str] = {}
+        if isinstance(self._node, Node | SyncNode):
+            ids[no_labels] = self._node.id
+        return [self._info(no_labels, ids), *families]
 
     def _of_host(self) -> list[Metric]:
         node = asyncio_version(self._node)

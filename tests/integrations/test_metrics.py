@@ -64,17 +64,17 @@ async def test_http_scrape_reports_the_node_counters() -> None:
 def test_every_counter_of_a_node_is_exported_once() -> None:
     metrics = collectors()
 
-    class Counts(SyncNode):
+    class Counts:
         def stats(self) -> Stats:
             return Stats({name: n for n, name in enumerate(names, 1000)}, {}, 0)
 
-    with Counts(config=Config()) as node:
-        names = sorted({*SyncNode.stats(node).counters, "a_counter_of_tomorrow"})
+    with SyncNode(config=Config()) as node:
+        names = sorted({*node.stats().counters, "a_counter_of_tomorrow"})
         known = {*metrics.COUNTERS, *metrics.GAUGES}
         names = sorted({*names, *known})
         values = [
             sample.value
-            for family in metrics.NodeCollector(node).collect()
+            for family in metrics.NodeCollector(Counts()).collect()
             for sample in family.samples
         ]
         assert sorted(value for value in values if value >= 1000) == [
@@ -86,14 +86,12 @@ def test_reference_names_the_series_and_the_help_text_of_each_counter() -> None:
     metrics = collectors()
     values = {name: n for n, name in enumerate(MEANINGS, 1000)}
 
-    class Counts(SyncNode):
+    class Counts:
         def stats(self) -> Stats:
             return Stats(values, {}, 0)
 
     series, helps = {}, {}
-    with Counts() as node:
-        families = [*metrics.NodeCollector(node).collect()]
-    for family in families:
+    for family in metrics.NodeCollector(Counts()).collect():
         for sample in family.samples:
             labels = "".join(f'{{{key}="{value}"}}' for key, value in sample.labels.items())
             series[sample.value] = sample.name + labels
