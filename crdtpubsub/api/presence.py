@@ -46,13 +46,13 @@ async def wait_until_converged(runtime: Runtime, timeout: float | None) -> tuple
     check_timeout(timeout)
     convergence = Convergence(runtime.dispatcher)
     await run_steps(runtime, convergence.converged(timeout))
-    unlinked = runtime.consistency.unlinked()
+    unlinked = runtime.consistency.unlinked_peers()
     if not convergence.differing:  # the peers whose members still differ from ours
         return tuple(peer for peer in peers_of(runtime) if peer.node in unlinked)
     text = f"not converged with {_names(runtime, convergence.differing)} after {timeout} s"
     if unlinked:
         text += f"; not checked because they are not connected: {_names(runtime, unlinked)}"
-    at_limit = runtime.consistency.overfull()  # nodes with as many members as one owner may have
+    at_limit = runtime.consistency.nodes_at_member_limit()
     bound = f"Config.owner_members_max={runtime.config.owner_members_max}"
     if names := _names(runtime, at_limit):
         text += f"; this node accepts no more members of {names}: {bound}"

@@ -111,7 +111,7 @@ async def remove(
     except WouldBlockError:  # a signal handler or a finalizer, or no asyncio loop runs
         if removal.is_sharded:  # only the owners know the members
             raise
-        return runtime.memberships.remove_at_once(removal)
+        return runtime.memberships.remove_without_waiting(removal)
     except ClosedError:
         # The node or scope was closed during the wait. In a full scope that is no error once the
         # removal was sent, since only its confirmation is missing.
@@ -132,7 +132,7 @@ async def add_lasting_channel(runtime: Runtime, scope: str, channel: str) -> Non
         await run_steps(runtime, call.add_and_wait())
     except WouldBlockError:
         if not call.writes:
-            runtime.memberships.add_at_once(call)
+            runtime.memberships.add_channel_without_waiting(call)
     except ClosedError:
         if not call.writes:  # otherwise the closing node waits for the peers, or warns
             raise

@@ -173,7 +173,7 @@ async def wait_for_changes(scope: ScopeBase) -> None:
 
 def silent_peers(scope: ScopeBase) -> set[NodeId]:
     """Return the peers that joins do not wait for, until they answer."""
-    return runtime_of(scope).consistency.silent()
+    return runtime_of(scope).consistency.silent_peers()
 
 
 def ask_silent_peers(scope: ScopeBase) -> None:
@@ -186,4 +186,4 @@ def skip_peers(scope: ScopeBase, node_ids: Collection[NodeId], waited_s: float) 
 
     A peer that still sends frames is only busy, and is exempt until `resume_s` has passed.
     """
-    runtime_of(scope).consistency.skip(node_ids, waited_s)
+    runtime_of(scope).consistency.skip_if_silent(node_ids, waited_s)

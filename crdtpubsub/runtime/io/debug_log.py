@@ -12,11 +12,7 @@ from crdtpubsub.runtime.reports.gaps import GAP_CAUSES
 
 
 def hold(core: Core, effect: ef.Hold | ef.Resume | ef.Release) -> str:
-    """Describe the beginning or the end of a hold; return '' if it ends with nothing held.
-
-    `Hold` begins to keep the messages for a peer without a link. `Resume` sends them on a new link,
-    and `Release` drops them.
-    """
+    """Describe the beginning or the end of a hold; return '' if it ends with nothing held."""
     peer = core.describe_peer(effect.node_id)
     held = core.sender.held.get(effect.node_id)
     if isinstance(effect, ef.Hold):

@@ -36,7 +36,6 @@ class OwnAddress:
     """
 
     def __init__(self, bind: str, bound: str, advertise: str | None) -> None:
-        """Take the configured endpoint, the endpoint actually bound, and the one to advertise."""
         self.lost = False
         self.provisional = advertise is None and is_everywhere(bind)
         self._bind = bind
@@ -55,14 +54,13 @@ class OwnAddress:
         which Debian resolves to loopback. Then use the address of the default route. But if the
         user has given only loopback seeds, advertise loopback.
         """
-        host = self._source_to(seeds.current)
+        host = self._local_address_towards(seeds.current)
         self.provisional = host is None
         if host is None and not all(map(is_loopback_or_path, seeds.given)):
-            host = self._source_to(_DEFAULT_ROUTES)
+            host = self._local_address_towards(_DEFAULT_ROUTES)
         self._advertise(_with_host(self._bound[0], host or "127.0.0.1"))
 
-    def _source_to(self, endpoints: Iterable[str]) -> str | None:
-        """Return the local address from which this host reaches one of `endpoints`."""
+    def _local_address_towards(self, endpoints: Iterable[str]) -> str | None:
         has_ipv6 = needs_ipv6(self._bind)
         remote = [endpoint for endpoint in endpoints if not is_loopback_or_path(endpoint)]
         if not has_ipv6:  # the node listens only on IPv4: skip IPv6 addresses, which have brackets
@@ -92,7 +90,7 @@ class OwnAddress:
     def _find_replacement(self, transport: Transport, peers: Iterable[str]) -> str | None:
         """Return another local address at which this node listens, binding it if necessary."""
         if is_everywhere(self._bind):  # a wildcard, so the node listens on each new address
-            return self._source_to(peers)
+            return self._local_address_towards(peers)
         if not is_interface(self._bind):  # a fixed address, rather than a name such as eth0
             return None
         interface, _, _ = self._bind.removeprefix("tcp://").rpartition(":")

@@ -3,7 +3,7 @@
 - A *token* names changes of members, so that another node can wait until it has seen them.
 - A peer is *silent* if it has not acknowledged a join in time. Later joins do not wait for it
   until it answers.
-- `unlinked` and `overfull` name the nodes with which member lists may fail to converge.
+- Member lists may fail to converge with `unlinked_peers` and `nodes_at_member_limit`.
 """
 
 from __future__ import annotations
@@ -40,7 +40,6 @@ class Consistency:
         return self._core.write(command, lambda: tokens.token(scope))
 
     def all_changes(self, scope: str) -> Token:
-        """Return a token for all changes that this node has made in `scope`."""
         self._core.status.check()
         return self._core.read(lambda: self._core.engine.seen_tokens.all_changes(scope))
 
@@ -50,15 +49,13 @@ class Consistency:
             return self._core.engine.seen_tokens.membership(scope, channel, owner, client)
 
     def fits_into_message(self, token: Token, scope: str) -> bool:
-        """Return whether a message in `scope` can carry all the changes that `token` names."""
         return self._core.read(
             lambda: self._core.engine.seen_tokens.fits_into_message(token, scope)
         )
 
     # ---------------------------------------------------------------- subscribers and silent peers
 
-    def silent(self) -> set[NodeId]:
-        """Return the live peers that subscribers do not wait for, until they answer."""
+    def silent_peers(self) -> set[NodeId]:
         engine = self._core.engine
         return set(filter(engine.is_visible, engine.replication.silent.ids.copy()))
 
@@ -66,14 +63,7 @@ class Consistency:
         """Send the silent peers a question, whose answer shows that they have recovered."""
         self._core.write(lambda _: self._core.engine.seen_tokens.ask_silent(), lambda: None)
 
-    def skip(self, node_ids: Collection[NodeId], waited_s: float) -> None:
-        """Mark those of these peers as silent that have sent nothing for too long.
-
-        A caller has waited `waited_s` for them. A peer that still sends other frames is only busy,
-        and gets more time. A new node may also be waiting for answers to its dials. If the wait
-        was too long for those as well, later joins do not wait for them either.
-        """
-
+    def skip_if_silent(self, node_ids: Collection[NodeId], waited_s: float) -> None:
         def command(writer: LocalWriter) -> None:
             wait_began_at = writer.cluster.clock.monotonic - waited_s
             writer.silent.skip(node_ids, wait_began_at)
@@ -91,13 +81,11 @@ class Consistency:
 
     # ---------------------------------------------------------------- why member lists may differ
 
-    def unlinked(self) -> set[NodeId]:
-        """Return the peers that are not hidden, but to which this node has no link."""
+    def unlinked_peers(self) -> set[NodeId]:
         peers = self._core.engine.peers
         return self._core.read(lambda: {x.node for x in peers() if x.up and not x.linked})
 
-    def overfull(self) -> set[NodeId]:
-        """Return the nodes that have reached their limit of members in some scope."""
+    def nodes_at_member_limit(self) -> set[NodeId]:
         engine = self._core.engine
         members_max = self._core.config.owner_members_max
 

@@ -63,7 +63,6 @@ class Drain:
                 loop.calls_drain = True
 
     def begin(self) -> None:
-        """Refuse new clients and joins, and ask the functions of the leaders to stop."""
         core = self._core
         core.status.check()
         with core.lock:
@@ -93,7 +92,7 @@ class Drain:
             )
             memberships_max = core.config.slice_births
             while batch := list(islice(rows, memberships_max)):
-                depart = partial(self._depart, scope, batch)
+                depart = partial(self._leave_batch, scope, batch)
                 with contextlib.suppress(ClosedError):  # a scope that was closed meanwhile
                     core.submit(depart, expected=lambda: 0, while_sealed=True)
                 yield
@@ -101,8 +100,7 @@ class Drain:
     def _clients_that_outlive_drain(self) -> set[str]:
         return {inbox.client for inbox in self._core.mailboxes.values() if inbox.outlives_drain}
 
-    def _depart(self, scope: str, rows: list[MemberRow]) -> int:
-        """End one batch of memberships, and remember the clients that were in queue groups."""
+    def _leave_batch(self, scope: str, rows: list[MemberRow]) -> int:
         # Messages that are already on their way to these members must still reach them. So `depart`
         # keeps a copy of the members, by which this node routes the messages that still arrive.
         self._core.scopes[scope].departed.on_leaving(rows)
@@ -123,7 +121,7 @@ class Drain:
         has_services = bool(self.services)
 
         def operation() -> bool:
-            if self._busy_loops() or self._unanswered() or self._core.leader_jobs.awaited():
+            if self._busy_loops() or self._replies_owed() or self._core.leader_jobs.awaited():
                 return False
             if not has_services:
                 self._core.status.seal()
@@ -174,24 +172,20 @@ class Drain:
         self._core.fan_out.deliver_batch()  # so that the mailboxes have all received messages
         return [*filter(ReadLoop.is_busy, self._loops.snapshot())]
 
-    def _unanswered(self) -> int:
-        """Count the received requests whose replies the drain waits for.
-
-        A loop that has itself called `drain` cannot reply meanwhile, so its requests do not count.
-        """
+    def _replies_owed(self) -> int:
+        """A loop that has itself called `drain` cannot reply, so its requests do not count."""
         return self._replies.owed([loop for loop in self._loops.snapshot() if loop.calls_drain])
 
     def is_flushed(self) -> bool:
-        """Return whether all requests are answered and all publications acknowledged."""
         assert self._flush is not None
         self._core.status.check()
         # In this order, because a reply needs an acknowledgement too.
-        return not self._unanswered() and self._flush.is_settled()
+        return not self._replies_owed() and self._flush.is_settled()
 
     def end(self, deadline: float) -> None:
         """Record in `missing` the publications that are unacknowledged, or were lost meanwhile."""
         core = self._core
-        if unanswered := self._unanswered():
+        if unanswered := self._replies_owed():
             text = "%s: drain timed out, and %d received requests are unanswered"
             log.warning(
                 text,

@@ -24,7 +24,7 @@ class TrafficAtSubscribe:
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        self._published, self._received = _counts(core)
+        self._published, self._received = _published_and_received(core)
         # A message that is appended to the open batch, which is not encoded yet, appears in the
         # counters only later. But it reduces the room in that batch at once, so note the room too.
         batch = core.sender.open_batch
@@ -43,7 +43,7 @@ class TrafficAtSubscribe:
 
     def warn_if_changed(self, names: tuple[str, ...]) -> None:
         """Log that the subscription to these channels and patterns joins too late, if it does."""
-        published, received = _counts(self._core)
+        published, received = _published_and_received(self._core)
         has_batched = self._batch is not None and self._batch.room_bytes != self._batch_room_bytes
         has_received = self._is_late and received != self._received
         if published != self._published or has_batched or has_received:
@@ -54,8 +54,7 @@ class TrafficAtSubscribe:
             self._core.report("forgotten_await", "", text=text)
 
 
-def _counts(core: Core) -> tuple[int, int]:
-    """Return how many messages the node has published, and how many it has received."""
+def _published_and_received(core: Core) -> tuple[int, int]:
     counters = core.counters
     published = counters.get("publications", 0) + counters.get("confirmed", 0)
     received = counters.get("publications_received", 0) + counters.get("confirmed_received", 0)

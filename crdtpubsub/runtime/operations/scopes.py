@@ -34,7 +34,6 @@ class Scopes:
             return self._core.engine.sharded_state(scope) is not None
 
     def views(self, scope: str, member: Callable[..., M], *, sharded: bool = False) -> Views[M]:
-        """Return a reader of the scope that creates its members with `member`."""
         with self._core.lock:
             if sharded:
                 return ShardedViews(self._core, scope, member)

@@ -44,10 +44,7 @@ class Shard:
         return bool(route.unrouted)
 
     def _must_follow(self, channel: str, route: Route) -> bool:
-        """Return whether the channel has queue groups, and its follow is missing or needs renewal.
-
-        A follow is `fresh` if it was started or renewed lately. Requires the lock.
-        """
+        """Requires the lock."""
         # The state is None if the scope was opened again without sharding.
         state = self._core.engine.sharded_state(self._scope)
         if state is None or state.follows.was_extended_lately(channel, monotonic()):

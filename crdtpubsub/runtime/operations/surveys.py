@@ -104,7 +104,7 @@ class Surveys:
                 self._open[self._last_id] = survey
                 survey.asked = {
                     peer.node
-                    for peer in self._peers()
+                    for peer in self._shown_peers()
                     if self._includes(survey, peer.process) and not self._runs_earlier_release(peer)
                 }
             engine = self._core.engine
@@ -126,18 +126,15 @@ class Surveys:
     def forget(self, survey: Survey) -> None:
         self._open.pop(survey.request.id, None)
 
-    def _peers(self) -> list[KnownPeer]:
-        """Return the peers, except those that have ended and are down for `ENDED_SHOWN_S`."""
+    def _shown_peers(self) -> list[KnownPeer]:
         engine = self._core.engine
         since = engine.cluster.clock.now - ENDED_SHOWN_S
         return [peer for peer in engine.peers() if not (peer.ended and peer.down_since <= since)]
 
     def _awaited(self, survey: Survey) -> list[NodeId]:
-        """Return the asked peers that have not replied, except the hidden and purged ones."""
         return [*filter(self._core.engine.is_visible, survey.asked - survey.replies.keys())]
 
     def _includes(self, survey: Survey, process: ProcessInfo | None) -> bool:
-        """Return whether the survey covers a node; with `same_host`, it must be on this host."""
         mine = self._core.engine.handshake.process
         assert mine is not None
         return not survey.same_host or (process is not None and process.host == mine.host)
@@ -171,7 +168,7 @@ class Surveys:
             found[info.node] = NodeReport(
                 info.node, info.name, state="suspect", linked=False, process=None
             )
-        for peer in self._peers():
+        for peer in self._shown_peers():
             earlier_release = self._runs_earlier_release(peer)
             # A peer that was admitted after the request is left to the next survey.
             if earlier_release or peer.node in survey.asked:
@@ -200,7 +197,6 @@ class Surveys:
     # ---------------------------------------------------------------- answering, under the lock
 
     def on_surveyed(self, effect: Surveyed) -> None:
-        """Store a peer's reply, or answer its request."""
         core = self._core
         sender = effect.sender
         record = effect.record
@@ -264,7 +260,6 @@ class Surveys:
         return LinkReport(tuple(working), tuple(filter(is_name, unanswered)))
 
     def _extend_meter(self, count_s: float, now: float) -> TrafficMeter:
-        """Keep counting messages by channel for `count_s` from now, and return the meter."""
         meter = self._core.traffic
         if meter is None or meter.until < now:
             meter = self._core.traffic = TrafficMeter(now)
@@ -273,7 +268,7 @@ class Surveys:
 
     def _troubled(self) -> tuple[PeerOpinion, ...]:
         """List the suspects, then the down peers that may still run, and then the ended ones."""
-        peers = [peer for peer in self._peers() if peer.state in _OPINIONS]
+        peers = [peer for peer in self._shown_peers() if peer.state in _OPINIONS]
         # A suspect is still `up`. Within each group, the peer that went down last comes first.
         peers.sort(key=lambda peer: (not peer.up, peer.ended, -peer.down_since))
         return tuple(
@@ -283,5 +278,4 @@ class Surveys:
 
 
 def _positive_items(numbers: Mapping[str, int]) -> tuple[tuple[str, int], ...]:
-    """Return the names and numbers for a reply, which leaves zeros out."""
     return tuple([(name, number) for name, number in numbers.items() if number > 0])
