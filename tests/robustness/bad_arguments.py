@@ -240,6 +240,7 @@ class World:
 
         `full` passes optional arguments too. `flag` names an option to turn on.
         """
+        earlier_home = self.home
         whom = await self._whom(called)
         given: dict[str, Any] = {}
         for name, parameter in parameters(called).items():
@@ -256,6 +257,8 @@ class World:
         if flag == "replace":
             await _done(self.home.client("old", replace=True).join("seat"))
             given.setdefault("id", "old")
+        if self.home is not earlier_home:
+            await self._settle()
         before = self._state()
         endless = len(wrong) > 1 and not ENDLESS.isdisjoint(wrong.values())
         limit = asyncio.timeout(10 * SOON_S if endless else WAIT_S)
@@ -336,6 +339,13 @@ class World:
             await _done(made.close())
 
     # ---------------------------------------------------------------- invariants
+
+    async def _settle(self) -> None:
+        """Let the effects of earlier calls arrive, or they would seem to be those of the next."""
+        for node in self.nodes:
+            await node.flush(timeout=WAIT_S)
+        for home in 2 * self.homes:  # twice: a node reacts to a replacement of its client
+            await _done(home.synced(timeout=WAIT_S))
 
     def _state(self) -> object:
         """Return all state that a call could have changed."""
