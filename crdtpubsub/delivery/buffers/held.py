@@ -208,8 +208,8 @@ class Held:
                 number += entry.messages
                 lost.append(entry)
 
-        # The remaining messages must still wait for the tokens of the dropped barriers. One barrier
-        # waits for all tokens of its scope, so one for each scope is put back.
+        # The remaining messages must still wait for the tokens of the dropped barriers. A barrier
+        # also waits for the earlier tokens of its scope, so the last of each scope is put back.
         if self.entries:
             for barrier in barriers.values():
                 self.entries.appendleft(barrier)

@@ -10,10 +10,12 @@ has not confirmed by then, or is not discovered yet, gets a `Barrier` in its que
 Once the node has a link, it gets the token's changes, and a query asks whether it has seen them.
 Its yes lifts the barrier. After a no, the query repeats itself, for up to `WAIT_MAX_S`.
 
-A barrier blocks its queue while its node and scope are in `TokenBarriers.unconfirmed`. To *lift*
-it is to delete that key. `LateRouting`, which works through the unrouted entries of each queue,
-then removes the barrier. For that purpose a barrier is a kind of unrouted entry: it is listed in
-`unrouted` of the node's held messages.
+A later token never joins an open query, or a node that answers more slowly than tokens are
+published would get no messages at all. The later tokens share a second barrier and the next query.
+
+To *lift* a barrier is to remove its token from `TokenBarriers.unconfirmed`. `LateRouting`, which
+works through the unrouted entries of each queue, then removes the barrier. For that purpose a
+barrier is a kind of unrouted entry: it is listed in `unrouted` of the node's held messages.
 
 The *authors* of a token are the nodes whose members it changes: the owners in `token.writes`.
 """
@@ -44,7 +46,8 @@ author never confirms the token."""
 class _Unconfirmed:
     """A token that one node has yet to confirm."""
 
-    token: Token  # merged from all barriers of that node and scope
+    token: Token  # merged from the tokens that were published until the node was asked
+    since: float  # the barriers from this time on wait for it
     query: Query | None = None  # None until the node is asked on its current link
     deadline: float = inf  # set by the node's first no
 
@@ -53,7 +56,8 @@ class TokenBarriers:
     """The tokens that each node has yet to confirm. All methods require the lock."""
 
     def __init__(self, engine: Engine, queues: Queues) -> None:
-        self.unconfirmed: dict[tuple[NodeId, str], _Unconfirmed] = {}  # by node and scope
+        # One or two tokens for each node and scope. The node is asked only about the first.
+        self.unconfirmed: dict[tuple[NodeId, str], list[_Unconfirmed]] = {}
         self._replay_tokens: dict[str, Token] = {}  # of the replay log's barriers, by scope
         self._engine = engine
         self._queues = queues
@@ -74,32 +78,41 @@ class TokenBarriers:
                 and node_id not in confirmed
                 and queues.has_buffer(node_id)
             ):
-                self._require(node_id, token)
+                self._require(node_id, token, since=queues.clock())
                 if not self._has_barrier(node_id, scope):
                     queues.add_unlimited(node_id, Barrier(scope, queues.clock()))
         if cluster.doubts.keeps_log:  # nodes that are found later need the barrier too
             self._replay_tokens[scope] = merged(self._replay_tokens.get(scope, token), token)
             queues.replay.add(Barrier(scope, queues.clock()))
 
+    def blocks(self, node_id: NodeId, barrier: Barrier) -> bool:
+        """Return whether a node has yet to confirm a token that this barrier waits for."""
+        tokens = self.unconfirmed.get((node_id, barrier.audience.scope), ())
+        return any(unconfirmed.since <= barrier.since for unconfirmed in tokens)
+
     def _has_barrier(self, node_id: NodeId, scope: str) -> bool:
-        """Return whether a barrier is queued already. One stands for all tokens of its scope."""
+        """Return whether a queued barrier already waits for the node's newest token."""
+        since = self.unconfirmed[node_id, scope][-1].since
         held = self._queues.held.get(node_id)
         # The queue may be long, so search only as many entries as there can be scopes. If that
         # misses a barrier, a second one does no harm.
         newest = islice(reversed(held.unrouted), SCOPES_MAX) if held else ()
-        return any(isinstance(x, Barrier) and x.audience.scope == scope for x in newest)
+        barriers = [x for x in newest if isinstance(x, Barrier) and x.audience.scope == scope]
+        return any(barrier.since >= since for barrier in barriers)
 
     def on_replay(self, node_id: NodeId) -> None:
         """Have a new node confirm the tokens of the barriers that it gets with the replay log."""
         for token in self._replay_tokens.values():
-            self._require(node_id, token)
+            self._require(node_id, token, since=-inf)
 
-    def _require(self, node_id: NodeId, token: Token) -> None:
-        """Add a token to what a node must confirm. The next `tick` asks it."""
-        if (earlier := self.unconfirmed.get((node_id, token.scope))) is not None:
-            token = merged(earlier.token, token)
-            self._stop_asking(earlier)
-        self.unconfirmed[node_id, token.scope] = _Unconfirmed(token)
+    def _require(self, node_id: NodeId, token: Token, since: float) -> None:
+        """Add a token to what a node must confirm in its next query, which `tick` opens."""
+        tokens = self.unconfirmed.get((node_id, token.scope), [])
+        if tokens and tokens[-1].query is None:
+            unasked = tokens[-1]
+            tokens[-1] = _Unconfirmed(merged(unasked.token, token), min(unasked.since, since))
+        else:
+            self.unconfirmed[node_id, token.scope] = [*tokens, _Unconfirmed(token, since)]
         self._engine.set_alarm(self._queues.clock())
 
     def tick(self, now: float) -> None:
@@ -108,7 +121,8 @@ class TokenBarriers:
         `LateRouting` then removes the lifted barriers from the queues, and sets the timer.
         """
         clock = self._engine.cluster.clock  # unlike `now`, it stops while this process is paused
-        for (node_id, scope), unconfirmed in [*self.unconfirmed.items()]:
+        for (node_id, scope), tokens in [*self.unconfirmed.items()]:
+            unconfirmed = tokens[0]
             if not self._needs_barrier(node_id, scope):
                 self._lift(node_id, scope)
                 continue
@@ -157,8 +171,14 @@ class TokenBarriers:
         unconfirmed.deadline = inf
 
     def _lift(self, node_id: NodeId, scope: str) -> None:
-        self._stop_asking(self.unconfirmed[node_id, scope])
-        del self.unconfirmed[node_id, scope]
+        """Stop waiting for a node's first token. The next `tick` turns to the second, if any."""
+        first, *later = self.unconfirmed[node_id, scope]
+        self._stop_asking(first)
+        if later:
+            self.unconfirmed[node_id, scope] = later
+            self._engine.set_alarm(self._queues.clock())
+        else:
+            del self.unconfirmed[node_id, scope]
 
     def _warn_of(self, peer: KnownPeer, scope: str) -> None:
         self._engine.cluster.report(

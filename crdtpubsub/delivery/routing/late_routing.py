@@ -191,7 +191,7 @@ class LateRouting:
             # channel, and whether the entry is older than the HELLO on the peer's latest link.
             case = scope, channel, entry.since < peer.groups.asked_at
             if isinstance(entry, Barrier):
-                if (node_id, scope) in self._barriers.unconfirmed:
+                if self._barriers.blocks(node_id, entry):
                     break
             elif case not in checked:
                 if self._may_have_unknown_groups(peer, entry):

@@ -1,0 +1,71 @@
+"""A message waits for the tokens before it, and not for those that are published later."""
+
+from __future__ import annotations
+
+import pytest
+
+from crdtpubsub.delivery.ordering import token_barriers
+from crdtpubsub.sim import Weather, World
+
+PUBLISHER, READER = range(2)
+ROUND_TRIP_S = 0.4
+SCOPES = ("default", "other")
+
+
+def distant_reader():
+    world = World(1, nodes=2, weather=Weather(delay_s=ROUND_TRIP_S / 2, jitter_s=0), settle=True)
+    for index in (PUBLISHER, READER):
+        world.open_scope(index, "other")
+    world.join(READER, "room", "reader")
+    world.run_for(4.0)
+    return world
+
+
+def publish_behind_barrier(world, user, scope="default"):
+    publisher = world.slots[PUBLISHER]
+    world.join(PUBLISHER, "users", user, scope=scope)
+    token = publisher.engine.seen_tokens.token(scope)
+    publisher.dispatcher.barriers.add(token, ())
+    world.publish(PUBLISHER, "room", user.encode())
+    return token
+
+
+def received(world):
+    return [payload.decode() for _, payload in world.received(READER, "reader")]
+
+
+@pytest.mark.parametrize("scopes", [SCOPES[:1], SCOPES])
+def test_messages_arrive_while_tokens_are_published_faster_than_they_are_confirmed(scopes):
+    world = distant_reader()
+    users = [f"user{number}" for number in range(40)]
+    for number, user in enumerate(users):
+        publish_behind_barrier(world, user, scopes[number % len(scopes)])
+        world.run_for(ROUND_TRIP_S / 4)
+        assert number - len(received(world)) < 12  # three round trips
+    world.run_for(3 * ROUND_TRIP_S)
+    assert received(world) == users
+    assert not world.slots[PUBLISHER].dispatcher.barriers.unconfirmed
+
+
+def test_confirmed_token_releases_only_the_messages_before_the_next_token(monkeypatch):
+    world = distant_reader()
+    first = publish_behind_barrier(world, "ada")
+    with monkeypatch.context() as patch:
+        patch.setattr(world.slots[READER].engine.seen_tokens, "seen", lambda token: token == first)
+        world.run_for(ROUND_TRIP_S / 4)
+        publish_behind_barrier(world, "bob")
+        world.run_for(3.0)
+        assert received(world) == ["ada"]
+    world.run_for(3.0)
+    assert received(world) == ["ada", "bob"]
+
+
+def test_later_tokens_do_not_extend_the_wait_for_a_denied_token(monkeypatch):
+    monkeypatch.setattr(token_barriers, "WAIT_MAX_S", 1.0)
+    world = distant_reader()
+    monkeypatch.setattr(world.slots[READER].engine.seen_tokens, "seen", lambda _: False)
+    for number in range(10):
+        publish_behind_barrier(world, f"user{number}")
+        world.run_for(0.5)
+    assert "user0" in received(world)
+    assert {note.kind for note in world.slots[PUBLISHER].notes} == {"token_unconfirmed"}
