@@ -66,6 +66,7 @@ from crdtpubsub.internal import (
     publish_and_flush,
 )
 from crdtpubsub.names import quote
+from crdtpubsub.socketio.room_index import IndexedManager
 from crdtpubsub.socketio.sessions import Sessions, find_sessions, node_lock
 from crdtpubsub.support.text import escape
 
@@ -139,7 +140,7 @@ class NodeState:
             await self.inbox.join(EMITS)  # a node has removed the inbox from the channel
 
 
-class Base(BaseManager):
+class Base(IndexedManager):
     """Both managers. The blocking one runs these coroutines without an event loop."""
 
     name = "crdtpubsub"

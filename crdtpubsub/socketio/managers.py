@@ -48,7 +48,7 @@ class AsyncManager(Base, AsyncPubSubManager):
     task, unless a client has ever connected to its process. An event can have up to 16 MiB.
 
     A server whose node cannot start or send logs the error, and still serves its own clients. Each
-    server needs 1 kB for each of its own sessions, and 0.4 kB for each of another server.
+    server needs 1.3 kB for each of its own sessions, and 0.4 kB for each of another server.
 
     Args:
         channel: a name. Servers with different names are isolated from each other.
