@@ -31,6 +31,9 @@ WELCOME_MARKS_MAX: Final = 64
 """A WELCOME, the answer in a handshake, lists a mark for each channel in which its sender knows
 queue groups. If there are more such channels than this, the sender omits the list."""
 
+RENEWALS_MAX: Final = 128
+"""The most rows of a `Renewals`."""
+
 PAIR: Final = Struct(">QQ")
 """Two u64s."""
 

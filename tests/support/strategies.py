@@ -59,6 +59,7 @@ from crdtpubsub.wire.messages import (
     Record,
     RelayedAck,
     Removal,
+    Renewals,
     Reply,
     Request,
     Resend,
@@ -284,6 +285,9 @@ messages_by_kind: dict[type[Record], st.SearchStrategy[Record]] = {
     Live: _node_ids(),
     Marks: _marks(),
     Follow: st.builds(Follow, names, names, _rows(), st.booleans()),
+    Renewals: st.builds(
+        Renewals, names, st.lists(st.tuples(names, u64s, u64s, u64s), max_size=3).map(tuple)
+    ),
     Members: _members(),
     Batch: _batches() | _invitations,
     Publication: st.builds(

@@ -7,7 +7,10 @@ A node of a sharded scope *follows* a channel while it needs the members. It sen
     MEMBERS(seqs 1 to 400, list_end 601)     the first part of the list
     MEMBERS(seqs 401 to 600, list_end 601)   the last part: the owner has *answered*
     MEMBERS(seq 601, list_end 0)             an update
-    FOLLOW("room", seqs 1 to 601, checksum)  a renewal; the owner sends only what is missing
+    RENEWALS("room", below 602, checksum)    the owner sends only what is missing, usually nothing
+
+A RENEWALS has a row for each of many channels. An owner of an earlier release gets a FOLLOW for
+each channel instead, and answers each.
 
 The rule: members are accepted only from their owner. An owner has answered once the follower knows
 all its sequence numbers below `list_end`, so a list with a lost part is requested again.
@@ -30,7 +33,7 @@ from collections.abc import Callable, Iterable, Iterator
 from collections.abc import Set as AbstractSet
 from dataclasses import field
 from heapq import heapify, heappop, heappush
-from math import inf
+from math import ceil, floor, inf
 from typing import Final, NamedTuple
 
 from crdtpubsub.crdt.delta import Delta, OwnerChange
@@ -40,7 +43,8 @@ from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.engine.sharding.request_window import RequestWindow
 from crdtpubsub.names import NodeId
 from crdtpubsub.support.dataclass import mutable_dataclass
-from crdtpubsub.wire.messages import DigestEntry, Follow, Members
+from crdtpubsub.wire.limits import RENEWALS_MAX
+from crdtpubsub.wire.messages import DigestEntry, Follow, Members, Renewal, Renewals
 
 FOLLOWED_S: Final = 60.0
 """How long a follow lasts after its last use, and at the owner after its last renewal."""
@@ -51,8 +55,8 @@ REPEAT_S: Final = 20.0
 ANSWER_S: Final = 0.5
 """The retry interval for an owner that has not answered yet."""
 
-SLICE_CHANNELS: Final = 128
-"""Followed channels that are checked per tick: a few milliseconds."""
+SLICE_CHANNELS: Final = RENEWALS_MAX
+"""Followed channels that are checked per tick: a few milliseconds, and one RENEWALS per owner."""
 
 _AT_ONCE: Final = 0.0
 """A time that has passed, so that the next tick does the work."""
@@ -79,11 +83,13 @@ class Follows:
         marks_scope: str,
         members: Followed,
         owners_of: Callable[[str], Iterable[NodeId]],
-        send: Callable[[Iterable[NodeId], Follow], None],
+        send: Callable[[Iterable[NodeId], Follow | Renewals], None],
+        knows_renewals: Callable[[NodeId], bool] = lambda _owner: False,
     ) -> None:
         self._marks_scope = marks_scope
         self._members = members
         self._owners_of = owners_of
+        self._knows_renewals = knows_renewals
         self._send = send
 
         self._follows: dict[str, _FollowedChannel] = {}
@@ -216,7 +222,7 @@ class Follows:
         known_below = top(self._prefix(channel, sender))
         is_part_of_list = record.list_end != 0
         if is_part_of_list and known_below >= record.list_end:  # the list is complete
-            follow.ask_at[sender] = now + REPEAT_S
+            follow.ask_at[sender] = self._renewal_time(sender, now)
             follow.answered.add(sender)
             self._outdated.get(sender, {}).pop(channel, None)
             self._end_request(channel, sender)
@@ -245,6 +251,7 @@ class Follows:
         A follow whose time is over is extended if its channel is still `wanted`.
         """
         expired: list[str] = []
+        renewals: defaultdict[NodeId, list[Renewal]] = defaultdict(list)
         for _ in range(SLICE_CHANNELS):
             if self.next_deadline() > now:
                 break
@@ -260,16 +267,22 @@ class Follows:
                     expired.append(channel)
                     continue
                 follow.expires_at = now + FOLLOWED_S
-            self._ask(channel, now)
+            for owner in self._ask(channel, now):
+                renewals[owner].append(self._renewal(channel, owner))
+        for owner, rows in renewals.items():
+            self._send([owner], Renewals(self._marks_scope, tuple(rows)))
         return expired
 
-    def _ask(self, channel: str, now: float, *, is_first: bool = False) -> None:
+    def _ask(self, channel: str, now: float, *, is_first: bool = False) -> list[NodeId]:
         """Send a FOLLOW to each owner for which one is due, and schedule the next check.
+
+        Return the owners for which a row in a RENEWALS is due instead.
 
         The first request of a follow bypasses the owner's window, because a caller waits for it.
         """
         follow = self._follows[channel]
-        due = follow.expires_at
+        due: float = ceil(follow.expires_at)  # so that one tick checks many follows
+        to_renew: list[NodeId] = []
         owners = sorted(self._owners_of(channel))
         # A peer that is no owner any more gets no renewals, and so stops sending updates. Forget
         # its answer, so that it is awaited again if it becomes an owner again.
@@ -282,6 +295,9 @@ class Follows:
                 awaits_answer = is_outdated or owner not in follow.answered
                 if awaits_answer and not is_first and not self._windows[owner].admit(channel):
                     ask_at = inf  # until `_end_request` gives it a place
+                elif not awaits_answer and self._knows_renewals(owner):
+                    to_renew.append(owner)
+                    ask_at = self._renewal_time(owner, now)
                 else:
                     entry = self._digest_entry(channel, owner)
                     self._send([owner], Follow(self._marks_scope, channel, entry))
@@ -289,6 +305,16 @@ class Follows:
                 follow.ask_at[owner] = ask_at
             due = min(due, ask_at)
         self._schedule(channel, due)
+        return to_renew
+
+    def _renewal_time(self, owner: NodeId, now: float) -> float:
+        """Return when to renew a list: at a whole second, if renewals can share a record."""
+        at = now + REPEAT_S
+        return floor(at) if self._knows_renewals(owner) else at
+
+    def _renewal(self, channel: str, owner: NodeId) -> Renewal:
+        entry = self._digest_entry(channel, owner)
+        return channel, top(entry.ranges), entry.count, entry.sum
 
     def _prefix(self, channel: str, owner: NodeId) -> Ranges:
         """Return the owner's known sequence numbers from 1 up to the first unknown one."""
@@ -346,21 +372,35 @@ class Followers:
 
     def take(self, request: Follow, sender: NodeId, now: float) -> None:
         """Register or renew a follower, and start sending the members that it lacks."""
-        members = self._members
-        channel = request.channel
-        if channel not in self._until:
-            self._unsent_from[channel] = members.next_seq
-        self._until.setdefault(channel, {})[sender] = now + FOLLOWED_S
-        # `row` is the follower's `_digest_entry`. If its copy is right so far, resume at its end.
-        row = request.row
+        self._register(sender, request.channel, now)
+        row = request.row  # the follower's `_digest_entry`
         is_prefix = len(row.ranges) == 2 and row.ranges[0] == 1
-        first = top(row.ranges) if is_prefix else 1
-        mine = members.add_owner(members.me)
-        if first > members.next_seq or tally_of(mine, channel, first) != (row.count, row.sum):
-            first = 1  # its count or checksum is wrong, so send the whole list
-        self._queue_list(sender, channel, first)
-        self._transfers.move_to_end((sender, channel), last=False)
+        known_below = top(row.ranges) if is_prefix else 1
+        first = self._first_missing(request.channel, known_below, (row.count, row.sum))
+        self._queue_list(sender, request.channel, first)
+        self._transfers.move_to_end((sender, request.channel), last=False)
         self.work()
+
+    def renew(self, renewals: Renewals, sender: NodeId, now: float) -> None:
+        """Extend the follows, and queue what the follower lacks."""
+        for channel, known_below, count, checksum in renewals.rows:
+            self._register(sender, channel, now)
+            first = self._first_missing(channel, known_below, (count, checksum))
+            is_wrong = first != known_below
+            if is_wrong or first < self._unsent_from[channel]:  # later joins arrive as updates
+                self._queue_list(sender, channel, first)
+
+    def _register(self, follower: NodeId, channel: str, now: float) -> None:
+        if channel not in self._until:
+            self._unsent_from[channel] = self._members.next_seq
+        self._until.setdefault(channel, {})[follower] = now + FOLLOWED_S
+
+    def _first_missing(self, channel: str, known_below: int, tally: tuple[int, int]) -> int:
+        """Return the end of a follower's copy if its count and checksum are right, and else 1."""
+        mine = self._members.add_owner(self._members.me)
+        is_possible = 1 <= known_below <= self._members.next_seq
+        is_right = is_possible and tally_of(mine, channel, known_below) == tally
+        return known_below if is_right else 1
 
     def resend(self, peer: NodeId) -> None:
         """Queue whole member lists for a follower whose link was reset.

@@ -29,7 +29,7 @@ from crdtpubsub.engine.replication.scopes import ScopeState
 from crdtpubsub.engine.sharding.follows import Follows
 from crdtpubsub.engine.sharding.router import ShardedRouter
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import Members
+from crdtpubsub.wire.messages import KNOWS_RENEWALS, Members
 
 
 class MemberLists:
@@ -38,7 +38,11 @@ class MemberLists:
     ) -> None:
         scope = marks_scope(state.scope)
         self.follows = Follows(
-            scope, members.followed, owners_of=self._owners_of, send=cluster.send
+            scope,
+            members.followed,
+            owners_of=self._owners_of,
+            send=cluster.send,
+            knows_renewals=self._knows_renewals,
         )
         self._state = state
         self._members = members
@@ -93,6 +97,10 @@ class MemberLists:
     def _owners_of(self, channel: str) -> set[NodeId]:
         """Return the peers that a complete member list needs: the alive ones, linked or not."""
         return set(filter(self._cluster.is_visible, self._possible_owners(channel)))
+
+    def _knows_renewals(self, owner: NodeId) -> bool:
+        peer = self._cluster.peers.get(owner)
+        return peer is not None and peer.knows(KNOWS_RENEWALS)
 
     def _possible_owners(self, channel: str) -> set[NodeId]:
         interests = self._routes.interests

@@ -20,7 +20,7 @@ from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.crdt.patterns import Patterns
 from crdtpubsub.engine.sharding.follows import Followers, Follows
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import Follow, Members
+from crdtpubsub.wire.messages import Follow, Members, Renewals
 
 
 class SharedPatterns:
@@ -32,7 +32,7 @@ class SharedPatterns:
         scope: str,
         part_size: int,
         owners: Callable[[], Iterable[NodeId]],
-        send: Callable[[Iterable[NodeId], Follow | Members], None],
+        send: Callable[[Iterable[NodeId], Follow | Renewals | Members], None],
         *,
         changed: Callable[[Iterable[str] | None], object],
     ) -> None:

@@ -8,6 +8,7 @@ from crdtpubsub.crdt.followed import Followed
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.engine.sharding.follows import (
     ANSWER_S,
+    FOLLOWED_S,
     REPEAT_S,
     SLICE_CHANNELS,
     Followers,
@@ -15,6 +16,7 @@ from crdtpubsub.engine.sharding.follows import (
 )
 from crdtpubsub.engine.sharding.request_window import REQUESTS_MAX
 from crdtpubsub.names import NodeId
+from crdtpubsub.wire.messages import Renewals
 from tests.support.steps import steps
 
 FOLLOWER, OWNER = NodeId("0a" * 16), NodeId("0b" * 16)
@@ -23,14 +25,20 @@ FOLLOWER, OWNER = NodeId("0a" * 16), NodeId("0b" * 16)
 class Site:
     """An owner with a member in each room, and a follower that has all lists."""
 
-    def __init__(self, count):
+    def __init__(self, count, *, knows_renewals=True):
         self.rooms = [f"room-{n:04}" for n in range(count)]
         self.requests = []
         self.answers = []
         self.members = MemberSet(OWNER)
         self.copy = Followed(FOLLOWER)
         self.followers = Followers("s", self.members, 400, lambda _, x: self.answers.append(x))
-        self.follows = Follows("s", self.copy, self.owners, lambda _, x: self.requests.append(x))
+        self.follows = Follows(
+            "s",
+            self.copy,
+            self.owners,
+            lambda _, x: self.requests.append(x),
+            lambda _: knows_renewals,
+        )
         self.vacated = set()
         for room in self.rooms:
             self.members.add(room, "ann")
@@ -43,7 +51,13 @@ class Site:
 
     def exchange(self, now):
         while self.requests:
-            self.followers.take(self.requests.pop(0), FOLLOWER, now)
+            request = self.requests.pop(0)
+            if isinstance(request, Renewals):
+                self.followers.renew(request, FOLLOWER, now)
+                while self.followers.busy:
+                    self.followers.work()
+            else:
+                self.followers.take(request, FOLLOWER, now)
         while self.answers:
             self.follows.take(self.answers.pop(0), OWNER, now)
 
@@ -57,11 +71,11 @@ class Site:
         self.exchange(1)
         assert [*self.copy.clients(OWNER, "new")] == ["bob"]
 
-    def join(self, client="bob"):
+    def join(self, client="bob", now=1):
         room = self.rooms[0]
         seq = self.members.add(room, client)
-        self.followers.announce({room}, (seq, seq + 1), 1)
-        self.exchange(1)
+        self.followers.announce({room}, (seq, seq + 1), now)
+        self.exchange(now)
         assert client in self.copy.clients(OWNER, room)
 
 
@@ -86,8 +100,54 @@ def test_update_does_not_scan_its_room():
     assert costs[1] < 1.2 * costs[0]
 
 
-def test_renewals_are_sent_in_slices():
-    site = Site(3 * SLICE_CHANNELS)
+def test_idle_lists_share_their_renewals_and_get_no_answers():
+    site = Site(0)
+    for n in range(2 * SLICE_CHANNELS):
+        site.rooms.append(f"room-{n}")
+        site.members.add(f"room-{n}", "ann")
+        site.follows.follow(f"room-{n}", 1.1 + n / 1000)
+        site.exchange(1.1 + n / 1000)
+    site.tick(2)
+    ticks = 0
+    while (now := site.follows.next_deadline()) < 5 * REPEAT_S:
+        ticks += 1
+        site.follows.tick(now, lambda _: True)
+        site.followers.expire(now)
+        while site.requests:
+            site.followers.renew(site.requests.pop(), FOLLOWER, now)
+    assert ticks == 2 * (4 + 1)  # four renewals, and one check whether the lists are still wanted
+    assert not site.answers
+    assert not site.followers.busy
+    site.join(now=now)
+
+
+@pytest.mark.parametrize("knows_renewals", [False, True])
+@pytest.mark.parametrize("now", [REPEAT_S, FOLLOWED_S + 1], ids=["lost", "follower_expired"])
+@pytest.mark.parametrize(
+    ("change", "client"), [(MemberSet.add, "bob"), (MemberSet.end, "ann")], ids=["join", "leave"]
+)
+def test_renewal_repairs_a_missed_update(change, client, now, knows_renewals):
+    site = Site(3, knows_renewals=knows_renewals)
+    room = site.rooms[0]
+    seq = change(site.members, room, client)
+    site.followers.announce({room}, (seq, seq + 1), now)
+    site.answers.clear()
+    site.tick(now)
+    site.exchange(now)
+    assert site.copy.clients(OWNER, room) == site.members.clients(OWNER, room)
+    site.join("eve", now)
+
+
+@pytest.mark.parametrize("known_below", [0, 2**64 - 1])
+def test_renewal_with_an_impossible_number_gets_the_whole_list(known_below):
+    site = Site(1)
+    site.followers.renew(Renewals("s", ((site.rooms[0], known_below, 0, 0),)), FOLLOWER, 1)
+    site.followers.work()
+    assert [answer.delta.ranges for answer in site.answers] == [(1, 2)]
+
+
+def test_renewals_for_an_earlier_release_are_sent_in_slices():
+    site = Site(3 * SLICE_CHANNELS, knows_renewals=False)
     site.follows.tick(REPEAT_S, lambda _: True)
     assert len(site.requests) == SLICE_CHANNELS
     site.tick(REPEAT_S)

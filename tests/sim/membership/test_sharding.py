@@ -21,7 +21,7 @@ from crdtpubsub.sim import World
 from crdtpubsub.sim.checks import Checks
 from crdtpubsub.sim.process import Process
 from crdtpubsub.waits.changes import seen_by_linked
-from crdtpubsub.wire.messages import Digest
+from crdtpubsub.wire.messages import KNOWS_RENEWALS, Digest
 from tests.conftest import NIGHTLY, scaled
 from tests.sim.helpers import sent_messages
 from tests.sim.sharded import CHAT, follow, join, leave, sharded_world, state
@@ -226,10 +226,24 @@ def test_follower_holds_a_channel_while_it_has_readers() -> None:
     assert world.members(0, "room", scope=CHAT) == truth(world)
     members = records_sent(world, "Members")
     world.run_for(45.0)
-    assert records_sent(world, "Members") - members == 2 * 2  # asked again every 20 s
+    assert records_sent(world, "Renewals") == 2 * 2  # every 20 s
+    assert records_sent(world, "Members") == members
     world.run_for(20.0)
     assert followed(world, 0) is None
     assert len(world.members(0, "room", scope=CHAT)) == 1999
+
+
+def test_owner_of_an_earlier_release_is_renewed_with_follow() -> None:
+    world = World(1, nodes=2)
+    for process in world.slots:
+        process.engine.capabilities.own &= ~KNOWS_RENEWALS
+        process.feed(lambda writer: writer.open_scope(CHAT, sharded=True))
+    join(world, 1, "room", "ann")
+    world.run_for(2.0)
+    follow(world, 0)
+    world.run_for(45.0)
+    assert records_sent(world, "Follow") == 3
+    assert records_sent(world, "Renewals") == 0
 
 
 class Watcher:
