@@ -40,7 +40,7 @@ class IndexedManager(BaseManager):
         super().basic_leave_room(sid, namespace, room)
 
     def get_rooms(self, sid: str, namespace: str) -> list[Hashable]:
-        """Return the rooms of a session, in the order in which it entered them."""
+        """See python-socketio. The order is that in which the session entered the rooms."""
         rooms = self.rooms.get(namespace, {})
         entered = tuple(self._entered.get((namespace, sid), ()))
         return [room for room in entered if room is not None and sid in rooms.get(room, ())]
