@@ -143,16 +143,13 @@ class Dispatcher:
             self.late_routing.route_for_earlier_releases()
 
     def _on_admitted(self, node_id: NodeId, entry: QueueEntry) -> None:
-        """Handle an entry that has moved from a node's line to its held messages."""
         self.jobs.on_admitted(node_id, entry)
         self.late_routing.schedule()
 
     def backlog(self, *, later: bool) -> Backlog:
-        """Track the messages that were published so far; with `later`, also all that follow."""
         return Backlog(self.engine, self._sender, self.questions, later=later)
 
     def request_acks(self) -> None:
-        """Send pending membership changes, and ask the peers to acknowledge all messages now."""
         for scope in self.engine.scopes():
             if self._scopes[scope].gossip.unpushed:
                 self._push_changes(scope, None)
@@ -289,7 +286,7 @@ class Dispatcher:
         self, message: Outgoing, route: Route, picks: Sequence[Pick], refused: dict[NodeId, Outcome]
     ) -> Receipt:
         """Build the receipt, and add the nodes that refused a job to `refused`."""
-        receipt = receipt_of(self.engine.me, route, refused, self._excluded_member(message))
+        receipt = receipt_of(self.engine.me, route, refused, self._excluded_ungrouped(message))
         if not picks:
             return receipt
         # That receipt covers the ungrouped members. Add the chosen worker of each queue group.
@@ -303,7 +300,7 @@ class Dispatcher:
                 if outcome is not Outcome.REFUSED_NOBODY:
                     refused.setdefault(owner, outcome)
                 continue
-            if self._sender.is_unlinked(owner):
+            if self._sender.holds_for_unlinked(owner):
                 held.add(owner)
             if self.engine.is_visible(owner):
                 owners[owner] = refused.get(owner, outcome)
@@ -311,8 +308,7 @@ class Dispatcher:
         groups = {group: outcome for group, _, outcome in picks if group != NO_GROUP}
         return Receipt(members, owners, groups=groups, held=tuple(sorted(held)))
 
-    def _excluded_member(self, message: Outgoing) -> tuple[NodeId, str] | None:
-        """Return `message.exclude` if it names an ungrouped recipient, else None."""
+    def _excluded_ungrouped(self, message: Outgoing) -> tuple[NodeId, str] | None:
         if message.exclude is None:
             return None
         owner, client = message.exclude
@@ -343,7 +339,7 @@ class Dispatcher:
             if self.admission.put(owner, sender.entry(row), blockers):
                 return queued
             refusal = Outcome.REFUSED_LAGGING
-        elif self._may_be_found(owner):  # start-up: the replay log keeps it for that node
+        elif self._may_be_discovered(owner):  # start-up: the replay log keeps it for that node
             entry = Unrouted(sender.entry(row), Audience(message.scope, channel="", owner=owner))
             sender.backpressure.keep_for_replay(entry, [] if blockers is None else blockers)
             return queued
@@ -415,7 +411,7 @@ class Dispatcher:
             confirmations.ask_groups(ticket, _EMPTY_ROUTE, (NO_GROUP,))
             return
         ticket.expect(route.counts, target.asked, maybe_empty=route.maybe)
-        excluded = None if message.exclude is None else self._excluded_member(message)
+        excluded = None if message.exclude is None else self._excluded_ungrouped(message)
         if excluded is not None:
             excluded_owner, _ = excluded
             ticket.exclude_member_of(excluded_owner)
@@ -495,7 +491,6 @@ class Dispatcher:
         self.admission.refuse_all(node_id)
 
     def recover(self) -> None:
-        """Repair the state after an interrupt."""
         self.questions.recover()
         self.requests.recover()
         self.removals.recover()
@@ -588,8 +583,7 @@ class Dispatcher:
             target.audiences[groups_only, deferred] = audience
         return audience if message.key is None else audience._replace(key=message.key)
 
-    def _may_be_found(self, node_id: NodeId) -> bool:
-        """Return whether a node may be among those that this starting node has yet to discover."""
+    def _may_be_discovered(self, node_id: NodeId) -> bool:
         return self._doubts.expects_nodes and not self.engine.cluster.has_met(node_id)
 
     def _needs_replay_log(self, route: Route, members: int) -> bool:

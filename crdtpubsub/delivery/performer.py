@@ -80,7 +80,7 @@ class Performer:
                 case ef.Connect() | ef.Redial():
                     driver.dial(effect)
                 case ef.Disconnect():
-                    sender.shut(effect.endpoint)
+                    sender.remove_link(effect.endpoint)
                     driver.dial(effect)
                 case ef.Hold():
                     driver.on_hold(effect)
@@ -148,7 +148,7 @@ class Performer:
         return effects
 
     def send_acks(self) -> None:
-        """Queue the pending acknowledgement for each peer. The caller holds the lock."""
+        """The caller holds the lock."""
         while self.unsent_acks:
             endpoint, record = self.unsent_acks.popitem()
             self._sender.put_urgent(endpoint, self._sender.encoder.record(record))

@@ -53,7 +53,7 @@ def _sliced(frame: Frame, seqs_max: int) -> Iterator[Frame]:
     gathered: list[Record] = []
     gathered_cost = 0
     part = 0  # numbers the slices
-    for record, cost in _pieces(frame.records, seqs_max):
+    for record, cost in _pieces_with_costs(frame.records, seqs_max):
         is_full = gathered_cost + cost > seqs_max or len(gathered) >= seqs_max
         if gathered and is_full:
             yield Frame(frame.header, tuple(gathered), part)
@@ -69,8 +69,7 @@ def _sliced(frame: Frame, seqs_max: int) -> Iterator[Frame]:
         yield Frame(frame.header, tuple(gathered), part)
 
 
-def _pieces(records: Iterable[Record], seqs_max: int) -> Iterator[tuple[Record, int]]:
-    """Yield each record with its merge cost, splitting `Deltas` that exceed `seqs_max`."""
+def _pieces_with_costs(records: Iterable[Record], seqs_max: int) -> Iterator[tuple[Record, int]]:
     for record in records:
         seqs = _merge_cost(record)
         if not isinstance(record, Deltas) or seqs <= seqs_max:

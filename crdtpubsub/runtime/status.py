@@ -54,7 +54,6 @@ class Status:
         self.name = self.given_name or f"node-{self.id[:8]}"
 
     def on_thread_started(self) -> None:
-        """Note that the calling thread is the I/O thread."""
         self.io_thread = get_ident()
 
     def on_thread_finished(self) -> None:
@@ -114,7 +113,6 @@ class Status:
         )
 
     def check_process(self) -> None:
-        """Raise `ForkedError` if the node was started in the parent of this process."""
         if not fork_mark[0]:
             detect_fork()
         if self.forked:
@@ -123,10 +121,6 @@ class Status:
             )
 
     def check_joining(self, *, outlives_drain: bool) -> None:
-        """Raise `ClosedError` unless this draining node accepts a new client or a join.
-
-        Until it is sealed, the node still accepts the clients with `outlives_drain=True`.
-        """
         if self.sealed or self.closing:
             raise self.refusal()
         if not outlives_drain:

@@ -177,7 +177,7 @@ class History:
         if (held := self.sender.held.get(self.peer.id)) is None:
             return
         routable = [*held.unrouted][: self.rng.choice((1, 2, STEPS))]
-        held.replace({x: [] if isinstance(x, Barrier) else [x.plain()] for x in routable})
+        held.replace({x: [] if isinstance(x, Barrier) else [x.as_broadcast()] for x in routable})
         self.sender.resume(self.peer.id)
         if routable and not self.peer.linked:
             self.reached.add(State.ROUTED_WITHOUT_LINK)

@@ -27,7 +27,7 @@ BUGS = {
         Outbox, "suspend", "in (MESSAGES, GAP)", "== MESSAGES", Mode.LOSSY, "no gap for"
     ),
     "messages of a broken link go behind the held ones": Bug(
-        Queues, "_unbind", "[*entries,", "[*held.take(), *entries,", Mode.LOSSY, "in order"
+        Queues, "_unbind_and_hold", "[*entries,", "[*held.take(), *entries,", Mode.LOSSY, "in order"
     ),
     "overflow behind a barrier flags no gap": Bug(
         Held, "shrink", "self.follows_outbox or ", "", Mode.LOSSY, "no gap for"

@@ -95,7 +95,7 @@ def unanswered_message_called_refused(patch: pytest.MonkeyPatch) -> None:
 
 
 def sent_message_withdrawn(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Held, "_first_unsent", lambda _: 0)
+    patch.setattr(Held, "_index_of_first_unsent", lambda _: 0)
 
 
 def messages_in_flight_dropped_with_the_link(patch: pytest.MonkeyPatch) -> None:

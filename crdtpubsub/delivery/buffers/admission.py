@@ -150,7 +150,7 @@ class Admission:
         """Give up a message, unless it has left its line already."""
         if turn.entry.publications:  # a gap takes its place
             turn.gap_follows = True
-        if not self._leave(turn):
+        if not self._leave_line(turn):
             return
         turn.refused = True
         self._driver.wake(turn)
@@ -173,12 +173,12 @@ class Admission:
             if turn.entry is entry:
                 if gap:
                     turn.gap_follows = True
-                return self._leave(turn)
+                return self._leave_line(turn)
         held = self._queues.held.get(node_id)
         return held is not None and held.withdraw(entry, GAP_ENTRY if gap else None)
 
-    def _leave(self, turn: Turn) -> bool:
-        """Remove a turn from its line; return False if it is not there. Its gap keeps its place."""
+    def _leave_line(self, turn: Turn) -> bool:
+        """Return False if the turn is not in its line. Its gap keeps its place."""
         line = self._lines.get(turn.node_id)
         if line is None or turn not in line:
             return False

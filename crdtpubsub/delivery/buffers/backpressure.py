@@ -76,7 +76,6 @@ class Backpressure:
         return False
 
     def enqueue(self, node_id: NodeId, entry: QueueEntry, full: list[str | Turn]) -> None:
-        """Queue or hold an entry that has room; add its queue to `full` if callers should wait."""
         queues = self._queues
         queues.add_unlimited(node_id, entry)
         if queues.leftover.bytes:  # the new entry may need memory that held or stalled messages use
@@ -87,7 +86,6 @@ class Backpressure:
                 link.publisher_waits = True
 
     def keep_for_replay(self, entry: Unrouted, full: list[str | Turn]) -> None:
-        """Add an entry to the replay log; add the log to `full` if callers should wait."""
         queues = self._queues
         queues.seal()
         queues.replay.add(entry)
@@ -114,7 +112,6 @@ class Backpressure:
         return None
 
     def is_slow(self, node_id: NodeId) -> bool:
-        """Return whether a node has no link, or its outbox is above the high-water mark."""
         link = self._queues.link_of(node_id)
         if link is None:
             return True

@@ -70,13 +70,13 @@ class Unrouted(QueueEntry):
     __slots__ = ("audience", "served_groups")
 
     def __init__(self, plain: QueueEntry, audience: Audience) -> None:
-        super().__init__(*_fields(plain))
+        super().__init__(*_copy_arguments(plain))
         self.audience = audience
         self.served_groups = audience.served_groups  # grows as queue groups are found
 
-    def plain(self) -> QueueEntry:
-        """Return the broadcast: the entry for a node's members that are in no queue group."""
-        return QueueEntry(*_fields(self))
+    def as_broadcast(self) -> QueueEntry:
+        """Return the entry for a node's members that are in no queue group."""
+        return QueueEntry(*_copy_arguments(self))
 
     def is_needed_by(self, node_id: NodeId) -> bool:
         """Return whether dropping this entry for a node is a loss.
@@ -121,8 +121,7 @@ class RemovalEntry(QueueEntry):
         self.follows_messages = False
 
 
-def _fields(entry: QueueEntry) -> tuple[bytes, int, float, int, int, int]:
-    """Return the arguments of `QueueEntry` that copy an entry of unconfirmed messages."""
+def _copy_arguments(entry: QueueEntry) -> tuple[bytes, int, float, int, int, int]:
     return entry.record, MESSAGES, entry.since, entry.max_age_ms, entry.messages, entry.publications
 
 

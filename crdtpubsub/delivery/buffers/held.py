@@ -103,8 +103,7 @@ class Held:
             return stream.sent_max
         return stream.next_number + len(stream.removals)  # those removals are sent first
 
-    def _first_unsent(self) -> int:
-        """Return the index of the first entry that was never sent."""
+    def _index_of_first_unsent(self) -> int:
         number = self._first_number()
         for index, entry in enumerate(self.entries):
             if number >= self.stream.sent_max:
@@ -114,7 +113,7 @@ class Held:
 
     def unsent(self) -> list[QueueEntry]:
         """Return the entries that have no numbers yet, and so may still change."""
-        return [*islice(self.entries, self._first_unsent(), None)]
+        return [*islice(self.entries, self._index_of_first_unsent(), None)]
 
     def replace(self, successors: Mapping[QueueEntry, Sequence[QueueEntry]]) -> None:
         """Replace each of these unsent entries by its successors, which may be none."""
@@ -128,7 +127,7 @@ class Held:
     def withdraw(self, entry: QueueEntry, successor: QueueEntry | None = None) -> bool:
         """Remove an entry, or replace it; return False if it is not among the unsent ones."""
         try:
-            index = self.entries.index(entry, self._first_unsent())
+            index = self.entries.index(entry, self._index_of_first_unsent())
         except ValueError:
             return False
         if successor is None:
@@ -140,7 +139,6 @@ class Held:
         return True
 
     def take(self) -> deque[QueueEntry]:
-        """Remove and return all entries."""
         entries = self.entries
         # One statement, so that an interrupt cannot leave `unrouted` without its entries.
         self.entries, self.unrouted = deque(), deque()
@@ -150,7 +148,6 @@ class Held:
         return entries
 
     def take_routed(self) -> deque[QueueEntry]:
-        """Remove and return the entries before the first `Unrouted` one."""
         if not self.unrouted:
             return self.take()
         entries: deque[QueueEntry] = deque()
@@ -225,7 +222,7 @@ class Held:
             self._outbound.lose(stream, unsent=lost, counts_jobs=counts_jobs)
         else:
             only_guesses = _are_guesses(lost, guesses) if guesses else False
-            only_replies = left and all(map(_is_reply, lost))
+            only_replies = left and all(map(_has_only_replies, lost))
             is_harmless = only_guesses or only_replies
             self._outbound.skip(stream, lost, harmless=is_harmless, counts_jobs=counts_jobs)
 
@@ -238,9 +235,8 @@ class Held:
 
 
 def _are_guesses(entries: Iterable[QueueEntry], guesses: Guesses) -> bool:
-    """Return whether all messages of these entries are broadcasts among the `guesses`."""
     for entry in entries:
-        if _is_addressed(entry):
+        if _has_direct_message_or_job(entry):
             return False
         if isinstance(entry, Unrouted):
             scopes = [entry.audience.scope]
@@ -253,18 +249,15 @@ def _are_guesses(entries: Iterable[QueueEntry], guesses: Guesses) -> bool:
     return True
 
 
-def _is_addressed(entry: QueueEntry) -> bool:
-    """Return whether an entry has a direct message or a job, whose receiver certainly existed."""
+def _has_direct_message_or_job(entry: QueueEntry) -> bool:
+    """The receiver of such a message certainly existed."""
     if isinstance(entry, Unrouted):
         return bool(entry.audience.promised_groups - entry.served_groups)
     batch = batch_in(entry)
     return batch is not None and any(to.kind == MESSAGE and to.client for to in batch.envelopes)
 
 
-def _is_reply(entry: QueueEntry) -> bool:
-    """Return whether the only publications of an entry are replies.
-
-    A publication is a reply, or has the kind `MESSAGE`. Other kinds are no publications.
-    """
+def _has_only_replies(entry: QueueEntry) -> bool:
+    """A publication is a reply, or has the kind `MESSAGE`. Other kinds are no publications."""
     batch = batch_in(entry)
     return batch is not None and all(to.kind != MESSAGE for to in batch.envelopes)

@@ -256,7 +256,6 @@ class Outbox:
         self._resends = 0
 
     def clear(self) -> None:
-        """Unbind the node, and forget the frames of the connection."""
         self._greetings.clear()
         self.unbind()
         self._unacked.clear()
@@ -305,23 +304,18 @@ class Outbox:
         return False
 
     def count_refusal(self, entry: QueueEntry) -> None:
-        """Count an entry that does not fit."""
         self.outbound.dropped_publications += entry.publications
-        if self._fits_alone(entry):  # so the shared budget has refused it
+        if self._fits_ignoring_budget(entry):  # so the shared budget has refused it
             self.budget.refused += 1
             self.outbound.report(Report("outboxes_full", self.stream.node_id, 1))
 
     def fits(self, entry: QueueEntry, *, overdraw: bool) -> bool:
-        """Return whether an entry fits both this outbox and its share of the budget.
-
-        With `overdraw`, the outbox may exceed that share until the whole budget is used up.
-        """
-        return self._fits_alone(entry) and self.budget.fits(
+        """With `overdraw`, the outbox may exceed its share until the whole budget is used up."""
+        return self._fits_ignoring_budget(entry) and self.budget.fits(
             entry.record, self.queued_bytes, overdraw=overdraw
         )
 
-    def _fits_alone(self, entry: QueueEntry) -> bool:
-        """Return whether an entry fits this outbox, regardless of the shared budget."""
+    def _fits_ignoring_budget(self, entry: QueueEntry) -> bool:
         # Messages are accepted until the queue exceeds `bytes_max`; other records must fit below
         # it. An empty outbox takes any record, since the longest exceeds `bytes_max` on its own.
         limit_bytes = self.bytes_max if entry.messages else self.bytes_max - len(entry.record)
@@ -365,7 +359,7 @@ class Outbox:
         if self._greetings:
             to, record = self._greetings.popleft()
             stream = _UNBOUND if to == ANYBODY else self.outbound.stream(to)
-            return to, [record], stream.next_number, _flags(stream)
+            return to, [record], stream.next_number, _header_flags(stream)
         if self.node_id is None:
             return None
         records: list[bytes] = []
@@ -386,8 +380,8 @@ class Outbox:
         stream = self.stream
         entries = self._building
         first_number = stream.next_number
-        flags = _flags(stream)
-        resent = _resent_in(entries, stream) if first_number < stream.sent_max else 0
+        flags = _header_flags(stream)
+        resent = _publications_resent(entries, stream) if first_number < stream.sent_max else 0
         self._building = ()  # no calls from here on, so an interrupt finds all counted or nothing
         self.queued_bytes -= size
         if size:  # the caller's `next_seq()` gives this frame the number `self.seq`
@@ -525,7 +519,7 @@ class Outbox:
         stream = self.stream
         number = stream.next_number
         flags = stream.flags
-        if flags and stream.in_flight:  # `_flags`, without a call
+        if flags and stream.in_flight:  # `_header_flags`, without a call
             flags |= RETAINED
         # No calls from here on, not even `append`, so an interrupt finds all counted or nothing.
         self._unacked += ((seq, size_bytes, (entry,), 1, now),)
@@ -547,7 +541,6 @@ class Outbox:
         return last
 
     def _end_chunking(self) -> None:
-        """Stop chunking the first record, and advance the chunk id if it was used."""
         if self._chunk_offset:
             self._chunk_offset = 0
             self._chunk_id = (self._chunk_id + 1) & U32_MAX
@@ -690,7 +683,6 @@ class Outbox:
             self.budget.charge(entry.record)
 
     def charge_to(self, budget: Budget) -> None:
-        """Move the queued records to another budget."""
         if budget is not self.budget:
             for entry in self._records:
                 self.budget.release(entry.record)
@@ -764,8 +756,7 @@ class Outbox:
         self.queued_bytes = 0
 
 
-def _resent_in(entries: Sequence[QueueEntry], stream: Stream) -> int:
-    """Count the publications of the stream's next entries that were sent before."""
+def _publications_resent(entries: Sequence[QueueEntry], stream: Stream) -> int:
     number = stream.next_number
     resent = 0
     for entry in entries:
@@ -775,8 +766,7 @@ def _resent_in(entries: Sequence[QueueEntry], stream: Stream) -> int:
     return resent
 
 
-def _flags(stream: Stream) -> int:
-    """Return `Header.flags` for the next frame of a stream."""
+def _header_flags(stream: Stream) -> int:
     flags = stream.flags
     if not flags:  # release 0.1 knows no flags
         return 0

@@ -157,23 +157,20 @@ class Queues:
             return None
         return self.encoder.record(Age(min(waited_ms, U32_MAX), min(max_ms, U32_MAX)))
 
-    def shut(self, endpoint: str) -> None:
-        """Remove a link."""
+    def remove_link(self, endpoint: str) -> None:
         self.disconnected(endpoint)
         self.to_drain.discard(endpoint)
         self.links.pop(endpoint, None)
 
     def connected(self, endpoint: str, number: int) -> None:
-        """Reset the outbox of `endpoint` for a new connection, which has this number."""
         self.disconnected(endpoint)
         if (link := self.links.get(endpoint)) is not None:
             link.outbox.connected(number)
             link.blocked = False
 
     def disconnected(self, endpoint: str) -> None:
-        """Clear and block the outbox of a broken connection."""
         if (link := self.links.get(endpoint)) is not None:
-            self._unbind(link)
+            self._unbind_and_hold(link)
             link.outbox.clear()
             link.block()
 
@@ -190,9 +187,9 @@ class Queues:
         if (link := self.links.get(endpoint)) is None:
             return
         if link.outbox.node_id != node_id:
-            self._unbind(link)
+            self._unbind_and_hold(link)
             if (old := self.link_of(node_id)) is not None:
-                self._unbind(old)
+                self._unbind_and_hold(old)
         # This is first, so that an interrupt cannot leave a bound link with another node's address.
         link.ends = self._ends_to(node_id)
         link.outbox.bind(node_id)
@@ -208,22 +205,16 @@ class Queues:
         return link is not None and link.outbox.link_number < link.outbox.stream.newest_link_number
 
     def has_buffer(self, node_id: NodeId) -> bool:
-        """Return whether a node has an outbox, or messages are held for it."""
         return node_id in self.held or node_id in self.bound
 
     def refusal(self, node_id: NodeId) -> Outcome:
-        """Return why a message for a node was not accepted."""
         return Outcome.REFUSED_LAGGING if self.has_buffer(node_id) else Outcome.REFUSED_NO_LINK
 
-    def is_unlinked(self, node_id: NodeId) -> bool:
-        """Return whether messages are held for a node because it has no link."""
+    def holds_for_unlinked(self, node_id: NodeId) -> bool:
         return node_id in self.held and node_id not in self.bound
 
-    def _unbind(self, link: LinkSender) -> None:
-        """Detach a link from its node, and hold the unacknowledged messages of its outbox.
-
-        A node of release 0.1 accepts no resent messages, so its messages are lost instead.
-        """
+    def _unbind_and_hold(self, link: LinkSender) -> None:
+        """A node of release 0.1 accepts no resent messages, so its messages are lost instead."""
         self.seal()
         outbox = link.outbox
         if (node_id := outbox.node_id) is not None:
@@ -261,7 +252,7 @@ class Queues:
         """
         self.seal()
         if (link := self.link_of(node_id)) is not None:
-            self._unbind(link)
+            self._unbind_and_hold(link)
         held = self._held_for(node_id)
         peer = self._engine.cluster.peers.get(node_id)
         if replay_since < inf and peer is not None:
@@ -321,7 +312,7 @@ class Queues:
         """
         self.seal()
         if (link := self.link_of(node_id)) is not None:
-            self._unbind(link)
+            self._unbind_and_hold(link)
         if (held := self.held.pop(node_id, None)) is not None:
             held.shrink(0, self.clock(), guesses=guesses, left=left, counts_jobs=True)
         stream = self.outbound.stream(node_id)
@@ -434,11 +425,9 @@ class Queues:
                 self.to_drain.add(endpoint)
 
     def entry(self, row: Row, after: tuple[Delta, ...] = ()) -> QueueEntry:
-        """Return the entry of one message that is sent now."""
         return entry_of(self.encoder, row, self.clock(), after)
 
     def queued_bytes(self, node_id: NodeId) -> int:
-        """Return the size of a node's held entries, and of the unsent ones in its outbox."""
         link = self.link_of(node_id)
         held = self.held.get(node_id)
         outbox_bytes = 0 if link is None else link.outbox.queued_bytes
@@ -540,7 +529,6 @@ class Queues:
             self.to_drain.add(endpoint)
 
     def recover(self) -> None:
-        """Repair the state after an interrupt: recount the bytes and mark every link as ready."""
         self.seal()
         self.budget.clear()
         self.leftover.clear()

@@ -73,7 +73,7 @@ class ReplayLog:
         for entry in self.entries:
             to = entry.audience
             if to.owner == node_id:
-                kept.append(entry.plain())  # a direct message needs no further routing
+                kept.append(entry.as_broadcast())  # a direct message needs no further routing
             elif to.owner is None and to.scope in scopes and entry.since >= since:
                 kept.append(entry)
         lost: list[QueueEntry] = []

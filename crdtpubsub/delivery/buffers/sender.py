@@ -369,8 +369,8 @@ class Sender(Queues):
             self.streaming = True
         return caught_up
 
-    def put_last(self, record: bytes) -> None:
-        """Queue a closing node's goodbye ahead of all records, on each link that still has some."""
+    def put_goodbye_ahead(self, record: bytes) -> None:
+        """Overtake the records of a closing node, on each link that still has some."""
         self.seal()
         for endpoint, link in self.links.items():
             if link.outbox.queued_bytes and link.outbox.node_id is not None:
@@ -401,7 +401,6 @@ class Sender(Queues):
         return False
 
     def _next_frame(self, link: LinkSender, now: float) -> tuple[bytes, list[bytes]] | None:
-        """Return the header and the records of the next frame, if one can be sent."""
         outbox = link.outbox
         self._used[link.endpoint] = None
         if (built := outbox.next_frame(self.config.frame_bytes, now)) is None:

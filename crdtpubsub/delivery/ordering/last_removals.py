@@ -34,7 +34,7 @@ class LastRemovals:
             if isinstance(entry, RemovalEntry)
         }
 
-    def _update(self) -> None:
+    def _forget_settled(self) -> None:
         """Forget each removal that is seen or has left its queue, or whose owner has ended."""
         engine = self._engine
         for (owner, scope), entry in [*self._at_risk.items()]:
@@ -46,7 +46,7 @@ class LastRemovals:
 
     def ask(self) -> bool:
         """Ask the peers about the removals at risk; return whether a peer may yet confirm one."""
-        self._update()
+        self._forget_settled()
         engine = self._engine
         # Nothing is written here. Like every local command, this one calls `writer` to bring the
         # engine's time up to date, before it opens queries.
@@ -72,7 +72,7 @@ class LastRemovals:
         return may_be_confirmed
 
     def warn(self) -> None:
-        self._update()
+        self._forget_settled()
         cluster = self._engine.cluster
         for owner, scope in self._at_risk:
             cluster.report(

@@ -178,19 +178,18 @@ class Removals:
     def _follows_messages(self, owner: NodeId) -> bool:
         """Return whether the owner has unacknowledged messages, which a removal must wait for.
 
-        `_oldest_message_at` gives the answer, but has to skip every queued removal, which is slow
-        for many removals in a row. So a shortcut first checks the newest message or removal. If
-        that is a removal which had no messages before it, the new one has none either.
+        `_oldest_unacknowledged_at` gives the answer, but has to skip every queued removal, which is
+        slow for many removals in a row. So a shortcut first checks the newest message or removal.
+        If that is a removal which had no messages before it, the new one has none either.
         """
         for entry in self._queues.entries_for(owner, newest_first=True):
             if entry.messages:  # a removal counts as one message here, and gossip as none
                 if isinstance(entry, RemovalEntry) and not entry.follows_messages:
                     return False
-                return self._oldest_message_at(owner) < inf
+                return self._oldest_unacknowledged_at(owner) < inf
         return False
 
-    def _oldest_message_at(self, owner: NodeId) -> float:
-        """Return when the owner's oldest unacknowledged message was published, or infinity."""
+    def _oldest_unacknowledged_at(self, owner: NodeId) -> float:
         stream = self._queues.outbound.stream(owner)
         for entry in self._queues.entries_for(owner):
             if is_unacknowledged(stream, entry):
@@ -229,7 +228,7 @@ class Removals:
         seqs_left = seqs_max or engine.config.transfer_births
         committed_scopes: set[str] = set()
         for owner, removals in sorted(self.pending.items()):
-            oldest_at = self._oldest_message_at(owner)
+            oldest_at = self._oldest_unacknowledged_at(owner)
             is_linked = bool(engine.link_of(owner))
             for removal in [*removals]:
                 has_earlier_messages = oldest_at <= removal.since
@@ -267,7 +266,6 @@ class Removals:
                 self._warn_if_overtaking(removal, members)
 
     def _remove_from_set(self, scope: str, owner: NodeId, ranges: Ranges) -> Sequence[MemberRow]:
-        """Remove these sequence numbers from the member set; return the removed memberships."""
         return self._engine.writer(self._queues.clock()).remove_seqs(scope, owner, ranges).removed
 
     def _warn_if_overtaking(self, removal: PendingRemoval, members: Sequence[MemberRow]) -> None:

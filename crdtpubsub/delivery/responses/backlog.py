@@ -79,11 +79,10 @@ class Backlog:
             self._queues.outbound.backlogs.remove(self)
 
     def on_loss(self, stream: Stream, entries: Iterable[QueueEntry]) -> None:
-        if count := sum([self._count(stream, entry) for entry in entries]):
+        if count := sum([self._count_covered(stream, entry) for entry in entries]):
             self._lost[stream.node_id] += count
 
-    def _count(self, stream: Stream, entry: QueueEntry) -> int:
-        """Count the messages of an entry that this backlog covers, and its node may lack."""
+    def _count_covered(self, stream: Stream, entry: QueueEntry) -> int:
         if entry.since > self._until:
             return 0
         return entry.publications + _unanswered_in(stream, entry)
@@ -100,7 +99,8 @@ class Backlog:
     def is_settled(self) -> bool:
         """Return whether each message is acknowledged or lost, or not awaited."""
         for stream, entries in self._queues.unacknowledged():
-            if self._awaits(stream.node_id) and any(self._count(stream, x) for x in entries):
+            counts = (self._count_covered(stream, entry) for entry in entries)
+            if self._awaits(stream.node_id) and any(counts):
                 return False
         return not (any(map(self._awaits, self._unanswered())) or self._blocking_names())
 
@@ -119,21 +119,16 @@ class Backlog:
             node_id = stream.node_id
             counts.setdefault(node_id, 0)
             for entry in entries:
-                count = self._count(stream, entry)
-                if count and (not isinstance(entry, Unrouted) or self._needs(node_id, entry)):
+                count = self._count_covered(stream, entry)
+                if count and (not isinstance(entry, Unrouted) or self._is_owed_to(node_id, entry)):
                     counts[node_id] += count
                     confirmed[node_id] += count - entry.publications
         if self._questions.open:  # add those that no queue has
             counts.update(self._unanswered() - confirmed)
         return counts
 
-    def _needs(self, node_id: NodeId, entry: Unrouted) -> bool:
-        """Return whether an unrouted entry counts as owed to a node.
-
-        An awaited node is always owed the entry, because it may have a queue group that is not
-        known yet. Any other node is owed it too, with one exception (`is_needed_by`): the node
-        could only have got a job from it, and other workers have got the jobs.
-        """
+    def _is_owed_to(self, node_id: NodeId, entry: Unrouted) -> bool:
+        """An awaited node may have a queue group that is not known yet."""
         return self._awaits(node_id) or entry.is_needed_by(node_id)
 
     def _blocking_names(self) -> list[str]:

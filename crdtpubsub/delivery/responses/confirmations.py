@@ -58,7 +58,7 @@ class _Confirmation(Question):
         self.confirmations.on_outcome(self, outcome, clients)
 
     def is_reported(self) -> bool:
-        """Return whether the caller has its result. An `overdue` caller was woken without it."""
+        """An `overdue` caller was woken without its result."""
         return self.ticket.ready and not self.ticket.overdue
 
     def leaves_gap(self) -> bool:
@@ -186,10 +186,7 @@ class Confirmations:
                 yield member
 
     def should_move(self, question: _Confirmation) -> bool:
-        """Return whether a held job would go to a reachable member, if it were routed now.
-
-        If so, `Questions` takes the job back and counts it as refused, which leads to `_ask_again`.
-        """
+        """Return whether a held job would go to a reachable member, if it were routed now."""
         if question.group is None:
             return False
         tried_before = question.tried[:-1]
@@ -202,7 +199,7 @@ class Confirmations:
     def on_outcome(self, question: _Confirmation, outcome: Outcome, clients: int) -> None:
         ticket = question.ticket
         if not clients and outcome.refused:
-            if question.group is not None and self._ask_again(question, question.group, outcome):
+            if question.group is not None and self._ask_another(question, question.group, outcome):
                 return
             if outcome in _UNSENT and not question.gap_flagged and self.leaves_gap(question):
                 self._sender.flag_gap(question.owner)
@@ -229,19 +226,13 @@ class Confirmations:
             self._driver.report(Report("lost_unsent", question.owner))
 
     def leaves_gap(self, question: _Confirmation) -> bool:
-        """Return whether the node's subscribers need a gap if the message is never sent.
-
-        They do for a broadcast that has not expired, unless the node is of a release before 0.3
-        (`question.legacy`).
-        """
         ticket = question.ticket
         message = ticket.message
         # The extra millisecond allows for rounding, if the deadline is the age limit itself.
         expired = 0 < message.max_age_ms <= 1000 * (self._sender.clock() - ticket.since) + 1
         return question.group is None and not (question.legacy or message.owner or expired)
 
-    def _ask_again(self, question: _Confirmation, group: str, outcome: Outcome) -> bool:
-        """Send a refused job to another member; return whether that happened."""
+    def _ask_another(self, question: _Confirmation, group: str, outcome: Outcome) -> bool:
         ticket = question.ticket
         member_remains = outcome not in MEMBER_GONE and self._engine.is_visible(question.owner)
         if self._sender.clock() >= ticket.deadline:

@@ -161,9 +161,7 @@ class Questions:
     def _send_alone(self, entry: QueueEntry, questions: Sequence[Question]) -> None:
         """Queue a message as a record of its own, except for the owners that `legacy` serves.
 
-        `Admission.put` queues the entry, puts it in line, or refuses it and returns False. If it
-        refuses an entry later, after a wait in line, it calls `on_refused`. It adds the caller's
-        waits to the empty list, which is ignored: the caller waits for the outcome instead.
+        The blockers are ignored: the caller waits for the outcome instead.
         """
         refused: list[Question] = []
         for question in questions:
@@ -218,11 +216,10 @@ class Questions:
 
     def give_up(self, question: Question) -> None:
         """Settle a question without an answer. This does nothing if it is settled already."""
-        if not self._withdraw(question):
+        if not self._refuse_if_unsent(question):
             self.settle(question, Outcome.UNKNOWN)
 
-    def _withdraw(self, question: Question) -> bool:
-        """Settle a question as refused, if it is still unsent; return whether it was."""
+    def _refuse_if_unsent(self, question: Question) -> bool:
         entry, question.entry = question.entry, None
         owner = question.owner
         gap = question.leaves_gap()
@@ -268,8 +265,7 @@ class Questions:
         self._scan_at = now + SCAN_PAUSE_S * len(self.open)
         self._engine.set_alarm(self._check_at)
 
-    def _to_unlinked(self) -> list[Question]:
-        """Return the questions to peers without a link."""
+    def _questions_to_unlinked(self) -> list[Question]:
         engine = self._engine
         owners = {owner for owner, _ in self.open}
         unlinked = {x for x in owners if x != engine.me and engine.link_of(x) is None}
@@ -278,11 +274,11 @@ class Questions:
     def review(self, now: float) -> None:
         """Settle the questions that are overdue, or that their owners can no longer answer."""
         cluster = self._engine.cluster
-        unlinked = self._to_unlinked()
+        unlinked = self._questions_to_unlinked()
         for question in unlinked:
             is_held = cluster.is_held(question.owner)
             if question.entry is not None and (not is_held or question.should_move()):
-                self._withdraw(question)
+                self._refuse_if_unsent(question)
             if cluster.is_visible(question.owner):
                 continue  # it may reconnect, and answer before the deadline
             # A hidden owner can still get the message if it is held. A confirmed message to an

@@ -80,7 +80,6 @@ class PendingRequest(Question, Waiter):
     requests: Requests
 
     def note_answer(self, outcome: Outcome) -> bool:
-        """Record the answer about the delivery; return whether it ends the wait."""
         self.outcome = outcome
         return outcome.refused or self.kind == INVITE  # a delivered request awaits its reply
 
@@ -89,15 +88,12 @@ class PendingRequest(Question, Waiter):
         self.requests.on_outcome(self, outcome)
 
     def is_reported(self) -> bool:
-        """Return whether the caller has its result. The recovery from an interrupt asks that."""
         return self.ready
 
     def should_move(self) -> bool:
-        """Return whether to withdraw the request, which is unsent because `owner` has no link."""
         return self.requests.should_move(self)
 
     def waits_while_hidden(self) -> bool:
-        """Return whether to keep waiting although `owner` is hidden."""
         return self.requests.is_paused(self.owner)
 
 
@@ -228,7 +224,6 @@ class Requests:
     def _send(
         self, pending: PendingRequest, member: GroupMember, group: str, value: int, timeout_s: float
     ) -> None:
-        """Send a request or an invitation, with this value in its row."""
         engine = self._engine
         questions = self._questions
         message = pending.message
@@ -329,7 +324,6 @@ class Requests:
             self._load[member] = load - 1
 
     def recover(self) -> None:
-        """Count the open requests again after an interrupt."""
         pending = [x for x in self._questions.open.values() if isinstance(x, PendingRequest)]
         self._load.clear()
         self._load.update(Counter([x.member for x in pending]))

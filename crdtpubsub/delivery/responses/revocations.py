@@ -52,8 +52,7 @@ class Revocations:
         self._last: dict[NodeId, int] = {}  # the highest number among each owner's invitations
 
     def track(self, owner: NodeId, message: Outgoing, number: int) -> Invitation:
-        """Remember an invitation that was sent."""
-        self._prune()
+        self._forget_purged_or_answered()
         invitation = Invitation(owner, (message.scope, message.channel, message.client), number)
         if self._engine.knows(owner, KNOWS_REVOKE):  # an earlier release cannot revoke it
             self._last[owner] = max(number, self._last.get(owner, 0))
@@ -70,8 +69,7 @@ class Revocations:
         else:
             theirs.pop(invitation.membership, None)
 
-    def _prune(self) -> None:
-        """Forget the owners that were purged, or have answered all their invitations."""
+    def _forget_purged_or_answered(self) -> None:
         for owner, last in [*self._last.items()]:
             if owner not in self._engine.cluster.peers or self._is_answered(owner, last):
                 self.unanswered.pop(owner, None)
@@ -87,7 +85,7 @@ class Revocations:
 
     def revoke(self, scope: str, rows: Iterable[tuple[NodeId, str, str]]) -> None:
         """Undo the unanswered invitations among these `(owner, channel, client)`."""
-        self._prune()
+        self._forget_purged_or_answered()
         for owner, channel, client in rows:
             invitations = self.unanswered.get(owner, {}).pop((scope, channel, client), ())
             if invitations and not self._is_answered(owner, invitations[-1].number):

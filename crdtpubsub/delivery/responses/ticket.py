@@ -158,7 +158,7 @@ class Ticket(Waiter):
         `unanswered` names the nodes whose members were not known in time.
         """
         missing = self._owners_that_missed()
-        failures = [*map(self._shortfall, names_of(missing), missing)] if missing else []
+        failures = [*map(self._describe_shortfall, names_of(missing), missing)] if missing else []
         for group, outcome in self.groups.items():
             if outcome is not Outcome.DELIVERED:
                 who = "the owner of the key" if group == NO_GROUP else f"queue group {group!r}"
@@ -197,8 +197,7 @@ class Ticket(Waiter):
                 missing.append(owner)
         return sorted(missing)
 
-    def _shortfall(self, name: str, owner: NodeId) -> str:
-        """Describe why members of an owner lack the message."""
+    def _describe_shortfall(self, name: str, owner: NodeId) -> str:
         if took := self.delivered_by_owner.get(owner):
             asked = took + self.refusals[owner] if owner in self.refusals else self.listed[owner]
             return f"{name}: delivered to {took} of {asked} clients"

@@ -4,10 +4,10 @@ If all eligible members are hidden, a job is held for one of them, in order with
 messages. A held job that is still unsent moves to the first member that becomes *available*, which
 means that it is on this node or on a linked one:
 
-1. The worker's node A has no link, so the job is held for A. `_note` records the job's *pool*: the
-   members that could take it.
+1. The worker's node A has no link, so the job is held for A. `_watch_pool` records the job's
+   *pool*: the members that could take it.
 2. `reroute` checks the recorded pools at intervals, and finds an available worker on node B.
-3. `_move` takes the pool's jobs out of A's held messages, and `forward` queues each for B.
+3. `_reroute_unsent` takes the pool's jobs from A's held messages, and `forward` queues each for B.
 
 The *eligible members* of a job are those that the router offers for it, the best first. A job with
 a key has only one, the key's owner. If the channel has no queue group, the group of such a job is
@@ -139,7 +139,7 @@ class Jobs:
         """Address a job to a remote member. If it is held and may move, note it for `reroute`."""
         client, owner = member
         key = message.key
-        is_held = self._sender.is_unlinked(owner)
+        is_held = self._sender.holds_for_unlinked(owner)
         # A job with a key belongs to the key's owner, so it may move only if that owner is hidden.
         # `forward` then needs the key to choose the new owner, so the key must fit in the envelope.
         may_move = key is None or (
@@ -148,7 +148,7 @@ class Jobs:
         if may_move:
             envelope = message.envelope(MESSAGE, client, group, key)
             if is_held:
-                self._note(owner, envelope)
+                self._watch_pool(owner, envelope)
         else:  # without group and key, neither this node nor the receiver picks another member
             envelope = message.envelope(MESSAGE, client)
         return envelope, message.payload, message.headers, NO_NUMBER, NO_VALUE
@@ -201,8 +201,7 @@ class Jobs:
 
     # ---------------------------------------------------------------- held jobs
 
-    def _note(self, node_id: NodeId, envelope: Envelope) -> None:
-        """If a held message is a job that may move, have `reroute` watch its pool."""
+    def _watch_pool(self, node_id: NodeId, envelope: Envelope) -> None:
         if (pool := _pool_of(envelope)) is not None:
             self.held.setdefault(node_id, {})[pool] = None
             self._engine.set_alarm(self._sender.clock() + CHECK_INTERVAL_S)
@@ -211,31 +210,31 @@ class Jobs:
         """Find the unsent jobs for a node that has lost its link."""
         if (held := self._sender.held.get(node_id)) is not None:
             for entry in held.unsent():
-                self._note_all(node_id, entry)
+                self._watch_pools(node_id, entry)
 
-    def _note_all(self, node_id: NodeId, entry: QueueEntry) -> None:
+    def _watch_pools(self, node_id: NodeId, entry: QueueEntry) -> None:
         if isinstance(entry, Unrouted):  # it has no jobs yet
             return
         if (batch := batch_in(entry)) is not None:
             for envelope in dict.fromkeys(batch.envelopes):
-                self._note(node_id, envelope)
+                self._watch_pool(node_id, envelope)
 
     def on_admitted(self, node_id: NodeId, entry: QueueEntry) -> None:
         """Reroute a job that has moved from a node's line to its held messages.
 
         This cannot wait for the timer: the next entries of the line may push it out of the buffer.
         """
-        if self._sender.is_unlinked(node_id):
-            self._note_all(node_id, entry)
+        if self._sender.holds_for_unlinked(node_id):
+            self._watch_pools(node_id, entry)
             self.reroute()
 
     def reroute(self) -> None:
         """Move the held jobs that an available member can take."""
         for node_id, pools in [*self.held.items()]:
-            if not (pools and self._sender.is_unlinked(node_id)):
+            if not (pools and self._sender.holds_for_unlinked(node_id)):
                 del self.held[node_id]
             elif available := [*filter(self._is_available, pools)]:
-                self._move(node_id, {*available})
+                self._reroute_unsent(node_id, {*available})
                 for pool in available:
                     del pools[pool]
         if self.held:
@@ -249,8 +248,7 @@ class Jobs:
             return False
         return state.router.has_available(channel, group, key=None, excluded=excluded)
 
-    def _move(self, node_id: NodeId, pools: Container[_Pool]) -> None:
-        """Take the unsent jobs of these pools from a node's held messages, and route them again."""
+    def _reroute_unsent(self, node_id: NodeId, pools: Container[_Pool]) -> None:
         sender = self._sender
         sender.seal()
         held = sender.held[node_id]

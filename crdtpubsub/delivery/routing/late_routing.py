@@ -214,12 +214,10 @@ class LateRouting:
         return not peer.groups.rules_out(channel, entry.since)
 
     def _unserved_groups(self, entry: Unrouted, node_ids: Iterable[NodeId]) -> list[str]:
-        """Return the groups that still need a job: promised ones, and those on these nodes."""
         groups = self._groups_on(entry, node_ids) | entry.audience.promised_groups
         return sorted(groups - entry.served_groups)
 
     def _groups_on(self, entry: Unrouted, node_ids: Iterable[NodeId]) -> set[str]:
-        """Return the queue groups of the entry's channel that have a worker on these nodes."""
         groups: set[str] = set()
         if (state := self._scopes.get(entry.audience.scope)) is not None:
             for node_id in node_ids:
@@ -350,5 +348,5 @@ class LateRouting:
 def _broadcast(entry: Unrouted, node_id: NodeId) -> list[QueueEntry]:
     """Return the successors of an entry for a node's ungrouped members. A barrier has none."""
     if entry.messages and node_id not in entry.audience.groups_only:
-        return [entry.plain()]
+        return [entry.as_broadcast()]
     return []

@@ -63,11 +63,9 @@ class LeaderJobs:
                 job.is_awaited = False
 
     def awaited(self) -> list[LeaderJob]:
-        """Return the jobs to wait for, except those whose task or event loop has finished."""
         return [job for job in self._jobs.copy() if job.is_awaited and job.runner.is_running()]
 
     def give_up(self, node_name: str) -> None:
-        """Stop waiting for the jobs that still run, and log a warning for each."""
         for job in self.awaited():
             job.is_awaited = False
             text = "%s: closing while the job of %s still runs, so it may overlap with the next"

@@ -142,8 +142,8 @@ class MemberWaiters:
         self.bells.setdefault((scope, channel), {})[bell] = None
         return bell
 
-    def wants(self, scope: str, channel: str) -> bool:
-        """Return whether `channel` has a waiter. Requires the lock."""
+    def has_waiter(self, scope: str, channel: str) -> bool:
+        """Requires the lock."""
         self._remove_finished()
         return (scope, channel) in self.bells
 
@@ -187,7 +187,7 @@ class MemberCaches:
         return False
 
     def register(self, cache: MemberCache[Any]) -> None:
-        """Add `cache`, and drop the caches whose reader was collected. Requires the lock."""
+        """Requires the lock."""
         self._caches = [other for other in self._caches if other.reader() is not None] + [cache]
 
     def touch(self, scope: str, channel: str, owner: NodeId, client: str) -> None:
@@ -199,7 +199,7 @@ class MemberCaches:
             self.waiters.touch(scope, (channel,))
 
     def changed(self, effect: Changed) -> None:
-        """Apply `effect`, and wake the waiters of its channels. Requires the lock."""
+        """Requires the lock."""
         for cache in self._caches:
             if cache.entries and cache.scope == effect.scope:
                 cache.changed(effect)

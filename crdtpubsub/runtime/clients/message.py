@@ -274,7 +274,6 @@ class Run:
 
     @classmethod
     def of(cls, messages: list[Message]) -> Run:
-        """Return a run of messages that already exist."""
         run = cls.__new__(cls)  # the other slots are only needed to create messages
         run.built = messages
         run.count = len(messages)
@@ -376,7 +375,6 @@ def _unpack_all(messages: list[Message], payloads: Sequence[bytes]) -> None:
 
 
 def is_fresh(item: Message | Exit, max_age_s: float) -> bool:
-    """Return whether `item` is within both the reader's and the publisher's age limit."""
     if item.__class__ is Exit:
         return True
     now = monotonic()

@@ -47,7 +47,6 @@ class OpenClients:
         self.closed_but_listed: set[Inbox] = set()
 
     def mailbox_of(self, client: str) -> Mailbox | None:
-        """Return the mailbox of `client`, or None if it is unknown or receives no messages."""
         mailbox = self.mailboxes.get(client)
         return mailbox if isinstance(mailbox, Mailbox) else None
 
@@ -67,10 +66,6 @@ class OpenClients:
                 self._to_wake.add(mailbox.bell)
 
     def may_invite(self, scope: str, client: str, needs_messages: bool) -> bool:
-        """Return whether another node may make this client join a channel of `scope`.
-
-        With `needs_messages`, only a client that takes messages qualifies.
-        """
         mailbox = self.mailbox_of(client) if needs_messages else self.mailboxes.get(client)
         if mailbox is None or mailbox.closed or self._status.draining:
             return False
@@ -80,9 +75,8 @@ class OpenClients:
         return client in self.gap_mailboxes or self.mailbox_of(client) is None
 
     def is_observed(self, scope: str, channel: str) -> bool:
-        """Return whether a caller waits for this channel's members, or watches it by its name."""
-        waiters = self._member_caches.waiters
-        return self.watchers.wants(scope, channel) or waiters.wants(scope, channel)
+        is_watched = self.watchers.is_watched_by_name(scope, channel)
+        return is_watched or self._member_caches.waiters.has_waiter(scope, channel)
 
     def describe(self, client: str) -> str:
         """Name a client for the log. Add one of its channels, since a generated id says little."""

@@ -56,7 +56,7 @@ class OpenRequest:
         return OpenRequest, (self.id, self.scope, self.sender, 0.0, None)
 
     def mark_read(self) -> None:
-        """Mark the request as read; report it if the sender has timed out. Requires the lock."""
+        """Requires the lock."""
         self.read = True
         if monotonic() >= self.until and self.replier is not None:
             self.replier.on_read_late(self)

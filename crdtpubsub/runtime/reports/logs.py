@@ -66,12 +66,10 @@ class LogThread:
                 self._thread.join(CLOSE_MAX_S)
 
     def is_current(self) -> bool:
-        """Return whether the calling thread is this log thread."""
         running = self._thread
         return running in _threads and running.ident == get_ident()
 
     def put(self, record: logging.LogRecord) -> None:
-        """Queue `record`, or handle it here if the thread cannot start."""
         if self._thread is None and not self._start():
             public_logger.handle(record)
         elif self._records.qsize() < QUEUED_MAX:

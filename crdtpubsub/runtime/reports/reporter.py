@@ -217,7 +217,6 @@ class Reporter:
             self.warn(notice.limit, notice.about)
 
     def _log_peer(self, note: ef.PeerChanged) -> None:
-        """Log a peer that arrives or leaves at DEBUG; one that is suspect, down or back at INFO."""
         routine = (
             note.state in (PeerState.ALIVE, PeerState.LEFT) and note.node not in self._troubled
         )

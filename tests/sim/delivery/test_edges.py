@@ -161,7 +161,7 @@ def flush_ignores_confirmations_that_timed_out(patch):
     def count(self, _stream, entry):
         return entry.publications if entry.since <= self._until else 0
 
-    patch.setattr(Backlog, "_count", count)
+    patch.setattr(Backlog, "_count_covered", count)
 
 
 def flush_ignores_moved_jobs(patch):
