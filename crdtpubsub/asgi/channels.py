@@ -232,8 +232,8 @@ class Channels:
             UnreachableError: with `confirm`: some processes did not answer, or their queues were
                 full; the others have it. Browsers that leave meanwhile cause no error, but a
                 worker that stops with browsers still connected may not answer. Also if no process
-                has the event, and a hidden or silent one may have browsers in the topic. A script
-                that has started since cannot rule that out, even for a user who is offline.
+                has the event, and a hidden or unresponsive one may have browsers in the topic. A
+                script that has started since cannot rule that out, even for a user who is offline.
         """
         headers = _headers(_check_event(event))
         if exclude is not None:

@@ -35,8 +35,8 @@ OTHER_SENTINELS_S: Final = 0.3
 MAJORITY_S: Final = 1.0
 """The further wait while at least half of the Sentinels have not answered."""
 ANSWER_KEPT_S: Final = 30.0
-"""How long the last answer of a silent Sentinel outvotes answers with a lower epoch. The time is
-limited because epochs restart when Sentinels are replaced."""
+"""How long the last answer of an unresponsive Sentinel outvotes answers with a lower epoch. The
+time is limited because epochs restart when Sentinels are replaced."""
 RECHECK_S: Final = 0.1
 """A publication without a receiver triggers a check for a failover, but at most this often."""
 

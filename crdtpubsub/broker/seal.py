@@ -27,7 +27,7 @@ from nacl.secret import Aead
 from crdtpubsub.broker.roster import SEALED
 
 SENDERS_MAX: Final = 16_384
-"""The most senders whose counters are kept per subject. The longest silent is evicted first."""
+"""The most senders whose counters are kept per subject. The longest idle is evicted first."""
 
 _STAMP: Final = Struct(">16sQ")  # the sender and the counter
 _SEALED_BYTES_MIN: Final = len(SEALED) + Aead.NONCE_SIZE + _STAMP.size + Aead.MACBYTES

@@ -5,7 +5,7 @@
 2. Join the cluster, and wait for the other nodes.
 3. Check the broker, and each peer.
 4. Explain what has not answered: `_check_frozen` the nodes that gossip or a socket has revealed,
-   and `_check_silent` the candidates. The finding of both is usually "silent".
+   and `_check_unresponsive` the candidates. The finding of both is usually "silent".
 5. Compare the links of all nodes.
 
 The command may run in the container of an application, the *service*, and share its `CRDTPUBSUB_`
@@ -156,7 +156,7 @@ async def _run(args: argparse.Namespace) -> int:
         reader = asyncio.create_task(_collect_notices(notices, unanswered, rejections))
         answered = await _wait_for_peers(node, candidates, patience_s(args))  # up to --timeout
         reader.cancel()
-        silent_nodes = runtime_of(node).queries.unanswered_nodes()
+        unresponsive_nodes = runtime_of(node).queries.unanswered_nodes()
         # Step 3.
         if broker is not None:
             _check_broker(findings, node, broker.label, cluster_of(args), rejections)
@@ -167,8 +167,8 @@ async def _run(args: argparse.Namespace) -> int:
         await asyncio.gather(*(_check_path(findings, node, p, patience_s(args)) for p in linked))
         _check_incoming(findings, node)
         # Step 4.
-        await _check_frozen(findings, node, silent_nodes)
-        await _check_silent(findings, args, node, candidates, answered, unanswered)
+        await _check_frozen(findings, node, unresponsive_nodes)
+        await _check_unresponsive(findings, args, node, candidates, answered, unanswered)
         await _check_partitions(findings, node)
         uses_local_discovery = not endpoints and args.bind is None and broker is None
         if not linked and uses_local_discovery:
@@ -189,25 +189,25 @@ async def _check_partitions(findings: _Findings, node: Node) -> None:
 
 
 async def _check_frozen(
-    findings: _Findings, node: Node, silent: Mapping[str, NodeInfo | None]
+    findings: _Findings, node: Node, unresponsive: Mapping[str, NodeInfo | None]
 ) -> None:
     """Report the nodes that seem to run, but have never answered this one.
 
-    `silent` maps the endpoint of each to what gossip says about it, or to None if no peer has named
-    it, and only its socket was found.
+    `unresponsive` maps the endpoint of each to what gossip says about it, or to None if no peer has
+    named it, and only its socket was found.
     """
-    if not silent:
+    if not unresponsive:
         return
-    # Ask the other nodes, which may know the host and the pid of a silent one.
+    # Ask the other nodes, which may know the host and the pid of an unresponsive one.
     reports = await survey_nodes(node, SETTLE_S, same_host=False, census=False)
     seeds = runtime_of(node).addresses.seeds.configured
     processes = {report.node: report.process for report in reports}
     answered = runtime_of(node).queries.nodes_by_endpoint()
-    for endpoint, info in sorted(silent.items()):
+    for endpoint, info in sorted(unresponsive.items()):
         if endpoint in answered:
             continue  # it was only starting
         if info is None and endpoint in seeds:
-            continue  # `_check_seeds` and `_check_silent` say more about a seed
+            continue  # `_check_seeds` and `_check_unresponsive` say more about a seed
         (place,) = runtime_of(node).queries.names_of([endpoint])  # describes it for people
         label = place if info is None else f"{info.name} ({info.node[:8]})"
         process = None if info is None else processes.get(info.node)
@@ -220,7 +220,7 @@ async def _check_frozen(
         )  # fmt: skip
 
 
-async def _check_silent(
+async def _check_unresponsive(
     findings: _Findings,
     args: argparse.Namespace,
     node: Node,
@@ -229,9 +229,9 @@ async def _check_silent(
     unanswered: Mapping[str, str],
 ) -> None:
     """Report each candidate where no node has answered, with the likely cause."""
-    silent = [address for address in candidates if address not in answered]
-    causes = [_diagnose_silent(args, node, x, unanswered.get(x, "")) for x in silent]
-    for address, (finding, words) in zip(silent, await asyncio.gather(*causes), strict=True):
+    unresponsive = [address for address in candidates if address not in answered]
+    causes = [_diagnose_unresponsive(args, node, x, unanswered.get(x, "")) for x in unresponsive]
+    for address, (finding, words) in zip(unresponsive, await asyncio.gather(*causes), strict=True):
         findings.report(candidates[address], finding, words)
 
 
@@ -518,7 +518,7 @@ def _check_incoming(findings: _Findings, node: Node) -> None:
         )
 
 
-async def _diagnose_silent(
+async def _diagnose_unresponsive(
     args: argparse.Namespace, node: Node, endpoint: str, about: str
 ) -> tuple[str, str]:
     """Return the finding and its words for a node that accepts connections, but does not answer.

@@ -31,7 +31,7 @@ from crdtpubsub.cli.output import notify, plural, print_json, print_line
 from crdtpubsub.cli.payload import add_data, input_bytes_max, payload, read_message
 from crdtpubsub.cli.progress import Bar
 from crdtpubsub.cli.scopes import add_scope, joined_scope
-from crdtpubsub.cli.session import add_verb, patience_s, poll, wait_for_link, warn_of_silent
+from crdtpubsub.cli.session import add_verb, patience_s, poll, wait_for_link, warn_of_unresponsive
 from crdtpubsub.internal.access import name_of, runtime_of
 from crdtpubsub.internal.starting import confirmed, is_discovering, knows_groups
 from crdtpubsub.names import check_channel
@@ -80,14 +80,14 @@ async def _run(args: argparse.Namespace) -> int:
         until = monotonic() + patience_s(args)
         await wait_for_link(node, args)  # step 1
         await poll(lambda: knows_groups(scope, channel), until)  # step 2
-        silent_count = warn_of_silent(node)  # the nodes that are known, but do not answer
+        unresponsive_count = warn_of_unresponsive(node)
         if args.lines:
             await _wait_for_readers(scope, args, channel, until)
             exit_code = await _lines(scope, args)
         else:
             receipt = await _publish_when_read(scope, args, channel, data, until)
             exit_code = _report(node, args, receipt)
-        if exit_code == 0 and silent_count > 0:  # members on a silent node may have missed it
+        if exit_code == 0 and unresponsive_count > 0:  # their members may have missed it
             return 1
         return exit_code
 

@@ -111,8 +111,8 @@ def _summary(sample: Sample) -> str:
 def _style(node: Sample) -> str:
     if node["dropped_per_s"]:
         return RED
-    is_silent = not (node["answered"] or node["earlier_release"])
-    return YELLOW if is_silent or any(node["seen_as"].values()) else ""
+    is_unresponsive = not (node["answered"] or node["earlier_release"])
+    return YELLOW if is_unresponsive or any(node["seen_as"].values()) else ""
 
 
 def _rank(node: Sample) -> tuple[object, ...]:

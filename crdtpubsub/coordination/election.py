@@ -58,7 +58,7 @@ class Election:
     leader (split brain). `quorum` sets how many candidates a leader must see.
 
     A new candidate first waits to discover the others: up to 2 s for its first peer if its node
-    listens on TCP, and for silent nodes until 4 s after its discovery last made progress.
+    listens on TCP, and for unresponsive nodes until 4 s after its discovery last made progress.
 
     The block can be entered once. At its end, running jobs are cancelled, and the next candidate
     leads as soon as they have ended. The same holds if the node drains or closes, within the time
@@ -83,10 +83,10 @@ class Election:
                 channel `election:<name>`.
             quorum: lead only while this many candidates are visible, including this one.
             grace_s: a grace period: the leader keeps its term through a pause of this many seconds,
-                such as a C call that holds the GIL. The others wait that much longer for a silent
-                leader, but not for one that is known to be dead, which a broker cannot tell.
-                The smallest value of all candidates applies, and at most `Config.forget_after_s`.
-                0: a pause of 2 s ends the term.
+                such as a C call that holds the GIL. The others wait that much longer for an
+                unresponsive leader, but not for one that is known to be dead, which a broker cannot
+                tell. The smallest value of all candidates applies, and at most
+                `Config.forget_after_s`. 0: a pause of 2 s ends the term.
 
         Raises:
             ConfigError, InvalidNameError: an argument is not valid.

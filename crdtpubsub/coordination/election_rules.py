@@ -12,7 +12,7 @@ this module, a *job* is the application's work that only the leader may run. The
     RESIGNING  it does not lead, but its job still runs, so it does not vote
 
 A *term* is one leadership. A *ref* identifies one ballot of one candidate, and a vote is the ref of
-the ballot that it supports. A candidate is *silent* while its node is hidden but may still run.
+the ballot that it supports. A candidate is *hidden* while its node is down but may still run.
 For example, A and B start, and A has the better rank:
 
     A                          B
@@ -122,7 +122,7 @@ class Contenders(NamedTuple):
     """This candidate; None if the channel does not have its last ballot."""
     others: Sequence[Contender]
     """The other visible candidates, sorted."""
-    silent: Sequence[Contender] = ()
+    hidden: Sequence[Contender] = ()
     """The hidden candidates that are not known to be dead."""
     incomplete: bool = False
     """Whether a node runs that has not sent its members."""
@@ -190,7 +190,7 @@ class Candidate:
         self._called_at = -inf  # when this leader last called for votes
         self._seen_at = -inf  # when the others were last known to see this leader
         self._saw_leader = False  # during the current `presence`
-        self._silent_since: dict[str, float] = {}  # by `Contender.ref`
+        self._hidden_since: dict[str, float] = {}  # by `Contender.ref`
         self._sees_standby = False
         # Its job has failed, and it lets a standby take over. This outlasts `failed`: it ends only
         # when another candidate leads, or no standby is left.
@@ -214,7 +214,7 @@ class Candidate:
         was = self.ballot.role
         me = view.me
         self._sees_standby = any(other.role is Role.STANDBY for other in view.others)
-        self._silent_since = {x.ref: self._silent_since.get(x.ref, now) for x in view.silent}
+        self._hidden_since = {x.ref: self._hidden_since.get(x.ref, now) for x in view.hidden}
         out_of_sight = me is None or view.stalled or not self.presence.holds(now)
         if out_of_sight:  # the others may have lost sight of this candidate, so start anew
             self.presence = Lease()
@@ -271,7 +271,7 @@ class Candidate:
 
     def _agree_on_grace(self, me: Contender, view: Contenders) -> str:
         """Adopt the shortest grace period; return the client id that has it, unless it is ours."""
-        limiter = min([me, *view.others, *view.silent], key=lambda entry: entry.grace_s)
+        limiter = min([me, *view.others, *view.hidden], key=lambda entry: entry.grace_s)
         self.grace_s = limiter.grace_s
         return "" if limiter is me else limiter.client_id
 
@@ -323,7 +323,7 @@ class Candidate:
         if calls := [leader.ref for leader in leaders if leader.vote.startswith(CALL)]:
             return Ballot(waiting, calls[0])  # answer the call of a leader that was paused
         resigning = any(other.role is Role.RESIGNING for other in others)
-        if leaders or resigning or self._awaits_silent_leader(now, me, view):
+        if leaders or resigning or self._awaits_hidden_leader(now, me, view):
             return Ballot(waiting, me.vote)  # clearing the vote would cost another broadcast
         return self._vote(now, me, view, waiting, eligible=eligible)
 
@@ -352,18 +352,18 @@ class Candidate:
             return Ballot(Role.CLAIMING)
         return Ballot(waiting, me.vote)
 
-    def _awaits_silent_leader(self, now: float, me: Contender, view: Contenders) -> bool:
+    def _awaits_hidden_leader(self, now: float, me: Contender, view: Contenders) -> bool:
         """Return whether a hidden candidate may be a leader within its grace period.
 
         A hidden claimant counts too: it may have won, and paused before its next ballot was sent.
         The shorter grace period of a third candidate counts only if the leader has named that
         candidate. Otherwise it may have joined during the pause, unknown to the leader.
         """
-        for leader in view.silent:
+        for leader in view.hidden:
             if leader.role not in (Role.JOINING, Role.STANDBY):
-                named = [x for x in (*view.others, *view.silent) if x.client_id == leader.vote]
+                named = [x for x in (*view.others, *view.hidden) if x.client_id == leader.vote]
                 grace_s = min(entry.grace_s for entry in (me, leader, *named))
-                if now < self._silent_since[leader.ref] + _with_margin(grace_s):
+                if now < self._hidden_since[leader.ref] + _with_margin(grace_s):
                     return True
         return False
 
@@ -373,7 +373,7 @@ class Candidate:
         A candidate that has just started or resumed cannot know whether a node that does not answer
         is a leader within its grace period. So it waits that long, unless it sees a leader.
         """
-        in_doubt = view.incomplete or any(other.grace_s for other in view.silent)
+        in_doubt = view.incomplete or any(other.grace_s for other in view.hidden)
         until = self._present_since + self._pause_max_s + _with_margin(me.grace_s)
         # The smallest grace period applies. So if this candidate has none, it waits for no leader.
         return in_doubt and me.grace_s > 0 and not self._saw_leader and now < until

@@ -263,7 +263,7 @@ def _stop_after_job() -> None:
     until = monotonic() + JOB_EXIT_MAX_S
     nodes = list(_running)
     for node in nodes:
-        # While a node waits for a silent peer, it may say no goodbye. So end that wait early.
+        # A node that waits for an unresponsive peer may say no goodbye. So end that wait early.
         node.status.limit_close(JOB_FLUSH_MAX_S)
         node.stop()
     for node in nodes:

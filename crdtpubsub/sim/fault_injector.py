@@ -8,7 +8,7 @@ node id. `world.later(seconds, function, *arguments)` schedules a call in simula
 
 `Fault` defines all kinds. These need more than their names:
 
-    CRASH, VANISH    the process dies, and its host refuses connections; or the host falls silent
+    CRASH, VANISH    the process dies, and its host refuses connections; or the host vanishes
     RESTART, MOVE    a new process starts, on the same port or on another
     INTRUDER         another process takes the endpoint of a running node for a while
     PAUSE, SLEEP     the process stops running for a while; in SLEEP its clock stops too

@@ -268,7 +268,7 @@ class Medium:
             self.dial_later(link, link.redial_s)
 
     def check_hosts(self, process: Process) -> list[str]:
-        """Return the endpoints of silent peers where `process` finds a listener."""
+        """Return the endpoints of unresponsive peers where `process` finds a listener."""
         # A real node keeps a TCP connection to such a peer, to tell a paused process from a lost
         # host. After a cut, that connection seems to work until its keepalive fails.
         before = self._host_checks.get(process, {})

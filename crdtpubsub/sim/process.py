@@ -437,7 +437,7 @@ class Process(NoClients):
         self._tick_due = False
         if self.engine.next_deadline() <= self.clock() + 1e-9:  # allow for rounding
             self._guard_against_spinning()
-            listening = self.world.check_hosts(self)  # endpoints of silent peers that still listen
+            listening = self.world.check_hosts(self)
             overdue = self.sender.overdue()  # endpoints whose acknowledgement is late
             self.engine.handle(Tick(overdue, listening=listening), self.clock())
             self._callers.wake_all()
@@ -648,8 +648,8 @@ class Process(NoClients):
                     self.sender.add_link(endpoint)
                     self.world.dial_later(link, TURN_S)
             case Redial():
-                if (silent := self.links.get(endpoint)) is not None:
-                    self.world.redial(silent)
+                if (unresponsive := self.links.get(endpoint)) is not None:
+                    self.world.redial(unresponsive)
             case Disconnect():
                 if (gone := self.links.pop(endpoint, None)) is not None:
                     self.world.close(gone)

@@ -1,4 +1,4 @@
-"""Distinguishes a paused peer from a lost host, with one idle connection to each silent peer.
+"""Distinguishes a paused peer from a lost host, by an idle connection to each unresponsive peer.
 
 The kernel accepts a connection for a stopped process, and answers its keepalive probes. The
 connection breaks when the process ends, or a few seconds after its host is lost. Connecting again

@@ -268,9 +268,9 @@ class World:
         if process.released:
             candidate.step(self.now, me, others, **options)
         else:
-            silent = [read(x, at) for x, at in process.known.items() if x not in visible]
+            hidden = [read(x, at) for x, at in process.known.items() if x not in visible]
             incomplete = any(x.ballots and x not in process.known for x in near)
-            view = rules.Contenders(me, others, silent, incomplete, process.stalled)
+            view = rules.Contenders(me, others, hidden, incomplete, process.stalled)
             candidate.step(self.now, view, **options)
         if me is None or (me.role, me.vote) != candidate.ballot:
             self.changed_at = self.now
@@ -462,9 +462,9 @@ PLANTED: Final = {
     "a failed candidate stands": ("self.failed or self._yielding", "self._yielding"),
     "grace is not kept": ("max(self._pause_max_s, _with_margin(self.grace_s))", "2.0"),
     "grace is not agreed": ("self.grace_s = limiter.grace_s", "self.grace_s = me.grace_s"),
-    "a silent leader is not awaited": (" or self._awaits_silent_leader(now, me, view)", ""),
-    "a silent leader is awaited for ever": ("self._silent_since.get(x.ref, now)", "now"),
-    "a newcomer ignores a silent node": ("view.incomplete or ", ""),
+    "a hidden leader is not awaited": (" or self._awaits_hidden_leader(now, me, view)", ""),
+    "a hidden leader is awaited for ever": ("self._hidden_since.get(x.ref, now)", "now"),
+    "a newcomer ignores a hidden node": ("view.incomplete or ", ""),
     "pauses never add up": ("min(now, hidden_at)", "now"),
     "a call is not answered": ("Ballot(waiting, calls[0])", "Ballot(waiting)"),
 }

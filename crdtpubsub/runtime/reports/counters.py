@@ -159,7 +159,7 @@ _TRANSPORT: Final = {
         "library."
     ),
     "redialled": (
-        "Times that this node replaced a connection, or an attempt to connect, that stayed silent."
+        "Times that this node replaced a connection, or an attempt to connect, that got no answer."
     ),
     "links_freed": (
         "Connections to down peers that this node closed to free file descriptors; raise `ulimit "
@@ -470,7 +470,7 @@ _STEPS: Final = {
     "fan_out": "putting messages into the queues of clients",
     "fork": "pausing the I/O thread for a fork",
     "frame": "processing a received frame",
-    "hosts": "checking whether silent peers are only paused",
+    "hosts": "checking whether unresponsive peers are only paused",
     "lead": "choosing whether the I/O thread or the event loop receives frames",
     "link": "handling a change of a connection",
     "names": "resolving the host names of peers",

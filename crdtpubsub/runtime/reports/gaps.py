@@ -9,7 +9,7 @@ from crdtpubsub.engine.effects import GapCause
 
 GAP_CAUSES: Final[Mapping[str, str]] = {
     GapCause.PAUSE: "this process was paused or starved of CPU, so peers may have hidden it",
-    GapCause.PARTITION: "a peer was silent for so long that it may have hidden this node",
+    GapCause.PARTITION: "a peer was unresponsive for so long that it may have hidden this node",
     GapCause.BROKER: "this node has reconnected to its broker",
     GapCause.SENDER: "a peer has dropped messages for this node, or has ended before it sent them",
     GapCause.SUBSCRIBE: "a peer has not acknowledged a new subscription in time",
