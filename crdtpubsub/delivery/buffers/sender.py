@@ -176,7 +176,9 @@ class Sender(Queues):
 
     def has_backlog(self, node_id: NodeId) -> bool:
         link = self.link_of(node_id)
-        return link is not None and link.outbox.backlog_s(self.clock()) > BACKLOG_S
+        if link is None:
+            return False
+        return link.blocked or link.outbox.backlog_s(self.clock()) > BACKLOG_S
 
     # ---------------------------------------------------------------- the open batch
 
