@@ -238,7 +238,9 @@ class Rooms:
         nodes that this process runs a release after 0.4, and so understands every `Removal`.
         """
         with suppress(ClosedError):  # `_read` gets the same error
-            await join_and_wait(self._client, NEWER_WORKERS, REMOVALS, visible=False)
+            await join_and_wait(
+                self._client, NEWER_WORKERS, REMOVALS, visible=False, needs_answers=True
+            )
 
     @contextmanager
     def attempt(self, topic: str, socket: Socket) -> Iterator[Attempt]:

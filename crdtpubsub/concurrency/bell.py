@@ -55,11 +55,16 @@ class Bell:
 class CountingBell(Bell):
     """A bell whose waiters can tell that it has rung since they checked their condition."""
 
-    __slots__ = ("rings",)
+    __slots__ = ("_on_waiter", "rings")
 
-    def __init__(self) -> None:
+    def __init__(self, on_waiter: Callable[[], None] = lambda: None) -> None:
         super().__init__()
         self.rings = 0
+        self._on_waiter = on_waiter
+
+    def subscribe(self, waker: Callable[[], None]) -> None:
+        self.wakers[waker] = True
+        self._on_waiter()
 
     def has_rung_since(self, rings: int) -> bool:
         return self.rings != rings

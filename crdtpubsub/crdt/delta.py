@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from dataclasses import field
 from typing import Final
 
-from crdtpubsub.crdt.intervals import Ranges, intersection
+from crdtpubsub.crdt.intervals import Ranges, difference, intersection
 from crdtpubsub.names import NodeId
 from crdtpubsub.support.dataclass import fast_dataclass, mutable_dataclass
 
@@ -74,6 +74,17 @@ class Delta:
         """Yield the live seqs, in no particular order."""
         for clients in self.entries.values():
             yield from clients.values()
+
+    def starting_at(self, first: int) -> Delta:
+        """Return the part with the seqs from `first` on."""
+        if first <= self.ranges[0]:
+            return self
+        entries: dict[str, dict[str, int]] = {}
+        for channel, clients in self.entries.items():
+            if later := {client: seq for client, seq in clients.items() if seq >= first}:
+                entries[channel] = later
+        extras = {seq: extra for seq, extra in self.extras.items() if seq >= first}
+        return Delta(self.owner, difference(self.ranges, (1, first)), entries, extras)
 
     def slices(self, seqs_max: int) -> Iterator[Delta]:
         """Split the delta into parts of at most `seqs_max` live seqs, lowest first.

@@ -21,6 +21,7 @@ from crdtpubsub.delivery.buffers.outbox import CONFIRMED, URGENT
 from crdtpubsub.delivery.buffers.sender import FrameSink, Sender
 from crdtpubsub.delivery.dispatcher import Dispatcher
 from crdtpubsub.delivery.driver import Driver
+from crdtpubsub.delivery.pipes import PipeCarrier, PipeEnds
 from crdtpubsub.delivery.receiver import Receiver
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine.engine import Engine
@@ -41,6 +42,13 @@ class Performer:
         self._engine = engine
         self._sender = sender
         self._driver = driver
+        self._pipes: PipeCarrier | None = None
+
+    def use_pipes(self, ends: PipeEnds) -> PipeCarrier:
+        """Offer this node's pipe to its peers, and use theirs. Call it before the first dial."""
+        self._pipes = PipeCarrier(self._engine, self._sender, ends, self._send)
+        self._engine.capabilities.on_pipe_created()
+        return self._pipes
 
     def perform(self) -> list[ef.Effect]:  # noqa: PLR0915  (one case for each effect)
         """Perform and return the engine's pending effects. The caller holds the lock."""
@@ -134,6 +142,9 @@ class Performer:
                     )
                 case ef.Alarm():
                     dispatcher.tick()
+                case _:
+                    assert self._pipes is not None
+                    self._pipes.perform(effect)
         if peers_changed:
             dispatcher.review()
         elif acknowledged and dispatcher.removals.pending:

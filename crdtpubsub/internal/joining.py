@@ -33,14 +33,23 @@ from crdtpubsub.waits.changes import seen_unless_silent
 
 
 async def join_and_wait(
-    client: Client, *channels: str, queue: str = "", visible: bool = True
+    client: Client,
+    *channels: str,
+    queue: str = "",
+    visible: bool = True,
+    needs_answers: bool = False,
 ) -> None:
-    """Join, and wait until the peers know this member. Cancelling the wait does not undo a join."""
+    """Join, and wait until the peers know this member. Cancelling the wait does not undo a join.
+
+    With `needs_answers`, even the peers on this host must answer a new member's join.
+    """
     runtime, mailbox = inside_client(client)
     rows = [(check_channel(channel), None if visible else INVISIBLE) for channel in channels]
     # `subscribe` may skip the wait if the peers already send the channel's messages to this node,
     # for another client. `listed=True` makes it wait for this client's own join, visible or not.
-    awaited = runtime.memberships.subscribe(mailbox, rows, queue, listed=True)
+    awaited = runtime.memberships.subscribe(
+        mailbox, rows, queue, listed=True, needs_answers=needs_answers
+    )
     await wait_for_round(runtime, awaited)
 
 

@@ -18,7 +18,7 @@ from crdtpubsub.concurrency.bell import Bell, CountingBell
 class Wakeups:
     def __init__(self, wake_io_thread: Callable[[], object]) -> None:
         # Waiting callers.
-        self.bell = CountingBell()  # the general bell
+        self.bell = CountingBell(self.expect_changes)  # the general bell
         self.ring_due = False  # `run_deferred` must ring `bell`
         self.to_wake: set[Bell] = set()  # the other bells that `run_deferred` must ring
         # The I/O thread, which each "it" below refers to.
@@ -27,10 +27,22 @@ class Wakeups:
         self.sleep_until = 0.0  # when its next timer is due
         self.napping = False  # it is blocked in poll for a moment, and need not be woken
         self.mid_frame = False  # it may have processed half a frame, so no thread may send acks
-        # Calls that a signal handler had to postpone have run, and may have caused wake-ups. So it
+        # Postponed calls have run, or the pipe was merged, which may have caused wake-ups. So it
         # must run one more iteration before it sleeps.
         self.ran_postponed = False
         self._wake_io_thread = wake_io_thread
+        self.ignores_pipe = False  # a peer's write to this node's pipe does not wake it
+
+    def ignore_pipe(self) -> None:
+        self.ignores_pipe = True
+
+    def heed_pipe(self) -> None:
+        self.ignores_pipe = False
+
+    def expect_changes(self) -> None:
+        """Have the I/O thread poll the pipe, because a caller has begun to wait for changes."""
+        if self.ignores_pipe:
+            self._wake_io_thread()
 
     def call_soon(self, label: str, function: Callable[[], object], *, wake: bool = False) -> None:
         """Have the I/O thread call `function`. `label` names its failures in counters and logs.

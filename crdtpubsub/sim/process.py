@@ -41,6 +41,7 @@ from crdtpubsub.delivery.dispatcher import Dispatcher
 from crdtpubsub.delivery.driver import Waiter
 from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.delivery.performer import Performer
+from crdtpubsub.delivery.pipes import PipeEnds
 from crdtpubsub.delivery.receipt import Receipt
 from crdtpubsub.delivery.responses.requests import PendingRequest
 from crdtpubsub.delivery.responses.ticket import Ticket
@@ -250,6 +251,7 @@ class Process(NoClients):
         self._inputs_before_tick = 0  # with a `Cpu`: how many inputs remain in the current batch
         self._tick_due = False  # the timer has fired, but the process has not run since
         self._links_made = 0
+        self._read_pipe: Callable[[], bytes] | None = None
         self._decoder = Decoder(CLUSTER, world.bodies)
         self._tick_at = inf  # the world's time for which the timer is set
         self._spins = 0  # ticks within the simulated second `_spin_second`
@@ -295,6 +297,21 @@ class Process(NoClients):
 
     # ---------------------------------------------------------------- input
 
+    def use_pipes(self, ends: PipeEnds, read: Callable[[], bytes]) -> None:
+        self._pipe_carrier = self._performer.use_pipes(ends)
+        self._read_pipe = read
+
+    def merge_pipe(self) -> None:
+        if self._read_pipe and self.running and not self.paused and (data := self._read_pipe()):
+            self._pipe_carrier.merge(data)
+            self._perform_effects()
+            self._end_call()
+
+    def _merge_due_pushes(self) -> None:
+        if self.engine.pipe_reader.waiting:
+            self.engine.pipe_reader.merge_due(self.clock())
+            self._perform_effects()
+
     def feed(self, item: Event | Command) -> int:
         """Run an event or a command, or keep it until the process runs again.
 
@@ -305,6 +322,7 @@ class Process(NoClients):
         if self.paused:
             self._inbox.append(item)
             return 0
+        self.merge_pipe()
         if not callable(item):  # an event
             self.engine.handle(item, self.clock())
             self._callers.wake_all()
@@ -329,6 +347,7 @@ class Process(NoClients):
         if not isinstance(item, bytes):
             self.feed(item)
             return
+        self.merge_pipe()
         try:
             read = self._decoder.read(item)
             if isinstance(read, Frame):  # any frame, except one that has only messages
@@ -347,6 +366,7 @@ class Process(NoClients):
             has_effects = bool(self.engine.cluster.out)
             if has_effects:
                 self._perform_effects(writes=())
+            self._merge_due_pushes()
             self._end_turn()
         except WireError:
             self.faulty_frames += 1
@@ -363,6 +383,7 @@ class Process(NoClients):
             self.engine.receive(part, size_bytes, now)
             size_bytes = 0  # the first slice has counted the whole frame
             self._perform_effects(writes=writes)
+        self._merge_due_pushes()
         self._end_turn()
 
     def _as_understood(self, record: Record) -> Record:
@@ -435,6 +456,7 @@ class Process(NoClients):
 
     def _tick_now(self) -> None:
         self._tick_due = False
+        self.merge_pipe()
         if self.engine.next_deadline() <= self.clock() + 1e-9:  # allow for rounding
             self._guard_against_spinning()
             listening = self.world.check_hosts(self)
@@ -563,11 +585,13 @@ class Process(NoClients):
                 return self.dispatcher.send(message, blockers)
             return self.dispatcher.publish(message, blockers)
 
+        self.merge_pipe()
         receipts = [*map(publish, messages[:2])]
         with self.burst():
             return [*receipts, *map(publish, messages[2:])]
 
     def confirm(self, message: Outgoing, confirm_s: float) -> Ticket:
+        self.merge_pipe()
         ticket = self.dispatcher.confirm(message, confirm_s)
         self.tickets.append(ticket)
         self._end_call()
@@ -592,6 +616,7 @@ class Process(NoClients):
         self, message: Outgoing, timeout_s: float, excluded: Collection[GroupMember] = ()
     ) -> PendingRequest | None:
         """Send a request; return None if no member can be asked."""
+        self.merge_pipe()
         pending = PendingRequest()
         unreachable = self.dispatcher.requests.ask(pending, message, excluded, timeout_s)
         self._end_call()

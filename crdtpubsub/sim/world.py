@@ -283,6 +283,11 @@ class World(Medium):
 
     # ---------------------------------------------------------------- what applications do
 
+    def _caller(self, i: int) -> Process:
+        """Return the process of node `i` as a call finds it: with its pipe merged."""
+        self.slots[i].merge_pipe()
+        return self.slots[i]
+
     def join(
         self,
         i: int,
@@ -298,7 +303,7 @@ class World(Medium):
         `meta` is packed as on a node, except that `bytes` count as packed already.
         """
         client = f"client-{i}" if client is None else client
-        process = self.slots[i]
+        process = self._caller(i)
         if meta is None or isinstance(meta, bytes):
             packed = meta
         else:
@@ -315,7 +320,7 @@ class World(Medium):
     ) -> int:
         """Remove a client of node `i` from a channel, as its own `leave` does."""
         client = f"client-{i}" if client is None else client
-        process = self.slots[i]
+        process = self._caller(i)
         self.checks.leaving(process, scope, channel, client)
         return process.feed(lambda writer: writer.leave(scope, channel, client))
 
@@ -323,7 +328,7 @@ class World(Medium):
         self, i: int, channel: str, owner: NodeId, client: str, *, scope: str = DEFAULT_SCOPE
     ) -> int:
         """Remove a member of any node through node `i`, without waiting for earlier messages."""
-        process = self.slots[i]
+        process = self._caller(i)
         self.checks.removing(process, scope, channel, owner, client)
         return process.remove(scope, [(owner, channel, client)], can_wait=False)
 
@@ -331,7 +336,7 @@ class World(Medium):
         self, i: int, channel: str, *, scope: str = DEFAULT_SCOPE, outlives_node: bool = False
     ) -> int:
         """Add a channel on node `i`. With `outlives_node`, a new node first waits for its peers."""
-        process = self.slots[i]
+        process = self._caller(i)
         if outlives_node:
             call = process.call(LastingCall(process.dispatcher, scope, channel).add_and_wait())
             if call.error is not None:
@@ -342,7 +347,7 @@ class World(Medium):
 
     def del_channel(self, i: int, channel: str, *, scope: str = DEFAULT_SCOPE) -> int:
         """Delete a channel on node `i`, with all members that this node knows, as by `remove`."""
-        process = self.slots[i]
+        process = self._caller(i)
         self.checks.deleting(process, scope, channel)
         return process.remove(scope, channel, can_wait=False)
 
@@ -360,7 +365,7 @@ class World(Medium):
 
     def publish(self, i: int, channel: str, payload: bytes, *, scope: str = DEFAULT_SCOPE) -> Sent:
         """Publish on node `i`; return the numbers that a receipt would have."""
-        process = self.slots[i]
+        process = self._caller(i)
         process.publish(Outgoing(scope, channel, payload))
         route = process.engine.route(scope, channel)
         return Sent((len(route.links), len(route.unlinked), len(route.clients)))
@@ -372,7 +377,7 @@ class World(Medium):
 
         Their answers are in `slots[i].settled[counter]`.
         """
-        process = self.slots[i]
+        process = self._caller(i)
         ticket = process.confirm(Outgoing(scope, channel, payload), confirm_s)
         # The nodes with members outside queue groups: `waiting` has those that have yet to answer,
         # and `ungrouped` those whose outcome is known already.
@@ -396,12 +401,12 @@ class World(Medium):
         self, i: int, channel: str, *, scope: str = DEFAULT_SCOPE, include_down: bool = False
     ) -> frozenset[str]:
         """Return the members that node `i` sees, as `client@number` of the client's node."""
-        found = self.slots[i].engine.members(scope, channel, include_down=include_down)
+        found = self._caller(i).engine.members(scope, channel, include_down=include_down)
         return frozenset(f"{client}@{self.number(owner)}" for owner, client, *_ in found)
 
     def channels(self, i: int, *, scope: str = DEFAULT_SCOPE) -> tuple[str, ...]:
         """Return the channels that node `i` lists, sorted."""
-        return tuple(sorted(self.slots[i].engine.names(scope)))
+        return tuple(sorted(self._caller(i).engine.names(scope)))
 
     def views(self, channel: str, *, scope: str = DEFAULT_SCOPE) -> set[frozenset[str]]:
         """Return the different lists of members that running nodes see; one if they all agree."""

@@ -305,3 +305,49 @@ def address_of_interface(name: str) -> str | None:
         except OSError:
             return None
     return socket.inet_ntoa(ifreq[_IFREQ_ADDRESS])
+
+
+# -------------------------------------------------------------------- pipes between nodes
+
+HAS_PIPES: Final[bool] = _LINUX and hasattr(os, "memfd_create") and hasattr(fcntl, "F_ADD_SEALS")
+"""Whether the functions below work."""
+
+
+def fixed_size_memory(size_bytes: int) -> int:
+    """Return the descriptor of zeroed memory that is allocated, and that nobody can truncate."""
+    if sys.platform != "linux":
+        raise NotImplementedError
+    fd = os.memfd_create("crdtpubsub", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    try:
+        os.posix_fallocate(fd, 0, size_bytes)
+        fcntl.fcntl(fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW)
+    except BaseException:
+        os.close(fd)
+        raise
+    return fd
+
+
+def unnamed_fifo(temporary_path: Path) -> int:
+    """Return one non-blocking descriptor for both ends of a new pipe."""
+    os.mkfifo(temporary_path, 0o600)
+    try:
+        return os.open(temporary_path, os.O_RDWR | os.O_NONBLOCK | os.O_NOFOLLOW)
+    finally:
+        temporary_path.unlink(missing_ok=True)
+
+
+def accept_and_send(listener: socket.socket, data: bytes, fds: list[int]) -> None:
+    """Send descriptors to the next caller, and hang up. This avoids the sockets of gevent."""
+    fd, _ = listener._accept()  # type: ignore[attr-defined]  # noqa: SLF001
+    rights = socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack(f"{len(fds)}i", *fds)
+    with contextlib.closing(_socket.socket(fileno=fd)) as connection:
+        connection.sendmsg([data], [rights], socket.MSG_NOSIGNAL | socket.MSG_DONTWAIT)
+
+
+def receive_descriptors(connection: socket.socket, count_max: int) -> tuple[bytes, list[int]]:
+    """Receive what `accept_and_send` has sent. `socket.recv_fds` would leak through `exec`."""
+    if sys.platform != "linux":
+        raise NotImplementedError
+    space = socket.CMSG_LEN(count_max * struct.calcsize("i"))
+    data, rights, _, _ = connection.recvmsg(64, space, socket.MSG_CMSG_CLOEXEC)
+    return data, [fd for _, _, packed in rights for (fd,) in struct.iter_unpack("i", packed)]

@@ -170,3 +170,24 @@ def require_ttl(listener: socket.socket, ttl_min: int) -> None:
 
 def address_of_interface(name: str) -> str | None:  # noqa: ARG001
     return None
+
+
+# -------------------------------------------------------------------- pipes between nodes
+
+HAS_PIPES: Final[bool] = False
+
+
+def fixed_size_memory(_size_bytes: int) -> int:
+    raise NotImplementedError
+
+
+def unnamed_fifo(_temporary_path: Path) -> int:
+    raise NotImplementedError
+
+
+def accept_and_send(_listener: socket.socket, _data: bytes, _fds: list[int]) -> None:
+    raise NotImplementedError
+
+
+def receive_descriptors(_connection: socket.socket, _count_max: int) -> tuple[bytes, list[int]]:
+    raise NotImplementedError

@@ -545,6 +545,16 @@ class Outbox:
             self._chunk_offset = 0
             self._chunk_id = (self._chunk_id + 1) & U32_MAX
 
+    def position(self) -> tuple[int, int]:
+        """Return the link's number, and how many frames its peer needs to have all sent records.
+
+        Urgent records do not count, because they are in no order.
+        """
+        if not self._unacked:
+            return self.link_number, 0
+        last_seq, _, _, _, _ = self._unacked[-1]
+        return self.link_number, last_seq + 1
+
     def next_seq(self) -> int:
         """Allocate the sequence number of the frame that was just built."""
         seq = self.seq

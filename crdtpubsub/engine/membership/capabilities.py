@@ -9,6 +9,7 @@ from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import (
     CAPABILITIES,
     KNOWS_BATCH,
+    KNOWS_PIPES,
 )
 
 STRANGERS_MAX = 1024
@@ -20,6 +21,9 @@ class Capabilities:
         self.own = CAPABILITIES  # the simulator lowers them for earlier releases
         self._peers = peers
         self._by_node: dict[NodeId, int] = {}
+
+    def on_pipe_created(self) -> None:
+        self.own |= KNOWS_PIPES
 
     def shared_with(self, node_id: NodeId) -> int:
         """Return the capability bits shared with a node; none before its greeting."""

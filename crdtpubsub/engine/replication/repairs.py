@@ -63,8 +63,16 @@ class Repairs:
             return
         self._pushes.push_ahead(state, [peer.node])
         down_owners = state.gossip.dirty_for(peer.node)
-        digest = state.gossip.digest(state.hashed_owners(), also=down_owners, reply=False)
+        stamp = state.unsynced.awaited_stamp(peer.node)
+        owners = state.hashed_owners()
+        digest = state.gossip.digest(owners, also=down_owners, reply=False, stamp=stamp)
         self._answer_with_digest(state, peer.node, digest)
+
+    def sync_again(self, state: ScopeState, peer: KnownPeer) -> None:
+        """Pull a peer's members, and send it every publication meanwhile."""
+        self._last_stamp += 1
+        state.unsynced.add_until_reply(peer.node, self._last_stamp)
+        self.send_digest(state, peer)
 
     def _answer_with_digest(self, state: ScopeState, peer: NodeId, digest: msg.Digest) -> None:
         self._cluster.peers[peer].allowance.spend(cost([digest]))
@@ -246,4 +254,4 @@ def _expect_own_members(state: ScopeState, digest: msg.Digest, sender: NodeId) -
     """Use the sender's own row in place of its summary: it names the joins to wait for."""
     for entry in digest.rows or ():
         if entry.owner == sender:
-            state.unsynced.expect(sender, entry.ranges)
+            state.unsynced.expect(sender, entry.ranges, stamp=digest.stamp if digest.reply else 0)

@@ -42,6 +42,7 @@ class _Expected:
     ranges: Ranges | None = None  # the peer's own sequence numbers, once it has named them
     groups: frozenset[int] | None = None  # a hash of each channel in which it has queue groups
     has_outlasted_removal: bool = False
+    stamp: int = 0  # only the reply to this request for a digest, or to a later one, counts
 
 
 class Unsynced:
@@ -70,6 +71,15 @@ class Unsynced:
         self._guessed_until[peer] = inf
         self._drop_routes()
 
+    def add_until_reply(self, peer: NodeId, stamp: int) -> None:
+        """Like `add`, but ignore the reports in flight, which may predate a lost change."""
+        self.add(peer)
+        if peer in self.peers:
+            self.peers[peer] = _Expected(self._cluster.clock.now, stamp=stamp)
+
+    def awaited_stamp(self, peer: NodeId) -> int:
+        return self.peers[peer].stamp if peer in self.peers else 0
+
     def suspend(self, peer: NodeId) -> None:
         """Stop sending to a peer and waiting for it, until `resume`."""
         if peer in self.peers:
@@ -80,12 +90,14 @@ class Unsynced:
         if peer in self.suspended:
             self.add(peer)
 
-    def expect(self, peer: NodeId, ranges: Ranges | None, groups: bytes | None = None) -> None:
+    def expect(
+        self, peer: NodeId, ranges: Ranges | None, groups: bytes | None = None, stamp: int = 0
+    ) -> None:
         """Record what a peer reports of its own members: their numbers, and their queue groups."""
         if self._scope == DEFAULT_SCOPE:
             # A seed sends this report after it has named all its peers.
             self._cluster.discovery.end_list_of(peer)
-        if (expected := self.peers.get(peer)) is None:
+        if (expected := self.peers.get(peer)) is None or stamp < expected.stamp:
             return
         if expected.ranges is None:
             expected.ranges = ranges

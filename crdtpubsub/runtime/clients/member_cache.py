@@ -142,6 +142,10 @@ class MemberWaiters:
         self.bells.setdefault((scope, channel), {})[bell] = None
         return bell
 
+    def any(self) -> bool:
+        self._remove_finished()
+        return bool(self.bells)
+
     def has_waiter(self, scope: str, channel: str) -> bool:
         """Requires the lock."""
         self._remove_finished()

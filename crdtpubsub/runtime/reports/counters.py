@@ -289,6 +289,13 @@ _MEMBERSHIP: Final = {
     "invites_nobody": (
         "Joins that a peer requested for a client that does not exist here, or cannot join."
     ),
+    "pipe_writes": (
+        "Batches of joins and leaves that this node wrote into the pipes of peers on its host."
+    ),
+    "pipe_fallbacks": (
+        "Batches of joins and leaves that a peer's pipe did not take, so that they used the "
+        "connection. This is normal for large batches, and after a peer was hidden."
+    ),
     "gap_link": (
         "Times that this node compared member lists with a peer at once, because a frame from that "
         "peer was lost."
@@ -344,6 +351,9 @@ _WARNINGS: Final = {
     "subscribe_skipped": (
         "Times that a peer did not acknowledge a new subscriber without `on_gap` in time, so the "
         "subscriber may have missed messages."
+    ),
+    "pipe_revoked": (
+        "Times that this node could not apply the changes in its pipe, and fetched them instead."
     ),
     "subscribe_overtaken": (
         "Times that another node removed a member just as a subscriber without `on_gap` joined its "
@@ -470,6 +480,7 @@ _STEPS: Final = {
     "fan_out": "putting messages into the queues of clients",
     "fork": "pausing the I/O thread for a fork",
     "frame": "processing a received frame",
+    "pipes": "opening, closing or reading the pipes between the nodes of this host",
     "hosts": "checking whether unresponsive peers are only paused",
     "lead": "choosing whether the I/O thread or the event loop receives frames",
     "link": "handling a change of a connection",

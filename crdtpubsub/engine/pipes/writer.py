@@ -1,0 +1,170 @@
+"""Chooses the pushes that go into pipes, and knows which peers a round need not ask.
+
+The rule: a round omits its question only if each join so far is either in the peer's pipe, or was
+known to the peer at its last proof. Every question brings a new proof along. For example:
+
+    event                            known_below   in the pipe   the round
+    join 1 takes the link                                        asks
+    the proof arrives                2
+    join 2 is written                2             2             needs no answer
+    join 3 finds the pipe full       2                           asks
+    join 4 is written                2             4             asks, because 3 is in doubt
+    the proof behind join 3 arrives  4             4
+    join 5 is written                4             4 and 5       needs no answer
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from crdtpubsub.crdt.delta import VERSION
+from crdtpubsub.engine.effects import ClosePipe, ProbePipe, PushToPipes
+from crdtpubsub.engine.events import PipesWritten
+from crdtpubsub.engine.membership.cluster import Cluster
+from crdtpubsub.engine.membership.peers import KnownPeer
+from crdtpubsub.engine.replication.scopes import ScopeState
+from crdtpubsub.names import NodeId
+from crdtpubsub.support.dataclass import mutable_dataclass
+from crdtpubsub.wire.messages import KNOWS_PIPES, Deltas, PipeProbe, PipeProof
+
+
+@mutable_dataclass
+class _ProvedPipe:
+    """Which local joins of one scope a peer has. All but `generation` are sequence numbers."""
+
+    node: NodeId
+    generation: int
+    known_below: int
+    piped_from: int
+    pushed_below: int  # counts a push when its effect is emitted
+    written_below: int  # counts it when the driver has reported the write
+
+
+class PipeWriter:
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._nonces: dict[NodeId, dict[ScopeState, int]] = {}
+        self._probed_endpoints: dict[NodeId, str] = {}
+        self.proved: dict[ScopeState, dict[str, _ProvedPipe]] = {}  # by the peer's endpoint
+        self._has_unreported_round = False
+
+    # ---------------------------------------------------------------- proofs
+
+    def probe(self, state: ScopeState, peers: Iterable[KnownPeer]) -> None:
+        """Ask those of these peers for a proof that may have a pipe."""
+        cluster = self._cluster
+        for peer in peers:
+            if peer.knows(KNOWS_PIPES) and peer.linked and state.is_full_on_both(peer):
+                self._probed_endpoints[peer.node] = peer.endpoint
+                nonces = self._nonces.setdefault(peer.node, {})
+                if state not in nonces:
+                    nonces[state] = cluster.rng.getrandbits(64)
+                cluster.out.append(ProbePipe(peer.endpoint, PipeProbe(state.scope, nonces[state])))
+
+    def on_opened(self, endpoint: str) -> None:
+        for peer in self._cluster.at(endpoint):
+            for state in self._nonces.get(peer.node, ()):
+                self.probe(state, [peer])
+
+    def on_proof(self, state: ScopeState, proof: PipeProof, sender: NodeId) -> None:
+        if self._nonces.get(sender, {}).get(state) != proof.nonce:
+            return
+        pipes = self.proved.setdefault(state, {})
+        endpoint = self._probed_endpoints[sender]
+        pipe = pipes.get(endpoint)
+        if pipe is not None and pipe.generation == proof.generation:
+            pipe.known_below = max(pipe.known_below, proof.known_below)
+            return
+        next_seq = state.members.next_seq
+        pipes[endpoint] = _ProvedPipe(
+            sender,
+            proof.generation,
+            proof.known_below,
+            piped_from=next_seq,
+            pushed_below=next_seq,
+            written_below=next_seq,
+        )
+
+    def forget_proofs(self, node_id: NodeId) -> None:
+        for state in self._nonces.pop(node_id, ()):
+            self.proved.get(state, {}).pop(self._probed_endpoints[node_id], None)
+
+    def close(self, node_id: NodeId) -> None:
+        self.forget_proofs(node_id)
+        if (endpoint := self._probed_endpoints.pop(node_id, None)) is not None:
+            self._cluster.out.append(ClosePipe(endpoint))
+
+    def forget_scope(self, state: ScopeState) -> None:
+        self.proved.pop(state, None)
+        for nonces in self._nonces.values():
+            nonces.pop(state, None)
+
+    def recover(self) -> None:
+        self.proved.clear()
+        self._nonces.clear()
+
+    # ---------------------------------------------------------------- pushes
+
+    def push(
+        self, state: ScopeState, endpoints: tuple[str, ...], record: Deltas
+    ) -> tuple[str, ...]:
+        """Send a push to the peers with a pipe; return the endpoints that still need it."""
+        delta = record.deltas[0]  # a record begins with this node's own members
+        if delta.owner != state.members.me:
+            return endpoints
+        last_range_from, top = delta.ranges[-2:]
+        is_only_delta = len(record.deltas) == 1
+        if not is_only_delta:
+            top = max([each.ranges[-1] for each in record.deltas if each.owner == delta.owner])
+        # An update takes the link, which wakes the peer's watchers at once.
+        has_update = any([extra[VERSION] for extra in delta.extras.values()])  # noqa: C419
+        pipes = self.proved[state]
+        targets: list[tuple[str, int, int]] = []
+        unserved: list[str] = []
+        for endpoint in endpoints:
+            pipe = pipes.get(endpoint)
+            if pipe is None:
+                unserved.append(endpoint)
+                continue
+            has_joins = top > pipe.pushed_below
+            may_pipe = is_only_delta and last_range_from <= pipe.pushed_below
+            if may_pipe and (has_joins or not has_update):
+                targets.append((endpoint, pipe.generation, pipe.pushed_below))
+            else:
+                unserved.append(endpoint)
+                if has_joins:
+                    pipe.piped_from = top
+            if has_joins:
+                pipe.pushed_below = top
+        if targets:
+            effect = PushToPipes(targets, record, has_update, self._has_unreported_round)
+            self._cluster.out.append(effect)
+            self._has_unreported_round = False
+        return tuple(unserved)
+
+    def on_written(self, state: ScopeState, event: PipesWritten) -> list[NodeId]:
+        """Record the outcome of a push; return the peers whose pipes have not taken it."""
+        pipes = self.proved.get(state, {})
+        failed = []
+        for pipe in filter(None, map(pipes.get, event.failed)):
+            pipe.piped_from = pipe.pushed_below
+            failed.append(pipe.node)
+        for pipe in filter(None, map(pipes.get, event.written)):
+            pipe.written_below = max(pipe.written_below, event.top)
+        return failed
+
+    # ---------------------------------------------------------------- rounds
+
+    def peers_pushed(self, state: ScopeState, top: int) -> set[NodeId]:
+        """Return the peers that have all joins below `top`, unless a pending write fails."""
+        pipes = self.proved.get(state, {}).values()
+        return {x.node for x in pipes if x.piped_from <= x.known_below and top <= x.pushed_below}
+
+    def peers_written(self, state: ScopeState, top: int) -> set[NodeId]:
+        """Return the peers that have all joins below `top`."""
+        pipes = self.proved.get(state, {}).values()
+        return {x.node for x in pipes if x.piped_from <= x.known_below and top <= x.written_below}
+
+    def on_round(self) -> None:
+        """Report a round with the next push, so that the peers' `Pace` counts it."""
+        self._has_unreported_round = True
