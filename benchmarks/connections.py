@@ -3,10 +3,13 @@
 Setup     Processes on one host with the default settings. Each opens new rooms at its share of the
           rate, at random times, whether or not it keeps up. Once subscribed, it asks a random other
           process over UDP to publish one message there, and leaves a second after that has arrived.
-          With `--django`, rooms are groups of a channel layer.
+          With `--django`, rooms are groups of a channel layer. With `--watch`, each of our nodes
+          also watches a channel. With `--presence`, a user of another node enters that channel now
+          and then, and updates its metadata.
 Measures  CPU time of all processes and the broker for one room, idling included. The wait from a
           room's planned start until it is subscribed. Rooms that missed their message, and peers
           that were declared down. The wait for a few single rooms, three seconds after the last.
+          With `--presence`, the time until a watch reports the entry and the update.
 Excludes  Starting the processes.
 Compares  With nats-py, which flushes after subscribing; with `--django`, with the pub/sub layer of
           channels_redis. `--tree` adds another checkout of this library.
@@ -23,6 +26,7 @@ import os
 import subprocess
 import sys
 import tempfile
+from collections import defaultdict
 from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
@@ -42,6 +46,7 @@ class Processes:
     def __init__(
         self, stack: ExitStack, options: dict[str, Any], variables: dict[str, str]
     ) -> None:
+        self.delays_s: defaultdict[str, list[float]] = defaultdict(list)
         self._children = [
             subprocess.Popen(
                 [sys.executable, "-P", PROGRAM, json.dumps({**options, "index": index})],
@@ -67,7 +72,9 @@ class Processes:
     def ask(self, *order: object) -> tuple[float, list[float], int, int]:
         """Return the totals so far of CPU time, misses and downs, and the new waits."""
         self._send(order)
-        cpu_s, waits_s, missed, downs = zip(*self._answers(), strict=True)
+        cpu_s, waits_s, missed, downs, delays = zip(*self._answers(), strict=True)
+        for kind, delay_s in [x for each in delays for x in each]:
+            self.delays_s[kind].append(delay_s)
         return sum(cpu_s), sorted([x for each in waits_s for x in each]), sum(missed), sum(downs)
 
 
@@ -79,7 +86,8 @@ def measure(args: argparse.Namespace, system: str, tree: Path, rate: int) -> dic
         variables = {"CRDTPUBSUB_RUNTIME_DIR": directory, "PYTHONPATH": str(tree)}
         if arena.server:
             variables["CRDTPUBSUB_BROKER"] = f"{broker}://{arena.server}"
-        options = {name: getattr(args, name) for name in ("nodes", "django", "sharded", "limit_s")}
+        names = "nodes", "django", "sharded", "limit_s", "watch", "presence"
+        options = {name: getattr(args, name) for name in names}
         processes = Processes(
             stack, {**options, "system": system, "server": arena.server}, variables
         )
@@ -98,6 +106,7 @@ def measure(args: argparse.Namespace, system: str, tree: Path, rate: int) -> dic
         "p50_ms": round(1000 * median(waits_s), 1),
         "p99_ms": round(1000 * waits_s[len(waits_s) * 99 // 100], 1),
         "afterwards_p50_ms": round(1000 * median(later_s), 1),
+        **{f"{kind}_p50_ms": round(1000 * median(x), 1) for kind, x in processes.delays_s.items()},
     }
 
 
@@ -110,6 +119,8 @@ def main() -> int:
     cli.add_argument("--over", choices=("mesh", "nats", "redis"), default="mesh")
     cli.add_argument("--django", action="store_true")
     cli.add_argument("--sharded", action="store_true")
+    cli.add_argument("--watch", action="store_true")
+    cli.add_argument("--presence", action="store_true")
     cli.add_argument("--only", choices=("ours",))
     cli.add_argument("--tree", type=source_tree, action="append", default=[], metavar="NAME=PATH")
     cli.add_argument("--repeat", type=int, default=1)

@@ -123,6 +123,34 @@ class Site(logging.Handler):
         await asyncio.gather(*visits)
 
 
+class Presence:
+    """Watches this process's lobby, and visits that of the next process."""
+
+    def __init__(self, node: Any, options: dict[str, Any]) -> None:
+        self.delays_s: list[tuple[str, float]] = []
+        self._node = node
+        self._rng = random.Random(options["index"])
+        self._next_lobby = f"lobby.{(options['index'] + 1) % options['nodes']}"
+        self._watching = asyncio.create_task(self._watch(f"lobby.{options['index']}"))
+
+    async def _watch(self, lobby: str) -> None:
+        changes = self._node.watch(lobby)
+        await anext(changes)  # the snapshot
+        async for change in changes:
+            for member in (*change.joined, *change.updated):
+                kind, sent_at = member.meta
+                self.delays_s.append((kind, monotonic() - sent_at))
+
+    async def visit_for(self, seconds: float) -> None:
+        until = monotonic() + seconds
+        while monotonic() + 2 * STAY_S < until:
+            await asyncio.sleep(self._rng.uniform(0, 2 * STAY_S))
+            user = self._node.client()
+            await user.join(self._next_lobby, meta=("join", monotonic()))
+            await asyncio.sleep(STAY_S)
+            await user.update(self._next_lobby, ("update", monotonic()))
+
+
 async def main(options: dict[str, Any]) -> None:
     is_rival = options["system"] == "rival"
     connect = with_layer if options["django"] else with_nats if is_rival else with_node
@@ -130,14 +158,24 @@ async def main(options: dict[str, Any]) -> None:
     log = logging.getLogger("crdtpubsub")
     log.setLevel(logging.INFO)
     log.addHandler(site)
+    presence = None
+    if not is_rival and (options["watch"] or options["presence"]):
+        presence = Presence(await import_module("crdtpubsub").Node.shared(), options)
     print(site.side.getsockname()[1], flush=True)
     site.ports = json.loads(await asyncio.to_thread(input))
     del site.ports[options["index"]]
     while line := await asyncio.to_thread(sys.stdin.readline):
         if order := json.loads(line):
-            await site.offer(*order)
+            phase, rooms, seconds = order
+            work = [site.offer(phase, rooms, seconds)]
+            if presence is not None and options["presence"] and phase == "rush":
+                work.append(presence.visit_for(seconds))
+            await asyncio.gather(*work)
+        delays_s = []
+        if presence is not None:
+            delays_s, presence.delays_s = presence.delays_s, []
         waits_s, site.waits_s = site.waits_s, []
-        print(json.dumps([process_time(), waits_s, site.missed, site.downs]), flush=True)
+        print(json.dumps([process_time(), waits_s, site.missed, site.downs, delays_s]), flush=True)
 
 
 if __name__ == "__main__":

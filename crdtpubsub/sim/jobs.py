@@ -212,6 +212,7 @@ class Work:
     ) -> _Call:
         """Register a call with a new payload. Nothing is sent yet."""
         payload = (b"work %d" % len(self._calls)).ljust(size_bytes)
+        process.merge_pipe()
         route = process.engine.route(_SCOPE, _CHANNEL)
         self._calls[payload] = _Call(
             process=process,

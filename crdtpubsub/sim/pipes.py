@@ -29,8 +29,8 @@ class SimulatedPipes:
         self.shares_page = True
         self._process = process
         self._find = find
-        self._generation = 0
-        self._nonces: set[int] = set()
+        self.generation = 0
+        self.nonces: set[int] = set()
         self._flag = False
         self._of_peers: dict[str, SimulatedPipes] = {}
         process.use_pipes(self, self._read)
@@ -59,12 +59,12 @@ class SimulatedPipes:
 
     def write(self, endpoint: str, entry: bytes, generation: int) -> bool:
         pipe = self._of_peers.get(endpoint)
-        return pipe is not None and pipe._generation == generation and pipe.take(entry)
+        return pipe is not None and pipe.generation == generation and pipe.take(entry)
 
     def write_probe(self, endpoint: str, entry: bytes, nonce: int) -> bool:
         pipe = self._of_peers.get(endpoint)
         if pipe is not None and pipe.shares_page:
-            pipe._nonces.add(nonce)
+            pipe.nonces.add(nonce)
         return pipe is not None and pipe.take(entry)
 
     def take(self, entry: bytes) -> bool:
@@ -86,10 +86,10 @@ class SimulatedPipes:
         self._flag = True
 
     def shows_nonce(self, nonce: int) -> bool:
-        return nonce in self._nonces
+        return nonce in self.nonces
 
     def set_generation(self, generation: int) -> None:
-        self._generation = generation
+        self.generation = generation
 
 
 class PipedWorld(World):

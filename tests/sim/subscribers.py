@@ -5,15 +5,16 @@ from __future__ import annotations
 from crdtpubsub.engine.replication.silent_peers import SILENT_S
 
 
-def begin(world, i, channel, client="reader", *, scope="default", group="", meta=None):
+def begin(world, i, channel, client="reader", *, scope="default", group="", meta=None, **options):
     """Join and start the wait, as `Memberships.subscribe` does."""
     rounds = []
 
     def command(writer):
         writer.join(scope, channel, client, group, meta)
         seq = writer.scopes[scope].reliances.on_subscribed(channel, client)
-        rounds.append(writer.join_acks.request(scope, seq))
+        rounds.append(writer.join_acks.request(scope, seq, **options))
 
+    world.slots[i].merge_pipe()
     with world.checks.joining(world.slots[i], scope, channel, client):
         world.slots[i].feed(command)
     return rounds[0]

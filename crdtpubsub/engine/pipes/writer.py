@@ -75,7 +75,7 @@ class PipeWriter:
         if pipe is not None and pipe.generation == proof.generation:
             pipe.known_below = max(pipe.known_below, proof.known_below)
             return
-        next_seq = state.members.next_seq
+        next_seq = state.deferred.first_joined_seq or state.members.next_seq  # to be pushed
         pipes[endpoint] = _ProvedPipe(
             sender,
             proof.generation,

@@ -11,16 +11,17 @@ from crdtpubsub.engine.membership.discovery import RETURN_S
 from crdtpubsub.engine.replication.join_acks import CHURN_S, JoinAcks
 from crdtpubsub.engine.replication.silent_peers import SILENT_S
 from crdtpubsub.sim import World
+from crdtpubsub.sim.pipes import MixedPipesWorld
 from crdtpubsub.wire.messages import Ask, Deltas, Seen
 from tests.sim.helpers import first_seeds, sent_messages, slow
 from tests.sim.subscribers import begin, received, subscribe
 
 
-def subscribe_and_publish_at_random(seed):
+def subscribe_and_publish_at_random(seed, world_type=World):
     """Return the messages that were lost without a gap."""
     rng = Random(seed)
     faulty = seed % 2
-    world = World(seed, 4, 0.05 * faulty, settle=True, earlier_share=0.0 if faulty else 0.3)
+    world = world_type(seed, 4, 0.05 * faulty, settle=True, earlier_share=0.0 if faulty else 0.3)
     sharded_share, owed = rng.choice((0.0, 0.5, 1.0)), []
     for i in range(4):
         world.open_scope(i, "s", sharded=rng.random() < sharded_share)
@@ -53,6 +54,11 @@ def subscribe_and_publish_at_random(seed):
 @pytest.mark.parametrize("seed", [*first_seeds(24), *slow(55, 57)])  # these two lose a node info
 def test_later_messages_arrive_or_leave_a_gap(seed):
     assert subscribe_and_publish_at_random(seed) == []
+
+
+@pytest.mark.parametrize("seed", first_seeds(24))
+def test_later_messages_arrive_or_leave_a_gap_with_pipes(seed):
+    assert subscribe_and_publish_at_random(seed, MixedPipesWorld) == []
 
 
 def test_random_worlds_notice_a_subscriber_that_does_not_wait(pinned):

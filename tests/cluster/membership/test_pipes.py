@@ -1,0 +1,334 @@
+"""Real nodes of local discovery, whose subscribers write to their peers' pipes."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+from contextlib import asynccontextmanager, contextmanager
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from crdtpubsub import Config, Node, system
+from crdtpubsub.delivery.pipes import PipeCarrier
+from crdtpubsub.errors import ConfigError
+from crdtpubsub.internal import join_and_wait
+from crdtpubsub.internal.access import runtime_of
+from crdtpubsub.transport import pipe_exchange
+from tests.robustness.interrupting import SPARED, check
+from tests.support.coroutines import async_test
+from tests.support.internals import core_of
+from tests.support.interrupts import interrupted
+from tests.support.nodes import PATIENT, WAIT_S, Resources, at_once, forked, nodes, until
+from tests.support.systems import needs_linux
+
+pytestmark = [pytest.mark.net, needs_linux("pipes between nodes")]
+
+KILLED_WRITER = """
+import os, signal
+from crdtpubsub import SyncNode
+from crdtpubsub.transport.pipe import Pipe
+
+def write_and_die(pipe, entry, generation):
+    os.write(pipe.fd, entry)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+with SyncNode() as node:
+    while not node.stats().counters["pipe_writes"]:
+        node.subscribe("warm").close()
+    node.synced()
+    Pipe.write = write_and_die
+    node.client("last").join("room", wait="all")
+"""
+
+
+def exchange_of(node):
+    return runtime_of(node).addresses.pipes._exchange
+
+
+def directory_of(node):
+    return Path(node.endpoint.removeprefix("ipc://")).parent
+
+
+def counted(node, name):
+    return node.stats().counters[name]
+
+
+async def until_piped(node):
+    """Subscribe until a round has asked no peer."""
+    replication = core_of(node).engine.replication
+    async with asyncio.timeout(WAIT_S):
+        while True:
+            await (await node.subscribe("warm", on_gap=int)).close()
+            await node.synced()
+            written = replication.join_acks._rounds["default"].last_sent.written
+            if written == set(replication.cluster.up()):
+                return
+
+
+@asynccontextmanager
+async def piped(size=2):
+    async with nodes(size, bind=None, config=PATIENT) as started:
+        await until_piped(started[0])
+        yield started
+
+
+@contextmanager
+def frozen(node):
+    """Stop a node's I/O thread outside the lock, so that only its callers can merge its pipe."""
+    stopped, released = threading.Event(), threading.Event()
+    runtime_of(node).call_soon("notes", lambda: (stopped.set(), released.wait()))
+    try:
+        assert stopped.wait(WAIT_S)
+        yield
+    finally:
+        released.set()
+
+
+READS = {
+    "members": lambda node: len(node.members("room")),
+    "count": lambda node: node.count("room"),
+    "with down": lambda node: len(node.members("room", include_down=True)),
+    "publish": lambda node: at_once(node.publish("room", 1)).members,
+}
+
+
+@pytest.mark.parametrize("read", READS.values(), ids=READS)
+@async_test
+async def test_cached_read_knows_a_subscriber_although_its_node_has_not_answered(read):
+    async with piped(3) as (a, b, c), c.subscribe("room"):
+        with frozen(b):
+            assert len(b.members("room")) == 1
+            assert [read(b) for _ in range(5)] == [1] * 5
+            at_once(join_and_wait(a.client(), "room"))
+            assert read(b) == 2
+
+
+@async_test
+async def test_other_waits_still_need_answers():
+    async with piped() as (a, b):
+        with frozen(b):
+            with pytest.raises(TimeoutError):
+                await a.client().join("room", wait="all", timeout=0.05)
+            with pytest.raises(TimeoutError):
+                await a.synced(timeout=0.05)
+            join = asyncio.create_task(join_and_wait(a.client(), "logouts", needs_answers=True))
+            await asyncio.sleep(0)
+            assert not join.done()
+        await join
+
+
+@pytest.mark.parametrize("wait", ["watch", "wait_for"])
+@async_test
+async def test_write_wakes_a_caller_that_waits_for_members(wait, monkeypatch):
+    async with piped() as (a, b):
+        for node in (a, b):  # no timer or frame makes the I/O thread look at the pipe
+            monkeypatch.setattr(
+                core_of(node).engine, "next_deadline", lambda: system.monotonic() + 60
+            )
+            with frozen(node):
+                pass
+        wakeups = core_of(b).wakeups
+        runtime_of(b).addresses.pipes.poller._expects_waiter_until = 0.0
+        core_of(b).transport.wake()
+        await until(lambda: wakeups.sleeping and wakeups.ignores_pipe)
+        if wait == "watch":
+            changes = b.watch("room")
+            await anext(changes)
+        waiting = asyncio.ensure_future(anext(changes) if wait == "watch" else b.wait_for("room"))
+        await until(lambda: not wakeups.ignores_pipe)
+        async with a.subscribe("room"), asyncio.timeout(WAIT_S):
+            await waiting
+        monkeypatch.undo()
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"config": Config(pipe_peers_max=0)}, {"secret": "s" * 40}, {"bind": "tcp://127.0.0.1:*"}],
+)
+@async_test
+async def test_nodes_without_pipes(options):
+    async with nodes(2, **{"bind": None, **options}) as (a, b), a.subscribe("room"):
+        assert runtime_of(a).addresses.pipes is None
+        await b.wait_for("room", timeout=WAIT_S)
+
+
+@pytest.mark.parametrize("failing", ["fixed_size_memory", "unnamed_fifo"])
+@async_test
+async def test_node_starts_without_a_pipe_on_a_full_disk(failing, monkeypatch):
+    def fail(*_):
+        raise OSError(28, "No space left on device")
+
+    before = Resources()
+    monkeypatch.setattr(system, failing, fail)
+    async with nodes(2, bind=None) as (a, b), a.subscribe("room"):
+        await b.wait_for("room", timeout=WAIT_S)
+    await until(before.nothing_new)
+
+
+@async_test
+async def test_pipe_of_another_version_is_not_used(monkeypatch):
+    send = system.accept_and_send
+    monkeypatch.setattr(system, "accept_and_send", lambda to, _, fds: send(to, b"pipe 2", fds))
+    async with nodes(2, bind=None) as (a, _), a.subscribe("room"):
+        exchange = exchange_of(a)
+        with frozen(a):  # behind the fetch
+            assert exchange._retry_at
+        await until(lambda: not exchange._fetching)
+        assert not exchange.of_peers
+
+
+@async_test
+async def test_closed_nodes_leave_no_descriptor_and_no_file():
+    before = Resources()
+    async with piped(3) as (a, b, _):
+        directory = directory_of(a)
+        await b.close()
+        await until(lambda: len(exchange_of(a).of_peers) == 1)
+    await until(before.nothing_new)
+    assert not directory.exists()
+
+
+@async_test
+async def test_page_cannot_be_truncated_and_a_pipe_without_its_reader_takes_writes():
+    async with piped() as (a, b):
+        with pytest.raises(PermissionError):
+            os.ftruncate(exchange_of(b)._page_fd, 0)
+        with frozen(a):
+            await b.close()
+            (pipe,) = exchange_of(a).of_peers.values()
+            assert os.write(pipe.fd, b"no SIGPIPE")
+            assert not os.get_inheritable(pipe.fd)
+
+
+@pytest.mark.parametrize("junk", [b"x", b"\x02" * 64, b"\x01\x00\x01" + bytes(26) + b"\xc1"])
+@async_test
+async def test_malformed_entry_loses_nothing_and_is_reported(junk, caplog):
+    gaps = []
+    async with piped() as (a, b):
+        with frozen(b):
+            os.write(exchange_of(b).own.fd, junk)
+            room = await a.subscribe("room", on_gap=lambda: gaps.append(1))
+            await b.publish("room", "hello")
+        assert (await room.get(timeout=WAIT_S)).data == "hello"
+        assert gaps
+        await b.wait_for("room", timeout=WAIT_S)
+        await until(lambda: "pipe_revoked" in caplog.text)
+        await until_piped(a)
+
+
+@async_test
+async def test_merge_that_keeps_failing_is_given_up(monkeypatch):
+    async with piped() as (a, b):
+        with frozen(b), monkeypatch.context() as patch:
+            patch.setattr(PipeCarrier, "merge", lambda *_: 1 / 0)
+            await join_and_wait(a.client(), "room")
+            for _ in range(2):
+                with pytest.raises(ZeroDivisionError):
+                    b.count("room")
+            assert counted(b, "pipe_revoked") == 1
+        await b.wait_for("room", timeout=WAIT_S)
+
+
+@pytest.mark.slow
+@async_test
+async def test_interrupt_anywhere_in_the_merge_loses_no_join():
+    async with piped() as (a, b):
+        for at in count():
+            await until_piped(a)
+            with frozen(b):
+                assert len(b.members("room")) == at
+                at_once(join_and_wait(a.client(), "room"))
+                was_reached = interrupted(at, lambda: b.count("room"), spared=SPARED)
+                assert b.count("room") == at + 1
+                check(b)
+            if not was_reached:
+                break
+        assert at > 20
+        assert not counted(b, "pipe_revoked")
+
+
+@pytest.mark.slow
+@async_test
+async def test_interrupt_anywhere_in_the_write_leaves_later_subscribers_right():
+    async with piped() as (a, b):
+        for at in count():
+            await until_piped(a)
+            client = a.client()
+            subscribe = runtime_of(a).memberships.subscribe
+
+            def act(client=client, subscribe=subscribe):
+                subscribe(client._mailbox, [("room", None)], "", listed=True)
+
+            was_reached = interrupted(at, act, spared=SPARED)
+            await join_and_wait(a.client(), "room")
+            await b.wait_for("room", a.count("room"), timeout=WAIT_S)
+            if not was_reached:
+                break
+        assert at > 20
+
+
+@async_test
+async def test_forked_child_leaves_the_entries_to_its_parent():
+    async with piped() as (a, b):
+        with frozen(b):
+            await join_and_wait(a.client(), "room")
+            assert os.waitpid(forked(lambda: core_of(b).read(int)), 0)[1] == 0
+            assert b.count("room") == 1
+
+
+@pytest.mark.slow
+@async_test
+async def test_deleted_files_stop_neither_old_writers_nor_new_ones():
+    async with piped() as (a, b):
+        with frozen(a), frozen(b):
+            shutil.rmtree(directory_of(a))
+            at_once(join_and_wait(a.client(), "room"))
+            assert b.count("room") == 1
+        await until(lambda: len([*directory_of(a).glob("*.sock")]) == 2)
+        async with Node() as new:
+            await new.met(2, timeout=WAIT_S)
+            await until_piped(new)
+
+
+@async_test
+async def test_pipes_give_their_descriptors_to_a_link(monkeypatch):
+    async with piped() as (a, b):
+        transport = core_of(a).transport
+        connect = transport.connect
+
+        def connect_without_pipes(*arguments, **options):
+            if exchange_of(a).of_peers:
+                raise ConfigError("too many open files")
+            connect(*arguments, **options)
+
+        monkeypatch.setattr(transport, "connect", connect_without_pipes)
+        monkeypatch.setattr(pipe_exchange, "RETRY_S", 0.0)
+        async with Node():
+            await a.met(2, timeout=WAIT_S)
+            assert not counted(a, "dials_refused")
+            monkeypatch.setattr(system, "file_limit", lambda: 2)
+            await join_and_wait(a.client(), "room")
+            await b.wait_for("room", timeout=WAIT_S)
+            with frozen(a):
+                assert not exchange_of(a).of_peers | exchange_of(a)._fetching
+
+
+@pytest.mark.slow
+@async_test
+async def test_killed_writer_loses_no_change_and_the_next_node_removes_its_files():
+    async with Node() as a:
+        killed = await asyncio.to_thread(subprocess.run, [sys.executable, "-c", KILLED_WRITER])
+        assert killed.returncode == -signal.SIGKILL
+        (directory_of(a) / "orphan.pipe").touch()  # as an earlier release leaves it
+        async with Node() as b:
+            await b.met(1, timeout=WAIT_S)
+            await until_piped(b)
+            assert [member.id for member in a.members("room", include_down=True)] == ["last"]
+            assert len([*directory_of(a).glob("*.pipe")]) == 2

@@ -1,0 +1,295 @@
+"""A join in a peer's pipe counts as known there, and any doubt falls back to a question."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from crdtpubsub.config import Config
+from crdtpubsub.delivery.buffers.outbox import Outbox
+from crdtpubsub.delivery.outgoing import Outgoing
+from crdtpubsub.engine.pipes import reader
+from crdtpubsub.engine.pipes.reader import PipeReader
+from crdtpubsub.engine.pipes.writer import PipeWriter
+from crdtpubsub.engine.replication.unsynced import Unsynced
+from crdtpubsub.sim.pipes import MixedPipesWorld, PipedWorld, SimulatedPipes
+from crdtpubsub.sim.script import run_world
+from tests.conftest import NIGHTLY, scaled
+from tests.sim.helpers import first_seeds, member_changes, metadata, roomy
+from tests.sim.subscribers import begin, received, subscribe
+
+
+def settled(nodes=3, **options):
+    world = PipedWorld(1, nodes, settle=True, **options)
+    for process in world.slots:
+        roomy(process)
+    world.run_for(3.0)
+    return world
+
+
+def piped(nodes=3, **options):
+    """Return a world in which node 0 has the proofs of its peers, and has no frame in flight."""
+    world = settled(nodes, **options)
+    world.join(1, "news")
+    assert subscribe(world, 0, "first", "ann") > 0
+    world.run_for(2.0)
+    return world
+
+
+def pipes_of(world, i):
+    return world.pipes[world.slots[i]]
+
+
+def test_subscriber_neither_waits_nor_sends_a_frame():
+    world = piped()
+    frames = world.slots[0].frames_sent
+    assert subscribe(world, 0, "room") == 0
+    assert world.slots[0].frames_sent == frames
+    assert pipes_of(world, 1).content
+    assert world.views("room") == {frozenset({"reader@0"})}
+
+
+def test_paused_peer_neither_delays_a_subscriber_nor_misses_it():
+    world = piped()
+    world.pause(1)
+    assert subscribe(world, 0, "room") == 0
+    world.run_for(1.0)
+    world.resume(1, frames_first=False)
+    world.publish(1, "room", b"1")
+    world.run_for(1.0)
+    assert (received(world, 0), world.slots[0].gap_times) == ([b"1"], [])
+
+
+def test_round_that_needs_answers_is_not_ended_by_later_writes():
+    world = piped()
+    world.pause(1)
+    awaited = begin(world, 0, "logouts", needs_answers=True)
+    begin(world, 0, "room")
+    world.run_for(0.3)
+    assert not awaited.done
+    world.resume(1)
+    world.run_for(0.05)
+    assert awaited.done
+
+
+@pytest.mark.parametrize("lacking", ["shares_pipe", "shares_page"])
+def test_pipe_is_not_used_without_a_proof(lacking):
+    world = settled()
+    setattr(pipes_of(world, 1), lacking, False)
+    pipes_of(world, 1).is_polled = True
+    for n in range(5):
+        assert subscribe(world, 0, f"room{n}") > 0
+        assert world.members(1, f"room{n}")
+        world.run_for(0.1)
+
+
+@pytest.mark.parametrize("sharded", [0, 1])
+def test_sharded_node_on_either_side_is_asked(sharded):
+    world = piped(2)
+    for i in range(2):
+        world.open_scope(i, "s", sharded=i == sharded)
+    for n in range(3):
+        world.run_for(1.0)
+        assert subscribe(world, 0, f"room{n}", scope="s") > 0
+
+
+@pytest.mark.parametrize("cause", ["full", "closed", "long"])
+def test_join_that_took_the_link_is_asked_about_even_by_a_later_round(cause):
+    world = piped()
+    if cause == "full":
+        pipes_of(world, 1).capacity_bytes = 0
+    elif cause == "closed":
+        pipes_of(world, 0).close_all()
+    world.join(0, "earlier", meta=bytes(4096) if cause == "long" else None)
+    pipes_of(world, 1).capacity_bytes = 4096
+    assert subscribe(world, 0, "room") > 0
+    assert world.members(1, "earlier")
+    world.run_for(0.1)
+    assert subscribe(world, 0, "later") == 0
+
+
+def test_round_whose_write_fails_asks_at_once():
+    world = piped()
+    pipes_of(world, 1).capacity_bytes = 0
+    world.join(0, "earlier")
+    pipes_of(world, 2).capacity_bytes = 0
+    assert 0 < subscribe(world, 0, "room") < 0.05
+
+
+def test_pipes_take_over_without_a_quiet_moment():
+    world = settled()
+    for n in range(100):
+        awaited = begin(world, 0, f"room{n}")
+        was_done_at_once = awaited is None or awaited.done
+        world.run_for(0.0005)
+    assert was_done_at_once
+
+
+@pytest.mark.parametrize("is_queued", [False, True])
+@pytest.mark.parametrize("change", ["left", "updated"])
+def test_leave_and_update_wait_for_earlier_messages_but_a_join_does_not(change, is_queued):
+    world = piped(config=Config(suspicion_mult=100, forget_after_s=1e6, gossip_interval_s=600))
+    member_changes(world, 1)
+    before_message = []
+    world.slots[1].on_delivery = lambda _: before_message.extend(member_changes(world, 1))
+    world.lag(0, 1)
+    world.slots[0].publish(*[Outgoing("default", "news", b"%d" % n) for n in range(1 + is_queued)])
+    if change == "left":
+        world.leave(0, "first", "ann")
+    else:
+        world.update(0, "first", "ann", b"new")
+    assert subscribe(world, 0, "room") == 0
+    assert world.members(1, "room")
+    world.run_for(1.5)
+    assert metadata(world, 1, "first") == {"ann": b""}
+    world.unlag()
+    world.run_for(0.05)
+    assert before_message == [("joined", "reader@0")]
+    assert member_changes(world, 1) == [(change, "ann@0")]
+
+
+def test_waiting_leave_applies_when_its_writer_is_killed():
+    world = piped(2)
+    world.lag(0, 1)
+    world.publish(0, "news", b"1")
+    world.leave(0, "first", "ann")
+    world.crash(0)
+    world.run_for(3.0)
+    assert not world.members(1, "first", include_down=True)
+    assert not world.slots[1].engine.pipe_reader.waiting
+
+
+def test_writer_that_was_hidden_waits_for_answers():
+    world = piped()
+    world.pause(0, clock_stands=True)
+    world.run_until(lambda: world.states(1)[0] == "down", within=20)
+    world.slots[0].paused = False  # its caller runs before its I/O thread
+    assert not begin(world, 0, "room").done
+
+
+def test_damaged_pipe_loses_no_join_and_no_message_and_leaves_a_gap():
+    world = piped()
+    writer = world.slots[0]
+    replication = writer.engine.replication
+    peer = writer.engine.cluster.peers[world.slots[1].node]
+    world.lag(1, 0)
+    writer.feed(lambda _: replication.repairs.send_digest(replication.scopes["default"], peer))
+    assert subscribe(world, 0, "room") == 0
+    pipes_of(world, 1).content[0] ^= 0xFF
+    world.run_for(0.05)  # the digest arrives, which predates the join
+    assert not world.members(1, "room")
+    world.publish(1, "room", b"1")
+    world.unlag()
+    world.run_for(0.1)
+    assert world.members(1, "room")
+    assert received(world, 0) == [b"1"]
+    assert writer.gap_times
+    assert [note.kind for note in world.slots[1].notes] == ["pipe_revoked"]
+    assert subscribe(world, 0, "asked") > 0
+    assert subscribe(world, 0, "piped") == 0
+
+
+def test_join_beyond_the_limit_of_a_reader_leaves_a_gap():
+    world = piped(config=Config(owner_members_max=2))
+    assert subscribe(world, 0, "second") == subscribe(world, 0, "third") == 0
+    world.run_for(1.0)
+    assert world.slots[0].gap_times
+    assert not begin(world, 0, "fourth").done
+
+
+def test_waiting_pushes_are_bounded(monkeypatch):
+    monkeypatch.setattr(reader, "WAITING_MAX", 2)
+    world = piped(2)
+    world.lag(0, 1)
+    world.publish(0, "news", b"1")
+    for n in range(5):
+        subscribe(world, 0, f"room{n}")
+        world.leave(0, f"room{n}", "reader")
+    world.slots[1].merge_pipe()
+    assert [*map(len, world.slots[1].engine.pipe_reader.waiting.values())] == [2]
+    world.unlag()
+    world.run_until_quiet()
+
+
+class SubscribingWorld(MixedPipesWorld):
+    """Many joins are subscriptions. A peer that a round has not asked must know all joins."""
+
+    def join(self, i, channel, client=None, *, scope="default", **options):
+        joined = super().join(i, channel, client, scope=scope, **options)
+        process = self.slots[i]
+        if joined and self.rng.random() < 0.5:
+            seq = process.engine.member_set(scope).next_seq - 1
+            process.feed(lambda writer: writer.join_acks.request(scope, seq))
+            sent = process.engine.replication.join_acks._rounds[scope].last_sent
+            for peer in self.running():
+                is_new = sent.began_at == process.clock()
+                if is_new and peer.node in sent.written and not peer.paused:
+                    self._check_knows(peer, scope, process.node, sent.top)
+        return joined
+
+    def _check_knows(self, peer, scope, owner, top):
+        if self.rng.random() < 0.5:  # else the pipe fills further
+            peer.merge_pipe()
+            assert peer.engine.is_visible(owner)
+            assert peer.engine.replication.scopes[scope].routes_to(owner, top)
+
+
+@pytest.mark.parametrize("seed", first_seeds(scaled(200) if NIGHTLY else 12))
+def test_random_worlds_with_pipes_keep_all_invariants(seed):
+    assert run_world(seed, world_type=SubscribingWorld).failure == ""
+
+
+@pytest.mark.parametrize("seed", first_seeds(6))
+def test_all_peers_list_a_subscriber_when_its_wait_ends(seed):
+    rng = Random(seed)
+    world = PipedWorld(seed, 4, settle=True)
+    for n in range(150):
+        i, j = rng.sample(range(4), 2)
+        pipes_of(world, j).capacity_bytes = rng.choice((0, 200, 65_536, 65_536, 65_536))
+        world.publish(i, f"room{rng.randrange(n + 1)}", b"%d" % n)
+        world.leave(i, f"room{rng.randrange(n + 1)}", "reader")
+        world.join(i, f"plain{n}")
+        subscribe(world, i, f"room{n}", limit_s=2.0)
+        assert world.members(j, f"room{n}")
+        assert world.members(j, f"plain{n}")
+        world.run_for(rng.choice((0.0, 0.0, 0.01)))
+    assert min(world.counters()[name] for name in ("pipe_writes", "pipe_fallbacks")) > 10
+
+
+def ignore_failures(self, state, event):
+    for pipe in self.proved[state].values():
+        pipe.written_below = event.top
+    return []
+
+
+@pytest.mark.parametrize(
+    ("bug", "test", "arguments"),
+    [
+        (
+            (PipeWriter, "on_written", ignore_failures),
+            test_all_peers_list_a_subscriber_when_its_wait_ends,
+            [0],
+        ),
+        (
+            (SimulatedPipes, "shows_nonce", lambda *_: True),
+            test_pipe_is_not_used_without_a_proof,
+            ["shares_page"],
+        ),
+        (
+            (Outbox, "position", lambda _: (0, 0)),
+            test_leave_and_update_wait_for_earlier_messages_but_a_join_does_not,
+            ["left", False],
+        ),
+        ((PipeReader, "revoke", lambda _: None), test_writer_that_was_hidden_waits_for_answers, []),
+        (
+            (Unsynced, "add_until_reply", lambda self, peer, _: self.add(peer)),
+            test_damaged_pipe_loses_no_join_and_no_message_and_leaves_a_gap,
+            [],
+        ),
+    ],
+)
+def test_planted_bug_is_found(monkeypatch, bug, test, arguments):
+    monkeypatch.setattr(*bug)
+    with pytest.raises(AssertionError):
+        test(*arguments)
