@@ -159,6 +159,7 @@ nav:
       - dev/testing.md
       - dev/protocol.md
       - dev/startup.md
+      - dev/pipes.md
       - dev/stored-format.md
       - dev/invariants.md
       - dev/design.md

@@ -16,10 +16,10 @@ import contextlib
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf
-from typing import Any
+from typing import Any, Final
 
 from crdtpubsub.concurrency import threads as blocking
-from crdtpubsub.concurrency.conditions import next_signal, wait_until, yield_gil
+from crdtpubsub.concurrency.conditions import can_pause, next_signal, pause, wait_until, yield_gil
 from crdtpubsub.concurrency.feed import Feed
 from crdtpubsub.concurrency.signals import wait_for_ring
 from crdtpubsub.errors import ClosedError, DrainError, UnreachableError, WouldBlockError
@@ -31,6 +31,8 @@ from crdtpubsub.waits.lasting import LastingCall
 from crdtpubsub.waits.members import MEMBERS, MemberWait
 from crdtpubsub.waits.removal import MemberName, RemovalCall
 from crdtpubsub.waits.steps import CONTINUE, Steps
+
+ROUNDS_PER_GIL_YIELD: Final = 16
 
 
 def seconds_left(until: float) -> float:
@@ -176,6 +178,10 @@ async def wait_for_round(runtime: Runtime, awaited: Round | None) -> None:
     """Wait until the peers have acknowledged a subscriber's joins, if the caller can wait."""
     status = runtime.status
     if awaited is None or status.cannot_wait():
+        return
+    if awaited.done:  # as by pipes. A loop of such calls must not starve other tasks and threads
+        if can_pause():
+            await (pause() if awaited.number % ROUNDS_PER_GIL_YIELD else yield_gil())
         return
 
     def is_over() -> bool:

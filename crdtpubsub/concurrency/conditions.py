@@ -94,6 +94,15 @@ async def pause() -> None:
         await asyncio.sleep(0)
 
 
+def can_pause() -> bool:
+    """Return False in a coroutine that neither asyncio nor a blocking call runs."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return blocking.in_blocking_call()
+    return True
+
+
 async def yield_gil() -> None:
     """Yield to other tasks and to the I/O thread, between the short steps of a long job.
 

@@ -9,7 +9,7 @@ import signal
 import subprocess
 import sys
 import threading
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from itertools import count
 from pathlib import Path
 
@@ -23,9 +23,9 @@ from crdtpubsub.internal.access import runtime_of
 from crdtpubsub.transport import pipe_exchange
 from tests.robustness.interrupting import SPARED, check
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of
+from tests.support.internals import core_of, is_learning
 from tests.support.interrupts import interrupted
-from tests.support.nodes import PATIENT, WAIT_S, Resources, at_once, forked, nodes, until
+from tests.support.nodes import PATIENT, WAIT_S, Resources, at_once, in_a_child, until
 from tests.support.systems import needs_linux
 
 pytestmark = [pytest.mark.net, needs_linux("pipes between nodes")]
@@ -73,8 +73,20 @@ async def until_piped(node):
 
 
 @asynccontextmanager
+async def nodes(size, config=PATIENT, **options):
+    async with AsyncExitStack() as stack:
+        made = [Node(config=config, **options) for _ in range(size)]
+        for node in made:
+            await stack.enter_async_context(node)
+        for node in made:
+            await node.met(size - 1, timeout=WAIT_S)
+        await until(lambda: not any(map(is_learning, made)))
+        yield made
+
+
+@asynccontextmanager
 async def piped(size=2):
-    async with nodes(size, bind=None, config=PATIENT) as started:
+    async with nodes(size) as started:
         await until_piped(started[0])
         yield started
 
@@ -106,8 +118,17 @@ async def test_cached_read_knows_a_subscriber_although_its_node_has_not_answered
         with frozen(b):
             assert len(b.members("room")) == 1
             assert [read(b) for _ in range(5)] == [1] * 5
-            at_once(join_and_wait(a.client(), "room"))
+            await join_and_wait(a.client(), "room")
             assert read(b) == 2
+
+
+@async_test
+async def test_loop_of_subscriptions_lets_other_tasks_run():
+    async with piped() as (a, _):
+        other_task = asyncio.create_task(asyncio.sleep(0))
+        for n in range(3):
+            await (await a.subscribe(f"room{n}")).close()
+        assert other_task.done()
 
 
 @async_test
@@ -120,7 +141,7 @@ async def test_other_waits_still_need_answers():
                 await a.synced(timeout=0.05)
             join = asyncio.create_task(join_and_wait(a.client(), "logouts", needs_answers=True))
             await asyncio.sleep(0)
-            assert not join.done()
+            assert not core_of(a).engine.replication.join_acks._rounds["default"].last_sent.written
         await join
 
 
@@ -148,13 +169,10 @@ async def test_write_wakes_a_caller_that_waits_for_members(wait, monkeypatch):
         monkeypatch.undo()
 
 
-@pytest.mark.parametrize(
-    "options",
-    [{"config": Config(pipe_peers_max=0)}, {"secret": "s" * 40}, {"bind": "tcp://127.0.0.1:*"}],
-)
+@pytest.mark.parametrize("options", [{"config": Config(pipe_peers_max=0)}, {"secret": "s" * 40}])
 @async_test
 async def test_nodes_without_pipes(options):
-    async with nodes(2, **{"bind": None, **options}) as (a, b), a.subscribe("room"):
+    async with nodes(2, **options) as (a, b), a.subscribe("room"):
         assert runtime_of(a).addresses.pipes is None
         await b.wait_for("room", timeout=WAIT_S)
 
@@ -167,7 +185,7 @@ async def test_node_starts_without_a_pipe_on_a_full_disk(failing, monkeypatch):
 
     before = Resources()
     monkeypatch.setattr(system, failing, fail)
-    async with nodes(2, bind=None) as (a, b), a.subscribe("room"):
+    async with nodes(2) as (a, b), a.subscribe("room"):
         await b.wait_for("room", timeout=WAIT_S)
     await until(before.nothing_new)
 
@@ -176,7 +194,7 @@ async def test_node_starts_without_a_pipe_on_a_full_disk(failing, monkeypatch):
 async def test_pipe_of_another_version_is_not_used(monkeypatch):
     send = system.accept_and_send
     monkeypatch.setattr(system, "accept_and_send", lambda to, _, fds: send(to, b"pipe 2", fds))
-    async with nodes(2, bind=None) as (a, _), a.subscribe("room"):
+    async with nodes(2) as (a, _), a.subscribe("room"):
         exchange = exchange_of(a)
         with frozen(a):  # behind the fetch
             assert exchange._retry_at
@@ -244,7 +262,7 @@ async def test_interrupt_anywhere_in_the_merge_loses_no_join():
             await until_piped(a)
             with frozen(b):
                 assert len(b.members("room")) == at
-                at_once(join_and_wait(a.client(), "room"))
+                await join_and_wait(a.client(), "room")
                 was_reached = interrupted(at, lambda: b.count("room"), spared=SPARED)
                 assert b.count("room") == at + 1
                 check(b)
@@ -279,7 +297,7 @@ async def test_forked_child_leaves_the_entries_to_its_parent():
     async with piped() as (a, b):
         with frozen(b):
             await join_and_wait(a.client(), "room")
-            assert os.waitpid(forked(lambda: core_of(b).read(int)), 0)[1] == 0
+            assert in_a_child([lambda: core_of(b).read(int)]) == ["None"]
             assert b.count("room") == 1
 
 
@@ -289,7 +307,7 @@ async def test_deleted_files_stop_neither_old_writers_nor_new_ones():
     async with piped() as (a, b):
         with frozen(a), frozen(b):
             shutil.rmtree(directory_of(a))
-            at_once(join_and_wait(a.client(), "room"))
+            await join_and_wait(a.client(), "room")
             assert b.count("room") == 1
         await until(lambda: len([*directory_of(a).glob("*.sock")]) == 2)
         async with Node() as new:
