@@ -148,7 +148,7 @@ class Presence:
             user = self._node.client()
             await user.join(self._next_lobby, meta=("join", monotonic()))
             await asyncio.sleep(STAY_S)
-            await user.update(self._next_lobby, ("update", monotonic()))
+            await user.update(self._next_lobby, meta=("update", monotonic()))
 
 
 async def main(options: dict[str, Any]) -> None:

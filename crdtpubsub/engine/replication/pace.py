@@ -49,6 +49,14 @@ PATIENCE_FACTOR: Final = 16
 """A round stops waiting for a peer that sends nothing for a while. Under load it waits longer, by
 this factor times the sum of the pause and of the longest recent delay beyond `PROMPT_S`."""
 
+PUNCTUAL_S: Final = 0.003
+LATENESS_FACTOR: Final = 64
+"""Rounds through pipes have no answers, so late timers are their sign of overload. They pause for
+this factor times the mean lateness beyond `PUNCTUAL_S`."""
+
+_LATENESS_MAX_S: Final = 0.05
+_LATENESS_WEIGHT: Final = 1 / 8
+
 _RATE_MEMORY_S: Final = 0.5
 _DELAY_MEMORY_S: Final = 1.0
 """The time constants with which the rate and the delays decay."""
@@ -66,6 +74,7 @@ class Pace:
         "_asked_per_s",
         "_longest_delay_s",
         "_mean_delay_s",
+        "_mean_lateness_s",
         "calm_at",
     )
 
@@ -78,6 +87,11 @@ class Pace:
         self._answered_at = 0.0
         self._mean_delay_s = 0.0
         self._longest_delay_s = 0.0
+        self._mean_lateness_s = 0.0
+
+    def on_timer(self, late_s: float) -> None:
+        lateness_s = min(late_s, _LATENESS_MAX_S)  # one long pause is no overload
+        self._mean_lateness_s += (lateness_s - self._mean_lateness_s) * _LATENESS_WEIGHT
 
     def on_asked(self, now: float) -> None:
         """Count a round of a peer."""
@@ -121,6 +135,11 @@ class Pace:
             # The rate asks for no pause, so only the delay beyond that of a prompt answer counts.
             delay_s -= PROMPT_S
         return min(max(pause_for_rate_s, LATENCY_FACTOR * delay_s, 0.0), INTERVAL_MAX_S)
+
+    def piped_interval_s(self, peers: int, now: float) -> float:
+        """Return the pause between two rounds that ask no peer: 0 unless the host is overloaded."""
+        excess_s = self._mean_lateness_s - PUNCTUAL_S
+        return min(LATENESS_FACTOR * excess_s, self.interval_s(peers, now)) if excess_s > 0 else 0.0
 
     def leave_delay_s(self, peers: int, now: float) -> float:
         """Return for how long a leave may wait for a round or a message to travel with."""
