@@ -91,6 +91,8 @@ def measure(args: argparse.Namespace, system: str, tree: Path, rate: int) -> dic
         processes = Processes(
             stack, {**options, "system": system, "server": arena.server}, variables
         )
+        if args.warm:
+            processes.ask("warm", 1, 1.0)
         sleep(SETTLE_S)
         seconds = args.rooms / rate if args.rooms else args.seconds
         before_s = processes.ask()[0] + sum(map(cpu_seconds, arena.servers))
@@ -119,6 +121,7 @@ def main() -> int:
     cli.add_argument("--over", choices=("mesh", "nats", "redis"), default="mesh")
     cli.add_argument("--django", action="store_true")
     cli.add_argument("--sharded", action="store_true")
+    cli.add_argument("--warm", action="store_true", help="open one room in each process first")
     cli.add_argument("--watch", action="store_true")
     cli.add_argument("--presence", action="store_true")
     cli.add_argument("--only", choices=("ours",))

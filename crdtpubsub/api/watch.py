@@ -166,7 +166,8 @@ class WatchReader:
 
     def close(self) -> None:
         """Close the feed, which keeps its unread changes, and wake the waiting callers."""
-        self.feed.closed = True  # first, so that no other thread registers the feed again
+        self.runtime.queries.merge_pipe()
+        self.feed.closed = True  # now, so that no other thread registers the feed again
         self.runtime.queries.unregister_feed(self.feed)
         self.feed.close()  # wakes the callers
 

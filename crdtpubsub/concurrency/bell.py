@@ -52,19 +52,33 @@ class Bell:
             raise failed
 
 
+class _ObservedWakers(dict[Callable[[], None], bool]):
+    """Reports each new waker, also of the waiters that skip `Bell.subscribe` for speed."""
+
+    def __init__(self, on_waiter: Callable[[], None]) -> None:
+        self._on_waiter = on_waiter
+
+    def __setitem__(self, waker: Callable[[], None], value: bool) -> None:
+        super().__setitem__(waker, value)
+        self._on_waiter()
+
+
 class CountingBell(Bell):
     """A bell whose waiters can tell that it has rung since they checked their condition."""
 
-    __slots__ = ("_on_waiter", "rings")
+    __slots__ = ("rings",)
 
-    def __init__(self, on_waiter: Callable[[], None] = lambda: None) -> None:
+    def __init__(self) -> None:
         super().__init__()
         self.rings = 0
-        self._on_waiter = on_waiter
 
-    def subscribe(self, waker: Callable[[], None]) -> None:
-        self.wakers[waker] = True
-        self._on_waiter()
+    def report_waiters(self, on_waiter: Callable[[], None]) -> None:
+        """Call `on_waiter` after each subscription. Call this before the first one."""
+        self.wakers = _ObservedWakers(on_waiter)
+
+    def count_ring(self) -> None:
+        """Show a change to the waiters that have yet to subscribe, and wake nobody."""
+        self.rings += 1
 
     def has_rung_since(self, rings: int) -> bool:
         return self.rings != rings

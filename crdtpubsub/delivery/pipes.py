@@ -1,8 +1,8 @@
 """Writes and reads the pipes between the nodes of one host, for both drivers.
 
-The rule: a push keeps its place among the records on its link. While nothing is queued there, that
-place is the number of a frame, which the entry names. Otherwise a frame is about to leave anyway.
-The push then travels in that frame, and the pipe gets a *copy*, of which only the joins count.
+The rule: a push keeps its place among the messages and pushes on its link. While nothing is queued
+there, that place is the number of a frame, which the entry names. Otherwise a frame is about to
+leave anyway. The push travels in it, and the pipe gets a *copy*, of which only the joins count.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.errors import WireError
 from crdtpubsub.wire.messages import PipeProbe
-from crdtpubsub.wire.pipe_entries import RECORD_BYTES_MAX, decode_entries, encode_entry
+from crdtpubsub.wire.pipe_entries import NO_FRAMES, RECORD_BYTES_MAX, decode_entries, encode_entry
 
 
 class PipeEnds(Protocol):
@@ -71,29 +71,33 @@ class PipeCarrier:
         sender.seal()
         record = sender.encoder.record(push.record)
         fits = len(record) <= RECORD_BYTES_MAX
+        ranges = push.record.deltas[0].ranges
         written: list[str] = []
         failed: list[str] = []
-        on_links: list[str] = []
-        for endpoint, generation, first_new_seq in push.targets:
+        delayed: list[str] = []
+        copied: list[str] = []
+        for endpoint, generation, first_new_seq, follows_push in push.targets:
             link = sender.links.get(endpoint)
-            if fits and link is not None:
-                outbox = link.outbox
-                is_copy = push.needs_links or outbox.queued_bytes > 0
-                entry = encode_entry(
-                    record, is_copy, push.follows_round, first_new_seq, outbox.position()
-                )
-                if self._ends.write(endpoint, entry, generation):
-                    written.append(endpoint)
-                    if is_copy:
-                        on_links.append(endpoint)
-                    continue
-            failed.append(endpoint)
-            on_links.append(endpoint)
+            if link is None or not fits:
+                failed.append(endpoint)
+                continue
+            outbox = link.outbox
+            is_copy = push.needs_links or outbox.queued_bytes > 0
+            must_wait = follows_push or outbox.stream.in_flight > 0
+            position = outbox.position() if must_wait else NO_FRAMES
+            entry = encode_entry(record, is_copy, push.follows_round, first_new_seq, position)
+            if not self._ends.write(endpoint, entry, generation):
+                failed.append(endpoint)
+                continue
+            written.append(endpoint)
+            if is_copy:
+                copied.append(endpoint)
+            if (is_copy or must_wait) and ranges[0] < first_new_seq:
+                delayed.append(endpoint)
         self._ends.end_writes()
-        if on_links:
-            self._send_on_links(ef.Send(tuple(on_links), push.record))
-        top = push.record.deltas[0].ranges[-1]
-        outcome = ev.PipesWritten(push.record.scope, top, written, failed)
+        if failed or copied:
+            self._send_on_links(ef.Send(tuple(sorted(failed + copied)), push.record))
+        outcome = ev.PipesWritten(push.record.scope, ranges[-1], written, failed, delayed)
         self._engine.handle(outcome, sender.clock())
 
     def merge(self, data: bytes) -> None:

@@ -18,7 +18,8 @@ from crdtpubsub.concurrency.bell import Bell, CountingBell
 class Wakeups:
     def __init__(self, wake_io_thread: Callable[[], object]) -> None:
         # Waiting callers.
-        self.bell = CountingBell(self.expect_changes)  # the general bell
+        self.bell = CountingBell()  # the general bell
+        self.bell.report_waiters(self.expect_changes)
         self.ring_due = False  # `run_deferred` must ring `bell`
         self.to_wake: set[Bell] = set()  # the other bells that `run_deferred` must ring
         # The I/O thread, which each "it" below refers to.

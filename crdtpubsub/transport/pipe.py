@@ -19,6 +19,7 @@ import sys
 from typing import Final
 
 from crdtpubsub.concurrency.native import close
+from crdtpubsub.transport import fork
 
 PAGE_BYTES: Final = 4096
 
@@ -40,6 +41,7 @@ class Pipe:
         self.unread = self._page.cast("H")
         """Its first item has both bytes, so that one load tells whether a merge is due."""
         self.fd = fd
+        fork.owned_by_python(fd)
         self._unmerged: list[bytes] = []
 
     def close(self) -> None:

@@ -10,6 +10,7 @@ from crdtpubsub.wire.errors import refuse
 from crdtpubsub.wire.messages import Deltas, PipedPush, PipeProbe
 
 VERSION: Final = 1
+NO_FRAMES: Final = (0, 0)
 
 _HEADER: Final = Struct(">BH??QQQ")
 """The version, the size of the record, and the other fields of `PipedPush`."""
@@ -23,7 +24,7 @@ def encode_entry(
     is_copy: bool = False,
     follows_round: bool = False,
     first_new_seq: int = 0,
-    position: tuple[int, int] = (0, 0),
+    position: tuple[int, int] = NO_FRAMES,
 ) -> bytes:
     header = _HEADER.pack(VERSION, len(record), is_copy, follows_round, first_new_seq, *position)
     return header + record

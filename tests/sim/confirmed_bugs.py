@@ -88,7 +88,7 @@ def question_number_reused_after_a_timeout(patch: pytest.MonkeyPatch) -> None:
 
 def unanswered_message_called_refused(patch: pytest.MonkeyPatch) -> None:
     def give_up(self, question):
-        if not self._withdraw(question):
+        if not self._refuse_if_unsent(question):
             self.settle(question, Outcome.REFUSED_NO_LINK)
 
     patch.setattr(Questions, "give_up", give_up)

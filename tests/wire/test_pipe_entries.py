@@ -18,7 +18,7 @@ ENTRY = encode_entry(Encoder().record(PUSH), False, True, 4, (2, 7))
 
 def test_format_of_version_1():
     assert ENTRY[:29].hex() == f"01{len(ENTRY) - 29:04x}0001{4:016x}{2:016x}{7:016x}"
-    probe = PipeProbe("s", 9)
+    probe = PipeProbe("s", 9, 1)
     entries = decode_entries(ENTRY + encode_entry(Encoder().record(probe)))
     assert entries == [PipedPush(PUSH, False, True, 4, 2, 7), probe]
 

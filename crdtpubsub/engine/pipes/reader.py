@@ -67,7 +67,7 @@ class PipeReader:
             self.writers.add(sender)
             seen = members.seen(sender)
             known_below = seen[1] if seen and seen[0] == 1 else 1
-            proof = PipeProof(probe.scope, probe.nonce, self._generation, known_below)
+            proof = PipeProof(probe.scope, probe.nonce, probe.pushes, self._generation, known_below)
             cluster.send([sender], proof)
 
     def revoke(self) -> None:

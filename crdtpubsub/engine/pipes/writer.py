@@ -30,7 +30,7 @@ from crdtpubsub.wire.messages import KNOWS_PIPES, Deltas, PipeProbe, PipeProof
 
 @mutable_dataclass
 class _ProvedPipe:
-    """Which local joins of one scope a peer has. All but `generation` are sequence numbers."""
+    """Which local changes of one scope a peer has: joins by their seqs, others by their pushes."""
 
     node: NodeId
     generation: int
@@ -38,6 +38,8 @@ class _ProvedPipe:
     piped_from: int
     pushed_below: int  # counts a push when its effect is emitted
     written_below: int  # counts it when the driver has reported the write
+    last_delayed_push: int  # it has taken the link, or waits for a frame
+    last_applied_push: int
 
 
 class PipeWriter:
@@ -46,6 +48,7 @@ class PipeWriter:
         self._nonces: dict[NodeId, dict[ScopeState, int]] = {}
         self._probed_endpoints: dict[NodeId, str] = {}
         self.proved: dict[ScopeState, dict[str, _ProvedPipe]] = {}  # by the peer's endpoint
+        self._pushes = 0
         self._has_unreported_round = False
 
     # ---------------------------------------------------------------- proofs
@@ -59,7 +62,9 @@ class PipeWriter:
                 nonces = self._nonces.setdefault(peer.node, {})
                 if state not in nonces:
                     nonces[state] = cluster.rng.getrandbits(64)
-                cluster.out.append(ProbePipe(peer.endpoint, PipeProbe(state.scope, nonces[state])))
+                self.proved.setdefault(state, {})
+                probe = PipeProbe(state.scope, nonces[state], self._pushes)
+                cluster.out.append(ProbePipe(peer.endpoint, probe))
 
     def on_opened(self, endpoint: str) -> None:
         for peer in self._cluster.at(endpoint):
@@ -74,6 +79,7 @@ class PipeWriter:
         pipe = pipes.get(endpoint)
         if pipe is not None and pipe.generation == proof.generation:
             pipe.known_below = max(pipe.known_below, proof.known_below)
+            pipe.last_applied_push = max(pipe.last_applied_push, proof.pushes)
             return
         next_seq = state.deferred.first_joined_seq or state.members.next_seq  # to be pushed
         pipes[endpoint] = _ProvedPipe(
@@ -83,6 +89,8 @@ class PipeWriter:
             piped_from=next_seq,
             pushed_below=next_seq,
             written_below=next_seq,
+            last_delayed_push=self._pushes,
+            last_applied_push=proof.pushes,
         )
 
     def forget_proofs(self, node_id: NodeId) -> None:
@@ -112,6 +120,7 @@ class PipeWriter:
         delta = record.deltas[0]  # a record begins with this node's own members
         if delta.owner != state.members.me:
             return endpoints
+        self._pushes += 1
         last_range_from, top = delta.ranges[-2:]
         is_only_delta = len(record.deltas) == 1
         if not is_only_delta:
@@ -119,7 +128,7 @@ class PipeWriter:
         # An update takes the link, which wakes the peer's watchers at once.
         has_update = any([extra[VERSION] for extra in delta.extras.values()])  # noqa: C419
         pipes = self.proved[state]
-        targets: list[tuple[str, int, int]] = []
+        targets: list[tuple[str, int, int, bool]] = []
         unserved: list[str] = []
         for endpoint in endpoints:
             pipe = pipes.get(endpoint)
@@ -129,8 +138,10 @@ class PipeWriter:
             has_joins = top > pipe.pushed_below
             may_pipe = is_only_delta and last_range_from <= pipe.pushed_below
             if may_pipe and (has_joins or not has_update):
-                targets.append((endpoint, pipe.generation, pipe.pushed_below))
+                follows_push = pipe.last_delayed_push > pipe.last_applied_push
+                targets.append((endpoint, pipe.generation, pipe.pushed_below, follows_push))
             else:
+                pipe.last_delayed_push = self._pushes
                 unserved.append(endpoint)
                 if has_joins:
                     pipe.piped_from = top
@@ -142,28 +153,31 @@ class PipeWriter:
             self._has_unreported_round = False
         return tuple(unserved)
 
-    def on_written(self, state: ScopeState, event: PipesWritten) -> list[NodeId]:
-        """Record the outcome of a push; return the peers whose pipes have not taken it."""
+    def on_written(self, state: ScopeState, event: PipesWritten) -> None:
         pipes = self.proved.get(state, {})
-        failed = []
         for pipe in filter(None, map(pipes.get, event.failed)):
             pipe.piped_from = pipe.pushed_below
-            failed.append(pipe.node)
+            pipe.last_delayed_push = self._pushes
+        for pipe in filter(None, map(pipes.get, event.delayed)):
+            pipe.last_delayed_push = self._pushes
         for pipe in filter(None, map(pipes.get, event.written)):
             pipe.written_below = max(pipe.written_below, event.top)
-        return failed
 
     # ---------------------------------------------------------------- rounds
 
-    def peers_pushed(self, state: ScopeState, top: int) -> set[NodeId]:
-        """Return the peers that have all joins below `top`, unless a pending write fails."""
-        pipes = self.proved.get(state, {}).values()
+    def peers_pushed(self, state: ScopeState, top: int, *, is_exact: bool) -> set[NodeId]:
+        """Return the peers that have all joins below `top`, unless a pending write fails.
+
+        With `is_exact`, they must also have applied all leaves and updates.
+        """
+        pipes: Iterable[_ProvedPipe] = self.proved.get(state, {}).values()
+        if is_exact:
+            pipes = [x for x in pipes if x.last_delayed_push <= x.last_applied_push]
         return {x.node for x in pipes if x.piped_from <= x.known_below and top <= x.pushed_below}
 
     def peers_written(self, state: ScopeState, top: int) -> set[NodeId]:
-        """Return the peers that have all joins below `top`."""
-        pipes = self.proved.get(state, {}).values()
-        return {x.node for x in pipes if x.piped_from <= x.known_below and top <= x.written_below}
+        """Return the peers for which no write of the joins below `top` is pending."""
+        return {x.node for x in self.proved.get(state, {}).values() if top <= x.written_below}
 
     def on_round(self) -> None:
         """Report a round with the next push, so that the peers' `Pace` counts it."""

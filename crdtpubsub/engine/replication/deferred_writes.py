@@ -5,7 +5,7 @@ leaves another. The caller queues the first of each series for the next push, so
 
     join, seq 7    `on_first_join(7)`; the caller queues 7
     join, seq 8    nothing: the series has all seqs from 7 on
-    leave, seq 3   `on_left(3)`; the caller queues 3
+    leave, seq 3   `on_left`; the caller queues 3
     the push       `record` queues 8 too, and adds all three to the ledger
 """
 
@@ -28,12 +28,18 @@ class DeferredWrites:
         self._on_recorded = on_recorded
         self.first_joined_seq = 0  # 0 if no join is deferred
         self.left_seqs: list[int] = []
+        self._left_channels: set[str] = set()
 
     def on_first_join(self, seq: int) -> None:
         self.first_joined_seq = seq
 
-    def on_left(self, seq: int) -> None:
+    def on_left(self, seq: int, channel: str) -> None:
+        self._left_channels.add(channel)
         self.left_seqs.append(seq)
+
+    def has_unconfirmed_change(self, channel: str) -> bool:
+        """Return whether a linked peer may lack a leave or an update in this channel."""
+        return channel in self._left_channels or self._ledger.has_unconfirmed_change(channel)
 
     def record(self) -> None:
         """Record both series. A call that was interrupted may be repeated."""
@@ -53,6 +59,8 @@ class DeferredWrites:
                 left = from_seqs(seqs)
                 self._gossip.queue_push(me, left)
             self._ledger.removed(me, left)
+            self._ledger.on_channels_changed(self._left_channels)
+            self._left_channels = set()
             self.left_seqs = []
         if self._on_recorded is not None:
             self._on_recorded()

@@ -156,6 +156,7 @@ class _Page:
         self.count = 0  # of joins, removals and updates
         self.joined: Ranges = EMPTY  # one range, of this node's members
         self.by_owner = defaultdict[NodeId, _Changes](_Changes)
+        self.channels: set[str] = set()  # those with removals or updates; `missed` has none
         self.is_summarised = False  # a token has left out some of these changes
         self.omitted_resent_to: set[NodeId] = set()
 
@@ -224,6 +225,12 @@ class Ledger:
     def updated(self, seq: int, version: int) -> None:
         self.fresh.by_owner[self._members.me].update(seq, version)
         self._count(1)
+
+    def on_channels_changed(self, channels: Iterable[str]) -> None:
+        self.fresh.channels.update(channels)
+
+    def has_unconfirmed_change(self, channel: str) -> bool:
+        return channel in self.fresh.channels or channel in self.sealed.channels
 
     def forget(self, owner: NodeId) -> None:
         """Drop the removals of a purged owner's members. If it returns, they may return too."""

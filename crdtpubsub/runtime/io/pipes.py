@@ -118,7 +118,9 @@ class NodePipes:
         core = self._core
         wakeups = core.wakeups
         self.poller.on_merged(has_news=has_news)
+        wakeups.bell.count_ring()
         # The holder of the lock may be a mere read, which neither rings bells nor sends frames.
         has_waiters = wakeups.to_wake or (wakeups.ring_due and wakeups.bell.wakers)
-        if has_waiters or wakeups.soon or core.sender.to_drain:
+        has_earlier_timer = wakeups.sleeping and core.engine.next_flush() < wakeups.sleep_until
+        if has_waiters or has_earlier_timer or wakeups.soon or core.sender.to_drain:
             core.wake_io_thread_for_deferred()

@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from crdtpubsub import Config, Node, system
+from crdtpubsub.concurrency.conditions import wait_until
 from crdtpubsub.delivery.pipes import PipeCarrier
 from crdtpubsub.errors import ConfigError
 from crdtpubsub.internal import join_and_wait
@@ -123,6 +124,29 @@ async def test_cached_read_knows_a_subscriber_although_its_node_has_not_answered
 
 
 @async_test
+async def test_closed_watch_has_the_joins_that_were_in_the_pipe():
+    async with piped() as (a, b):
+        changes = b.watch("room")
+        await anext(changes)
+        with frozen(b):
+            await join_and_wait(a.client("ann"), "room")
+            changes.close()
+        assert [member.id async for change in changes for member in change.joined] == ["ann"]
+
+
+@pytest.mark.parametrize("queue", [None, "workers"])
+@async_test
+async def test_keys_reach_the_successor_of_a_member_that_left_behind_messages(queue):
+    async with piped() as (a, b), b.subscribe("news"):
+        for n in range(10):
+            async with a.subscribe("jobs", queue=queue) as jobs:
+                assert b.count("jobs") == 1
+                await b.publish("jobs", n, key=str(n))
+                assert (await jobs.get(timeout=WAIT_S)).data == n
+                await a.publish("news", bytes(200_000))
+
+
+@async_test
 async def test_loop_of_subscriptions_lets_other_tasks_run():
     async with piped() as (a, _):
         other_task = asyncio.create_task(asyncio.sleep(0))
@@ -145,7 +169,7 @@ async def test_other_waits_still_need_answers():
         await join
 
 
-@pytest.mark.parametrize("wait", ["watch", "wait_for"])
+@pytest.mark.parametrize("wait", ["watch", "wait_for", "any change"])
 @async_test
 async def test_write_wakes_a_caller_that_waits_for_members(wait, monkeypatch):
     async with piped() as (a, b):
@@ -162,7 +186,11 @@ async def test_write_wakes_a_caller_that_waits_for_members(wait, monkeypatch):
         if wait == "watch":
             changes = b.watch("room")
             await anext(changes)
-        waiting = asyncio.ensure_future(anext(changes) if wait == "watch" else b.wait_for("room"))
+            waiting = asyncio.ensure_future(anext(changes))
+        elif wait == "wait_for":
+            waiting = asyncio.create_task(b.wait_for("room"))
+        else:
+            waiting = asyncio.create_task(wait_until(wakeups.bell, lambda: b.count("room")))
         await until(lambda: not wakeups.ignores_pipe)
         async with a.subscribe("room"), asyncio.timeout(WAIT_S):
             await waiting

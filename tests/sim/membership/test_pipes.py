@@ -12,6 +12,7 @@ from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.engine.pipes import reader
 from crdtpubsub.engine.pipes.reader import PipeReader
 from crdtpubsub.engine.pipes.writer import PipeWriter
+from crdtpubsub.engine.replication.deferred_writes import DeferredWrites
 from crdtpubsub.engine.replication.unsynced import Unsynced
 from crdtpubsub.sim.pipes import MixedPipesWorld, PipedWorld, SimulatedPipes
 from crdtpubsub.sim.script import run_world
@@ -149,6 +150,38 @@ def test_leave_and_update_wait_for_earlier_messages_but_a_join_does_not(change, 
     assert member_changes(world, 1) == [(change, "ann@0")]
 
 
+@pytest.mark.parametrize("pause_s", [0.0, 0.1])
+@pytest.mark.parametrize("behind", ["message", "long push", "nothing"])
+def test_successor_in_a_channel_waits_until_the_peers_have_the_leave(behind, pause_s):
+    world = piped()
+    world.lag(0, 1)
+    if behind == "message":
+        world.publish(0, "news", b"1")
+    elif behind == "long push":
+        world.join(0, "other", meta=bytes(4096))
+    subscribe(world, 2, "elsewhere")
+    world.leave(0, "first", "ann")
+    world.run_for(pause_s)
+    awaited = begin(world, 0, "first", "bob")
+    assert awaited.done is (behind == "nothing")
+    world.unlag()
+    while not awaited.done:
+        world.run_for(0.0001)
+    assert world.views("first") == {frozenset({"bob@0"})}
+
+
+def test_late_timers_make_the_rounds_of_a_busy_site_share_pushes():
+    world = piped()
+    process = world.slots[0]
+    pace = process.engine.replication.join_acks.pace
+    for _ in range(100):
+        pace.on_asked(process.clock())
+    assert subscribe(world, 0, "a") == subscribe(world, 0, "b") == 0
+    world.run_for(0.003)
+    pace.on_timer(0.05)
+    assert begin(world, 0, "c") is begin(world, 0, "d")
+
+
 def test_waiting_leave_applies_when_its_writer_is_killed():
     world = piped(2)
     world.lag(0, 1)
@@ -244,12 +277,17 @@ def test_random_worlds_with_pipes_keep_all_invariants(seed):
 def test_all_peers_list_a_subscriber_when_its_wait_ends(seed):
     rng = Random(seed)
     world = PipedWorld(seed, 4, settle=True)
+    last_clients = {}
     for n in range(150):
         i, j = rng.sample(range(4), 2)
         pipes_of(world, j).capacity_bytes = rng.choice((0, 200, 65_536, 65_536, 65_536))
         world.publish(i, f"room{rng.randrange(n + 1)}", b"%d" % n)
         world.leave(i, f"room{rng.randrange(n + 1)}", "reader")
         world.join(i, f"plain{n}")
+        world.leave(i, f"own{i}", last_clients.get(i, "none"))
+        last_clients[i] = f"c{n}"
+        subscribe(world, i, f"own{i}", f"c{n}", limit_s=2.0)
+        assert world.members(j, f"own{i}") == {f"c{n}@{i}"}
         subscribe(world, i, f"room{n}", limit_s=2.0)
         assert world.members(j, f"room{n}")
         assert world.members(j, f"plain{n}")
@@ -260,7 +298,6 @@ def test_all_peers_list_a_subscriber_when_its_wait_ends(seed):
 def ignore_failures(self, state, event):
     for pipe in self.proved[state].values():
         pipe.written_below = event.top
-    return []
 
 
 @pytest.mark.parametrize(
@@ -280,6 +317,11 @@ def ignore_failures(self, state, event):
             (Outbox, "position", lambda _: (0, 0)),
             test_leave_and_update_wait_for_earlier_messages_but_a_join_does_not,
             ["left", False],
+        ),
+        (
+            (DeferredWrites, "has_unconfirmed_change", lambda *_: False),
+            test_all_peers_list_a_subscriber_when_its_wait_ends,
+            [0],
         ),
         ((PipeReader, "revoke", lambda _: None), test_writer_that_was_hidden_waits_for_answers, []),
         (
