@@ -65,7 +65,11 @@ def test_random_worlds_notice_a_subscriber_that_does_not_wait(pinned):
     def run(seed):
         assert not subscribe_and_publish_at_random(seed), "lost without a gap"
 
-    pinned(lambda patch: patch.setattr(JoinAcks, "request", lambda *_: None), run, "without a gap")
+    pinned(
+        lambda patch: patch.setattr(JoinAcks, "request", lambda *_, **__: None),
+        run,
+        "without a gap",
+    )
 
 
 @pytest.mark.parametrize(
