@@ -472,6 +472,13 @@ def log_error(history: History) -> None:
     _add(history, history.survivors[0], records.Logged(logging.ERROR, "bug", at=history.ended_at))
 
 
+@noticed_by("unused_pipes")
+def use_no_pipes(history: History) -> None:
+    history.run.transport = "local"
+    for _, closing in history.all(records.Closing):
+        closing.pipe_writes = 0
+
+
 @noticed_by("needless_warning")
 def warn_without_cause(history: History) -> None:
     warning = records.Logged(logging.WARNING, "oh", at=history.ended_at + MUCH_LATER_S)

@@ -1,4 +1,4 @@
-"""Carries out a plan on real processes, which connect through the proxies of `tests.chaos`."""
+"""Carries out a plan on real processes. Over TCP, they use the proxies of `tests.chaos`."""
 
 from __future__ import annotations
 
@@ -21,8 +21,9 @@ from tests.chaos.mesh import Mesh, ProxiedProcess
 from tests.chaos.schedule import Step
 from tests.cluster.cluster import Gone, Process, until
 from tests.histories import records
+from tests.histories.local import LocalCluster
 from tests.histories.plan import FAILOVERS, RESTART_MIN_S, Plan
-from tests.histories.settings import HOSTS, SCRIPTS, SETTLE_S, UPLINK
+from tests.histories.settings import BROKERS, HOSTS, SCRIPTS, SETTLE_S, UPLINK
 
 PATIENCE_S: Final = 60.0
 """For the answer to a command, which may have to outlast a pause."""
@@ -36,17 +37,22 @@ def run_plan(plan: Plan, directory: Path) -> None:
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # or each process would compile the package
 
     async def run() -> None:
-        hosts = (*HOSTS, *SCRIPTS, UPLINK)
-        is_mesh = plan.transport == "mesh"
-        arena = _Mesh(hosts) if is_mesh else Brokered(hosts, kind=plan.transport)
+        arena = _create_arena(plan.transport)
         arena.module = "tests.histories.workload"
         async with arena:
             await _Driver(plan, arena, directory, journal).run()
-            if not is_mesh:
+            if plan.transport in BROKERS:
                 (directory / "broker.log").write_text(arena.broker.log())
 
     with closing(records.Journal(directory, records.DRIVER)) as journal:
         asyncio.run(run())
+
+
+def _create_arena(transport: str) -> Arena | LocalCluster:
+    hosts = (*HOSTS, *SCRIPTS, UPLINK)
+    if transport in BROKERS:
+        return Brokered(hosts, kind=transport)
+    return _Mesh(hosts) if transport == "mesh" else LocalCluster()
 
 
 class _RefusingProcess(ProxiedProcess):
@@ -64,7 +70,9 @@ class _Mesh(Mesh):
 
 
 class _Driver:
-    def __init__(self, plan: Plan, arena: Arena, directory: Path, journal: records.Journal) -> None:
+    def __init__(
+        self, plan: Plan, arena: Arena | LocalCluster, directory: Path, journal: records.Journal
+    ) -> None:
         self._plan, self._arena, self._directory = plan, arena, directory
         self._record = journal.add
         self._hosts = arena.processes
@@ -129,6 +137,9 @@ class _Driver:
                 await self._restart(host, step)
             case "pause" if host in self._serving:
                 await self._pause_service(host, step.lasting_s)
+            case "delete_directory":
+                self._record(records.DirectoryDeleted())
+                self._arena.delete_directory()
             case "cut" | "reset":
                 await self._break_network(step)
             case "broker_pause" | "broker_restart":
@@ -258,8 +269,8 @@ class _Driver:
             host=host,
             seed=plan.seed,
             is_asyncio=Random(f"{plan.seed} {name}").random() < 0.5,
-            # The proxies of a mesh have to read the node ids.
-            secret=SECRET if plan.transport != "mesh" and plan.seed % 2 else None,
+            # The proxies of a mesh have to read the node ids, and a secret turns pipes off.
+            secret=SECRET if plan.transport in BROKERS and plan.seed % 2 else None,
         )
 
     async def _serve(self, host: str) -> None:

@@ -53,6 +53,8 @@ class Verdict:
         line += f"{len(self.short_outages)} short outages alone, "
         line += f"{deliveries} deliveries, {entries} stream entries, "
         line += f"{len(list(history.all(records.Exited)))} exits"
+        if pipe_writes := sum(each.pipe_writes for _, each in history.all(records.Closing)):
+            line += f", {pipe_writes} pipe writes"
         if self.stalls:
             longest_s = max(stall.at - stall.since for stall in self.stalls)
             line += f"; STARVED of CPU {len(self.stalls)} times, for up to {longest_s:.1f} s"
@@ -67,6 +69,8 @@ class Verdict:
             affected = fault.process or fault.host or " ".join(ways)
             period = f"{fault.since - zero:6.2f} to {fault.at - zero:5.2f}"
             lines.append(f"  {period}  {fault.name} {affected}")
+        for _, deleted in history.all(records.DirectoryDeleted):
+            lines.append(f"  {deleted.at - zero:6.2f}  the directory is deleted")
         lines.append("processes:")
         for process in sorted(history.processes.values(), key=lambda each: each.started.since):
             period = f"{process.started.since - zero:6.2f} to {process.gone_at - zero:5.2f}"

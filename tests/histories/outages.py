@@ -245,7 +245,7 @@ def _is_starvation(name: str, stall: records.Stalled, history: History) -> bool:
 
 def _until_detected(ending: Fault, history: History) -> Fault:
     """Over a broker, a kill lasts until the other nodes have hidden the process."""
-    if ending.name == "kill" and not history.run.seed_hosts:
+    if ending.name == "kill" and history.run.has_broker:
         return replace(ending, at=ending.at + KILL_DETECTION_S)
     return ending
 

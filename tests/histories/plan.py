@@ -27,9 +27,12 @@ COMMON_FAULTS: Final = (
 )
 MESH_FAULTS: Final = (*COMMON_FAULTS, "one_way", "seed_restart")
 BROKER_FAULTS: Final = (*COMMON_FAULTS, "broker_restart", "broker_pause")
+LOCAL_FAULTS: Final = ("pause", "kill", "drain", "full_buffer", "cold_start", "delete_directory")
+"""Local discovery has no proxies, so no connection can be cut."""
 FAILOVERS: Final = ("failover", "primary_kill", "primary_pause")
 FAULTS: Final = {
     "mesh": MESH_FAULTS,
+    "local": LOCAL_FAULTS,
     "redis": BROKER_FAULTS,
     "nats": BROKER_FAULTS,
     "sentinel": (*COMMON_FAULTS, *FAILOVERS),
@@ -57,7 +60,7 @@ def make_plan(
     transport: str, seed: int, seconds: float = SECONDS, faults: Sequence[str] = ()
 ) -> Plan:
     """Without `faults`, the seed chooses a few kinds, because faults can mask each other. For the
-    same reason, the plan then begins with short outages that no other fault overlaps.
+    same reason, a plan with proxies then begins with short outages that no other fault overlaps.
     """
     rng = Random(f"{transport} {seed}")
     is_mesh = transport == "mesh"
@@ -67,7 +70,7 @@ def make_plan(
     planner.steps += [Step(rng.uniform(0, spread_s), "start", (host,), 0) for host in HOSTS]
     for at_s in (rng.uniform(0, 3), *[rng.uniform(0, seconds) for _ in range(4)]):
         planner.add_script(at_s)
-    first_at_s = 4.0 if faults else planner.add_opening(4.0)
+    first_at_s = 4.0 if faults or transport == "local" else planner.add_opening(4.0)
     at_s = first_at_s
     long_share = rng.choice([0, 0.2, 0.4])
     while at_s < seconds - 3:
@@ -109,7 +112,7 @@ class _Planner:
         match kind:
             case _ if kind in ("pause", "broker_pause", "broker_restart", *FAILOVERS):
                 self.steps.append(Step(at_s, kind, (host,), lasting_s))
-            case "reset":
+            case "reset" | "delete_directory":
                 self.steps.append(Step(at_s, kind, (host, other), 0))
             case _ if kind in SHORT_OUTAGES:
                 self._short_outage(kind, host, at_s)

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from tests.chaos.history import as_line
+from tests.histories.settings import BROKERS
 
 DRIVER: Final = "driver"
 """The process that injects the faults, and runs the proxies."""
@@ -38,6 +39,10 @@ class RunBegan(Record):
     seed: int
     seed_hosts: list[str]
 
+    @property
+    def has_broker(self) -> bool:
+        return self.transport in BROKERS
+
 
 @dataclass
 class Fault(Record):
@@ -50,6 +55,11 @@ class Fault(Record):
     """The directions that it blocked, as pairs of hosts."""
     host: str = ""
     """Of a short outage: the host that lost its connections."""
+
+
+@dataclass
+class DirectoryDeleted(Record):
+    """The driver is about to delete the files of local discovery. That excuses no loss."""
 
 
 @dataclass
@@ -79,6 +89,8 @@ class Started(Record):
 @dataclass
 class Closing(Record):
     """The process is about to call `close` or `drain`."""
+
+    pipe_writes: int = 0
 
 
 @dataclass

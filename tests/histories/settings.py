@@ -7,6 +7,8 @@ HOSTS: Final = tuple(f"h{number}" for number in range(5))
 SCRIPTS: Final = tuple(f"script{number}" for number in range(12))
 UPLINK: Final = "uplink"
 """The other end of a host's connection to the broker. `Brokered` needs it to sort after hosts."""
+BROKERS: Final = ("redis", "nats", "sentinel", "cluster")
+"""The transports without direct links between the nodes."""
 
 RESUME_S: Final = 18.0
 OUTBOX_BYTES: Final = 2**20

@@ -6,8 +6,8 @@ import pytest
 
 from tests.histories.plan import FAULTS, SECONDS, SHORT_OUTAGES, TRANSPORTS, make_plan
 
-STEPS = {"start", "script", "pause", "kill", "drain", "reset", "cut", "flood", "end_meetings"}
-STEPS |= {"send_work", *SHORT_OUTAGES}
+STEPS = {"start", "script", "pause", "kill", "drain", "flood", "end_meetings"}
+PROXY_STEPS = {"reset", "cut", "send_work", *SHORT_OUTAGES}
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
@@ -15,13 +15,14 @@ def test_plans(transport: str) -> None:
     plans = [make_plan(transport, seed) for seed in range(1, 21)]
     assert plans == [make_plan(transport, seed) for seed in range(1, 21)]
     steps = [step for plan in plans for step in plan.steps]
-    broker_steps = {*FAULTS[transport]} - {*FAULTS["mesh"]}
-    assert {step.kind for step in steps} == STEPS | broker_steps
+    own_steps = {*FAULTS[transport]} - {*FAULTS["mesh"]}
+    proxy_steps = set() if transport == "local" else PROXY_STEPS
+    assert {step.kind for step in steps} == STEPS | proxy_steps | own_steps
     assert max(step.at_s + step.lasting_s for step in steps) < SECONDS + 4
 
 
-@pytest.mark.parametrize("transport", TRANSPORTS)
-def test_each_plan_begins_with_short_outages_and_a_drain(transport: str) -> None:
+@pytest.mark.parametrize("transport", [each for each in TRANSPORTS if each != "local"])
+def test_each_plan_with_proxies_begins_with_short_outages_and_a_drain(transport: str) -> None:
     for seed in range(1, 21):
         steps = make_plan(transport, seed).steps
         faults = [step for step in steps if step.kind not in ("start", "script", "send_work")]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from math import inf
 from typing import Final
 
 from tests.histories import records
@@ -32,6 +33,7 @@ def needless_warning(history: History, outages: Outages) -> Violations:
     """
     kills = [fault for fault in outages.endings if fault.name == "kill"]
     causes = outages.all + outages.stalls + kills
+    deleted_at = min((each.at for _, each in history.all(records.DirectoryDeleted)), default=inf)
     for name, log in history.all(records.Logged):
         if log.level != logging.WARNING or near(causes, log.at, log.at, RESUME_S + REPEAT_S):
             continue
@@ -39,6 +41,8 @@ def needless_warning(history: History, outages: Outages) -> Violations:
         if process and sent_much(process, log.at - REPEAT_S, log.at):
             continue
         if _is_about_late_request(log, history):
+            continue
+        if "was deleted, and is restored" in log.text and deleted_at < log.at:
             continue
         if "key_without_owner" in log.text and near(outages.seed_absences, log.at, log.at):
             continue
@@ -63,4 +67,12 @@ def _is_documented_at_exit(process: Process, log: records.Logged, outages: Outag
     return bool(near(outages.seed_absences, process.started.since, log.at, 0))
 
 
-RULES: Final = (crash, needless_warning)
+def unused_pipes(history: History, outages: Outages) -> Violations:
+    """Enforces that "nodes on Linux without `bind`, seeds, a broker or a secret use pipes"."""
+    if history.run.transport == "local":
+        for process in history.survivors:
+            if not any(closing.pipe_writes for closing in process.all(records.Closing)):
+                yield history.ended_at, f"{process} has written to no pipe"
+
+
+RULES: Final = (crash, needless_warning, unused_pipes)

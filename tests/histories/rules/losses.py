@@ -101,7 +101,7 @@ def needless_gap(history: History, outages: Outages) -> Violations:
     failures.md adds the gaps of a subscriber that skipped a peer, and of a new seed.
     """
     causes = outages.all + outages.stalls + outages.seed_absences + _slow_subscribes(history)
-    if not history.run.seed_hosts:  # over a broker, a killed peer seems to hang
+    if history.run.has_broker:  # over a broker, a killed peer seems to hang
         causes += [fault for fault in outages.endings if fault.name == "kill"]
     for call in history.calls("broadcast"):
         if call.wait_s and call.ended_at >= call.at + call.wait_s:

@@ -200,7 +200,7 @@ def _may_be_silent(owner: Process, removal: Call, history: History, outages: Out
     if owner.gone_at > removal.ended_at:
         return _may_be_unreachable(owner, removal, outages)
     # deployment/broker.md: a killed process may only have lost its connection.
-    if owner.was_killed and not history.run.seed_hosts:
+    if owner.was_killed and history.run.has_broker:
         return True
     # The remover may have missed the end of the owner, or have only its address.
     is_unknown = bool(removal.called.node_ids) and not remover.events("PeerUp", about=owner)

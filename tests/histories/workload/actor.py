@@ -75,7 +75,7 @@ class Actor:
 
     def _begin_closing(self):
         self.is_working, self.is_closing = False, True
-        self.record(records.Closing())
+        self.record(records.Closing(self.node.stats().counters["pipe_writes"]))
 
     def spawn(self, coroutine):
         """Run a coroutine concurrently. An unexpected exception is recorded as an error."""
