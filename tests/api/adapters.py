@@ -15,7 +15,7 @@ import pytest
 import crdtpubsub
 from crdtpubsub import Node, SyncNode
 from tests.support import brokers
-from tests.support.nodes import WAIT_S, until
+from tests.support.nodes import WAIT_S, until, until_piped, uses_local_discovery
 
 KINDS: Final = ("node", "scope", "sharded", "blocking node", "blocking sharded")
 _DAILY: Final = ("node over redis", "blocking sharded over nats")
@@ -101,12 +101,17 @@ async def scopes(kind: str, count: int, **options: Any) -> AsyncIterator[list[An
         nodes: list[Any] = []
         if broker := kind.partition(" over ")[2]:
             options |= {"bind": None, "broker": stack.enter_context(brokers.Broker(broker)).url}
+        if is_local := uses_local_discovery(options):
+            options["bind"] = None
         for n in range(count):
-            seeds = [] if broker else [x.endpoint for x in nodes[:1]]
+            seeds = [] if broker or is_local else [x.endpoint for x in nodes[:1]]
             node = create_node(kind, name=f"n{n}", seeds=seeds, **options)
             nodes.append(await stack.enter_async_context(node))
         opened = [scope_of(kind, node) for node in nodes]
         await until(lambda: all(sum(p.linked for p in n.peers()) == count - 1 for n in nodes))
+        if is_local and "sharded" not in kind:
+            for node in nodes:
+                await until_piped(_unwrap(node), "default" if "node" in kind else "games")
         for node in nodes:
             await node.converged(timeout=WAIT_S)
         yield opened

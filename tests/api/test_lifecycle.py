@@ -327,6 +327,7 @@ def _connections() -> set[tuple[object, object]]:
 
 
 @needs_unix("fork")
+@pytest.mark.tcp("it connects to the port of a node")
 @async_test
 async def test_forked_child_keeps_only_connections_that_are_not_ours() -> None:
     before = _connections()

@@ -125,7 +125,7 @@ def test_time_limit_excludes_only_the_wait_for_a_cpu(tmp_path: Path) -> None:
 def test_each_nightly_part_has_its_own_result(options, code, lines, monkeypatch, capsys) -> None:
     monkeypatch.setenv("HYPOTHESIS_PROFILE", "ci")  # restores what `main` sets
     monkeypatch.setattr(runner, "_run_linters", lambda **_: [0])
-    monkeypatch.setattr(runner, "_pytest", lambda *words: int("--part=processes" in words))
+    monkeypatch.setattr(runner, "_pytest", lambda *words, **_: int("--part=processes" in words))
     assert runner.main(["--nightly", *options]) == code
     printed = [line.partition(",")[0] for line in capsys.readouterr().out.splitlines()]
     assert printed == [f"part {line}" for line in lines]

@@ -10,18 +10,21 @@ import threading
 import time
 import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any, Final, TypeVar
 
 import pytest
 
-from crdtpubsub import Client, Config, Exit, Message, Node
-from tests.support.internals import is_learning
+from crdtpubsub import Client, Config, Exit, Message, Node, SyncNode
+from tests.support.internals import end_socket_loan, is_learning, last_round_was_piped, node_of
 from tests.support.systems import WINDOWS, count_files, count_threads
 
 T = TypeVar("T")
 
 WAIT_S: Final = 10.0
+
+DISCOVERY_VARIABLE: Final = "CRDTPUBSUB_TEST_DISCOVERY"
+"""With `local`, the shared helpers use local discovery and proved pipes instead of TCP."""
 
 PATIENT: Final = Config(suspicion_mult=100, forget_after_s=1e6)
 """A peer that a test stalls is not declared down, however slowly the test runs."""
@@ -58,21 +61,54 @@ def wait_until(
         time.sleep(0.002)
 
 
+def uses_local_discovery(options: dict[str, Any]) -> bool:
+    """Return whether `DISCOVERY_VARIABLE` applies to nodes with these options."""
+    discovery = os.environ.get(DISCOVERY_VARIABLE, "tcp")
+    if discovery not in ("tcp", "local"):
+        raise ValueError(f"{DISCOVERY_VARIABLE} must be tcp or local, got {discovery!r}")
+    return discovery == "local" and not options.keys() & {"bind", "broker", "secret"}
+
+
 @asynccontextmanager
 async def nodes(count: int, **options: Any) -> AsyncIterator[list[Node]]:
     """Start a full mesh of nodes in this process, and wait until they know all members."""
+    is_local = uses_local_discovery(options)
+    bind = options.pop("bind", None if is_local else "tcp://127.0.0.1:*")
     made: list[Node] = []
     try:
         for n in range(count):
-            seeds = [made[0].endpoint] if made else []
-            given = {"bind": "tcp://127.0.0.1:*", **options}
-            made.append(await Node(name=f"n{n}", seeds=seeds, **given).start())
+            seeds = [made[0].endpoint] if made and bind else []
+            made.append(await Node(bind, name=f"n{n}", seeds=seeds, **options).start())
         await until(lambda: all(sum(p.linked for p in n.peers()) == count - 1 for n in made))
         await until(lambda: not any(is_learning(node) for node in made))
+        if is_local:
+            for node in made:
+                await until_piped(node)
         yield made
     finally:
         for node in made:
             await node.close()
+
+
+def local_nodes(
+    count: int, config: Config = PATIENT, **options: Any
+) -> AbstractAsyncContextManager[list[Node]]:
+    """Like `nodes`, but always by local discovery, and before any pipe is proved."""
+    return nodes(count, bind=None, config=config, **options)
+
+
+async def until_piped(node: Node | SyncNode, scope_name: str = "default") -> None:
+    """Subscribe until a round has asked no peer."""
+    node = node_of(node)
+    scope = node if scope_name == "default" else node.scope(scope_name)
+    async with asyncio.timeout(WAIT_S):
+        while any(peer.linked for peer in node.peers()):
+            await (await scope.subscribe("warm", on_gap=int)).close()
+            await scope.synced()
+            if last_round_was_piped(node, scope_name):
+                break
+        # After these rounds the test's own thread may receive, which `stalled` would not stop.
+        await end_socket_loan(node)
 
 
 @asynccontextmanager

@@ -9,7 +9,7 @@ import signal
 import subprocess
 import sys
 import threading
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager
 from itertools import count
 from pathlib import Path
 
@@ -24,9 +24,17 @@ from crdtpubsub.internal.access import runtime_of
 from crdtpubsub.transport import pipe_exchange
 from tests.robustness.interrupting import SPARED, check
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, is_learning
+from tests.support.internals import core_of
 from tests.support.interrupts import interrupted
-from tests.support.nodes import PATIENT, WAIT_S, Resources, at_once, in_a_child, until
+from tests.support.nodes import (
+    WAIT_S,
+    Resources,
+    at_once,
+    in_a_child,
+    local_nodes,
+    until,
+    until_piped,
+)
 from tests.support.systems import needs_linux
 
 pytestmark = [pytest.mark.net, needs_linux("pipes between nodes")]
@@ -61,33 +69,9 @@ def counted(node, name):
     return node.stats().counters[name]
 
 
-async def until_piped(node):
-    """Subscribe until a round has asked no peer."""
-    replication = core_of(node).engine.replication
-    async with asyncio.timeout(WAIT_S):
-        while True:
-            await (await node.subscribe("warm", on_gap=int)).close()
-            await node.synced()
-            written = replication.join_acks._rounds["default"].last_sent.written
-            if written == set(replication.cluster.up()):
-                return
-
-
-@asynccontextmanager
-async def nodes(size, config=PATIENT, **options):
-    async with AsyncExitStack() as stack:
-        made = [Node(config=config, **options) for _ in range(size)]
-        for node in made:
-            await stack.enter_async_context(node)
-        for node in made:
-            await node.met(size - 1, timeout=WAIT_S)
-        await until(lambda: not any(map(is_learning, made)))
-        yield made
-
-
 @asynccontextmanager
 async def piped(size=2):
-    async with nodes(size) as started:
+    async with local_nodes(size) as started:
         await until_piped(started[0])
         yield started
 
@@ -200,7 +184,7 @@ async def test_write_wakes_a_caller_that_waits_for_members(wait, monkeypatch):
 @pytest.mark.parametrize("options", [{"config": Config(pipe_peers_max=0)}, {"secret": "s" * 40}])
 @async_test
 async def test_nodes_without_pipes(options):
-    async with nodes(2, **options) as (a, b), a.subscribe("room"):
+    async with local_nodes(2, **options) as (a, b), a.subscribe("room"):
         assert runtime_of(a).addresses.pipes is None
         await b.wait_for("room", timeout=WAIT_S)
 
@@ -213,7 +197,7 @@ async def test_node_starts_without_a_pipe_on_a_full_disk(failing, monkeypatch):
 
     before = Resources()
     monkeypatch.setattr(system, failing, fail)
-    async with nodes(2) as (a, b), a.subscribe("room"):
+    async with local_nodes(2) as (a, b), a.subscribe("room"):
         await b.wait_for("room", timeout=WAIT_S)
     await until(before.nothing_new)
 
@@ -222,7 +206,7 @@ async def test_node_starts_without_a_pipe_on_a_full_disk(failing, monkeypatch):
 async def test_pipe_of_another_version_is_not_used(monkeypatch):
     send = system.accept_and_send
     monkeypatch.setattr(system, "accept_and_send", lambda to, _, fds: send(to, b"pipe 2", fds))
-    async with nodes(2) as (a, _), a.subscribe("room"):
+    async with local_nodes(2) as (a, _), a.subscribe("room"):
         exchange = exchange_of(a)
         with frozen(a):  # behind the fetch
             assert exchange._retry_at

@@ -28,6 +28,7 @@ TOPICS_PER_PAGE = 100
 HEARTBEAT_S = 20
 
 
+@pytest.mark.tcp("with pipes, a join does not skip a stalled peer")
 @async_test
 async def test_only_the_topic_that_skipped_a_peer_rejoins(caplog):
     async with nodes(2, config=PATIENT) as (here, there):

@@ -136,6 +136,7 @@ async def test_client_that_reuses_a_closing_id_stays_a_member() -> None:
         assert (await message(found[0])).data == "hello"
 
 
+@pytest.mark.tcp("with pipes, the later join may already know the other")
 @async_test
 async def test_one_of_two_concurrent_replacements_remains() -> None:
     async with nodes(2) as made:
@@ -164,6 +165,7 @@ async def test_client_in_a_scope_that_was_just_opened_stays(old_is_smaller: bool
         await until(lambda: [member.node for member in scope.members("room")] == [second.id])
 
 
+@pytest.mark.tcp("with pipes, the later joins may already know the others")
 @async_test
 async def test_one_of_each_pair_of_concurrent_replacements_remains() -> None:
     async with nodes(2) as made:

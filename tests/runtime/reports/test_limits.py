@@ -271,6 +271,7 @@ Reach = Callable[[Node, Node], Awaitable[str]]
 REACHES: Final[dict[str, Reach]] = {limit: globals()[limit] for limit in LIMITS}
 
 
+@pytest.mark.tcp("one case connects to the port of a node")
 @pytest.mark.parametrize("limit", LIMITS)
 def test_reached_limit_is_counted_and_reported(limit: str) -> None:
     @async_test

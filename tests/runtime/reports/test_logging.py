@@ -120,6 +120,7 @@ def lost(caplog: pytest.LogCaptureFixture, words: str) -> int:
     return sum(int(count) for line in lines for count in re.findall(r"(\d+) message", line))
 
 
+@pytest.mark.tcp("the warning names a peer on TCP")
 @async_test
 async def test_publisher_warns_of_refused_messages(caplog) -> None:
     config = replace(PATIENT, outbox_bytes_max=2**20, outbox_high_water_bytes=2**18)
