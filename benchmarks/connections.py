@@ -86,7 +86,7 @@ def measure(args: argparse.Namespace, system: str, tree: Path, rate: int) -> dic
         variables = {"CRDTPUBSUB_RUNTIME_DIR": directory, "PYTHONPATH": str(tree)}
         if arena.server:
             variables["CRDTPUBSUB_BROKER"] = f"{broker}://{arena.server}"
-        names = "nodes", "django", "sharded", "limit_s", "watch", "presence"
+        names = "nodes", "django", "browsers", "sharded", "limit_s", "watch", "presence"
         options = {name: getattr(args, name) for name in names}
         processes = Processes(
             stack, {**options, "system": system, "server": arena.server}, variables
@@ -120,6 +120,7 @@ def main() -> int:
     cli.add_argument("--rooms", type=int, help="for each rate, instead of --seconds")
     cli.add_argument("--over", choices=("mesh", "nats", "redis"), default="mesh")
     cli.add_argument("--django", action="store_true")
+    cli.add_argument("--browsers", action="store_true", help="rooms are topics of `Channels`")
     cli.add_argument("--sharded", action="store_true")
     cli.add_argument("--warm", action="store_true", help="open one room in each process first")
     cli.add_argument("--watch", action="store_true")

@@ -38,6 +38,27 @@ async def with_node(options: dict[str, Any]) -> tuple[Room, Publish]:
     return room, lambda name: scope.publish(name, 1)
 
 
+async def with_browsers(options: dict[str, Any]) -> tuple[Room, Publish]:
+    asgi = import_module("crdtpubsub.asgi")
+    node = await import_module("crdtpubsub").Node.shared()
+    await node.met(options["nodes"] - 1, timeout=300)
+
+    async def authorize(_join: object) -> object:
+        return asgi.Presence(f"user{options['index']}")
+
+    sockets = asgi.Channels(authorize, node=node, events_per_s=1e6, idle_s=300)
+    browser = await asgi.TestClient(sockets, timeout=300).__aenter__()
+    await browser.join("warm")
+
+    @asynccontextmanager
+    async def room(name: str) -> AsyncIterator[Receive]:
+        await browser.join(name)
+        yield lambda: browser.receive(name)
+        await browser.leave(name)
+
+    return room, lambda name: sockets.publish(name, {})
+
+
 async def with_nats(options: dict[str, Any]) -> tuple[Room, Publish]:
     client = await import_module("nats").connect(f"nats://{options['server']}")
 
@@ -153,7 +174,12 @@ class Presence:
 
 async def main(options: dict[str, Any]) -> None:
     is_rival = options["system"] == "rival"
-    connect = with_layer if options["django"] else with_nats if is_rival else with_node
+    if options["django"]:
+        connect = with_layer
+    elif is_rival:
+        connect = with_nats
+    else:
+        connect = with_browsers if options["browsers"] else with_node
     site = Site(options, *await connect(options))
     log = logging.getLogger("crdtpubsub")
     log.setLevel(logging.INFO)

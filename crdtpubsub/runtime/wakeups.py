@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from math import inf
 
 from crdtpubsub.concurrency.bell import Bell, CountingBell
 
@@ -32,17 +33,22 @@ class Wakeups:
         # must run one more iteration before it sleeps.
         self.ran_postponed = False
         self._wake_io_thread = wake_io_thread
-        self.ignores_pipe = False  # a peer's write to this node's pipe does not wake it
+        self.pipe_review_at = -inf  # when it next decides whether to poll this node's pipe
+
+    @property
+    def ignores_pipe(self) -> bool:
+        return self.pipe_review_at == inf
 
     def ignore_pipe(self) -> None:
-        self.ignores_pipe = True
+        self.pipe_review_at = inf
 
-    def heed_pipe(self) -> None:
-        self.ignores_pipe = False
+    def heed_pipe(self, review_at: float = -inf) -> None:
+        self.pipe_review_at = review_at
 
     def expect_changes(self) -> None:
         """Have the I/O thread poll the pipe, because a caller has begun to wait for changes."""
         if self.ignores_pipe:
+            self.heed_pipe()
             self._wake_io_thread()
 
     def call_soon(self, label: str, function: Callable[[], object], *, wake: bool = False) -> None:

@@ -39,6 +39,8 @@ class PipePoller:
 
     def on_merged(self, *, has_news: bool) -> None:
         self._merged_at = self._replication.now
+        if self._is_polled:
+            self._core.wakeups.heed_pipe()
         if has_news:
             self._expects_news_until = self._merged_at + MEMORY_S
 
@@ -63,6 +65,7 @@ class PipePoller:
         if not self._is_polled:
             self._selector.register(self._pipe.fd, selectors.EVENT_READ, self._on_readable)
             self._is_polled = True
+        core.wakeups.heed_pipe(review_at=self._expects_waiter_until)
         return sleep_s
 
     def _remaining_pause_s(self, now: float) -> float:

@@ -164,8 +164,9 @@ async def test_write_wakes_a_caller_that_waits_for_members(wait, monkeypatch):
             with frozen(node):
                 pass
         wakeups = core_of(b).wakeups
-        runtime_of(b).addresses.pipes.poller._expects_waiter_until = 0.0
-        core_of(b).transport.wake()
+        with frozen(b):
+            runtime_of(b).addresses.pipes.poller._expects_waiter_until = 0.0
+            wakeups.heed_pipe()
         await until(lambda: wakeups.sleeping and wakeups.ignores_pipe)
         if wait == "watch":
             changes = b.watch("room")
@@ -175,7 +176,7 @@ async def test_write_wakes_a_caller_that_waits_for_members(wait, monkeypatch):
             waiting = asyncio.create_task(b.wait_for("room"))
         else:
             waiting = asyncio.create_task(wait_until(wakeups.bell, lambda: b.count("room")))
-        await until(lambda: not wakeups.ignores_pipe)
+        await until(lambda: runtime_of(b).addresses.pipes.poller._is_polled)
         async with a.subscribe("room"), asyncio.timeout(WAIT_S):
             await waiting
         monkeypatch.undo()
