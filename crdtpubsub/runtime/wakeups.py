@@ -35,10 +35,6 @@ class Wakeups:
         self._wake_io_thread = wake_io_thread
         self.pipe_review_at = -inf  # when it next decides whether to poll this node's pipe
 
-    @property
-    def ignores_pipe(self) -> bool:
-        return self.pipe_review_at == inf
-
     def ignore_pipe(self) -> None:
         self.pipe_review_at = inf
 
@@ -47,7 +43,7 @@ class Wakeups:
 
     def expect_changes(self) -> None:
         """Have the I/O thread poll the pipe, because a caller has begun to wait for changes."""
-        if self.ignores_pipe:
+        if self.pipe_review_at == inf:
             self.heed_pipe()
             self._wake_io_thread()
 

@@ -57,7 +57,7 @@ class PipeWriter:
         """Ask those of these peers for a proof that may have a pipe."""
         cluster = self._cluster
         for peer in peers:
-            if peer.knows(KNOWS_PIPES) and peer.linked and state.is_full_on_both(peer):
+            if peer.capabilities & KNOWS_PIPES and peer.linked and state.is_full_on_both(peer):
                 self._probed_endpoints[peer.node] = peer.endpoint
                 nonces = self._nonces.setdefault(peer.node, {})
                 if state not in nonces:

@@ -167,7 +167,7 @@ async def test_write_wakes_a_caller_that_waits_for_members(wait, monkeypatch):
         with frozen(b):
             runtime_of(b).addresses.pipes.poller._expects_waiter_until = 0.0
             wakeups.heed_pipe()
-        await until(lambda: wakeups.sleeping and wakeups.ignores_pipe)
+        await until(lambda: wakeups.sleeping and wakeups.pipe_review_at == float("inf"))
         if wait == "watch":
             changes = b.watch("room")
             await anext(changes)
