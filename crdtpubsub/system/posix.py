@@ -309,18 +309,39 @@ def address_of_interface(name: str) -> str | None:
 
 # -------------------------------------------------------------------- pipes between nodes
 
-HAS_PIPES: Final[bool] = _LINUX and hasattr(os, "memfd_create") and hasattr(fcntl, "F_ADD_SEALS")
+HAS_PIPES: Final[bool] = _LINUX
 """Whether the functions below work."""
+
+
+# A Python that was built for an old C library, as conda's is, lacks `memfd_create` and these names.
+_MFD_CLOEXEC_AND_SEALING: Final = 1 | 2
+_F_ADD_SEALS: Final = 1033
+_F_SEAL_SHRINK_AND_GROW: Final = 2 | 4
+
+
+def _create_memfd() -> int:
+    create = getattr(os, "memfd_create", None)
+    if create is None:
+        try:
+            import ctypes  # noqa: PLC0415  (few processes need it, and some builds lack it)
+
+            create = ctypes.CDLL(None)["memfd_create"]
+        except (ImportError, AttributeError) as error:
+            raise OSError("this system lacks memfd_create") from error
+    fd: int = create(b"crdtpubsub", _MFD_CLOEXEC_AND_SEALING)
+    if fd < 0:
+        raise OSError("memfd_create has failed")
+    return fd
 
 
 def fixed_size_memory(size_bytes: int) -> int:
     """Return the descriptor of zeroed memory that is allocated, and that nobody can truncate."""
     if sys.platform != "linux":
         raise NotImplementedError
-    fd = os.memfd_create("crdtpubsub", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    fd = _create_memfd()
     try:
         os.posix_fallocate(fd, 0, size_bytes)
-        fcntl.fcntl(fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW)
+        fcntl.fcntl(fd, _F_ADD_SEALS, _F_SEAL_SHRINK_AND_GROW)
     except BaseException:
         os.close(fd)
         raise

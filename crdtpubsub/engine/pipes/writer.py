@@ -92,6 +92,8 @@ class PipeWriter:
             last_delayed_push=self._pushes,
             last_applied_push=proof.pushes,
         )
+        if proof.known_below < next_seq:  # joins have taken the link behind the probe
+            self.probe(state, [self._cluster.peers[sender]])
 
     def forget_proofs(self, node_id: NodeId) -> None:
         for state in self._nonces.pop(node_id, ()):

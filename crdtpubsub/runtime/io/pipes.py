@@ -24,7 +24,7 @@ class NodePipes:
     def __init__(self, core: Core, transport: ZmqTransport, endpoint: str) -> None:
         """Raise `OSError` if this node cannot have a pipe."""
         self._core = core
-        self._transport = transport
+        self.transport = transport
         self._pid = os.getpid()
         self._failed_merges = 0
         self._exchange = PipeExchange(endpoint, transport.selector, self._on_opened)
@@ -46,10 +46,6 @@ class NodePipes:
     def free_descriptors(self) -> bool:
         with self._core.lock:
             return self._exchange.drop_all()
-
-    def tick(self) -> None:
-        if self._transport.lacks_descriptors:
-            self.free_descriptors()
 
     # ---------------------------------------------------------------- the pipes of peers
 

@@ -48,6 +48,7 @@ def write_and_die(pipe, entry, generation):
     os.write(pipe.fd, entry)
     os.kill(os.getpid(), signal.SIGKILL)
 
+signal.alarm(60)
 with SyncNode() as node:
     while not node.stats().counters["pipe_writes"]:
         node.subscribe("warm").close()
@@ -201,6 +202,13 @@ async def test_node_starts_without_a_pipe_on_a_full_disk(failing, monkeypatch):
     async with local_nodes(2) as (a, b), a.subscribe("room"):
         await b.wait_for("room", timeout=WAIT_S)
     await until(before.nothing_new)
+
+
+@async_test
+async def test_python_without_memfd_create_has_pipes(monkeypatch):
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    async with piped() as (a, _):
+        assert counted(a, "pipe_writes")
 
 
 @async_test
