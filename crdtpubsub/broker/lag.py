@@ -6,7 +6,7 @@ Both are more work for the broker, so nodes that retry after a fixed time keep i
 
 A node therefore estimates the *lag*, the time that the broker takes to answer, and waits longer
 while that is high. While the broker answers promptly, the waits stay short, and a node notices a
-dead server within `SILENT_S`.
+dead server within `PATIENCE_MIN_S`.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from __future__ import annotations
 from typing import Final
 from zlib import crc32
 
-SILENT_S: Final = 4.0
+PATIENCE_MIN_S: Final = 4.0
 """A server that does not answer for this long is given up, as after a half-open connection."""
 MARGIN: Final = 4
 """A slow server is given up after this many times its lag."""
 LAG_MAX_S: Final = 8.0
 """A higher lag lengthens the waits no further."""
-SILENT_LAG_MAX_S: Final = 4.0
+UNANSWERED_LAG_MAX_S: Final = 4.0
 """Timeouts without any answer raise the lag only this far. The server may hang for good, and the
 node must soon reconnect if its host name has moved to another server."""
 DECAY: Final = 0.75
@@ -53,7 +53,7 @@ class BrokerLag:
     @property
     def patience_s(self) -> float:
         """The silence after which the server is given up."""
-        return max(SILENT_S, MARGIN * self.expected_s)
+        return max(PATIENCE_MIN_S, MARGIN * self.expected_s)
 
     @property
     def retry_s(self) -> float:
@@ -68,7 +68,7 @@ class BrokerLag:
         self._lag_s += CALL_PER_NODE_S * nodes
 
     def on_timeout(self) -> None:
-        """Double the lag, up to `SILENT_LAG_MAX_S`, so that the next attempt waits longer."""
-        # Start from at least `SILENT_S / MARGIN`, the lag that matches the shortest patience.
-        doubled_s = 2 * max(self._lag_s, SILENT_S / MARGIN)
-        self._lag_s = max(self._lag_s, min(doubled_s, SILENT_LAG_MAX_S))
+        """Double the lag, up to `UNANSWERED_LAG_MAX_S`, so that the next attempt waits longer."""
+        # Start from at least `PATIENCE_MIN_S / MARGIN`, the lag that matches the shortest patience.
+        doubled_s = 2 * max(self._lag_s, PATIENCE_MIN_S / MARGIN)
+        self._lag_s = max(self._lag_s, min(doubled_s, UNANSWERED_LAG_MAX_S))

@@ -28,8 +28,7 @@ its own subscribers. So in a Cluster, this hash tag puts all subjects into one s
 
 SENTINEL_PAUSE_S: Final = 1.0
 """The pause between two regular questions to a Sentinel."""
-SENTINEL_SILENT_S: Final = 3.0
-"""The timeout of one question."""
+SENTINEL_TIMEOUT_S: Final = 3.0
 OTHER_SENTINELS_S: Final = 0.3
 """After the first answer, the wait for Sentinels that may know of a later failover."""
 MAJORITY_S: Final = 1.0
@@ -161,7 +160,7 @@ class Sentinels:
         """Ask one Sentinel, and store its answer. Return the error if it gives none."""
         connection = self.connections[server]
         try:
-            async with asyncio.timeout(SENTINEL_SILENT_S):
+            async with asyncio.timeout(SENTINEL_TIMEOUT_S):
                 # The first answer gives the epoch. It has an address too, but during a failover
                 # that is still the old one. Only the second answer has the new address.
                 state = fields_of(await ask(connection, "SENTINEL", "MASTER", self._service))

@@ -34,9 +34,9 @@ from crdtpubsub.concurrency.native import socket
 from crdtpubsub.transport import fork as inherited
 from crdtpubsub.transport.base import HandshakeFailed, TransportEvent
 from crdtpubsub.transport.link import (
+    ABORTED,
     DISCONNECTED,
     FAILED,
-    SILENT,
     monitor_events,
     open_monitor,
     why_inbound,
@@ -45,9 +45,9 @@ from crdtpubsub.transport.options import free_files
 
 _ACCEPTED: Final = int(zmq.EVENT_ACCEPTED)
 _LISTENING: Final = int(zmq.EVENT_LISTENING)
-_WATCHED: Final = _ACCEPTED | _LISTENING | DISCONNECTED | FAILED | SILENT
+_WATCHED: Final = _ACCEPTED | _LISTENING | DISCONNECTED | FAILED | ABORTED
 """The events of the monitor. `FAILED` is a handshake that failed with a reason, such as a wrong
-key. `SILENT` is one that timed out, or in which the other side closed the connection."""
+key. `ABORTED` is one that timed out, or in which the other side closed the connection."""
 _POLL_S: Final = 0.25
 _POLL_CROWDED_S: Final = 0.05
 """The polling interval while the process is *crowded*: over half of its descriptors are in use."""
@@ -196,7 +196,7 @@ class Acceptor:
             elif event == _LISTENING:
                 self._newest_listener_fd = value
                 inherited.listens(value)  # a forked child will close it
-            elif event == SILENT:  # a port probe, or the other side rejected the handshake
+            elif event == ABORTED:  # a port probe, or the other side rejected the handshake
                 self._stats["strangers_broke_off"] += 1
             else:  # FAILED
                 self._stats["strangers_refused"] += 1

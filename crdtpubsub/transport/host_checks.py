@@ -5,7 +5,7 @@ connection breaks when the process ends, or a few seconds after its host is lost
 and again would instead fill the listen backlog of a stopped process, which then looks lost.
 
 A *check* is one such connection. A check whose connection has failed or broken is dialled again in
-a *round* of retries, and there is at most one round per `RETRY_S`.
+a *cycle* of retries, and there is at most one cycle per `RETRY_S`.
 """
 
 from __future__ import annotations
@@ -83,8 +83,8 @@ class HostChecks:
         if checks and now >= self._retry_at:
             self._retry_at = now + RETRY_S
             # If the loop above has dialled a check for the first time and that has failed, the
-            # check waits for the next round. One that it has hung up after `CONNECT_S` was dialled
-            # before `now`, so it takes part in this round.
+            # check waits for the next cycle. One that it has hung up after `CONNECT_S` was dialled
+            # before `now`, so it takes part in this cycle.
             failed = [c for c in checks.values() if c.connection is None and c.dialled_at < now]
             for check in nsmallest(RETRIES_MAX, failed, key=lambda check: check.dialled_at):
                 self._dial(check)

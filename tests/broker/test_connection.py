@@ -252,14 +252,14 @@ def addresses(*ports):
 def test_lookup_that_outlasts_an_attempt_is_used(broker, monkeypatch):
     answers = threading.Semaphore(0)
     monkeypatch.setattr(loop, "LOOKUP_S", 0.01)
-    monkeypatch.setattr(lag, "SILENT_S", 0.5)
+    monkeypatch.setattr(lag, "PATIENCE_MIN_S", 0.5)
     monkeypatch.setattr(
         socket, "getaddrinfo", lambda *_, **__: answers.acquire() and addresses(broker.port)
     )
     try:
         with SyncNode(broker=f"{broker.kind}://localhost:{broker.port}") as node:
             assert not node.connected
-            monkeypatch.setattr(lag, "SILENT_S", WAIT_S)
+            monkeypatch.setattr(lag, "PATIENCE_MIN_S", WAIT_S)
             answers.release()  # all later lookups hang
             wait_until(lambda: node.connected, timeout=3 * WAIT_S)
     finally:

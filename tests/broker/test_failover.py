@@ -99,7 +99,7 @@ async def test_failover_loses_no_message_and_leaves_one_leader(setup, fault):
 @async_test
 async def test_script_that_dials_a_paused_primary_follows_the_failover(monkeypatch):
     # The script must still wait for the old primary, however long the failover takes.
-    monkeypatch.setattr("crdtpubsub.broker.lag.SILENT_S", 1000.0)
+    monkeypatch.setattr("crdtpubsub.broker.lag.PATIENCE_MIN_S", 1000.0)
     with WithSentinels() as servers:
         async with brokered(servers.url) as (reader,), reader.subscribe("room") as room:
             await asyncio.to_thread(servers.settle)

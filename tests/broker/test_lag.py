@@ -6,7 +6,7 @@ import pytest
 
 from crdtpubsub import Config, Node
 from crdtpubsub.broker import lag
-from crdtpubsub.broker.lag import SILENT_S, BrokerLag
+from crdtpubsub.broker.lag import PATIENCE_MIN_S, BrokerLag
 from crdtpubsub.broker.roster import CALL, Roster
 from crdtpubsub.names import VIA
 from tests.broker.helpers import daily
@@ -19,14 +19,14 @@ def test_patience_is_shortest_until_the_broker_is_slow_and_again_afterwards():
     slowness = BrokerLag("a")
     slowness.on_answer(0.5)
     slowness.on_call(20)
-    assert slowness.patience_s == SILENT_S
+    assert slowness.patience_s == PATIENCE_MIN_S
     slowness.on_answer(3.0)
     assert 12 <= slowness.patience_s < 18
     slowness.on_answer(3600.0)
     assert slowness.patience_s < Config().resume_s
     for _ in range(9):
         slowness.on_answer(0.001)
-    assert slowness.patience_s == SILENT_S
+    assert slowness.patience_s == PATIENCE_MIN_S
 
 
 def test_node_retries_within_0_3_s_unless_the_broker_is_slow():
@@ -50,8 +50,8 @@ def test_calls_of_a_starting_fleet_add_patience_that_differs_among_the_nodes():
         for nodes in range(100):
             slowness.on_call(nodes)
     patience_s = sorted(slowness.patience_s for slowness in fleet)
-    assert patience_s[0] > 4 * SILENT_S
-    assert patience_s[-1] > patience_s[0] + SILENT_S
+    assert patience_s[0] > 4 * PATIENCE_MIN_S
+    assert patience_s[-1] > patience_s[0] + PATIENCE_MIN_S
 
 
 def test_unanswered_call_is_repeated_later_while_the_broker_is_slow():
@@ -80,7 +80,7 @@ class LateLine(Line):
 async def test_node_connects_to_a_server_that_always_answers_later_than_silent_s(
     broker, monkeypatch
 ):
-    monkeypatch.setattr(lag, "SILENT_S", 0.5)
+    monkeypatch.setattr(lag, "PATIENCE_MIN_S", 0.5)
     async with (
         LateLine(broker.port) as line,
         Node(broker=f"{broker.kind}://127.0.0.1:{line.port}") as node,

@@ -10,9 +10,9 @@ import zmq
 
 from crdtpubsub.transport import link as link_module
 from crdtpubsub.transport.link import (
+    ABORTED,
     EAGER_S,
     LATE_S,
-    SILENT,
     WAIT_S,
     DialledSocket,
     EarlyDials,
@@ -81,9 +81,9 @@ def test_forgotten_endpoint_is_not_dialled() -> None:
 
 
 def test_single_disconnect_is_no_wrong_secret() -> None:
-    assert why_outbound(SILENT, CUT_SHORT, 0, secret=True) is None
-    assert why_outbound(SILENT, CUT_SHORT, 1, secret=True) is None
-    assert "the secret differs" in str(why_outbound(SILENT, CUT_SHORT, 2, secret=True))
+    assert why_outbound(ABORTED, CUT_SHORT, 0, secret=True) is None
+    assert why_outbound(ABORTED, CUT_SHORT, 1, secret=True) is None
+    assert "the secret differs" in str(why_outbound(ABORTED, CUT_SHORT, 2, secret=True))
     auth = int(zmq.EVENT_HANDSHAKE_FAILED_AUTH)
     assert "the secret differs" in str(why_outbound(auth, 400, 1, secret=True))
 
@@ -91,11 +91,11 @@ def test_single_disconnect_is_no_wrong_secret() -> None:
 def test_handshake_that_either_side_may_have_timed_out_is_no_rejection() -> None:
     link, auth, counts = DialledSocket(HERE, HERE), int(zmq.EVENT_HANDSHAKE_FAILED_AUTH), []
     for event, value, after_s in [
-        (SILENT, CUT_SHORT, 0.1),
-        (SILENT, errno.EAGAIN, HANDSHAKE_S - 0.001),
-        (SILENT, CUT_SHORT, 0.1),
-        (SILENT, CUT_SHORT, HANDSHAKE_S),
-        (SILENT, CUT_SHORT, 0.1),
+        (ABORTED, CUT_SHORT, 0.1),
+        (ABORTED, errno.EAGAIN, HANDSHAKE_S - 0.001),
+        (ABORTED, CUT_SHORT, 0.1),
+        (ABORTED, CUT_SHORT, HANDSHAKE_S),
+        (ABORTED, CUT_SHORT, 0.1),
         (auth, 400, HANDSHAKE_S),
     ]:
         link.count_failure(event, value, link.dialled_at + after_s)

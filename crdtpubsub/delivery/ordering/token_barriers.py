@@ -8,16 +8,10 @@ has not confirmed by then, or is not discovered yet, gets a `Barrier` in its que
     publish("x", a, after=token); publish("y", b)    that node's queue has Barrier, a, b
 
 Once the node has a link, it gets the token's changes, and a query asks whether it has seen them.
-Its yes lifts the barrier. After a no, the query repeats itself, for up to `WAIT_MAX_S`.
+Its yes lifts the barrier. After a no, the query repeats itself, for up to `WAIT_AFTER_DENIAL_S`.
 
 A later token never joins an open query, or a node that answers more slowly than tokens are
 published would get no messages at all. The later tokens share a second barrier and the next query.
-
-To *lift* a barrier is to remove its token from `TokenBarriers.unconfirmed`. `LateRouting`, which
-works through the unrouted entries of each queue, then removes the barrier. For that purpose a
-barrier is a kind of unrouted entry: it is listed in `unrouted` of the node's held messages.
-
-The *authors* of a token are the nodes whose members it changes: the owners in `token.writes`.
 """
 
 from __future__ import annotations
@@ -37,19 +31,16 @@ from crdtpubsub.names import NodeId
 from crdtpubsub.support.dataclass import mutable_dataclass
 from crdtpubsub.wire.limits import SCOPES_MAX
 
-WAIT_MAX_S: Final = 10.0
-"""How long a barrier lasts after the node's first no. A node that has not discovered the token's
-author never confirms the token."""
+WAIT_AFTER_DENIAL_S: Final = 10.0
+"""A node that has not discovered an owner of the token's members never confirms the token."""
 
 
 @mutable_dataclass
-class _Unconfirmed:
-    """A token that one node has yet to confirm."""
-
+class _UnconfirmedToken:
     token: Token  # merged from the tokens that were published until the node was asked
     since: float  # the barriers from this time on wait for it
     query: Query | None = None  # None until the node is asked on its current link
-    deadline: float = inf  # set by the node's first no
+    deadline: float = inf
 
 
 class TokenBarriers:
@@ -57,7 +48,7 @@ class TokenBarriers:
 
     def __init__(self, engine: Engine, queues: Queues) -> None:
         # One or two tokens for each node and scope. The node is asked only about the first.
-        self.unconfirmed: dict[tuple[NodeId, str], list[_Unconfirmed]] = {}
+        self.unconfirmed: dict[tuple[NodeId, str], list[_UnconfirmedToken]] = {}
         self._replay_tokens: dict[str, Token] = {}  # of the replay log's barriers, by scope
         self._engine = engine
         self._queues = queues
@@ -78,20 +69,18 @@ class TokenBarriers:
                 and node_id not in confirmed
                 and queues.has_buffer(node_id)
             ):
-                self._require(node_id, token, since=queues.clock())
-                if not self._has_barrier(node_id, scope):
+                self._add_to_next_query(node_id, token, since=queues.clock())
+                if not self._has_barrier_for_newest(node_id, scope):
                     queues.add_unlimited(node_id, Barrier(scope, queues.clock()))
         if cluster.doubts.keeps_log:  # nodes that are found later need the barrier too
             self._replay_tokens[scope] = merged(self._replay_tokens.get(scope, token), token)
             queues.replay.add(Barrier(scope, queues.clock()))
 
     def blocks(self, node_id: NodeId, barrier: Barrier) -> bool:
-        """Return whether a node has yet to confirm a token that this barrier waits for."""
         tokens = self.unconfirmed.get((node_id, barrier.audience.scope), ())
         return any(unconfirmed.since <= barrier.since for unconfirmed in tokens)
 
-    def _has_barrier(self, node_id: NodeId, scope: str) -> bool:
-        """Return whether a queued barrier already waits for the node's newest token."""
+    def _has_barrier_for_newest(self, node_id: NodeId, scope: str) -> bool:
         since = self.unconfirmed[node_id, scope][-1].since
         held = self._queues.held.get(node_id)
         # The queue may be long, so search only as many entries as there can be scopes. If that
@@ -103,75 +92,68 @@ class TokenBarriers:
     def on_replay(self, node_id: NodeId) -> None:
         """Have a new node confirm the tokens of the barriers that it gets with the replay log."""
         for token in self._replay_tokens.values():
-            self._require(node_id, token, since=-inf)
+            self._add_to_next_query(node_id, token, since=-inf)
 
-    def _require(self, node_id: NodeId, token: Token, since: float) -> None:
-        """Add a token to what a node must confirm in its next query, which `tick` opens."""
+    def _add_to_next_query(self, node_id: NodeId, token: Token, since: float) -> None:
         tokens = self.unconfirmed.get((node_id, token.scope), [])
         if tokens and tokens[-1].query is None:
             unasked = tokens[-1]
-            tokens[-1] = _Unconfirmed(merged(unasked.token, token), min(unasked.since, since))
+            tokens[-1] = _UnconfirmedToken(merged(unasked.token, token), min(unasked.since, since))
         else:
-            self.unconfirmed[node_id, token.scope] = [*tokens, _Unconfirmed(token, since)]
+            self.unconfirmed[node_id, token.scope] = [*tokens, _UnconfirmedToken(token, since)]
         self._engine.set_alarm(self._queues.clock())
 
     def tick(self, now: float) -> None:
-        """Ask the linked nodes, and lift the barriers that are confirmed, overdue or needless.
-
-        `LateRouting` then removes the lifted barriers from the queues, and sets the timer.
-        """
+        """Ask the linked nodes, and lift the barriers that are confirmed, overdue or needless."""
         clock = self._engine.cluster.clock  # unlike `now`, it stops while this process is paused
         for (node_id, scope), tokens in [*self.unconfirmed.items()]:
             unconfirmed = tokens[0]
             if not self._needs_barrier(node_id, scope):
-                self._lift(node_id, scope)
+                self._lift_first(node_id, scope)
                 continue
             peer = self._engine.cluster.peers[node_id]
             if not peer.linked:
                 self._stop_asking(unconfirmed)
                 continue
-            query = self._ask(peer, unconfirmed, now)
+            query = self._ask_once(peer, unconfirmed, now)
             if query.confirmed:
-                self._lift(node_id, scope)
+                self._lift_first(node_id, scope)
                 continue
             if query.denied:
-                unconfirmed.deadline = min(unconfirmed.deadline, clock.now + WAIT_MAX_S)
+                unconfirmed.deadline = min(unconfirmed.deadline, clock.now + WAIT_AFTER_DENIAL_S)
             if clock.now >= unconfirmed.deadline:
                 self._warn_of(peer, scope)
-                self._lift(node_id, scope)
+                self._lift_first(node_id, scope)
 
     def _needs_barrier(self, node_id: NodeId, scope: str) -> bool:
-        """Return whether messages for a node still wait, and both nodes have the scope open."""
         held = self._queues.held.get(node_id)
         peer = self._engine.cluster.peers.get(node_id)
         if held is None or not held.unrouted or peer is None:
             return False
         return scope in self._engine.replication.scopes and scope in peer.info.scopes
 
-    def _ask(self, peer: KnownPeer, unconfirmed: _Unconfirmed, now: float) -> Query:
-        """Send a peer the changes and ask it, unless it was asked already. Return the query."""
+    def _ask_once(self, peer: KnownPeer, unconfirmed: _UnconfirmedToken, now: float) -> Query:
         engine = self._engine
         scope = unconfirmed.token.scope
         writes = unconfirmed.token.writes
-        # Leave out the authors that are hidden or unknown here. The peer may never have met such a
+        # Leave out the owners that are hidden or unknown here. The peer may never have met such a
         # node, and could then never answer yes.
         token = Token(scope, tuple([x for x in writes if engine.is_visible(x.owner)]))
         if unconfirmed.query is None or unconfirmed.query.token != token:
             self._stop_asking(unconfirmed)
             state = engine.replication.scopes[scope]
-            if state.shares(peer):  # the peer is a full node, which stores other nodes' members
+            if state.shares(peer):
                 state.send_changes(peer.node, {x.owner: x.seqs for x in writes})
             unconfirmed.query = engine.writer(now).queries.open(token, [peer.node])
         return unconfirmed.query
 
-    def _stop_asking(self, unconfirmed: _Unconfirmed) -> None:
+    def _stop_asking(self, unconfirmed: _UnconfirmedToken) -> None:
         if unconfirmed.query is not None:
             unconfirmed.query.close()
         unconfirmed.query = None
         unconfirmed.deadline = inf
 
-    def _lift(self, node_id: NodeId, scope: str) -> None:
-        """Stop waiting for a node's first token. The next `tick` turns to the second, if any."""
+    def _lift_first(self, node_id: NodeId, scope: str) -> None:
         first, *later = self.unconfirmed[node_id, scope]
         self._stop_asking(first)
         if later:

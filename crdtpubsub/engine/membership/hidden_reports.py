@@ -1,7 +1,7 @@
-"""The record SILENT, by which peers tell a new node whom they have hidden.
+"""The record HIDDEN_NODES, by which peers tell a new node whom they have hidden.
 
 The new node then need not wait for those nodes, and can name them in its errors. A node sends its
-SILENT to each new peer, and again on request. An empty SILENT is such a request.
+HIDDEN_NODES to each new peer, and again on request. An empty HIDDEN_NODES is such a request.
 
 A hidden node may be dead, paused, or cut off. If it is on this host, no partition is possible, so a
 dial tells the cases apart: a dead node refuses the connection, and a paused one does not answer.
@@ -17,14 +17,14 @@ from crdtpubsub.engine.membership.allowance import STATS_COST
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.peers import PeerState, is_same_host
 from crdtpubsub.names import NodeId, is_via
-from crdtpubsub.wire.messages import NodeInfo, Silent
+from crdtpubsub.wire.messages import HiddenNodes, NodeInfo
 
 NAMED_MAX: Final = 32
 
 
 def send_report(cluster: Cluster, to: NodeId) -> None:
     if infos := _hidden_peers_that_may_run(cluster):
-        cluster.send([to], Silent(tuple(infos[:NAMED_MAX])))
+        cluster.send([to], HiddenNodes(tuple(infos[:NAMED_MAX])))
 
 
 def _hidden_peers_that_may_run(cluster: Cluster) -> list[NodeInfo]:
@@ -42,7 +42,7 @@ def _hidden_peers_that_may_run(cluster: Cluster) -> list[NodeInfo]:
     return infos
 
 
-def on_report(cluster: Cluster, record: Silent, sender: NodeId) -> None:
+def on_report(cluster: Cluster, record: HiddenNodes, sender: NodeId) -> None:
     """Answer a request; or stop waiting for the named nodes, and dial those on this host."""
     is_request = not record.infos
     if is_request and cluster.check_allowance(sender, cluster.clock.monotonic):

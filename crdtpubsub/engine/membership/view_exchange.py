@@ -17,8 +17,8 @@ from crdtpubsub.wire.messages import (
     KNOWS_VIEW,
     VIEW_AWAITS_SEEDS,
     Dials,
+    HiddenNodes,
     NodeInfo,
-    Silent,
     View,
     Welcome,
 )
@@ -119,7 +119,9 @@ class ViewExchange:
         if any(row.evidence is Evidence.NAMED and row.wait is Wait.OVERDUE for row in rows):
             peers = [peer.node for peer in cluster.reachable() if peer.knows(KNOWS_VIEW)]
             one_peer = cluster.rng.sample(peers, min(1, len(peers)))
-            cluster.send(one_peer, Silent(()))  # an empty SILENT asks whom the peer has hidden
+            cluster.send(
+                one_peer, HiddenNodes(())
+            )  # empty, it asks whom the peer has hidden
         if any(row.is_absent for row in rows):
             absent_dials.ask_a_peer(cluster)
 

@@ -279,7 +279,7 @@ def test_removal_for_an_earlier_release_waits_and_keeps_its_place():
 
 
 def test_node_that_never_confirms_a_token_gets_its_message_with_a_warning(monkeypatch):
-    monkeypatch.setattr(token_barriers, "WAIT_MAX_S", 1.0)
+    monkeypatch.setattr(token_barriers, "WAIT_AFTER_DENIAL_S", 1.0)
     world = room()
     publisher = world.slots[REMOVER]
     monkeypatch.setattr(world.slots[OWNER].engine.seen_tokens, "seen", lambda _: False)

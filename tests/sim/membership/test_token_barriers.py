@@ -61,7 +61,7 @@ def test_confirmed_token_releases_only_the_messages_before_the_next_token(monkey
 
 
 def test_later_tokens_do_not_extend_the_wait_for_a_denied_token(monkeypatch):
-    monkeypatch.setattr(token_barriers, "WAIT_MAX_S", 1.0)
+    monkeypatch.setattr(token_barriers, "WAIT_AFTER_DENIAL_S", 1.0)
     world = distant_reader()
     monkeypatch.setattr(world.slots[READER].engine.seen_tokens, "seen", lambda _: False)
     for number in range(10):
