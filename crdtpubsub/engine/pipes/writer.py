@@ -129,6 +129,8 @@ class PipeWriter:
             top = max([each.ranges[-1] for each in record.deltas if each.owner == delta.owner])
         # An update takes the link, which wakes the peer's watchers at once.
         has_update = any([extra[VERSION] for extra in delta.extras.values()])  # noqa: C419
+        # A rejoin would end the old membership at once, ahead of the messages before the leave.
+        suits_pipes = is_only_delta and not state.ledger.has_rejoin(delta)
         pipes = self.proved[state]
         targets: list[tuple[str, int, int, bool]] = []
         unserved: list[str] = []
@@ -138,7 +140,7 @@ class PipeWriter:
                 unserved.append(endpoint)
                 continue
             has_joins = top > pipe.pushed_below
-            may_pipe = is_only_delta and last_range_from <= pipe.pushed_below
+            may_pipe = suits_pipes and last_range_from <= pipe.pushed_below
             if may_pipe and (has_joins or not has_update):
                 follows_push = pipe.last_delayed_push > pipe.last_applied_push
                 targets.append((endpoint, pipe.generation, pipe.pushed_below, follows_push))

@@ -27,15 +27,15 @@ class DeferredWrites:
         self._ledger = ledger
         self._on_recorded = on_recorded
         self.first_joined_seq = 0  # 0 if no join is deferred
-        self.left_seqs: list[int] = []
+        self.left: dict[int, tuple[str, str]] = {}  # seq -> (channel, client)
         self._left_channels: set[str] = set()
 
     def on_first_join(self, seq: int) -> None:
         self.first_joined_seq = seq
 
-    def on_left(self, seq: int, channel: str) -> None:
+    def on_left(self, seq: int, channel: str, client: str) -> None:
         self._left_channels.add(channel)
-        self.left_seqs.append(seq)
+        self.left[seq] = (channel, client)
 
     def has_unconfirmed_change(self, channel: str) -> bool:
         """Return whether a linked peer may lack a leave or an update in this channel."""
@@ -52,15 +52,16 @@ class DeferredWrites:
             if beyond > first:
                 self._ledger.joined(joined)
             self.first_joined_seq = 0
-        if seqs := self.left_seqs:
+        if self.left:
+            seqs = [*self.left]
             if len(seqs) == 1:
                 left: Ranges = (seqs[0], seqs[0] + 1)
             else:
                 left = from_seqs(seqs)
                 self._gossip.queue_push(me, left)
             self._ledger.removed(me, left)
-            self._ledger.on_channels_changed(self._left_channels)
+            self._ledger.on_channels_changed(self._left_channels, left=self.left.values())
             self._left_channels = set()
-            self.left_seqs = []
+            self.left = {}
         if self._on_recorded is not None:
             self._on_recorded()

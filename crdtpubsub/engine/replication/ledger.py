@@ -36,6 +36,7 @@ from collections.abc import Callable, Iterable
 from math import inf
 from typing import Final
 
+from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.crdt.intervals import EMPTY, Ranges, count, difference, from_seqs, union
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.crdt.token import TOKEN_NUMBERS_MAX, Token, Writes, combined, numbers
@@ -157,6 +158,7 @@ class _Page:
         self.joined: Ranges = EMPTY  # one range, of this node's members
         self.by_owner = defaultdict[NodeId, _Changes](_Changes)
         self.channels: set[str] = set()  # those with removals or updates; `missed` has none
+        self.left: set[tuple[str, str]] = set()  # (channel, client); `missed` has none
         self.is_summarised = False  # a token has left out some of these changes
         self.omitted_resent_to: set[NodeId] = set()
 
@@ -226,8 +228,17 @@ class Ledger:
         self.fresh.by_owner[self._members.me].update(seq, version)
         self._count(1)
 
-    def on_channels_changed(self, channels: Iterable[str]) -> None:
-        self.fresh.channels.update(channels)
+    def on_channels_changed(self, channels: set[str], *, left: Iterable[tuple[str, str]]) -> None:
+        self.fresh.channels |= channels
+        self.fresh.left.update(left)
+
+    def has_rejoin(self, delta: Delta) -> bool:
+        """Return whether a linked peer may still list an earlier membership of these members."""
+        for page in (self.fresh, self.sealed):
+            for channel, clients in delta.entries.items():
+                if channel in page.channels and any((channel, x) in page.left for x in clients):
+                    return True
+        return False
 
     def has_unconfirmed_change(self, channel: str) -> bool:
         return channel in self.fresh.channels or channel in self.sealed.channels

@@ -18,6 +18,7 @@ import pytest
 from crdtpubsub import Config, Node, system
 from crdtpubsub.concurrency.conditions import wait_until
 from crdtpubsub.delivery.pipes import PipeCarrier
+from crdtpubsub.engine.replication import silent_peers
 from crdtpubsub.errors import ConfigError
 from crdtpubsub.internal import join_and_wait
 from crdtpubsub.internal.access import runtime_of
@@ -129,6 +130,36 @@ async def test_keys_reach_the_successor_of_a_member_that_left_behind_messages(qu
                 await b.publish("jobs", n, key=str(n))
                 assert (await jobs.get(timeout=WAIT_S)).data == n
                 await a.publish("news", bytes(200_000))
+
+
+@async_test
+async def test_leave_waits_for_all_slices_of_an_earlier_frame(monkeypatch):
+    async with local_nodes(2, config=Config(slice_births=100)) as (a, b):
+        await until_piped(a)
+        ann = a.client("ann")
+        await ann.join("room", wait="all")
+        engine = core_of(b).engine
+        receive = engine.receive
+        listed_at_later_slices = []
+
+        def receive_and_look(frame, *arguments):
+            if frame.part:
+                listed_at_later_slices.append(b.count("room"))
+            receive(frame, *arguments)
+            engine.pipe_reader.merge_due(system.monotonic())  # as another writer's entry would
+
+        with frozen(b):
+            monkeypatch.setattr(engine, "receive", receive_and_look)
+            fallbacks = counted(a, "pipe_fallbacks")
+            await a.join_many([(f"{n:030}", ann) for n in range(300)])
+            await until(lambda: counted(a, "pipe_fallbacks") > fallbacks)
+            await until(lambda: not core_of(a).sender.has_unsent)
+            writes = counted(a, "pipe_writes")
+            await ann.leave("room")
+            await until(lambda: counted(a, "pipe_writes") > writes)
+        await until(lambda: not b.count("room"))
+        await a.synced()
+        assert set(listed_at_later_slices) == {1}
 
 
 @async_test
@@ -295,7 +326,8 @@ async def test_interrupt_anywhere_in_the_merge_loses_no_join():
 
 @pytest.mark.slow
 @async_test
-async def test_interrupt_anywhere_in_the_write_leaves_later_subscribers_right():
+async def test_interrupt_anywhere_in_the_write_leaves_later_subscribers_right(monkeypatch):
+    monkeypatch.setattr(silent_peers, "SILENT_S", WAIT_S)
     async with piped() as (a, b):
         for at in count():
             await until_piped(a)
@@ -307,7 +339,7 @@ async def test_interrupt_anywhere_in_the_write_leaves_later_subscribers_right():
 
             was_reached = interrupted(at, act, spared=SPARED)
             await join_and_wait(a.client(), "room")
-            await b.wait_for("room", a.count("room"), timeout=WAIT_S)
+            assert b.count("room") == a.count("room")
             if not was_reached:
                 break
         assert at > 20

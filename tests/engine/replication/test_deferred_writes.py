@@ -25,7 +25,7 @@ def test_series_has_all_joins_from_its_first_on(state):
 
 def test_scattered_leaves_are_recorded_as_ranges(state):
     for seq in (7, 2, 3):
-        state.deferred.on_left(seq, "room")
+        state.deferred.on_left(seq, "room", "ann")
     state.deferred.record()
     state.deferred.record()
     assert state.gossip.unpushed == {ME: (2, 4, 7, 8)}
@@ -35,7 +35,7 @@ def test_scattered_leaves_are_recorded_as_ranges(state):
 
 def test_series_of_one_is_not_queued_again(state):
     state.deferred.on_first_join(state.members.add("room", "ann"))
-    state.deferred.on_left(state.members.end("room", "ann"), "room")
+    state.deferred.on_left(state.members.end("room", "ann"), "room", "ann")
     state.deferred.record()
     assert not state.gossip.unpushed
     assert state.ledger.fresh.count == 2
@@ -46,7 +46,7 @@ def test_listener_sees_the_recorded_changes(state):
     deferred = DeferredWrites(
         state.gossip, state.ledger, lambda: seen.update(state.gossip.unpushed)
     )
-    deferred.on_left(1, "room")
-    deferred.on_left(2, "room")
+    deferred.on_left(1, "room", "ann")
+    deferred.on_left(2, "room", "ann")
     deferred.record()
     assert seen == {ME: (1, 3)}

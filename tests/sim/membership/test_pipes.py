@@ -13,6 +13,7 @@ from crdtpubsub.engine.pipes import reader
 from crdtpubsub.engine.pipes.reader import PipeReader
 from crdtpubsub.engine.pipes.writer import PipeWriter
 from crdtpubsub.engine.replication.deferred_writes import DeferredWrites
+from crdtpubsub.engine.replication.ledger import Ledger
 from crdtpubsub.engine.replication.unsynced import Unsynced
 from crdtpubsub.sim.pipes import MixedPipesWorld, PipedWorld, SimulatedPipes
 from crdtpubsub.sim.script import run_world
@@ -148,6 +149,22 @@ def test_leave_and_update_wait_for_earlier_messages_but_a_join_does_not(change, 
     world.run_for(0.05)
     assert before_message == [("joined", "reader@0")]
     assert member_changes(world, 1) == [(change, "ann@0")]
+
+
+@pytest.mark.parametrize("pause_s", [0.0, 0.1, 0.7])
+def test_rejoin_does_not_end_the_old_membership_ahead_of_earlier_messages(pause_s):
+    world = piped()
+    world.lag(0, 1)
+    world.publish(0, "news", b"1")
+    world.leave(0, "first", "ann")
+    world.run_for(pause_s)
+    world.join(0, "first", "ann", meta=b"new")
+    world.run_for(0.1)
+    assert world.members(1, "first")
+    assert metadata(world, 1, "first") == {"ann": b""}
+    world.unlag()
+    world.run_for(0.05)
+    assert metadata(world, 1, "first") == {"ann": b"new"}
 
 
 @pytest.mark.parametrize("pause_s", [0.0, 0.1])
@@ -322,6 +339,11 @@ def ignore_failures(self, state, event):
             (DeferredWrites, "has_unconfirmed_change", lambda *_: False),
             test_all_peers_list_a_subscriber_when_its_wait_ends,
             [0],
+        ),
+        (
+            (Ledger, "has_rejoin", lambda *_: False),
+            test_rejoin_does_not_end_the_old_membership_ahead_of_earlier_messages,
+            [0.1],
         ),
         ((PipeReader, "revoke", lambda _: None), test_writer_that_was_hidden_waits_for_answers, []),
         (
