@@ -119,9 +119,7 @@ class ViewExchange:
         if any(row.evidence is Evidence.NAMED and row.wait is Wait.OVERDUE for row in rows):
             peers = [peer.node for peer in cluster.reachable() if peer.knows(KNOWS_VIEW)]
             one_peer = cluster.rng.sample(peers, min(1, len(peers)))
-            cluster.send(
-                one_peer, HiddenNodes(())
-            )  # empty, it asks whom the peer has hidden
+            cluster.send(one_peer, HiddenNodes(()))  # empty, it asks whom the peer has hidden
         if any(row.is_absent for row in rows):
             absent_dials.ask_a_peer(cluster)
 

@@ -16,6 +16,7 @@ known to the peer at its last proof. Every question brings a new proof along. Fo
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Final
 
 from crdtpubsub.crdt.delta import VERSION
 from crdtpubsub.engine.effects import ClosePipe, ProbePipe, PushToPipes
@@ -26,6 +27,8 @@ from crdtpubsub.engine.replication.scopes import ScopeState
 from crdtpubsub.names import NodeId
 from crdtpubsub.support.dataclass import mutable_dataclass
 from crdtpubsub.wire.messages import KNOWS_PIPES, Deltas, PipeProbe, PipeProof
+
+NEW_PROBES_PER_CYCLE: Final = 16
 
 
 @mutable_dataclass
@@ -48,6 +51,7 @@ class PipeWriter:
         self._nonces: dict[NodeId, dict[ScopeState, int]] = {}
         self._probed_endpoints: dict[NodeId, str] = {}
         self.proved: dict[ScopeState, dict[str, _ProvedPipe]] = {}  # by the peer's endpoint
+        self._fully_probed: set[ScopeState] = set()
         self._pushes = 0
         self._has_unreported_round = False
 
@@ -57,7 +61,7 @@ class PipeWriter:
         """Ask those of these peers for a proof that may have a pipe."""
         cluster = self._cluster
         for peer in peers:
-            if peer.capabilities & KNOWS_PIPES and peer.linked and state.is_full_on_both(peer):
+            if peer.capabilities & KNOWS_PIPES and _gets_pushes(peer, state):
                 self._probed_endpoints[peer.node] = peer.endpoint
                 nonces = self._nonces.setdefault(peer.node, {})
                 if state not in nonces:
@@ -65,6 +69,17 @@ class PipeWriter:
                 self.proved.setdefault(state, {})
                 probe = PipeProbe(state.scope, nonces[state], self._pushes)
                 cluster.out.append(ProbePipe(peer.endpoint, probe))
+
+    def probe_new_peers(self, state: ScopeState, node_ids: list[NodeId]) -> None:
+        """Open pipes ahead of need: opening all during a rush tripled its longest waits."""
+        cluster = self._cluster
+        if state in self._fully_probed or len(node_ids) > cluster.config.pipe_peers_max:
+            return
+        unprobed = [cluster.peers[x] for x in node_ids if state not in self._nonces.get(x, ())]
+        new = [x for x in unprobed if x.capabilities & KNOWS_PIPES and _gets_pushes(x, state)]
+        self.probe(state, new[:NEW_PROBES_PER_CYCLE])
+        if not new:
+            self._fully_probed.add(state)
 
     def on_opened(self, endpoint: str) -> None:
         for peer in self._cluster.at(endpoint):
@@ -96,6 +111,7 @@ class PipeWriter:
             self.probe(state, [self._cluster.peers[sender]])
 
     def forget_proofs(self, node_id: NodeId) -> None:
+        self._fully_probed.clear()
         for state in self._nonces.pop(node_id, ()):
             self.proved.get(state, {}).pop(self._probed_endpoints[node_id], None)
 
@@ -106,12 +122,14 @@ class PipeWriter:
 
     def forget_scope(self, state: ScopeState) -> None:
         self.proved.pop(state, None)
+        self._fully_probed.discard(state)
         for nonces in self._nonces.values():
             nonces.pop(state, None)
 
     def recover(self) -> None:
         self.proved.clear()
         self._nonces.clear()
+        self._fully_probed.clear()
 
     # ---------------------------------------------------------------- pushes
 
@@ -186,3 +204,7 @@ class PipeWriter:
     def on_round(self) -> None:
         """Report a round with the next push, so that the peers' `Pace` counts it."""
         self._has_unreported_round = True
+
+
+def _gets_pushes(peer: KnownPeer, state: ScopeState) -> bool:
+    return peer.linked and state.is_full_on_both(peer)

@@ -134,7 +134,7 @@ async def test_keys_reach_the_successor_of_a_member_that_left_behind_messages(qu
 
 @async_test
 async def test_leave_waits_for_all_slices_of_an_earlier_frame(monkeypatch):
-    async with local_nodes(2, config=Config(slice_births=100)) as (a, b):
+    async with local_nodes(2, config=Config(slice_births=30)) as (a, b):
         await until_piped(a)
         ann = a.client("ann")
         await ann.join("room", wait="all")
@@ -151,7 +151,7 @@ async def test_leave_waits_for_all_slices_of_an_earlier_frame(monkeypatch):
         with frozen(b):
             monkeypatch.setattr(engine, "receive", receive_and_look)
             fallbacks = counted(a, "pipe_fallbacks")
-            await a.join_many([(f"{n:030}", ann) for n in range(300)])
+            await a.join_many([(f"{n:0150}", ann) for n in range(60)])
             await until(lambda: counted(a, "pipe_fallbacks") > fallbacks)
             await until(lambda: not core_of(a).sender.has_unsent)
             writes = counted(a, "pipe_writes")

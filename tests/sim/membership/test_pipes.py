@@ -34,7 +34,7 @@ def piped(nodes=3, **options):
     """Return a world in which node 0 has the proofs of its peers, and has no frame in flight."""
     world = settled(nodes, **options)
     world.join(1, "news")
-    assert subscribe(world, 0, "first", "ann") > 0
+    subscribe(world, 0, "first", "ann")
     world.run_for(2.0)
     return world
 
@@ -50,6 +50,18 @@ def test_subscriber_neither_waits_nor_sends_a_frame():
     assert world.slots[0].frames_sent == frames
     assert pipes_of(world, 1).content
     assert world.views("room") == {frozenset({"reader@0"})}
+
+
+def test_pipes_are_proved_before_the_first_subscriber_also_with_a_later_peer():
+    world = settled()
+    assert subscribe(world, 0, "room") == 0
+    new = world.add_node()
+    world.run_for(5.0)
+    assert subscribe(world, 0, "second") == subscribe(world, new, "third") == 0
+
+
+def test_node_with_more_peers_than_pipes_opens_none_ahead_of_need():
+    assert subscribe(settled(config=Config(pipe_peers_max=1)), 0, "room") > 0
 
 
 def test_paused_peer_neither_delays_a_subscriber_nor_misses_it():
@@ -77,9 +89,10 @@ def test_round_that_needs_answers_is_not_ended_by_later_writes():
 
 @pytest.mark.parametrize("lacking", ["shares_pipe", "shares_page"])
 def test_pipe_is_not_used_without_a_proof(lacking):
-    world = settled()
+    world = PipedWorld(1, 3)
     setattr(pipes_of(world, 1), lacking, False)
     pipes_of(world, 1).is_polled = True
+    world.run_for(5.0)
     for n in range(5):
         assert subscribe(world, 0, f"room{n}") > 0
         assert world.members(1, f"room{n}")
@@ -119,7 +132,8 @@ def test_round_whose_write_fails_asks_at_once():
     assert 0 < subscribe(world, 0, "room") < 0.05
 
 
-def test_pipes_take_over_without_a_quiet_moment():
+def test_pipes_take_over_without_a_quiet_moment(monkeypatch):
+    monkeypatch.setattr(PipeWriter, "probe_new_peers", lambda *_: None)
     world = settled()
     for n in range(100):
         awaited = begin(world, 0, f"room{n}")
