@@ -22,7 +22,7 @@ from crdtpubsub import (
 )
 from tests.api.helpers import BITE, MANY, SMALL
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, exits, nodes, until
+from tests.support.nodes import WAIT_S, exits, nodes
 
 pytestmark = pytest.mark.net
 
@@ -46,18 +46,6 @@ async def test_watch_gets_hundreds_of_joins_in_one_change() -> None:
                 changes += 1
             assert joined == MANY
             assert changes < MANY / 50
-
-
-@async_test
-async def test_join_many_sends_while_it_is_still_joining() -> None:
-    """The peer gets the first batches while the call is suspended before the next one."""
-    async with nodes(2) as (here, there):
-        joining = here.join_many([("room", here.client()) for _ in range(10 * MANY)])
-        while here.count("room") <= MANY:
-            joining.send(None)  # runs until the call lets other tasks run
-        assert here.count("room") < 10 * MANY
-        await until(lambda: there.count("room") == here.count("room"))
-        assert await asyncio.create_task(joining) == 10 * MANY
 
 
 def middle(of: object) -> Callable[[Client, Client], list[Any]]:

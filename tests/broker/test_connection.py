@@ -3,6 +3,7 @@
 import asyncio
 import re
 import socket
+import subprocess
 import threading
 from contextlib import suppress
 from pathlib import Path
@@ -107,7 +108,34 @@ async def test_unreported_error_in_the_loop_is_logged_once_without_its_text(brok
     assert "s3cr" not in caplog.text
 
 
-def test_replaced_authority_in_a_directory_is_loaded_within_seconds(tmp_path, monkeypatch):
+@pytest.mark.parametrize(("option", "later_s"), [("ssl_ca_certs", 0.0), ("ssl_ca_path", 10.0)])
+@pytest.mark.parametrize("kind", KINDS)
+@async_test
+async def test_node_reconnects_with_a_replaced_authority(
+    kind, option, later_s, tmp_path, monkeypatch
+):
+    """A changed file applies at once, and a changed directory within ten seconds."""
+    monkeypatch.setattr(tls, "monotonic", lambda: 0.0)
+    broker = with_mutual_tls(kind, tmp_path)
+    # No client certificate: a change of that file would reload the authorities too.
+    broker.settings = broker.settings.replace("verify: true", "verify: false")
+    if kind == "redis":
+        broker.settings += "\ntls-auth-clients no"
+    pem = write_certificate(tmp_path)
+    await asyncio.to_thread(subprocess.check_call, ["openssl", "rehash", tmp_path])
+    authorities = tmp_path if option == "ssl_ca_path" else pem
+    with broker:
+        async with Node(broker=f"{broker.url.partition('?')[0]}?{option}={authorities}") as node:
+            await until(lambda: node.connected, timeout=3 * WAIT_S)
+            broker.kill()
+            await until(lambda: not node.connected)
+            write_certificate(tmp_path)
+            monkeypatch.setattr(tls, "monotonic", lambda: later_s)
+            broker.start()
+            await until(lambda: node.connected, timeout=3 * WAIT_S)
+
+
+def test_tls_context_of_a_directory_is_kept_for_one_period(tmp_path, monkeypatch):
     (url,) = read_broker(f"tls://localhost?ssl_ca_path={tmp_path}")
     contexts = []
     for now in (0.0, tls.RELOAD_S - 1, tls.RELOAD_S):

@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 
 from crdtpubsub import ClosedError, Exit, Node
+from crdtpubsub.engine.replication.replication import Replication
+from crdtpubsub.wire.messages import Deltas
 from tests.api.helpers import BITE, MANY, SMALL
 from tests.robustness.interrupting import check
 from tests.support.cancelling import Outcome, cancelled_everywhere
@@ -110,3 +112,23 @@ async def test_cancelled_join_many_has_joined_the_first_batches() -> None:
             check(node)
 
         assert await cancelled_everywhere(attempt) > 6
+
+
+@async_test
+async def test_join_many_sends_while_it_is_still_joining(monkeypatch) -> None:
+    """The call is suspended between two batches. No repair can replace the pushes."""
+    gossip_in = Replication.gossip_in
+
+    def accept_only_pushes(self, record, *args, **kwargs):
+        if isinstance(record, Deltas) and not record.answers:
+            gossip_in(self, record, *args, **kwargs)
+
+    async with nodes(2) as (here, there):
+        with monkeypatch.context() as patch:
+            patch.setattr(Replication, "gossip_in", accept_only_pushes)
+            joining = here.join_many([("room", here.client()) for _ in range(2 * MANY)])
+            while here.count("room") <= MANY:
+                joining.send(None)  # runs until the call lets other tasks run
+            assert here.count("room") < 2 * MANY
+            await until(lambda: there.count("room") == here.count("room"))
+        assert await asyncio.create_task(joining) == 2 * MANY
