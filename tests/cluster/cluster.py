@@ -21,12 +21,14 @@ import signal
 import tempfile
 import time
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from itertools import count
 from pathlib import Path
 from types import TracebackType
 from typing import IO, Any, Final, Self
 
 from crdtpubsub.cli.demo.proxy import Proxy, ProxyNetwork
+from tests.support import waiting
 from tests.support.forking import python
 from tests.support.ports import free_port
 
@@ -44,16 +46,7 @@ Members that disappear in time were then removed by a goodbye or a refused conne
 """
 
 
-async def until(
-    holds: Callable[[], Awaitable[object]], *, timeout: float = WAIT_S, poll_s: float = POLL_S
-) -> float:
-    """Wait until `holds()` is true, and return the elapsed seconds."""
-    began_s = time.monotonic()
-    while not (seen := await holds()):
-        took_s = time.monotonic() - began_s
-        assert took_s < timeout, f"not so after {took_s:.1f} s; the last answer was {seen!r:.500}"
-        await asyncio.sleep(poll_s)
-    return time.monotonic() - began_s
+until = partial(waiting.until, timeout=WAIT_S, poll_s=POLL_S)
 
 
 async def equals(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from typing import Any, Final
 
 import pytest
@@ -11,9 +12,10 @@ import pytest
 from crdtpubsub import Node
 from crdtpubsub.streams import Entry, StreamError, Streams
 from crdtpubsub.streams.directory import KEEPERS, PREFIX
-from tests.support import nodes
+from tests.support import waiting
 
 WAIT_S: Final = 60.0
+until = partial(waiting.until, timeout=WAIT_S)
 
 
 def new_node(kind: type = Node, **options: Any) -> Any:
@@ -63,10 +65,6 @@ async def outcome(entries: AsyncIterator[Entry]) -> tuple[list[Any], str]:
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("crdtpubsub.streams.handover.PATIENCE_S", WAIT_S)
-
-
-async def until(holds: Any) -> None:
-    await nodes.until(holds, timeout=WAIT_S)
 
 
 async def task(node, name, items, keepers=0, **options):

@@ -9,9 +9,9 @@ import os
 import random
 import signal
 import time
-from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import cycle
 
 import pytest
@@ -22,6 +22,7 @@ from tests.streams.child import Child
 from tests.streams.helpers import WAIT_S
 from tests.streams.network import Proxies
 from tests.streams.planted import BUGS
+from tests.support import waiting
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(600)]
 
@@ -30,11 +31,7 @@ RULES |= {"kill": 2, "restart": 1, "drain": 1, "stop_two_keepers": 1, "partition
 """How often each occurs in a round."""
 
 
-def until(holds: Callable[[], object], what: str, timeout_s: float = WAIT_S) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not holds():
-        assert time.monotonic() < deadline, f"not in time: {what}"
-        time.sleep(0.02)
+wait_until = partial(waiting.wait_until, timeout=WAIT_S, poll_s=0.02)
 
 
 @dataclass
@@ -78,7 +75,7 @@ class Machine:
 
     def meet(self) -> None:
         keepers = {child.node for child in self.children if child.keeps}
-        until(lambda: all(keepers <= {*x("keepers")} for x in self.children), "discovery")
+        wait_until(lambda: all(keepers <= {*x("keepers")} for x in self.children), "discovery")
 
     def run(self, rounds: int) -> None:
         rules = [name for name, times in RULES.items() for _ in range(times * rounds)]
@@ -129,7 +126,7 @@ class Machine:
 
     def rival(self) -> None:
         stream, child = self.writable(), self.running()
-        until(lambda: child("sees_writer", stream.name), "the listing")
+        wait_until(lambda: child("sees_writer", stream.name), "the listing")
         assert child("open", stream.name) == "busy"
 
     def pause(self) -> None:
@@ -170,13 +167,13 @@ class Machine:
         stream = self.writable()
         writer = stream.writer
         reader = self.rng.choice([child for child in self.children if child is not writer])
-        until(lambda: reader("sees_writer", stream.name), "the listing")
+        wait_until(lambda: reader("sees_writer", stream.name), "the listing")
         self.check_copies()
         self.proxies.cut(writer)
         stream.ids += writer("append", stream.name, len(stream.ids), len(stream.ids) + 30)
-        until(lambda: not reader("sees_writer", stream.name), "failure detection")
+        wait_until(lambda: not reader("sees_writer", stream.name), "failure detection")
         began_at, hasty = time.monotonic(), reader("read", stream.name, None, 6, 0.4)
-        until(lambda: reader("state", hasty)["end"], "the timeout")
+        wait_until(lambda: reader("state", hasty)["end"], "the timeout")
         assert (reader("state", hasty)["end"], time.monotonic() > began_at + 6) == ("lost", True)
         self.proxies.heal()
         self.meet()
@@ -211,7 +208,9 @@ class Machine:
         self.readings.append(Reading(stream, child, child("read", stream.name, after), start))
 
     def check_copies(self) -> None:
-        until(self.is_copied, "two copies of each stream", WAIT_S / 4 if self.bug else WAIT_S)
+        wait_until(
+            self.is_copied, "two copies of each stream", timeout=WAIT_S / 4 if self.bug else WAIT_S
+        )
 
     def is_copied(self) -> bool:
         held = {child: child("held") for child in self.children}
@@ -228,7 +227,7 @@ class Machine:
 
     def check_to_the_end(self, reading: Reading, *, may_resume: bool = True) -> None:
         stream, child = reading.stream, reading.child
-        until(lambda: child("state", reading.number)["end"], f"the end of {stream.name}")
+        wait_until(lambda: child("state", reading.number)["end"], f"the end of {stream.name}")
         state = self.check(reading)
         total = reading.start + len(state["data"])
         is_right = state["end"] == stream.end and total >= len(stream.ids)
@@ -275,21 +274,23 @@ def test_reader_waits_for_a_hung_writer_until_its_timeout() -> None:
             writer("open", name)
             writer("append", name, 0, 5)
         patient = reader("read", "s", None, 600)
-        until(lambda: len(reader("state", patient)["data"]) == 5, "the first entries")
-        until(lambda: reader("held") == rival("held") == {"s": 5, "taken": 5}, "the copies")
+        wait_until(lambda: len(reader("state", patient)["data"]) == 5, "the first entries")
+        wait_until(lambda: reader("held") == rival("held") == {"s": 5, "taken": 5}, "the copies")
         suspend(writer.process.pid)
-        until(lambda: not reader("sees_writer", "s"), "failure detection")
+        wait_until(lambda: not reader("sees_writer", "s"), "failure detection")
         hasty = reader("read", "s", None, 5)
-        until(lambda: reader("state", hasty)["end"] == "lost", "the timeout")
+        wait_until(lambda: reader("state", hasty)["end"] == "lost", "the timeout")
         assert len(reader("state", hasty)["data"]) == 5
         assert rival("open", "taken") == "open"
         writer.process.send_signal(signal.SIGCONT)
         writer("append", "s", 5, 9)
         writer("end", "s", "finished")
-        until(lambda: reader("state", patient)["end"], "the end")
+        wait_until(lambda: reader("state", patient)["end"], "the end")
         state = reader("state", patient)
         assert (len(state["data"]), state["end"]) == (9, "finished")
-        until(lambda: writer("held").get("taken") == 0, "the later stream replaces the earlier")
+        wait_until(
+            lambda: writer("held").get("taken") == 0, "the later stream replaces the earlier"
+        )
 
 
 @pytest.mark.nightly
@@ -298,18 +299,18 @@ def test_new_reader_waits_for_a_paused_writer_that_it_has_never_met() -> None:
         keeper, writer = Child(keeps=True), Child(keeps=False)
         for child in (keeper, writer):
             stack.callback(child.kill)
-            until(lambda child=child: child("keepers"), "discovery")
+            wait_until(lambda child=child: child("keepers"), "discovery")
         writer("open", "s")
         writer("append", "s", 0, 5)
-        until(lambda: keeper("held") == {"s": 5}, "the copy")
+        wait_until(lambda: keeper("held") == {"s": 5}, "the copy")
         suspend(writer.process.pid)
         reader = Child(keeps=True)
         stack.callback(reader.kill)
         began_at, reading = time.monotonic(), reader("read", "s", None, 20)
-        until(lambda: len(reader("state", reading)["data"]) == 5, "the first entries")
+        wait_until(lambda: len(reader("state", reading)["data"]) == 5, "the first entries")
         keeper.begin_stopping(drains=False)
         keeper.wait()
-        until(lambda: reader("state", reading)["end"], "the timeout")
+        wait_until(lambda: reader("state", reading)["end"], "the timeout")
         assert time.monotonic() > began_at + 20
 
 
@@ -319,7 +320,7 @@ def test_reader_waits_for_the_only_keeper_of_a_finished_stream() -> None:
         keeper, reader, writer = children = [Child(keeps=not n) for n in range(3)]
         for child in children:
             stack.callback(child.kill)
-            until(lambda child=child: child("keepers"), "discovery")
+            wait_until(lambda child=child: child("keepers"), "discovery")
         writer("open", "s")
         writer("append", "s", 0, 5)
         writer("end", "s", "finished")
@@ -327,5 +328,5 @@ def test_reader_waits_for_the_only_keeper_of_a_finished_stream() -> None:
         writer.wait()
         suspend(keeper.process.pid)
         began_at, hasty = time.monotonic(), reader("read", "s", None, 10)
-        until(lambda: reader("state", hasty)["end"], "the timeout")
+        wait_until(lambda: reader("state", hasty)["end"], "the timeout")
         assert time.monotonic() > began_at + 10

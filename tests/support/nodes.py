@@ -18,24 +18,15 @@ import pytest
 from crdtpubsub import Client, Config, Exit, Message, Node, SyncNode
 from tests.support.internals import end_socket_loan, is_learning, last_round_was_piped, node_of
 from tests.support.systems import WINDOWS, count_files, count_threads
+from tests.support.waiting import WAIT_S, until, wait_until  # noqa: F401 (for the tests)
 
 T = TypeVar("T")
-
-WAIT_S: Final = 10.0
 
 DISCOVERY_VARIABLE: Final = "CRDTPUBSUB_TEST_DISCOVERY"
 """With `local`, the shared helpers use local discovery and proved pipes instead of TCP."""
 
 PATIENT: Final = Config(suspicion_mult=100, forget_after_s=1e6)
 """A peer that a test stalls is not declared down, however slowly the test runs."""
-
-
-async def until(holds: Callable[[], object], *, timeout: float = WAIT_S) -> None:
-    """Wait until `holds()`."""
-    deadline_s = time.monotonic() + timeout
-    while not holds():
-        assert time.monotonic() < deadline_s, "the condition did not hold in time"
-        await asyncio.sleep(0.002)
 
 
 async def until_raises(
@@ -49,16 +40,6 @@ async def until_raises(
         if re.search(pattern, str(raised.value)):
             return
         assert time.monotonic() < deadline_s, str(raised.value)
-
-
-def wait_until(
-    holds: Callable[[], object], *, timeout: float = WAIT_S, why: Callable[[], str] | None = None
-) -> None:
-    """The blocking twin of `until`; `why` describes a failure."""
-    deadline_s = time.monotonic() + timeout
-    while not holds():
-        assert time.monotonic() < deadline_s, why() if why else "the condition did not hold in time"
-        time.sleep(0.002)
 
 
 def uses_local_discovery(options: dict[str, Any]) -> bool:

@@ -17,7 +17,7 @@ ANY = "tcp://127.0.0.1:*"
 Make = Callable[[], ZmqTransport]
 
 
-def until(
+def poll_until(
     transport: Transport, *awaited: TransportEvent, wait_s: float = WAIT_S
 ) -> list[TransportEvent]:
     """Poll until all of `awaited` happened, in that order; return everything that did."""

@@ -35,7 +35,7 @@ from crdtpubsub.transport.link import (
 from tests.conftest import scaled
 from tests.support.nodes import WAIT_S, wait_until
 from tests.support.ports import free_port
-from tests.transport.helpers import ANY, STRANGE, port_of, pump, quiet, until
+from tests.transport.helpers import ANY, STRANGE, poll_until, port_of, pump, quiet
 
 pytestmark = pytest.mark.net
 
@@ -91,9 +91,9 @@ def test_nodes_with_one_secret_connect(scheme: str, make: Make, tmp_path: Path) 
     a, b = make(NEW), make(NEW)
     there = b.bind(ANY if scheme == "tcp" else f"ipc://{tmp_path}/node")
     a.connect(there)
-    until(a, Connected(there))
+    poll_until(a, Connected(there))
     assert a.try_send(there, b"hello")
-    until(b, FrameIn(b"hello"))
+    poll_until(b, FrameIn(b"hello"))
     assert a.stats["handshakes_failed"] == b.stats["strangers_refused"] == 0
 
 
@@ -102,10 +102,10 @@ def test_longest_frame_fits_with_encryption(make: Make) -> None:
     a, b = make(NEW), make(NEW)
     there = b.bind(ANY)
     a.connect(there)
-    until(a, Connected(there))
+    poll_until(a, Connected(there))
     largest = bytes(FRAME_BYTES_MAX)
     assert a.try_send(there, largest)
-    until(b, FrameIn(largest))
+    poll_until(b, FrameIn(largest))
     assert quiet(a, 0.1) == []
 
 
@@ -132,10 +132,10 @@ def test_frames_are_encrypted_on_the_wire(make: Make) -> None:
         listener.start()
         via = f"tcp://127.0.0.1:{tap.getsockname()[1]}"
         a.connect(via)
-        until(a, Connected(via))
+        poll_until(a, Connected(via))
         for _ in range(10):
             assert a.try_send(via, b"a word that stands out " * 10)
-        until(b, *[FrameIn(b"a word that stands out " * 10)] * 10)
+        poll_until(b, *[FrameIn(b"a word that stands out " * 10)] * 10)
         a.close()
         listener.join(WAIT_S)
     assert len(heard) > 2300
@@ -200,16 +200,18 @@ def test_tampered_frame_is_rejected(make: Make) -> None:
     forger = Forger(b.bind(ANY))
     via = forger.endpoint
     a.connect(via)
-    until(a, Connected(via))
+    poll_until(a, Connected(via))
     assert a.try_send(via, b"before")
-    until(b, FrameIn(b"before"))
+    poll_until(b, FrameIn(b"before"))
     forger.forge = True
     assert a.try_send(via, b"forged")
     assert forger.forged.wait(WAIT_S)
     a.redial(via)
-    until(a, Disconnected(via), Connected(via))
+    poll_until(a, Disconnected(via), Connected(via))
     assert a.try_send(via, b"after")
-    assert [h for h in until(b, FrameIn(b"after")) if isinstance(h, FrameIn)] == [FrameIn(b"after")]
+    assert [h for h in poll_until(b, FrameIn(b"after")) if isinstance(h, FrameIn)] == [
+        FrameIn(b"after")
+    ]
     a.close()
     b.close()
     forger.close()
@@ -259,14 +261,14 @@ def test_one_shared_secret_of_several_is_enough(
     a, b = make(*dials), make(*listens)
     there = b.bind(ANY)
     a.connect(there)
-    until(a, Connected(there), wait_s=3.0)
+    poll_until(a, Connected(there), wait_s=3.0)
     assert a.try_send(there, b"in")
-    until(b, FrameIn(b"in"))
+    poll_until(b, FrameIn(b"in"))
     failed = a.stats["handshakes_failed"]
     assert failed == dials.index(listens[0]), "in turn, and each at once"
     a.disconnect(there)
     a.connect(there)
-    until(a, Connected(there))
+    poll_until(a, Connected(there))
     assert a.stats["handshakes_failed"] == failed, "it is remembered which"
 
 
@@ -350,25 +352,25 @@ def test_refused_link_comes_up_when_the_peer_gets_the_secret(make: Make) -> None
     b.close()
     b = make(NEW)
     b.bind(there)
-    until(a, Connected(there), wait_s=2 * RETRY_MAX_S)
+    poll_until(a, Connected(there), wait_s=2 * RETRY_MAX_S)
     assert a.try_send(there, b"at last")
-    until(b, FrameIn(b"at last"))
+    poll_until(b, FrameIn(b"at last"))
 
 
 def test_link_survives_a_restart_with_another_secret(make: Make) -> None:
     a, b = make(OLD, NEW), make(OLD, NEW)
     there = b.bind(ANY)
     a.connect(there)
-    until(a, Connected(there))
+    poll_until(a, Connected(there))
     for secrets in ([NEW, OLD], [NEW], [OLD]):
         b.close()
         b = make(*secrets)
         b.bind(there)
         start_s = time.monotonic()
-        until(a, Disconnected(there), Connected(there))
+        poll_until(a, Disconnected(there), Connected(there))
         print(f"up again with {len(secrets)} secrets after {time.monotonic() - start_s:.3f} s")
         assert a.try_send(there, b"again")
-        until(b, FrameIn(b"again"))
+        poll_until(b, FrameIn(b"again"))
 
 
 def test_removed_secret_is_rejected(make: Make) -> None:
@@ -376,7 +378,7 @@ def test_removed_secret_is_rejected(make: Make) -> None:
     a, b = make(OLD), make(OLD, NEW)
     there = b.bind(ANY)
     a.connect(there)
-    until(a, Connected(there))
+    poll_until(a, Connected(there))
     b.close()
     b = make(NEW)
     b.bind(there)
@@ -502,9 +504,9 @@ def test_stranger_without_the_secret_is_refused(
         assert time.monotonic() < deadline_s
         b.poll(0.01)
     a.connect(there)
-    until(a, Connected(there))
+    poll_until(a, Connected(there))
     assert a.try_send(there, b"honest")
-    seen = until(b, FrameIn(b"honest"))
+    seen = poll_until(b, FrameIn(b"honest"))
     assert [h for h in seen if isinstance(h, FrameIn)] == [FrameIn(b"honest")]
     assert b.stats["frames_in"] == 1
 
@@ -514,7 +516,7 @@ def test_stranger_with_the_secret_is_admitted(make: Make, stranger: Stranger) ->
     b = make(NEW)
     there = b.bind(ANY)
     assert stranger(there, as_holder)
-    until(b, FrameIn(b"I am one of you"))
+    poll_until(b, FrameIn(b"I am one of you"))
 
 
 @pytest.mark.parametrize("name", STRANGE)
@@ -598,7 +600,7 @@ def test_handshake_handler_fails_closed_on_an_error(make: Make) -> None:
     assert wrong.asked >= 1
     assert not a.try_send(there, b"in")
     wrong.error = None
-    until(a, Connected(there))
+    poll_until(a, Connected(there))
 
 
 @pytest.mark.slow
@@ -610,7 +612,7 @@ def test_dead_handshake_handler_fails_closed(make: Make) -> None:
     early, a, late, b = make(NEW), make(NEW), make(NEW), make(security=wrong)
     there = b.bind(ANY)
     early.connect(there)
-    until(early, Connected(there))
+    poll_until(early, Connected(there))
     wrong.error = SystemExit()  # ends a thread silently
     a.connect(there)
     assert b._zap is not None
@@ -622,7 +624,7 @@ def test_dead_handshake_handler_fails_closed(make: Make) -> None:
     a.poll(0)
     assert not a.try_send(there, b"in")
     assert early.try_send(there, b"still in")
-    until(b, FrameIn(b"still in"))
+    poll_until(b, FrameIn(b"still in"))
 
 
 def test_handshakes_do_not_need_a_poll(make: Make) -> None:
@@ -632,7 +634,7 @@ def test_handshakes_do_not_need_a_poll(make: Make) -> None:
     c.connect(there)
     until_counted("handshakes_failed", 2, c)
     a.connect(there)
-    until(a, Connected(there), wait_s=2.0)
+    poll_until(a, Connected(there), wait_s=2.0)
     assert not c.try_send(there, b"in")
 
 

@@ -15,8 +15,7 @@ from crdtpubsub.transport import FRAME_BYTES_MAX, Connected, FrameIn, TransportE
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of
 from tests.support.nodes import WAIT_S, nodes, until
-from tests.transport.helpers import ANY, Make, fill
-from tests.transport.helpers import until as poll_until
+from tests.transport.helpers import ANY, Make, fill, poll_until
 
 pytestmark = pytest.mark.net
 

@@ -36,7 +36,7 @@ from tests.cluster.cluster import assert_fast
 from tests.conftest import scaled
 from tests.support.nodes import WAIT_S, wait_until
 from tests.support.ports import free_port
-from tests.transport.helpers import ANY, STRANGE, Make, fill, port_of, pump, quiet, until
+from tests.transport.helpers import ANY, STRANGE, Make, fill, poll_until, port_of, pump, quiet
 
 pytestmark = pytest.mark.net
 
@@ -68,11 +68,11 @@ def test_a_frame_arrives_in_order_and_whole(make: Make) -> None:
     assert is_endpoint(there)
     a.connect(there)
     a.connect(there)  # idempotent
-    until(a, Connected(there))
+    poll_until(a, Connected(there))
     frames = [b"", b"x" * 100, b"y" * 100_000, b"z" * 1_000_000]
     for frame in frames:
         assert a.try_send(there, frame)
-    seen = until(b, *map(FrameIn, frames))
+    seen = poll_until(b, *map(FrameIn, frames))
     assert seen == [FrameIn(frame) for frame in frames]
     assert a.stats["frames_out"] == b.stats["frames_in"] == 4
     assert a.stats["bytes_out"] == b.stats["bytes_in"] == 1_100_100
@@ -88,16 +88,16 @@ def test_late_listener_is_found_before_zeromq_dials_again(
     a, b = make(), make()
     there = f"tcp://127.0.0.1:{free_port()}"
     a.connect(there)
-    until(a, DialRefused(there))
+    poll_until(a, DialRefused(there))
     b.bind(there)
-    until(a, Connected(there))
+    poll_until(a, Connected(there))
 
 
 def test_poll_returns_a_flood_in_batches(make: Make) -> None:
     a, b = make(), make()
     there = b.bind(ANY)
     a.connect(there)
-    until(a, Connected(there))
+    poll_until(a, Connected(there))
     sent, got, largest = 0, 0, 0
     deadline_s = time.monotonic() + WAIT_S
     while got < 5000 and time.monotonic() < deadline_s:
@@ -156,10 +156,10 @@ def test_no_send_before_the_handshake_then_writable(make: Make) -> None:
     assert not a.try_send(there, b"not even dialled")
     a.connect(there)
     assert not a.try_send(there, b"too early")
-    seen = until(a, Connected(there), Writable(there))
+    seen = poll_until(a, Connected(there), Writable(there))
     assert seen == [Connected(there), Writable(there)]
     assert a.try_send(there, b"now")
-    until(b, FrameIn(b"now"))
+    poll_until(b, FrameIn(b"now"))
     assert quiet(a, 0.1) == []
 
 
@@ -168,13 +168,13 @@ def test_disconnect_is_silent_and_idempotent(make: Make) -> None:
     there = b.bind(ANY)
     a.disconnect(there)
     a.connect(there)
-    until(a, Connected(there))
+    poll_until(a, Connected(there))
     a.disconnect(there)
     a.disconnect(there)
     assert not a.try_send(there, b"gone")
     assert quiet(a, 0.2) == []
     a.connect(there)
-    until(a, Connected(there))
+    poll_until(a, Connected(there))
 
 
 def test_redial_reports_the_end_of_the_old_link(make: Make) -> None:
@@ -184,10 +184,10 @@ def test_redial_reports_the_end_of_the_old_link(make: Make) -> None:
     assert quiet(a, 0.1) == []
     a.connect(there)
     a.redial(there)
-    until(a, Connected(there))
+    poll_until(a, Connected(there))
     a.redial(there)
     assert not a.try_send(there, b"dialling")
-    seen = until(a, Disconnected(there), Connected(there), Writable(there))
+    seen = poll_until(a, Disconnected(there), Connected(there), Writable(there))
     assert len(seen) == 3
 
 
@@ -198,13 +198,13 @@ def test_ipc(make: Make, tmp_path: Path) -> None:
     with pytest.raises(BindError):  # ZeroMQ would let the thief have it, and tell nobody
         thief.bind(there)
     a.connect(there)
-    until(a, Connected(there))
+    poll_until(a, Connected(there))
     assert a.try_send(there, b"hello")
-    until(b, FrameIn(b"hello"))
+    poll_until(b, FrameIn(b"hello"))
     b.close()
-    until(a, Disconnected(there), DialRefused(there))
+    poll_until(a, Disconnected(there), DialRefused(there))
     assert thief.bind(there) == there
-    until(a, Connected(there))
+    poll_until(a, Connected(there))
     thief.close()
     assert list(tmp_path.iterdir()) == []
 
@@ -215,11 +215,11 @@ def test_ipc_path_of_a_killed_peer_can_be_bound_again(make: Make, tmp_path: Path
     process, there = peer_process(LISTENER.format(endpoint=f"ipc://{tmp_path}/node"))
     with process:
         a.connect(there)
-        until(a, Connected(there))
+        poll_until(a, Connected(there))
         process.kill()
-        until(a, Disconnected(there), DialRefused(there), wait_s=2.0)
+        poll_until(a, Disconnected(there), DialRefused(there), wait_s=2.0)
     b.bind(there)
-    until(a, Connected(there))
+    poll_until(a, Connected(there))
 
 
 # ---------------------------------------------------------------- links that break
@@ -263,16 +263,16 @@ def test_peer_that_restarts_at_its_port_is_connected_again(make: Make) -> None:
     a, b = make(), make()
     there = b.bind(ANY)
     a.connect(there)
-    until(a, Connected(there))
+    poll_until(a, Connected(there))
     for _ in range(5):
         b.close()
-        until(a, Disconnected(there), DialRefused(there))
+        poll_until(a, Disconnected(there), DialRefused(there))
         assert not a.try_send(there, b"lost")
         b = make()
         b.bind(there)
-        until(a, Connected(there), Writable(there))
+        poll_until(a, Connected(there), Writable(there))
         assert a.try_send(there, b"back")
-        until(b, FrameIn(b"back"))
+        poll_until(b, FrameIn(b"back"))
         assert b.stats["frames_in"] == 1
 
 
@@ -283,10 +283,10 @@ def test_sigkill_is_noticed_and_refused_at_once(make: Make) -> None:
         process, there = peer_process(LISTENER.format(endpoint=ANY))
         with process:
             a.connect(there)
-            until(a, Connected(there))
+            poll_until(a, Connected(there))
             start_s = time.monotonic()
             process.kill()
-            until(a, Disconnected(there), DialRefused(there))
+            poll_until(a, Disconnected(there), DialRefused(there))
             took_s = time.monotonic() - start_s
         assert quiet(a, 0.5) == [], "one DialRefused is enough"
         return took_s
@@ -298,7 +298,7 @@ def test_first_dial_of_a_closed_port_is_refused_once(make: Make) -> None:
     a = make()
     there = f"tcp://127.0.0.1:{free_port()}"
     a.connect(there)
-    until(a, DialRefused(there))
+    poll_until(a, DialRefused(there))
     assert quiet(a, 1.0) == []
 
 
@@ -310,7 +310,7 @@ def test_the_refusal_check_does_no_harm_to_a_living_peer(make: Make) -> None:
         via = f"tcp://127.0.0.1:{proxy.getsockname()[1]}"
         a.connect(via)
         c.connect(there)
-        until(c, Connected(there))
+        poll_until(c, Connected(there))
         pumps: list[socket.socket] = []
         threads: list[threading.Thread] = []
 
@@ -327,14 +327,14 @@ def test_the_refusal_check_does_no_harm_to_a_living_peer(make: Make) -> None:
 
         acceptor = threading.Thread(target=accept)
         acceptor.start()
-        until(a, Connected(via))
+        poll_until(a, Connected(via))
         for end in pumps[:2]:
             with contextlib.suppress(OSError):  # cutting one end may have cut the other
                 end.shutdown(socket.SHUT_RDWR)
-        seen = until(a, Disconnected(via), Connected(via))
+        seen = poll_until(a, Disconnected(via), Connected(via))
         assert DialRefused(via) not in seen
         assert c.try_send(there, b"undisturbed")
-        until(b, FrameIn(b"undisturbed"))
+        poll_until(b, FrameIn(b"undisturbed"))
         assert quiet(c, 0.1) == []
         a.disconnect(via)
         proxy.shutdown(socket.SHUT_RDWR)
@@ -359,20 +359,20 @@ def test_a_check_that_is_reset_at_once_does_not_end_the_poll(make: Make) -> None
         client, _address = listener.accept()
         client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         client.close()  # a reset
-    assert DialRefused("tcp://127.0.0.1:1") in until(a, DialRefused("tcp://127.0.0.1:1"))
+    assert DialRefused("tcp://127.0.0.1:1") in poll_until(a, DialRefused("tcp://127.0.0.1:1"))
 
 
 def test_death_is_reported_although_the_first_check_gets_no_reset(make: Make) -> None:
     a, b = make(), make()
     there = b.bind(f"tcp://127.0.0.1:{free_port()}")
     a.connect(there)
-    until(a, Connected(there))
+    poll_until(a, Connected(there))
     b.close()
     with socket.create_server(("127.0.0.1", port_of(there))) as dying:
-        until(a, Disconnected(there))
+        poll_until(a, Disconnected(there))
         silent, _address = dying.accept()
     with silent:
-        until(a, DialRefused(there))
+        poll_until(a, DialRefused(there))
 
 
 # ---------------------------------------------------------------- bounds
@@ -383,8 +383,8 @@ def test_peer_that_never_reads_costs_bounded_memory(make: Make) -> None:
     there, elsewhere = lazy.bind(ANY), busy.bind(ANY)
     a.connect(there)
     a.connect(elsewhere)
-    until(a, Connected(there))
-    assert a.try_send(elsewhere, b"") or until(a, Writable(elsewhere))
+    poll_until(a, Connected(there))
+    assert a.try_send(elsewhere, b"") or poll_until(a, Writable(elsewhere))
     before = _rss_bytes()
     frame = bytes(64 * 1024)
     taken = fill(a, there, frame)
@@ -394,7 +394,7 @@ def test_peer_that_never_reads_costs_bounded_memory(make: Make) -> None:
     assert 384 <= taken < 384 + 256
     assert grown < 64 * 2**20
     assert a.try_send(elsewhere, b"fine")
-    until(busy, FrameIn(b"fine"))
+    poll_until(busy, FrameIn(b"fine"))
 
     got = 0
     deadline_s = time.monotonic() + WAIT_S
@@ -405,7 +405,7 @@ def test_peer_that_never_reads_costs_bounded_memory(make: Make) -> None:
     assert got == taken
     assert happened.count(Writable(there)) == 1
     assert a.try_send(there, b"room again")
-    until(lazy, FrameIn(b"room again"))
+    poll_until(lazy, FrameIn(b"room again"))
 
 
 def _rss_bytes() -> int:
@@ -417,13 +417,13 @@ def test_writable_is_reported_after_a_refusal_and_a_later_send(make: Make) -> No
     a, b = make(), make()
     there = b.bind(ANY)
     a.connect(there)
-    until(a, Connected(there))
+    poll_until(a, Connected(there))
     fill(a, there, bytes(64 * 1024))
     deadline_s = time.monotonic() + WAIT_S
     while not a.try_send(there, b"urgent"):
         assert time.monotonic() < deadline_s
         b.poll(0.01)
-    seen = until(a, Writable(there))
+    seen = poll_until(a, Writable(there))
     assert seen == [Writable(there)]
     assert Writable(there) not in quiet(a, 0.1)
 
@@ -432,13 +432,13 @@ def test_a_frame_that_is_too_long_is_not_sent(make: Make) -> None:
     a, b = make(), make()
     there = b.bind(ANY)
     a.connect(there)
-    until(a, Connected(there))
+    poll_until(a, Connected(there))
     with pytest.raises(PayloadTooLargeError):
         a.try_send(there, bytes(FRAME_BYTES_MAX + 1))
     assert a.stats["oversized"] == 1
     largest = bytes(FRAME_BYTES_MAX)
     assert a.try_send(there, largest)
-    until(b, FrameIn(largest))
+    poll_until(b, FrameIn(largest))
 
 
 @pytest.fixture
@@ -465,10 +465,10 @@ def test_oversized_message_is_rejected(make: Make, raw: Callable[[str], zmq.Sock
     there = b.bind(ANY)
     raw(there).send(bytes(FRAME_BYTES_MAX + 1))
     a.connect(there)
-    until(a, Connected(there))
+    poll_until(a, Connected(there))
     assert quiet(b, 0.5) == []
     assert a.try_send(there, b"honest")
-    assert until(b, FrameIn(b"honest")) == [FrameIn(b"honest")]
+    assert poll_until(b, FrameIn(b"honest")) == [FrameIn(b"honest")]
 
 
 def test_parts_of_a_multipart_message_are_separate_frames(
@@ -481,7 +481,7 @@ def test_parts_of_a_multipart_message_are_separate_frames(
     stranger.send_multipart([b"two", b"parts"])
     stranger.send(b"after")
     said = [b"before", b"two", b"parts", b"after"]
-    assert until(b, FrameIn(b"after")) == [FrameIn(part) for part in said]
+    assert poll_until(b, FrameIn(b"after")) == [FrameIn(part) for part in said]
 
 
 def test_replies_of_a_hostile_listener_are_not_buffered(make: Make) -> None:
@@ -493,7 +493,7 @@ def test_replies_of_a_hostile_listener_are_not_buffered(make: Make) -> None:
         port = hostile.bind_to_random_port("tcp://127.0.0.1")
         there = f"tcp://127.0.0.1:{port}"
         a.connect(there)
-        until(a, Connected(there))
+        poll_until(a, Connected(there))
         before = _rss_bytes()
         hostile.sndtimeo = 100
         with contextlib.suppress(zmq.Again):
@@ -514,7 +514,7 @@ def test_other_protocols_are_disconnected(name: str, make: Make) -> None:
     a, b = make(), make()
     there = b.bind(ANY)
     a.connect(there)
-    until(a, Connected(there))
+    poll_until(a, Connected(there))
     with socket.create_connection(("127.0.0.1", port_of(there))) as stranger:
         stranger.settimeout(WAIT_S)
         stranger.sendall(STRANGE[name])
@@ -525,7 +525,7 @@ def test_other_protocols_are_disconnected(name: str, make: Make) -> None:
             pass
     seen = quiet(b, 0.1)
     assert a.try_send(there, b"honest")
-    seen += until(b, FrameIn(b"honest"))
+    seen += poll_until(b, FrameIn(b"honest"))
     assert [h for h in seen if isinstance(h, FrameIn)] == [FrameIn(b"honest")]
     assert quiet(a, 0.05) == []
 
@@ -535,7 +535,7 @@ def test_half_open_connections_do_not_block_peers(make: Make) -> None:
     there = b.bind(ANY)
     idle = [socket.create_connection(("127.0.0.1", port_of(there))) for _ in range(200)]
     a.connect(there)
-    until(a, Connected(there), wait_s=2.0)
+    poll_until(a, Connected(there), wait_s=2.0)
     for stranger in idle:
         stranger.close()
 
@@ -549,7 +549,7 @@ def test_web_server_is_not_accepted_as_a_peer(make: Make) -> None:
         with client:
             client.sendall(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n" * 10)
             no_node = HandshakeFailed(there, "the program that listens there is not a node")
-            assert set(until(a, no_node)) == {no_node}
+            assert set(poll_until(a, no_node)) == {no_node}
         a.disconnect(there)
 
 
@@ -562,9 +562,9 @@ def test_node_that_replaces_a_web_server_is_connected(make: Make) -> None:
         client, _address = web.accept()
         with client:
             client.sendall(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n" * 10)
-            until(a, HandshakeFailed(there, "the program that listens there is not a node"))
+            poll_until(a, HandshakeFailed(there, "the program that listens there is not a node"))
     b.bind(there)
-    until(a, Connected(there))
+    poll_until(a, Connected(there))
 
 
 GREETING: Final = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"NULL".ljust(20, b"\0") + bytes(32)
@@ -700,9 +700,9 @@ def test_ipv6(make: Make) -> None:
     except BindError:
         pytest.skip("no IPv6 here")
     a.connect(there)
-    until(a, Connected(there))
+    poll_until(a, Connected(there))
     b.close()
-    until(a, Disconnected(there), DialRefused(there))
+    poll_until(a, Disconnected(there), DialRefused(there))
 
 
 def test_too_many_links_are_refused_by_name(make: Make) -> None:
@@ -743,11 +743,11 @@ def close_busy_transports(black_hole: str) -> float:
     a.connect(slow)
     a.connect("tcp://127.0.0.1:1")  # refused for ever
     a.connect(black_hole)
-    until(a, Connected(there))
-    assert a.try_send(slow, b"") or until(a, Writable(slow))
+    poll_until(a, Connected(there))
+    assert a.try_send(slow, b"") or poll_until(a, Writable(slow))
     fill(a, slow, bytes(64 * 1024))
     b.close()
-    until(a, Disconnected(there))  # with a refusal check under way
+    poll_until(a, Disconnected(there))  # with a refusal check under way
     start_s = time.monotonic()
     a.close()
     a.close()
@@ -766,11 +766,11 @@ def test_close_with_linger_delivers_what_was_queued(make: Make) -> None:
     a, b = make(), make()
     there = b.bind(ANY)
     a.connect(there)
-    until(a, Connected(there))
+    poll_until(a, Connected(there))
     for number in range(100):
         assert a.try_send(there, b"%d" % number)
     a.close(linger_s=WAIT_S)
-    until(b, *(FrameIn(b"%d" % number) for number in range(100)))
+    poll_until(b, *(FrameIn(b"%d" % number) for number in range(100)))
 
 
 def test_lingering_for_a_peer_that_never_reads_ends(make: Make) -> None:
@@ -778,7 +778,7 @@ def test_lingering_for_a_peer_that_never_reads_ends(make: Make) -> None:
         a, b = make(), make()
         there = b.bind(ANY)
         a.connect(there)
-        until(a, Connected(there))
+        poll_until(a, Connected(there))
         fill(a, there, bytes(64 * 1024))
         start_s = time.monotonic()
         a.close(linger_s=0.3)
@@ -870,13 +870,13 @@ def test_deleted_path_is_restored_any_number_of_times(make: Make, tmp_path: Path
         if number % 80 == 0:
             peers.append(make())
             peers[-1].connect(there)
-            until(peers[-1], Connected(there))
+            poll_until(peers[-1], Connected(there))
         path.unlink()
         assert here.restore(there)
         assert path.is_socket()
         for peer in peers:
             assert peer.try_send(there, b"still connected")
-            until(here, FrameIn(b"still connected"))
+            poll_until(here, FrameIn(b"still connected"))
             assert peer.poll(0) == []
 
     def listeners() -> list[str]:

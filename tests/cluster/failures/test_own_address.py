@@ -16,17 +16,15 @@ pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
 
 MOVES: Final = """
 import asyncio, subprocess, sys
+from functools import partial
 from crdtpubsub import Config, Node, Unanswered
+from tests.support import waiting
 
+until = partial(waiting.until, timeout=60)
 QUICK = Config(discovery_interval_s=0.2)
 
 def ip(*what):
     subprocess.run(["ip", *what], check=True)
-
-async def until(holds):
-    async with asyncio.timeout(60):
-        while not holds():
-            await asyncio.sleep(0.01)
 
 async def main(bind, advertise, other):
     ip("link", "set", "lo", "up")

@@ -25,7 +25,7 @@ from crdtpubsub.transport import Connected, FrameIn, ZmqTransport, accept, optio
 from tests.cluster.cluster import Cluster, Process, cpu_s, until
 from tests.cluster.scripts import FILES, start_with_few_files
 from tests.support.coroutines import async_test
-from tests.transport.helpers import until as until_happened
+from tests.transport.helpers import poll_until
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
 
@@ -174,7 +174,7 @@ def test_transport_without_free_files_keeps_its_links(
     try:
         there = a.bind(endpoint.format(tmp_path))
         b.connect(there)
-        until_happened(b, Connected(there))
+        poll_until(b, Connected(there))
         with monkeypatch.context() as poor:
             poor.setattr(accept, "free_files", lambda _most: [9])
             while not a.stats["files_short"]:
@@ -182,11 +182,11 @@ def test_transport_without_free_files_keeps_its_links(
             late.connect(there)
             assert late.poll(0.5) == late.poll(0.5) == []  # no refusal is reported either
             assert b.try_send(there, b"still linked")
-            until_happened(a, FrameIn(b"still linked"))
+            poll_until(a, FrameIn(b"still linked"))
             assert not a.restore(there)
         while a._acceptor.paused:
             a.poll(1.0)
-        until_happened(late, Connected(there))
+        poll_until(late, Connected(there))
     finally:
         for transport in (late, b, a):
             transport.close()

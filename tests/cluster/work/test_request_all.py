@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-import time
 from collections.abc import Iterator
 from typing import Final
 
@@ -15,6 +14,7 @@ from tests.cluster.cluster import ROOT
 from tests.cluster.workers import Worker
 from tests.support.ports import free_port
 from tests.support.releases import RELEASES_0_1, unpack_release
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(180), pytest.mark.slow]
 
@@ -117,13 +117,6 @@ with scope.subscribe("unfollowed", id="other"), scope.subscribe("work", id="work
 """
 
 
-def wait_until(holds):
-    deadline = time.monotonic() + 30
-    while not holds():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
-
-
 def outcomes(scope, channel="work"):
     try:
         return {m.id: type(r) for m, r in request_all(scope, channel, 1, timeout=60).items()}
@@ -146,7 +139,7 @@ def test_hung_worker_is_reported_until_it_resumes_or_dies(workers, bind, sharded
         workers.append(Worker(ROOT, 0, [bind, sharded], seeds, HANGING))
         scope.wait_for("work", timeout=60)
         workers[0].signal(signal.SIGSTOP)
-        wait_until(lambda: not scope.members("work"))
+        wait_until(lambda: not scope.members("work"), timeout=30, poll_s=0.01)
         assert outcomes(scope) == {"worker": UnreachableError}
         unfollowed = TimeoutError if sharded else {"other": UnreachableError}
         assert outcomes(scope, "unfollowed") == unfollowed
@@ -156,4 +149,6 @@ def test_hung_worker_is_reported_until_it_resumes_or_dies(workers, bind, sharded
             assert outcomes(new) is TimeoutError
             workers[0].signal(signal.SIGKILL if end == "kill" else signal.SIGCONT)
             expected = NoMembersError if end == "kill" else {"worker": Message}
-            wait_until(lambda: outcomes(scope) == outcomes(new) == expected)
+            wait_until(
+                lambda: outcomes(scope) == outcomes(new) == expected, timeout=30, poll_s=0.01
+            )

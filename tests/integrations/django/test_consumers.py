@@ -98,7 +98,7 @@ async def test_busy_consumer_that_loses_messages_is_a_warning(setting, later, ca
     if setting == "expiry":
         later(EXPIRY_S + 1)
         Chat.done.set()
-    await until(lambda: asyncio.sleep(0, bool(caplog.records)))
+    await until(lambda: bool(caplog.records))
     Chat.done.set()
     await socket.disconnect(timeout=WAIT_S)
     [record] = caplog.records
@@ -193,7 +193,7 @@ async def test_receive_continues_if_its_task_hides_its_callbacks(later, missing_
     layer = server()
     channel = await asyncio.create_task(joined(layer, "room"))
     receiving = task_without("_callbacks", layer.receive(channel))
-    await until(lambda: asyncio.sleep(0, bool(missing_parts())))
+    await until(lambda: bool(missing_parts()))
     later(DAY_S)
     await swept(layer)
     await layer.group_send("room", HELLO)
@@ -533,7 +533,7 @@ async def test_maintenance_ends_with_the_node(caplog) -> None:
     maintenance = layer._local._thread
     assert maintenance is not None
     await layer._local.node.close()
-    await until(lambda: asyncio.sleep(0, not maintenance.is_alive()))
+    await until(lambda: not maintenance.is_alive())
     assert caplog.messages == []
 
 
@@ -576,7 +576,7 @@ async def test_sweep_does_not_cancel_a_receive_that_has_just_begun(monkeypatch) 
     layer = server()
     channel = await joined(layer, "room")
     receiving = asyncio.create_task(got(layer, channel))
-    await until(lambda: asyncio.sleep(0, layer._inboxes[channel]._reading))
+    await until(lambda: layer._inboxes[channel]._reading)
     layer._inboxes[channel].check_abandoned = lambda _: True  # type: ignore[assignment]
     await swept(layer)  # its verdict is from the moment before
     await until(lambda: layer.group_channels("room"))
