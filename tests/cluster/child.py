@@ -34,6 +34,7 @@ from crdtpubsub import (
     Token,
 )
 from tests.cluster.churn import Step, steps
+from tests.support import stretching
 
 BATCH = 25
 
@@ -371,6 +372,8 @@ async def main(kind: type[Child] = Child) -> None:
     logging.getLogger("crdtpubsub").addHandler(logging.NullHandler())
     if path := os.environ.get("CRDTPUBSUB_TEST_LOG"):
         logging.basicConfig(filename=path, level=logging.INFO)
+    if stretching.VARIABLE in os.environ:
+        stretching.turn_off()
     child = kind(json.loads(sys.argv[1]))
     loop = asyncio.get_running_loop()
     reader = asyncio.StreamReader(limit=2**26)

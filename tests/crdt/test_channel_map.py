@@ -53,7 +53,6 @@ def test_repeated_add_replaces_the_dots_of_all_ids():
     assert rooms.to_bytes().count(b"ann") == 1
 
 
-@pytest.mark.slow
 def test_ten_thousand_shuffled_deltas_converge():
     rng = Random(1)
     writers = [ChannelMap() for _ in range(3)]

@@ -116,6 +116,15 @@ def test_readme_demo_runs_if_python_skips_the_pth_file(tmp_path: Path) -> None:
     project.run(demo)
 
 
+@pytest.mark.usefixtures("machine_network")
+def test_extra_test_suffices_for_the_convergence_suite(tmp_path: Path) -> None:
+    copy_checkout(tmp_path / "clone")
+    project = Project(tmp_path / "clone")
+    shutil.copytree(ROOT / "tests", tmp_path / "clone/tests", ignore=lambda *_: ["__pycache__"])
+    project.run("pip install -q -e '.[test]'")
+    project.run("venv/bin/python -m pytest tests/crdt --require-tools", HYPOTHESIS_PROFILE="ci")
+
+
 def test_extras_of_the_readme_and_of_earlier_releases_exist() -> None:
     released = {"bench", "broadcaster", "cli", "dev", "django", "docs", "examples", "metrics"}
     released |= {"nightly", "portable", "schemas", "socketio"}

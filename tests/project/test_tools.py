@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -17,7 +18,7 @@ from hypothesis import strategies as st
 
 from tests import __main__ as runner
 from tests.conftest import NIGHTLY
-from tests.support import tools
+from tests.support import tiers, tools
 from tests.support.systems import needs_unix
 
 ROOT: Final = Path(__file__).resolve().parents[2]
@@ -134,13 +135,14 @@ def test_each_nightly_part_has_its_own_result(options, code, lines, monkeypatch,
 @pytest.mark.parametrize(
     ("options", "lints", "selection", "last_words"),
     [
-        ([], True, "not slow", "-m tests --slow"),
+        ([], True, "quick", "-m tests --slow"),
+        (["--medium"], False, "medium", " s"),
         (["--slow"], False, "slow", " s"),
-        (["--ignore", "tests/sim"], True, "not slow", "-m tests --slow"),
+        (["--ignore", "tests/sim"], True, "quick", "-m tests --slow"),
         (["tests/cluster/failures/test_deaths.py"], True, None, " s"),
     ],
 )
-def test_quick_and_slow_runs_complement_each_other(
+def test_options_choose_the_tier(
     options, lints, selection, last_words, monkeypatch, capsys
 ) -> None:
     calls = []
@@ -158,3 +160,19 @@ def test_only_a_part_may_have_no_quick_tests(options, code, monkeypatch) -> None
     monkeypatch.setattr(runner, "_run_linters", lambda **_: [0])
     monkeypatch.setattr(runner, "_pytest", lambda *_: pytest.ExitCode.NO_TESTS_COLLECTED)
     assert runner.main(options) == code
+
+
+@pytest.mark.slow
+def test_each_entry_of_the_quick_tier_selects_a_test() -> None:
+    """A test that is renamed or marked `slow` would leave that tier unnoticed."""
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", "quick"]
+    collected = subprocess.check_output(command, cwd=ROOT, text=True)
+    entries = [f"{path}::{test}" if test else path for path, test in tiers.QUICK.items()]
+    assert [x for x in entries if not re.search(rf"(?m)^{x}\b", collected)] == []
+
+
+def test_ci_runs_the_medium_tests_wherever_it_runs_the_quick_ones() -> None:
+    script = (ROOT / ".ci/run").read_text("utf-8")
+    quick = re.findall(r'(\S+) -m tests "\$@"', script)
+    medium = re.findall(r'(\S+) -m tests --medium "\$@"', script)
+    assert set(quick) == set(medium) != set()

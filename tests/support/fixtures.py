@@ -7,6 +7,14 @@ import pytest
 
 from crdtpubsub.runtime.reports import logs
 from crdtpubsub.support.private_parts import warn_of_missing
+from tests.support import stretching
+
+
+@pytest.fixture
+def fixed_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep nodes from stretching their timeouts under load, for a test that lets one expire."""
+    stretching.turn_off(monkeypatch.setattr)
+    monkeypatch.setenv(stretching.VARIABLE, "1")
 
 
 @pytest.fixture

@@ -42,7 +42,7 @@ def run_pytest(python: Path, *arguments: str) -> None:
     print(ran.stdout.splitlines()[-1])
 
 
-def test_quick_tests_pass_on_the_first_release_of_the_oldest_python(tmp_path: Path) -> None:
+def test_all_but_slow_tests_pass_on_the_first_release_of_the_oldest_python(tmp_path: Path) -> None:
     major, minor = interpreters.OLDEST
     tools.install_from_conda_forge(tmp_path / "python", f"python={major}.{minor}.0")
     with in_machine_network():

@@ -7,7 +7,6 @@ import asyncio
 import pytest
 
 from crdtpubsub.django.peers import Peers
-from crdtpubsub.engine.membership import clock
 from crdtpubsub.internal.joining import silent_peers, skip_peers
 from tests.robustness.staging import staged
 from tests.runtime.gaps import GAP
@@ -16,13 +15,7 @@ from tests.support.coroutines import async_test
 from tests.support.internals import io_thread_busy, silence
 from tests.support.nodes import WAIT_S, nodes, until
 
-pytestmark = pytest.mark.net
-
-
-@pytest.fixture(autouse=True)
-def no_slowdown(monkeypatch):
-    """On a busy machine, a node would wait longer than one call until a peer counts as silent."""
-    monkeypatch.setattr(clock, "SLOWDOWN_MAX", 1)
+pytestmark = [pytest.mark.net, pytest.mark.usefixtures("fixed_timeouts")]
 
 
 @pytest.mark.parametrize("hung", [False, True])

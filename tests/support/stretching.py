@@ -1,0 +1,18 @@
+"""Turns off the stretching of timeouts under load, for the fixture `fixed_timeouts`.
+
+Child processes import this module, some of them with an earlier release.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from importlib import import_module
+from typing import Final
+
+VARIABLE: Final = "CRDTPUBSUB_TEST_FIXED_TIMEOUTS"
+"""Passes the fixture on to the processes of `tests/cluster/child.py`."""
+
+
+def turn_off(assign: Callable[[object, str, int], None] = setattr) -> None:
+    assign(import_module("crdtpubsub.engine.membership.clock"), "SLOWDOWN_MAX", 1)
+    assign(import_module("crdtpubsub.engine.replication.pace"), "PATIENCE_FACTOR", 0)

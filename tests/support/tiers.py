@@ -1,0 +1,74 @@
+"""The three tiers of the tests. Every test is in one, and gets its name as a mark."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import pytest
+
+TIERS: Final = {
+    "quick": "listed in tests/support/tiers.py; runs with `python -m tests`",
+    "medium": "neither quick nor slow; runs with `python -m tests --medium`",
+    "slow": "takes long or repeats a matrix; runs with `python -m tests --slow`",
+}
+
+WHOLE: Final = None
+QUICK: Final = {
+    # Convergence and the API
+    "tests/crdt": WHOLE,
+    "tests/api": WHOLE,
+    # Simulated clusters
+    "tests/sim/test_worlds.py": WHOLE,
+    "tests/sim/delivery/test_deliveries.py": WHOLE,
+    "tests/sim/failures/test_detection.py": WHOLE,
+    "tests/sim/failures/test_partitions.py": WHOLE,
+    "tests/sim/failures/test_restarts.py": WHOLE,
+    "tests/sim/membership/test_joins.py": WHOLE,
+    "tests/sim/membership/test_leaves.py": WHOLE,
+    "tests/sim/membership/test_sharding.py": WHOLE,
+    "tests/sim/work/test_groups.py": WHOLE,
+    "tests/sim/work/test_requests.py": WHOLE,
+    # Real processes, over TCP
+    "tests/cluster/membership/test_joins.py": "test_five_operations_on_three_processes",
+    # The other transports. `tests/api` has Redis and NATS.
+    "tests/broker/test_connection.py": "test_client_certificate",
+    "tests/cluster/membership/test_pipes.py": (
+        "test_closed_watch_has_the_joins_that_were_in_the_pipe"
+    ),
+    "tests/transport/test_security.py": "test_nodes_with_one_secret_connect",
+    # What is built on the API
+    "tests/cli/test_verbs.py": "test_cli_pub_waits_for_the_first_member",
+    "tests/coordination/test_election.py": "test_candidates_lead_one_after_the_other",
+    "tests/streams/test_api.py": "test_readers_before_during_and_after_the_writer",
+    # Integrations
+    "tests/integrations/asgi/test_channels.py": (
+        "test_browsers_on_two_workers_share_presence_and_messages"
+    ),
+    "tests/integrations/django/test_processes.py": (
+        "test_two_servers_a_view_and_a_command_reach_all_browsers"
+    ),
+    "tests/integrations/socketio/test_workers.py": "test_rooms_span_servers_of_all_kinds",
+    "tests/integrations/test_broadcaster.py": "test_messages_reach_subscribers_in_other_processes",
+    "tests/integrations/test_metrics.py": "test_http_scrape_reports_the_node_counters",
+    "tests/integrations/test_rq.py": "test_finished_job_is_no_crash",
+    "tests/integrations/test_uwsgi.py": "test_application_may_replace_the_hook",
+}
+"""A directory or file, and which of its tests is quick. The mark `slow` takes precedence."""
+
+
+def tier_of(item: pytest.Item) -> str:
+    if item.get_closest_marker("slow"):
+        return "slow"
+    file, function = item.nodeid.partition("::")[0], item.name.partition("[")[0]
+    for path, test in QUICK.items():
+        if test in (WHOLE, function) and _is_within(file, path):
+            return "quick"
+    return "medium"
+
+
+def has_quick_tests(file: str) -> bool:
+    return any(_is_within(file, path) for path in QUICK)
+
+
+def _is_within(file: str, path: str) -> bool:
+    return file == path or file.startswith(f"{path}/")
