@@ -1,0 +1,1 @@
+"""The container recipes under Podman."""
