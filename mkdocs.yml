@@ -65,6 +65,7 @@ plugins:
 nav:
   - Home: index.md
   - Tutorial: tutorial.md
+  - From a HashMap to pub/sub: from-a-hashmap.md
   - Guide:
       - Overview: guide/README.md
       - guide/messages.md
@@ -121,7 +122,6 @@ nav:
       - failures.md
       - performance.md
       - alternatives.md
-      - How it works: from-a-hashmap.md
   - FAQ: faq.md
   - Glossary: glossary.md
   - Reference:
