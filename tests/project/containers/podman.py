@@ -35,7 +35,7 @@ network_config_dir = "/run/networks"
 STORAGE = """
 [storage]
 driver = "overlay"
-graphroot = "{home}/storage"
+graphroot = "/var/lib/storage"  # in memory: each stop of a container would sync a whole disk
 runroot = "/run/storage"
 """
 # Podman replaces a name server on loopback with a public one, so ours has another local address.
@@ -97,7 +97,7 @@ def private_podman(home: Path) -> Iterator[Podman]:
 
     _, files = resource.getrlimit(resource.RLIMIT_NOFILE)  # Podman's default may exceed it
     (home / "containers.conf").write_text(SETTINGS.format(files=files))
-    (home / "storage.conf").write_text(STORAGE.format(home=home))
+    (home / "storage.conf").write_text(STORAGE)
     with ExitStack() as stack:
         stack.callback(shutil.rmtree, home)
         stack.callback(remove_cgroups, keep=podman_cgroups())
