@@ -29,8 +29,10 @@ from time import monotonic
 from typing import Any, Final
 
 from benchmarks.harness.abusers import ABUSERS, SHARED, abuse
-from benchmarks.harness.output import ROOT, emit, parser
+from benchmarks.harness.command import Parser, run_command
+from benchmarks.harness.output import ROOT, emit
 from benchmarks.harness.processes import Child, Children, cpu_seconds
+from benchmarks.harness.progress import steps
 from benchmarks.harness.stats import spread_us
 from benchmarks.harness.web_socket import WAIT_S, WebSocket
 from crdtpubsub.testing import private_cluster
@@ -171,15 +173,15 @@ def measure(name: str, *, browsers: int, alone_s: float, abused_s: float) -> dic
 
 def main() -> None:
     """Measure each server in turn."""
-    cli = parser(__doc__)
+    cli = Parser(__name__)
     cli.add_argument("--servers", nargs="+", choices=SERVERS, default=[*SERVERS])
     cli.add_argument("--browsers", type=int, default=100)
     cli.add_argument("--seconds", type=float, default=55, help="alone, and again beside abusers")
     options = cli.parse_args()
-    for name in options.servers:
+    for name in steps(options.servers):
         seconds = {"alone_s": options.seconds, "abused_s": options.seconds}
         emit("abusive_browsers", name, **measure(name, browsers=options.browsers, **seconds))
 
 
 if __name__ == "__main__":
-    main()
+    run_command(main)

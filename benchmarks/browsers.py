@@ -25,8 +25,10 @@ from typing import Any, Final
 
 import uvicorn
 
-from benchmarks.harness.output import emit, parser
+from benchmarks.harness.command import Parser, run_command
+from benchmarks.harness.output import emit
 from benchmarks.harness.processes import Child, Children, Pipe, rss_bytes
+from benchmarks.harness.progress import steps
 from crdtpubsub.asgi import Channels, Join, Presence, Push, TestClient
 from crdtpubsub.testing import private_cluster
 
@@ -229,7 +231,7 @@ async def disconnect_us(connections: int, repeat: int) -> float:
 
 def main() -> None:
     """Run all questions, both servers in turn."""
-    cli = parser(__doc__)
+    cli = Parser(__name__)
     cli.add_argument("--repeat", type=int, default=15)
     cli.add_argument("--browsers", type=int, default=100)
     cli.add_argument("--rounds", type=int, default=10)
@@ -238,7 +240,9 @@ def main() -> None:
     options = cli.parse_args()
     with Children() as children:
         sites = [Site(children.start(role), bare=bare) for role, bare in SERVERS]
-        kilobytes = [site.connection_bytes(options.connections) / 1000 for site in sites]
+        kilobytes = [
+            site.connection_bytes(options.connections) / 1000 for site in steps(sites, "memory")
+        ]
         show("memory of a connection", "kb", [kilobytes])
         for site in sites:
             site.connect(options.browsers)
@@ -249,12 +253,12 @@ def main() -> None:
         ):
             for site in sites:
                 question(site, 1)
-            repeats = range(options.repeat)
+            repeats = steps(range(options.repeat), case)
             runs = [[question(site, options.rounds) for site in sites] for _ in repeats]
             show(case, "cpu_us", runs)
         for site in sites:
             site.close()
-    for count in options.beside:
+    for count in steps(options.beside, "disconnect beside {}"):
         with private_cluster():
             cost_us = asyncio.run(disconnect_us(count, options.repeat))
         emit("browsers", f"disconnect beside {count} connections", ours_cpu_us=round(cost_us, 1))
@@ -268,4 +272,4 @@ def show(case: str, unit: str, runs: list[list[float]]) -> None:
 
 
 if __name__ == "__main__":
-    main()
+    run_command(main)

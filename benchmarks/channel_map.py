@@ -13,7 +13,9 @@ from collections.abc import Callable, Iterable
 from random import Random
 from time import process_time
 
-from benchmarks.harness.output import emit, parser
+from benchmarks.harness.command import Parser, run_command
+from benchmarks.harness.output import Lines, emit
+from benchmarks.harness.progress import steps
 from crdtpubsub import ChannelMap
 
 WRITERS = 4
@@ -60,20 +62,31 @@ def measure(memberships: int, repeat: int) -> dict[str, float]:
         "shuffled_ms": lambda: cpu_ms(merged, deltas),
         "ids_ms": lambda: cpu_ms(ChannelMap.from_bytes, many_ids),
     }
-    best = {name: min(case() for _ in range(repeat)) for name, case in cases.items()}
+    best = {name: min(cases[name]() for _ in range(repeat)) for name in steps(cases)}
     emit("channel_map", f"{memberships} memberships", state_bytes=len(whole), **best)
     return best
 
 
+def for_table(lines: Lines) -> Lines:
+    """Show the `ratios` as figures."""
+    return [
+        {**line, **{key.replace("_ms", "_ratio"): x for key, x in line.get("ratios", {}).items()}}
+        for line in lines
+    ]
+
+
 def main() -> None:
-    options = parser(__doc__)
+    options = Parser(__name__)
     options.add_argument("--memberships", type=int, nargs="+", default=[100_000, 1_000_000])
     options.add_argument("--repeat", type=int, default=3)
     asked = options.parse_args()
-    runs = [measure(memberships, asked.repeat) for memberships in asked.memberships]
+    runs = [
+        measure(memberships, asked.repeat)
+        for memberships in steps(asked.memberships, "{:,} memberships")
+    ]
     ratios = {name: round(runs[-1][name] / first, 1) for name, first in runs[0].items()}
     emit("channel_map", "growth", ratios=ratios)
 
 
 if __name__ == "__main__":
-    main()
+    run_command(main)

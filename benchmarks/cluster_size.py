@@ -16,8 +16,10 @@ from __future__ import annotations
 import asyncio
 from time import monotonic
 
-from benchmarks.harness.output import emit, parser
+from benchmarks.harness.command import Parser, run_command
+from benchmarks.harness.output import emit
 from benchmarks.harness.processes import Child, Children, Pipe
+from benchmarks.harness.progress import PROGRESS, steps
 from crdtpubsub import Node, PeerDown
 from tests.support.ports import free_port
 
@@ -98,16 +100,17 @@ def killing(nodes: int) -> None:
 
 
 def main() -> None:
-    cli = parser(__doc__)
+    cli = Parser(__name__)
     cli.add_argument("--nodes", type=int, nargs="*", default=[100])
     cli.add_argument("--batch", type=int, help="start this many at a time; the default is all")
     cli.add_argument("--killed-of", type=int, default=40, help="kill half of this many; 0: skip")
     args = cli.parse_args()
-    for nodes in args.nodes:
+    for nodes in steps(args.nodes, "forming {} nodes"):
         forming(nodes, args.batch or nodes)
     if args.killed_of:
-        killing(args.killed_of)
+        with PROGRESS.step(f"killing half of {args.killed_of} nodes"):
+            killing(args.killed_of)
 
 
 if __name__ == "__main__":
-    main()
+    run_command(main)

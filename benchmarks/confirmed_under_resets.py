@@ -17,14 +17,15 @@ Prints    One JSON line. Exit code 1 if a report was not true.
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections import Counter, defaultdict
 from random import Random
 from time import monotonic
 from typing import Any, Final
 
-from benchmarks.harness.output import emit, parser
+from benchmarks.harness.command import Parser, run_command
+from benchmarks.harness.output import emit
 from benchmarks.harness.processes import Child, Children, Pipe
+from benchmarks.harness.progress import PROGRESS
 from benchmarks.harness.waits import linked
 from crdtpubsub import Node, QueueFullError, Receipt
 from tests.support.lines import Line
@@ -214,17 +215,18 @@ def judge(verdict: Counter[str], told: bytes, counts: dict[int, int]) -> None:
 
 
 def main() -> int:
-    cli = parser(__doc__)
+    cli = Parser(__name__)
     cli.add_argument("--messages", type=int, default=200_000)
     cli.add_argument("--receivers", type=int, default=2)
     cli.add_argument("--reset-every-s", type=float, default=2.0)
     cli.add_argument("--seed", type=int, default=1)
     args = cli.parse_args()
-    row = asyncio.run(measure(args.messages, args.receivers, args.reset_every_s, args.seed))
+    with PROGRESS.step(f"confirming {args.messages:,} messages"):
+        row = asyncio.run(measure(args.messages, args.receivers, args.reset_every_s, args.seed))
     emit("confirmed_under_resets", f"1->{args.receivers}, seed {args.seed}", **row)
     wrong = [row.get(k, 0) for k in ("lost", "duplicated", "unexpected", "unaccounted")]
     return int(any(wrong) or not row.get("delivered"))
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_command(main)

@@ -12,7 +12,8 @@ Measures  CPU time of all processes and the broker for one room, idling included
           With `--presence`, the time until a watch reports the entry and the update.
 Excludes  Starting the processes.
 Compares  With nats-py, which flushes after subscribing; with `--django`, with the pub/sub layer of
-          channels_redis. `--tree` adds another checkout of this library.
+          channels_redis. `--tree` adds another checkout of this library. `--no-pipes-too` adds
+          this one with `pipe_peers_max=0`, where `subscribe` waits as it does among several hosts.
 Run       python -m benchmarks.connections --nodes 8 --rates 20 500 --repeat 3 --tree old=../clone
           python -m benchmarks.connections --nodes 32 --rates 2000 --rooms 3000 --only ours
 Prints    A JSON line for each run. The systems take turns.
@@ -34,12 +35,15 @@ from time import sleep
 from typing import Any, Final
 
 from benchmarks.harness.arena import Arena
-from benchmarks.harness.output import ROOT, emit, parser
+from benchmarks.harness.command import Parser, run_command
+from benchmarks.harness.output import ROOT, emit
 from benchmarks.harness.processes import cpu_seconds
+from benchmarks.harness.progress import steps
 from benchmarks.workloads import source_tree
 
 PROGRAM: Final = Path(__file__).parent / "workload" / "site_process.py"
 SETTLE_S: Final = 3.0
+NO_PIPES: Final = "ours-no-pipes"
 
 
 class Processes:
@@ -88,6 +92,7 @@ def measure(args: argparse.Namespace, system: str, tree: Path, rate: int) -> dic
             variables["CRDTPUBSUB_BROKER"] = f"{broker}://{arena.server}"
         names = "nodes", "django", "browsers", "sharded", "limit_s", "watch", "presence"
         options = {name: getattr(args, name) for name in names}
+        options["no_pipes"] = system == NO_PIPES
         processes = Processes(
             stack, {**options, "system": system, "server": arena.server}, variables
         )
@@ -113,7 +118,7 @@ def measure(args: argparse.Namespace, system: str, tree: Path, rate: int) -> dic
 
 
 def main() -> int:
-    cli = parser(__doc__)
+    cli = Parser(__name__)
     cli.add_argument("--nodes", type=int, default=8)
     cli.add_argument("--rates", type=int, nargs="+", default=[20, 500], help="rooms a second")
     cli.add_argument("--seconds", type=float, default=6.0)
@@ -125,21 +130,26 @@ def main() -> int:
     cli.add_argument("--warm", action="store_true", help="open one room in each process first")
     cli.add_argument("--watch", action="store_true")
     cli.add_argument("--presence", action="store_true")
+    cli.add_argument("--no-pipes-too", action="store_true", help=f"also run {NO_PIPES}")
     cli.add_argument("--only", choices=("ours",))
     cli.add_argument("--tree", type=source_tree, action="append", default=[], metavar="NAME=PATH")
     cli.add_argument("--repeat", type=int, default=1)
     cli.add_argument("--limit-s", type=float, default=30.0, help="for each message")
     args = cli.parse_args()
     trees = {"ours": ROOT, **dict(args.tree), **({} if args.only else {"rival": ROOT})}
+    if args.no_pipes_too:
+        trees[NO_PIPES] = ROOT
     failed = False
-    for rate in args.rates * args.repeat:
-        for system, tree in trees.items():
-            figures = measure(args, system, tree, rate)
+    for rate in steps(args.rates * args.repeat, "{} rooms a second"):
+        for system in steps(trees):
+            figures = measure(args, system, trees[system], rate)
             case = f"{args.nodes} processes, {rate} rooms a second"
             emit("connections", case, system=system, **figures)
-            failed |= system == "ours" and bool(figures["missed"] or figures["false_downs"])
+            failed |= system in ("ours", NO_PIPES) and bool(
+                figures["missed"] or figures["false_downs"]
+            )
     return int(failed)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_command(main)

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import os
 import signal
-import sys
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -23,6 +22,8 @@ from time import monotonic, sleep
 from typing import Final
 
 from benchmarks.harness.arena import Arena
+from benchmarks.harness.command import run_command
+from benchmarks.harness.progress import steps
 from benchmarks.harness.question import (
     LIMITS,
     Cases,
@@ -41,7 +42,7 @@ PARALLEL_STOPS = 4
 def kill(system: str, nodes: int, times: int) -> Numbers:
     """Measure detection after SIGKILL, which resets the connections."""
     samples = []
-    for _ in range(times):
+    for _ in steps(range(times), "sample"):
         samples.append(_sample(system, nodes, signal.SIGKILL, LIMITS.kill_s))
         if samples[-1]["seconds"] > LIMITS.kill_s / 4:
             break  # too slow to repeat
@@ -108,7 +109,7 @@ QUESTIONS: Final = (KILL, STOP)
 
 
 def main() -> int:
-    cli = question_parser(__doc__, repeat=1)
+    cli = question_parser(__name__, repeat=1)
     cli.add_argument("--kills", type=int, default=50)
     cli.add_argument("--silences", type=int, default=20)
     args = cli.parse_args()
@@ -116,4 +117,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_command(main)

@@ -16,8 +16,10 @@ import asyncio
 import os
 from time import monotonic, sleep
 
-from benchmarks.harness.output import emit, parser
+from benchmarks.harness.command import Parser, run_command
+from benchmarks.harness.output import emit
 from benchmarks.harness.processes import Child, Children, Pipe
+from benchmarks.harness.progress import steps
 from benchmarks.harness.stats import percentile
 from crdtpubsub import Node
 from crdtpubsub.coordination import Election
@@ -57,15 +59,15 @@ def _leader(workers: list[Child]) -> tuple[Child, float]:
 
 def main() -> None:
     """Print a line for kills and one for clean exits."""
-    cli = parser(__doc__)
+    cli = Parser(__name__)
     cli.add_argument("--workers", type=int, default=10)
     cli.add_argument("--samples", type=int, default=30)
     options, cluster = cli.parse_args(), f"election-{os.getpid()}"
     with Children() as children:
         workers = [children.start(worker, cluster) for _ in range(options.workers)]
-        for case in ("kill", "exit"):
+        for case in steps(("kill", "exit")):
             took_ms = []
-            for _ in range(options.samples):
+            for _ in steps(range(options.samples), "sample"):
                 leader, _ = _leader(workers)
                 workers.remove(leader)
                 if case == "kill":
@@ -81,4 +83,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    run_command(main)

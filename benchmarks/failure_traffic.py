@@ -15,7 +15,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from benchmarks.growth_sim import MET_S, Crowd
-from benchmarks.harness.output import emit, parser
+from benchmarks.harness.command import Parser, run_command
+from benchmarks.harness.output import emit
+from benchmarks.harness.progress import steps
 
 STEP_S = 0.25
 WATCHED_MIN_S = 5.0
@@ -46,9 +48,9 @@ def measure(world: Crowd, case: str, dead: Sequence[int] = ()) -> None:
 
 
 def main() -> None:
-    cli = parser(__doc__)
+    cli = Parser(__name__)
     cli.add_argument("--nodes", type=int, nargs="+", default=[10, 100, 300])
-    for nodes in cli.parse_args().nodes:
+    for nodes in steps(cli.parse_args().nodes, "{} simulated nodes"):
         world = Crowd(1, nodes=nodes)
         world.run_until(world.met, within=MET_S, what="all met")
         world.run_for(SETTLED_S)
@@ -67,4 +69,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    run_command(main)

@@ -10,10 +10,10 @@ Prints    per_s, lost, disordered.
 
 from __future__ import annotations
 
-import sys
 from typing import Final
 
 from benchmarks.harness.arena import Arena
+from benchmarks.harness.command import run_command
 from benchmarks.harness.question import Cases, Numbers, Question, question_parser, run_questions
 
 RUN_S = 1.2
@@ -46,11 +46,11 @@ QUESTIONS: Final = (FAN_OUT,)
 
 
 def main() -> int:
-    cli = question_parser(__doc__)
+    cli = question_parser(__name__)
     cli.add_argument("--subscribers", type=int, default=SUBSCRIBERS)
     args = cli.parse_args()
     return run_questions(args, (FAN_OUT, cases(args.subscribers)))
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_command(main)

@@ -35,8 +35,10 @@ from tempfile import TemporaryDirectory
 from time import monotonic, sleep
 from typing import Any, Final
 
-from benchmarks.harness.output import ROOT, emit, parser
+from benchmarks.harness.command import Parser, run_command
+from benchmarks.harness.output import ROOT, emit
 from benchmarks.harness.processes import RECEIVE_S, Child, Children, Pipe
+from benchmarks.harness.progress import steps
 from benchmarks.harness.stats import medians
 from crdtpubsub import Node, Scope
 
@@ -267,7 +269,7 @@ def count_arrivals(kinds: Sequence[str], count: int, memberships: int, pause_s: 
             launcher.result()
         for reader in readers:
             reader.ask("meet")
-        for number in range(count):
+        for number in steps(range(count), "script"):
             results |= _run_scripts(launchers, number, readers[0], pause_s)
         # One of the two workers gets a job.
         due = Counter({text: 1 if text.startswith("django_worker") else 2 for text in results})
@@ -296,7 +298,7 @@ def count_arrivals(kinds: Sequence[str], count: int, memberships: int, pause_s: 
 
 
 def main() -> None:
-    cli = parser(__doc__)
+    cli = Parser(__name__)
     cli.add_argument("--subscribers", type=int, default=4)
     cli.add_argument("--repeat", type=int, default=21)
     cli.add_argument("--scripts", type=int, help="count the arrivals of this many of each kind")
@@ -314,7 +316,7 @@ def main() -> None:
         ]
         for reader in readers:
             reader.receive()
-        for _ in range(args.repeat):
+        for _ in steps(range(args.repeat), "script"):
             with Children() as scripts:
                 began_at, times = scripts.start(script, cluster).receive()
             times["read"] = max(reader.receive() for reader in readers)
@@ -323,4 +325,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    run_command(main)

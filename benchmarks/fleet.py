@@ -34,8 +34,10 @@ from typing import Any, Final
 
 from benchmarks.cluster_size import SECRET
 from benchmarks.harness.arena import Arena
-from benchmarks.harness.output import emit, log, parser
+from benchmarks.harness.command import Parser, run_command
+from benchmarks.harness.output import emit, log
 from benchmarks.harness.processes import Child, Children, Pipe, cpu_seconds, rss_bytes
+from benchmarks.harness.progress import PROGRESS, steps
 from crdtpubsub import Config, Node, PeerDown, SyncNode
 from tests.support.ports import free_port
 
@@ -166,7 +168,8 @@ class Fleet:
         case = f"{len(self.workers) * self._per_process} nodes over {over}: {name}"
         figures: dict[str, float] = {}
         before, began_at = self._cpu_s(), monotonic()
-        yield figures
+        with PROGRESS.step(name):
+            yield figures
         figures["took_s"] = monotonic() - began_at
         figures["cpu_s"] = sum(x - before.get(pid, x) for pid, x in self._cpu_s().items())
         figures.setdefault("false_downs", sum(map(len, self.call("downs"))))
@@ -252,7 +255,7 @@ class Fleet:
 
 
 def main() -> None:
-    cli = parser(__doc__)
+    cli = Parser(__name__)
     cli.add_argument("--nodes", type=int, default=40)
     cli.add_argument("--per-process", type=int, default=1)
     cli.add_argument("--over", nargs="+", choices=("mesh", "nats", "redis"), default=["nats"])
@@ -265,7 +268,7 @@ def main() -> None:
     cli.add_argument("--faults", dest="steps", action="store_const", const=STEPS)
     args = cli.parse_args()
     multiprocessing.set_forkserver_preload(SHARED_MODULES)
-    for over in args.over * args.repeat:
+    for over in steps(args.over * args.repeat):
         with Arena("ours" if over == "mesh" else over) as arena, Children() as children:
             fleet = Fleet(arena, children, args)
             fleet.workers = fleet.prepare(args.nodes // args.per_process)
@@ -280,4 +283,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    run_command(main)

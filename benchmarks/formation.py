@@ -10,12 +10,12 @@ Prints    ms.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from time import monotonic
 from typing import Final
 
 from benchmarks.harness.arena import Arena
+from benchmarks.harness.command import run_command
 from benchmarks.harness.question import Cases, Numbers, Question, question_parser, run_questions
 from tests.support.ports import free_port
 
@@ -47,11 +47,11 @@ QUESTIONS: Final = (FORMATION,)
 
 
 def main() -> int:
-    cli = question_parser(__doc__)
+    cli = question_parser(__name__)
     cli.add_argument("--nodes", type=int, nargs="+", default=SIZES)
     args = cli.parse_args()
     return run_questions(args, (FORMATION, cases(args.nodes)))
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_command(main)

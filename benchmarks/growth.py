@@ -25,7 +25,6 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import sys
 from argparse import Namespace
 from collections.abc import Iterator, Sequence
 from time import monotonic, process_time, sleep
@@ -33,8 +32,10 @@ from typing import Any
 
 from benchmarks.growth_sharded import HELD, held, spread
 from benchmarks.growth_sim import CUTS, against_simulated_nodes, cut
-from benchmarks.harness.output import emit, parser
+from benchmarks.harness.command import Parser, run_command
+from benchmarks.harness.output import emit
 from benchmarks.harness.processes import Child, Children, Pipe
+from benchmarks.harness.progress import PROGRESS, steps
 from benchmarks.harness.waits import counted, linked
 from crdtpubsub import Node
 from crdtpubsub.names import DEFAULT_SCOPE
@@ -200,7 +201,7 @@ def _each(**costs: dict[str, float]) -> dict[str, float]:
 
 def against_nodes(sizes: Sequence[int], seconds: float) -> Iterator[Row]:
     """2 to 50 real processes."""
-    for nodes in sizes:
+    for nodes in steps(sizes, "{} nodes"):
         with Children() as children:
             cluster = Cluster(children, nodes)
             sleep(min(IDLE_AFTER_S, 4 * seconds))
@@ -222,7 +223,7 @@ def against_members(sizes: Sequence[int]) -> Iterator[Row]:
     with Children() as children:
         cluster = Cluster(children, 2)
         held = 0
-        for turn, members in enumerate(sizes):
+        for turn, members in enumerate(steps(sizes, "{:,} members")):
             # Two owners would split the sequence numbers, so one owner grows each time.
             before = cluster.cost()
             start = monotonic()
@@ -246,7 +247,7 @@ def against_members(sizes: Sequence[int]) -> Iterator[Row]:
 
 def against_channels(sizes: Sequence[int]) -> Iterator[Row]:
     """Measure the cost of a join and a publication against the number of channels."""
-    for channels in sizes:
+    for channels in steps(sizes, "{:,} channels"):
         with Children() as children:
             cluster = Cluster(children, 2)
             before = cluster.cost()
@@ -271,7 +272,7 @@ def against_churn(rates: Sequence[int]) -> Iterator[Row]:
         cluster = Cluster(children, 5)
         sleep(SETTLED_S)
         idle = cluster.idle(SETTLED_S)
-        for rate in rates:
+        for rate in steps(rates, "{} changes a second"):
             before = cluster.cost()
             changes = max(1, int(rate * CHURN_S))
             cluster.all[0].ask(("churn", (rate, changes)), LONG_S)
@@ -333,7 +334,7 @@ def heal(memberships: int) -> Row:
 
 
 def main() -> int:
-    cli = parser(__doc__)
+    cli = Parser(__name__)
     cli.add_argument("--nodes", type=int, nargs="*", default=[2, 5, 10, 20, 50])
     cli.add_argument("--simulated", type=int, nargs="*", default=[10, 30, 100])
     cli.add_argument("--channels", type=int, nargs="*", default=[100, 10_000, 100_000])
@@ -364,10 +365,11 @@ def measure(args: Namespace) -> Iterator[Row]:
     if args.churn:
         yield from against_churn(args.churn)
     if args.heal:
-        yield heal(args.heal)
+        with PROGRESS.step("heal"):
+            yield heal(args.heal)
     if args.cut:
-        yield from (cut(name, args.cut) for name in CUTS)
+        yield from (cut(name, args.cut) for name in steps(CUTS))
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_command(main)

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from benchmarks.growth_sim import Crowd
 from benchmarks.harness.processes import Children, Pipe, rss_bytes
+from benchmarks.harness.progress import steps
 from crdtpubsub.config import Config
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.crdt.marks import mark_of, pack_marks
@@ -84,7 +85,7 @@ async def _hold_marks(pipe: Pipe, nodes: int, channels: int, memberships: int) -
 
 def held(sizes: Sequence[tuple[int, int, int]]) -> Iterator[tuple[str, dict[str, Any]]]:
     """Memory and CPU of one node for the members of all others."""
-    for nodes, channels, memberships in sizes:
+    for nodes, channels, memberships in steps(sizes, "memory"):
         part = min(1.0, FULL_MAX / memberships)
         with Children() as children:
             size = nodes, channels, int(memberships * part)
@@ -106,7 +107,7 @@ def held(sizes: Sequence[tuple[int, int, int]]) -> Iterator[tuple[str, dict[str,
 
 def spread(sizes: Sequence[int]) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield the cost of the first client of a node in a channel, and of the second."""
-    for nodes in sizes:
+    for nodes in steps(sizes, "{} simulated nodes"):
         simulated = min(nodes, FULL_NODES_MAX)
         scale = (nodes - 1) / (simulated - 1)  # a join in a full scope goes to every peer
         row: dict[str, Any] = {"spread_nodes": nodes, "full_calculated": simulated < nodes}

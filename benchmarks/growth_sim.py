@@ -10,10 +10,12 @@ from collections.abc import Sequence
 from time import process_time
 from typing import Any, Final
 
+from benchmarks.harness.progress import steps
 from crdtpubsub.config import Config
+from crdtpubsub.names import NodeId
 from crdtpubsub.sim import World
 from crdtpubsub.sim.checks import Checks
-from crdtpubsub.sim.process import SimulatedLink
+from crdtpubsub.sim.process import Process, SimulatedLink
 
 QUIET_AFTER_S: Final = 12.0
 """Nodes may still gossip about cluster formation for this long."""
@@ -60,11 +62,17 @@ class Crowd(Counting):
 
     checked_by = Trusting
 
+    def _create(self, index: int, node: NodeId, **options: Any) -> Process:
+        process = super()._create(index, node, **options)
+        # That check visits every peer after each step: a third of the CPU time with 20 nodes.
+        process.engine.check_caches = lambda: None  # type: ignore[method-assign]
+        return process
+
 
 def against_simulated_nodes(sizes: Sequence[int]) -> list[tuple[str, dict[str, Any]]]:
     """Measure the cost of formation, idling and joins for each cluster size."""
     rows = []
-    for nodes in sizes:
+    for nodes in steps(sizes, "{} simulated nodes"):
         cpu_at = process_time()
         world = Crowd(1, nodes=nodes)
         formed_s = world.run_until(world.met, within=MET_S, what="all met")

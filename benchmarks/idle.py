@@ -24,8 +24,10 @@ from typing import Any, Final
 import nats
 
 from benchmarks.harness.arena import Arena
-from benchmarks.harness.output import ROOT, emit, parser
+from benchmarks.harness.command import Parser, run_command
+from benchmarks.harness.output import ROOT, emit
 from benchmarks.harness.processes import cpu_seconds, rss_bytes
+from benchmarks.harness.progress import steps
 from crdtpubsub.broker.roster import ALL, CALL, CHECK, CHECK_S, ROLL, address_of
 from crdtpubsub.names import VIA, NodeId
 from crdtpubsub.sim.checks import Checks
@@ -149,18 +151,18 @@ async def measure(server: str, tree: Path, count: int, args: argparse.Namespace)
 
 
 def main() -> None:
-    cli = parser(__doc__)
+    cli = Parser(__name__)
     cli.add_argument("--nodes", type=int, nargs="+", default=[40, 300, 1000])
     cli.add_argument("--trees", type=Path, nargs="+", default=[ROOT])
     cli.add_argument("--slow-timers", action="store_true", help="probe every 5 s, gossip every 10")
     cli.add_argument("--settle-s", type=float, default=12.0)
     cli.add_argument("--idle-s", type=float, default=20.0)
     args = cli.parse_args()
-    for count in args.nodes:
+    for count in steps(args.nodes, "{} nodes"):
         for tree in args.trees:
             with Arena("nats") as arena:
                 asyncio.run(measure(arena.server, tree.resolve(), count, args))
 
 
 if __name__ == "__main__":
-    main()
+    run_command(main)

@@ -16,6 +16,7 @@ import subprocess
 import sys
 from typing import Final
 
+from benchmarks.harness.command import run_command
 from benchmarks.harness.output import ROOT
 from benchmarks.harness.question import (
     Numbers,
@@ -50,8 +51,8 @@ QUESTIONS: Final = (IMPORT,)
 
 
 def main() -> int:
-    return run_questions(question_parser(__doc__).parse_args(), (IMPORT, IMPORT.cases))
+    return run_questions(question_parser(__name__).parse_args(), (IMPORT, IMPORT.cases))
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_command(main)

@@ -23,8 +23,10 @@ import resource
 import sys
 from time import monotonic, process_time, thread_time
 
-from benchmarks.harness.output import emit, parser
+from benchmarks.harness.command import Parser, run_command
+from benchmarks.harness.output import emit
 from benchmarks.harness.processes import Children, Pipe, rss_bytes
+from benchmarks.harness.progress import PROGRESS
 from benchmarks.harness.stats import percentile, spread_us
 from crdtpubsub import Client, Node
 from crdtpubsub.names import DEFAULT_SCOPE
@@ -158,7 +160,7 @@ async def bystander(pipe: Pipe) -> None:
 
 
 def main() -> None:
-    cli = parser(__doc__)
+    cli = Parser(__name__)
     cli.add_argument("--memberships", type=int, default=1_000_000)
     cli.add_argument(
         "--switch-ms", type=float, default=5.0, help="sys.setswitchinterval on B; 5 is Python's"
@@ -166,10 +168,12 @@ def main() -> None:
     args = cli.parse_args()
     with Children() as children:
         a = children.start(holder, args.memberships)
-        endpoint, made_s = a.receive(ARRIVED_S)
+        with PROGRESS.step("creating the memberships"):
+            endpoint, made_s = a.receive(ARRIVED_S)
         b = children.start(newcomer, endpoint, args.memberships, args.switch_ms)
         c = children.start(bystander)
-        reply = b.receive(ARRIVED_S)
+        with PROGRESS.step("loading them into a new node"):
+            reply = b.receive(ARRIVED_S)
         machine = spread_us(c.ask("stop"))
     join = spread_us(reply["took_s"])
     quiet = spread_us(reply["quiet_s"])
@@ -206,4 +210,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    run_command(main)

@@ -13,11 +13,11 @@ Prints    join_p50_us, join_p99_us, join_max_us, the same for leave; in a namesp
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from typing import Final
 
 from benchmarks.harness.arena import Arena
+from benchmarks.harness.command import run_command
 from benchmarks.harness.namespace import in_namespace, wire_bytes
 from benchmarks.harness.question import Cases, Numbers, Question, question_parser, run_questions
 from benchmarks.harness.stats import spread_us
@@ -69,7 +69,7 @@ QUESTIONS: Final = (JOIN,)
 
 
 def main() -> int:
-    cli = question_parser(__doc__)
+    cli = question_parser(__name__)
     cli.add_argument("--rounds", type=int, default=0, help="by default 100 to 400")
     cli.add_argument("--pace-ms", type=float, nargs="+", default=[*PACES])
     args = cli.parse_args()
@@ -77,4 +77,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_command(main)

@@ -15,10 +15,10 @@ Prints    seconds, there (how many arrived), bytes_each; joins_s (the calls alon
 
 from __future__ import annotations
 
-import sys
 from typing import Final
 
 from benchmarks.harness.arena import Arena
+from benchmarks.harness.command import run_command
 from benchmarks.harness.namespace import in_namespace, wire_bytes
 from benchmarks.harness.processes import cpu_seconds, rss_bytes
 from benchmarks.harness.question import (
@@ -86,7 +86,7 @@ QUESTIONS: Final = (MEMBERSHIPS, ARRIVALS)
 
 
 def main() -> int:
-    cli = question_parser(__doc__, repeat=1)
+    cli = question_parser(__name__, repeat=1)
     cli.add_argument("--joins", type=int, default=JOINS)
     cli.add_argument("--tracemalloc", action="store_true")
     args = cli.parse_args()
@@ -100,4 +100,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_command(main)

@@ -18,21 +18,20 @@ from __future__ import annotations
 
 import os
 import signal
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 
-from benchmarks.harness.output import emit, log, parser
+from benchmarks.harness.command import Parser, run_command
+from benchmarks.harness.output import Lines, emit, log, print_summary
 from benchmarks.harness.processes import Child, cpu_seconds, rss_bytes
+from benchmarks.harness.progress import PROGRESS, steps
 from benchmarks.sites.kinds import SITES
 from benchmarks.sites.worker import serve
 from crdtpubsub.testing import private_cluster
 
 CALL_RATIO_MAX: Final = 2.0
 EVENT_RATIO_PER_ROOM_MAX: Final = 1.5
-QUICK_ROOMS: Final = [20, 200]
-QUICK_SITES: Final = ["watches-sharded"]
 
 Steps = dict[str, dict[str, float]]
 """The figures of each step. An unfinished step has none."""
@@ -115,7 +114,8 @@ class Run:
             self._ask(worker, "take_holds_s")
         suspicions = self._ask(self._watcher, "count_suspicions")
         figures: dict[str, float] = {}
-        yield figures
+        with PROGRESS.step(name):
+            yield figures
         holds_s = [self._ask(worker, "take_holds_s") for worker in workers]
         figures["lock_ms"] = 1000 * max(lock_s for lock_s, _ in holds_s)
         figures["loop_ms"] = 1000 * max(loop_s for _, loop_s in holds_s)
@@ -137,6 +137,29 @@ def measure(site: str, rooms: int, give_up_s: float) -> Steps:
     return run.steps
 
 
+def ratio_limit(step: str, few: int, many: int) -> float:
+    return CALL_RATIO_MAX if step.startswith("call:") else EVENT_RATIO_PER_ROOM_MAX * many / few
+
+
+def for_table(lines: Lines) -> Lines:
+    """Return a line for each step of a site, with the columns of `table`."""
+    rows = []
+    for small, large in zip(lines[::2], lines[1::2], strict=False):
+        site = small["case"].partition(",")[0]
+        few, many = [int(line["case"].split()[-2]) for line in (small, large)]
+        for name, before in small["steps"].items():
+            after = dict(large["steps"].get(name, {}))
+            few_ms = before.get("cpu_ms")
+            many_ms = after.pop("cpu_ms", None)
+            numbers = {f"cpu_{few}_rooms_ms": few_ms, f"cpu_{many}_rooms_ms": many_ms}
+            if few_ms and many_ms:
+                ratio = many_ms / few_ms
+                is_over = ratio > ratio_limit(name, few, many) or after["suspected"]
+                numbers |= {"cpu_ratio": ratio, **after, "over_limit": "!" if is_over else ""}
+            rows.append({"benchmark": site, "case": name, "numbers": numbers})
+    return rows
+
+
 def table(site: str, rooms: list[int], small: Steps, large: Steps) -> str:
     """Compare the CPU times of both sizes. The other columns are those of the larger site."""
     few, many = rooms
@@ -146,8 +169,7 @@ def table(site: str, rooms: list[int], small: Steps, large: Steps) -> str:
         row = [name, *(f"{x['cpu_ms']:.2f}" if x else "not done" for x in (before, after))]
         if before and after:
             ratio = after["cpu_ms"] / before["cpu_ms"]
-            is_call = name.startswith("call:")
-            limit = CALL_RATIO_MAX if is_call else EVENT_RATIO_PER_ROOM_MAX * many / few
+            limit = ratio_limit(name, few, many)
             row.append(f"! {ratio:.1f}" if ratio > limit else f"{ratio:.1f}")
             row += [f"{after[key]:.0f}" for key in ("lock_ms", "loop_ms", "memory_mb")]
             row.append(f"! {after['suspected']}" if after["suspected"] else "0")
@@ -156,17 +178,15 @@ def table(site: str, rooms: list[int], small: Steps, large: Steps) -> str:
 
 
 def main() -> None:
-    options = parser(__doc__)
+    options = Parser(__name__)
     options.add_argument("--sites", nargs="+", choices=SITES)
     options.add_argument("--rooms", type=int, nargs=2, default=[2000, 20_000])
     options.add_argument("--give-up-s", type=float, default=60.0)
-    options.add_argument("--quick", action="store_true", help="tiny sites; by default only one")
     asked = options.parse_args()
-    rooms = QUICK_ROOMS if asked.quick else asked.rooms
-    for site in asked.sites or (QUICK_SITES if asked.quick else SITES):
-        small, large = [measure(site, count, asked.give_up_s) for count in rooms]
-        print(table(site, rooms, small, large), end="\n\n", file=sys.stderr, flush=True)
+    for site in steps(asked.sites or SITES):
+        small, large = [measure(site, x, asked.give_up_s) for x in steps(asked.rooms, "{} rooms")]
+        print_summary(table(site, asked.rooms, small, large) + "\n")
 
 
 if __name__ == "__main__":
-    main()
+    run_command(main)

@@ -11,10 +11,10 @@ Prints    ten_per_s, thousand_per_s; read_p50_ms, read_p99_ms, grown.
 
 from __future__ import annotations
 
-import sys
 from typing import Final
 
 from benchmarks.harness.arena import Arena
+from benchmarks.harness.command import run_command
 from benchmarks.harness.question import (
     LIMITS,
     Cases,
@@ -72,7 +72,7 @@ QUESTIONS: Final = (READ, WHILE_JOINED)
 
 
 def main() -> int:
-    cli = question_parser(__doc__)
+    cli = question_parser(__name__)
     cli.add_argument("--seconds", type=float, default=SECONDS)
     cli.add_argument("--members", type=int, default=MEMBERS)
     cli.add_argument("--reads", type=int, default=READS)
@@ -83,4 +83,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_command(main)

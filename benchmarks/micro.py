@@ -27,7 +27,9 @@ from statistics import median
 from time import monotonic, process_time, thread_time
 from typing import Any
 
-from benchmarks.harness.output import emit, parser
+from benchmarks.harness.command import Parser, run_command
+from benchmarks.harness.output import emit
+from benchmarks.harness.progress import steps
 from benchmarks.systems.packing import pack, unpack
 from crdtpubsub import Client, Node, Subscription
 from crdtpubsub.coordination import owner
@@ -475,23 +477,24 @@ STEPS: dict[str, Step] = {
 
 
 def main() -> None:
-    cli = parser(__doc__)
+    cli = Parser(__name__)
     cli.add_argument("--repeat", type=int, default=3)
     cli.add_argument("--users", type=int, nargs="+", help="only compare patterns with channels")
     cli.add_argument("--shapes", nargs="+", default=["user.{}.mail", "user.{}.*"])
     cli.add_argument("--keys", action="store_true", help="only measure routing by key")
     args = cli.parse_args()
-    for workers in () if args.users else (10, 1000):
+    for workers in steps(() if args.users else (10, 1000), "keys among {} workers"):
         report_each([asyncio.run(key_steps(max(10, few(workers)))) for _ in range(args.repeat)])
     if args.keys:
         return
-    for users, shape in product(args.users or [5000], args.shapes):
+    sizes = args.users or [100 if args.quick else 5000]
+    for users, shape in steps([*product(sizes, args.shapes)], "users"):
         report_each([asyncio.run(user_steps(users, shape)) for _ in range(args.repeat)])
     if args.users:
         return
-    for name, step in STEPS.items():
-        report(name, [step() for _ in range(args.repeat)])
-    report_each([asyncio.run(node_steps()) for _ in range(args.repeat)])
+    for name in steps(STEPS):
+        report(name, [STEPS[name]() for _ in range(args.repeat)])
+    report_each([asyncio.run(node_steps()) for _ in steps(range(args.repeat), "a node")])
     for name, each_bytes in asyncio.run(client_bytes()).items():
         emit("micro", f"memory of {name}", bytes=each_bytes)
 
@@ -513,4 +516,4 @@ def report(step: str, runs: list[tuple[float, int]]) -> None:
 
 
 if __name__ == "__main__":
-    main()
+    run_command(main)

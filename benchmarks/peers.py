@@ -20,8 +20,10 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
+from benchmarks.harness.command import run_command
 from benchmarks.harness.namespace import enter_namespace
-from benchmarks.harness.output import print_line
+from benchmarks.harness.output import print_line, print_summary
+from benchmarks.harness.progress import steps
 from benchmarks.harness.question import (
     LIMITS,
     Question,
@@ -53,13 +55,13 @@ DETAIL_CASES: Final = {
 
 
 def main() -> int:
-    cli = question_parser(__doc__)
+    cli = question_parser(__name__)
     cli.add_argument("--questions", type=names_of(QUESTIONS), help=f"of {','.join(QUESTIONS)}")
     for flag, cases, which in (
         ("--headlines", HEADLINE_CASES, "first"),
-        ("--details", DETAIL_CASES, "second"),
+        ("--details", DETAIL_CASES, "last"),
     ):
-        text = f"only the {which} comparison in docs/performance.md"
+        text = f"only the {which} rows of the comparison in docs/performance.md"
         cli.add_argument(flag, dest="cases", action="store_const", const=cases, help=text)
     cli.add_argument("--quick", action="store_true", help="skip the slow cases")
     cli.add_argument("--out", type=Path, help="also write OUT.jsonl and OUT.md")
@@ -75,15 +77,20 @@ def main() -> int:
     enter_namespace()
     systems = available(args.only or SYSTEMS)
     lines: list[dict[str, Any]] = []
-    for (name, case), wanted in (args.cases or CASES).items():
-        question, asked = QUESTIONS[name], [system for system in systems if system in wanted]
-        if name in (args.questions or QUESTIONS) and not (args.quick and case in question.slow):
-            for line in run_case(question, case, question.cases[case], asked, args.repeat):
-                lines.append(line)
-                print_line(line)
+    chosen = {
+        (name, case): [system for system in systems if system in wanted]
+        for (name, case), wanted in (args.cases or CASES).items()
+        if name in (args.questions or QUESTIONS)
+        and not (args.quick and case in QUESTIONS[name].slow)
+    }
+    for name, case in steps(chosen, "{0[0]}, {0[1]}"):
+        question = QUESTIONS[name]
+        for line in run_case(question, case, question.cases[case], chosen[name, case], args.repeat):
+            lines.append(line)
+            print_line(line)
     if not lines:
         cli.error("these options leave no case to run")
-    sys.stderr.write(markdown(lines))
+    print_summary(markdown(lines).rstrip())
     if args.out:
         args.out.with_suffix(".jsonl").write_text("\n".join(map(json.dumps, lines)) + "\n", "utf-8")
         args.out.with_suffix(".md").write_text(markdown(lines), "utf-8")
@@ -91,4 +98,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_command(main)

@@ -13,10 +13,10 @@ Prints    p50_us, p99_us, max_us, lost.
 
 from __future__ import annotations
 
-import sys
 from typing import Final
 
 from benchmarks.harness.arena import Arena
+from benchmarks.harness.command import run_command
 from benchmarks.harness.question import Cases, Numbers, Question, question_parser, run_questions
 from benchmarks.harness.stats import spread_us
 
@@ -50,7 +50,7 @@ QUESTIONS: Final = (LATENCY,)
 
 
 def main() -> int:
-    cli = question_parser(__doc__)
+    cli = question_parser(__name__)
     cli.add_argument("--messages", type=int, default=MESSAGES)
     cli.add_argument("--per-s", type=float, default=PER_S)
     cli.add_argument("--payload-bytes", type=int, default=SIZE_BYTES)
@@ -59,4 +59,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_command(main)

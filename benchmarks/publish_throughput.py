@@ -14,13 +14,13 @@ Prints    per_s, publisher_cpu_us, receiver_cpu_us, busier_cpu_us, lost, disorde
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from functools import partial
 from statistics import median
 from typing import Final
 
 from benchmarks.harness.arena import Arena
+from benchmarks.harness.command import run_command
 from benchmarks.harness.question import Cases, Numbers, Question, question_parser, run_questions
 from benchmarks.systems.registry import FLOORS
 
@@ -84,7 +84,7 @@ QUESTIONS: Final = (THROUGHPUT, PLAIN_LOOP)
 
 
 def main() -> int:
-    cli = question_parser(__doc__)
+    cli = question_parser(__name__)
     cli.add_argument("--messages", type=int, default=0, help=f"by default, enough for {RUN_S} s")
     cli.add_argument("--receivers", type=int, nargs="+", default=RECEIVERS)
     cli.add_argument("--payload-bytes", type=int, nargs="+", default=SIZES)
@@ -97,4 +97,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_command(main)

@@ -7,22 +7,31 @@ Run       python -m benchmarks.record
           python -m benchmarks.record --quick --into /tmp/tried    # does all of it run?
           python -m benchmarks.record --only growth,election       # some parts again
           python -m benchmarks.record --pages                      # no run: pages from the files
-Prints    Each part and its duration. Writes PART.jsonl into `--into`. With the default,
-          docs/benchmarks, it also updates the text between the markers in docs/performance.md and
-          README.md.
+Prints    Each part and its duration. Writes PART.jsonl and the plots into `--into`. With the
+          default, docs/benchmarks, it also updates the text between the markers in
+          docs/performance.md and README.md.
 """
 
 from __future__ import annotations
 
 import os
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
-from benchmarks.harness.output import ROOT, facts, log, parser, warn_if_busy
+from benchmarks.harness.command import Parser
+from benchmarks.harness.output import (
+    ROOT,
+    facts,
+    log,
+    warn_if_busy,
+)
 from benchmarks.harness.question import names_of
 from benchmarks.regress import VERSION
-from benchmarks.report.pages import filled, rewritten
+from benchmarks.report.drawing import svg
+from benchmarks.report.pages import figures_in, filled, rewritten
+from benchmarks.report.plots import plots
 from benchmarks.suite import BENCHMARKS, run_module
 
 RECORDED: Final = ROOT / "docs" / "benchmarks"
@@ -35,6 +44,7 @@ PARTS: Final = {
     ),
     "headlines": "peers --headlines",
     "details": "peers --details --give-up-s 15 --kill-give-up-s 10",
+    "convergence": "convergence",
     "first_message": "first_message",
     "joins_bulk": "joins_bulk --only ours",
     "join_under_load": "join_under_load",
@@ -46,20 +56,20 @@ PARTS: Final = {
         "workloads --cases django-group django-paced django-sync django-first socketio"
         " socketio-paced socketio-first"
     ),
-    "browsers": "browsers --repeat 5",
+    "browsers": "browsers --repeat 5 --beside",
     "election": "election --samples 10",
-    "streams": "streams",
+    "streams": "streams --kept",
     "keys": "micro --keys",
     "detection": "detection --kills 20 --silences 8",
     "cluster_size": "cluster_size --nodes --killed-of 40",
     "failure_traffic": "failure_traffic --nodes 10 100",
-    "connections_4": "connections --nodes 4 --rates 10 100 500",
-    "connections_20": "connections --nodes 20 --rates 10 100 500",
-    "fleet_40": "fleet --nodes 40 --over mesh nats redis --steps script",
+    "connections_4": "connections --nodes 4 --rates 10 100 500 --warm --no-pipes-too",
+    "connections_20": "connections --nodes 20 --rates 10 100 500 --warm --no-pipes-too",
+    "fleet_40": "fleet --nodes 40 --over mesh nats redis",
     "fleet_100": "fleet --nodes 100 --over mesh nats redis --steps script",
     "idle": "idle --nodes 40 1000",
-    "idle_slow_timers": "idle --nodes 40 1000 --slow-timers",
-    "abusive_browsers": "abusive_browsers --servers uvicorn daphne",
+    "idle_slow_timers": "idle --nodes 1000 --slow-timers",
+    "abusive_browsers": "abusive_browsers --servers uvicorn",
 }
 """The name of a part and of its file -> its module and arguments."""
 
@@ -73,7 +83,7 @@ ALIASES: Final = {
 
 
 def main() -> int:
-    cli = parser(__doc__)
+    cli = Parser(__name__)
     cli.add_argument("--quick", action="store_true", help="each part at its smallest")
     names = names_of([*PARTS, *ALIASES, "regress"])
     cli.add_argument("--only", type=names, help=f"of {', '.join(PARTS)}")
@@ -89,9 +99,18 @@ def main() -> int:
         warn_if_busy()
     os.environ["BENCH_COMMIT"] = str(facts()["commit"])  # what is written makes the tree dirty
     into.mkdir(parents=True, exist_ok=True)
-    failed = [part for part in parts if not run_part(part, into, quick=args.quick)]
+    failed = [
+        part
+        for number, part in enumerate(parts, 1)
+        if not run_part(part, into, quick=args.quick, place=f"{number}/{len(parts)}")
+    ]
     if failed:
         log(f"failed; to run them again: --only {','.join(failed)}")
+    if find_spec("matplotlib"):
+        for plot in plots(figures_in(into)):
+            (into / f"{plot.name}.svg").write_text(svg(plot), "utf-8")
+    else:
+        log("the plots were not drawn: install matplotlib (the extra `bench`), and run --pages")
     if into == RECORDED:
         for page in PAGES:
             page.write_text(rewritten(page.read_text("utf-8"), filled(page.name, into)), "utf-8")
@@ -100,19 +119,19 @@ def main() -> int:
     return int(bool(failed))
 
 
-def run_part(part: str, into: Path, *, quick: bool) -> bool:
+def run_part(part: str, into: Path, *, quick: bool, place: str) -> bool:
     """Run one part, and replace its file; return whether it passed."""
     if part == "regress":  # no page shows it
         release = into / "releases" / f"{VERSION}.json"
         target = [] if into == RECORDED else ["--out", str(release)]
-        return run_module(part, *target, *(["--repeat", "1"] if quick else []), out=2)
+        return run_module(part, *target, *(["--repeat", "1"] if quick else []), out=2, place=place)
     module, *arguments = PARTS[part].split()
     if quick:
         # Of an option that is given twice, the last counts.
-        smallest = "--quick --repeat 1" if module == "peers" else BENCHMARKS[module].smallest
+        smallest = "--quick --repeat 1" if module == "peers" else BENCHMARKS[module].quick
         arguments += smallest.split()
     with (into / f"{part}.jsonl").open("w", encoding="utf-8") as out:
-        return run_module(module, *arguments, out=out.fileno())
+        return run_module(module, *arguments, out=out.fileno(), place=place)
 
 
 if __name__ == "__main__":

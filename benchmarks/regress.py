@@ -19,7 +19,9 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
-from benchmarks.harness.output import ROOT, facts, parser
+from benchmarks.harness.command import Parser, run_command
+from benchmarks.harness.output import ROOT, emit, facts, print_text
+from benchmarks.harness.progress import steps
 from benchmarks.harness.question import Numbers
 from benchmarks.join_visible import join_seen
 from benchmarks.joins_bulk import memberships
@@ -59,15 +61,20 @@ def measured(repeat: int) -> dict[str, Any]:
     """Measure every figure, alternating between crdtpubsub and the baseline."""
     figures: dict[str, Any] = {}
     lost = 0.0
-    for name, (ask, args, floor, key, better) in FIGURES.items():
+    for name in steps(FIGURES):
+        ask, args, floor, key, better = FIGURES[name]
         ratios = []
-        for _ in range(repeat):
+        for _ in steps(range(repeat), "run"):
             ours: Numbers = ask("ours", *args)
             beside: Numbers = ask(floor, *args)
             lost += ours.get("lost") or 0
             ratios.append(float(ours[key] or 0) / float(beside[key] or 1))
         figures[name] = figure(ratios, better)
-        print(f"{name}: {figures[name]['ratio']} of {floor}, {better} is better", flush=True)
+        ratio = figures[name]["ratio"]
+        if sys.stdout.isatty():
+            emit("regress", name, ours_to_baseline_ratio=ratio, baseline=floor, better=better)
+        else:
+            print_text(f"{name}: {ratio} of {floor}, {better} is better", sys.stdout)
     return {"version": VERSION, "lost": lost, "figures": figures, "facts": facts()}
 
 
@@ -102,10 +109,11 @@ def _noise(of: Mapping[str, Any]) -> float:
 
 
 def main() -> int:
-    cli = parser(__doc__)
+    cli = Parser(__name__)
     cli.add_argument("--compare", nargs=2, type=Path, metavar=("OLD", "NEW"))
     cli.add_argument("--out", type=Path, help=f"benchmarks/releases/{VERSION}.json")
-    cli.add_argument("--repeat", type=int, default=3)
+    cli.add_argument("--repeat", type=int, help="3 by default")
+    cli.add_argument("--quick", action="store_true", help="one repeat, and no file without --out")
     args = cli.parse_args()
     if args.compare:
         old, new = (json.loads(path.read_text(encoding="utf-8")) for path in args.compare)
@@ -114,12 +122,14 @@ def main() -> int:
             print(line)
         return int(bool(found))
     out: Path = args.out or Path(f"benchmarks/releases/{VERSION}.json")
-    release = measured(args.repeat)
+    release = measured(args.repeat or (1 if args.quick else 3))
+    if args.quick and not args.out:
+        return 0
     out.parent.mkdir(parents=True, exist_ok=True)
     out.write_text(json.dumps(release, indent=1) + "\n", encoding="utf-8")
-    print(f"written to {out}")
+    print_text(f"written to {out}", sys.stdout)
     return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_command(main)

@@ -23,8 +23,10 @@ import signal
 from collections.abc import Callable
 
 from benchmarks.harness.arena import Arena
-from benchmarks.harness.output import emit, parser
+from benchmarks.harness.command import Parser, run_command
+from benchmarks.harness.output import emit
 from benchmarks.harness.processes import Children, Pipe, rss_bytes
+from benchmarks.harness.progress import PROGRESS
 from benchmarks.harness.roles import CHANNEL, publish_at_rate
 from benchmarks.harness.stats import spread_us
 from benchmarks.harness.waits import linked
@@ -88,7 +90,7 @@ async def publisher(pipe: Pipe, messages: int) -> None:
 
 def main() -> None:
     """Run once, print a line."""
-    cli = parser(__doc__)
+    cli = Parser(__name__)
     cli.add_argument("--messages", type=int, default=1500, help="small ones, in each part")
     options = cli.parse_args()
     with Children() as children, Arena(OURS) as arena:
@@ -99,12 +101,14 @@ def main() -> None:
         sleepers = [children.start(deaf, [endpoint], f"deaf-{n}") for n in range(STOPPED)]
         pids = [sleeper.receive() for sleeper in sleepers]
         assert source.receive() == "ready"
-        assert (source.receive(), source.receive()) == ("quiet", "making")
+        with PROGRESS.step("all peers read"):
+            assert (source.receive(), source.receive()) == ("quiet", "making")
         for pid in pids:
             os.kill(pid, signal.SIGSTOP)
         try:
             source.send("go")
-            assert source.receive() == "stopped"
+            with PROGRESS.step(f"{STOPPED} peers are stopped"):
+                assert source.receive() == "stopped"
             cost = source.receive()
             latencies = reader.receive()
         finally:
@@ -124,4 +128,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    run_command(main)

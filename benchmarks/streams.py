@@ -29,8 +29,10 @@ from typing import Any
 import msgpack
 
 from benchmarks.harness.arena import Arena
-from benchmarks.harness.output import emit, parser
+from benchmarks.harness.command import Parser, run_command
+from benchmarks.harness.output import emit
 from benchmarks.harness.processes import Child, Children, Pipe, cpu_seconds, rss_bytes
+from benchmarks.harness.progress import steps
 from crdtpubsub import Node
 from crdtpubsub.streams import Streams
 
@@ -140,7 +142,7 @@ def compare(system: str, options: Any) -> None:
         workers = [start(children, arena.server) for _ in range(2)]
         job = start(children, arena.server, keep_copies=False)
         pids = [*arena.servers, *[child.pid for child in (job, *workers)]]
-        for count in options.streams:
+        for count in steps(options.streams, "{} streams"):
             entries, names = options.entries // count, [f"{count}.{n}" for n in range(count)]
             before_s = sum(map(cpu_seconds, pids))
             delay_s = stream(job, workers, names, entries, count / options.rate)
@@ -157,7 +159,7 @@ def expire(count: int, cycles: int, keep_s: float) -> None:
         workers = [start(children, "") for _ in range(2)]
         job = start(children, "", keep_copies=False, keep_s=keep_s)
         peaks, rests = [], [workers[0].ask([memory])]
-        for cycle in range(cycles):
+        for cycle in steps(range(cycles), "expiry"):
             stream(job, workers, [f"{cycle}.{n}" for n in range(count)], 200, 0)
             peaks.append(workers[0].ask([memory]))
             sleep(keep_s + 2)
@@ -189,7 +191,7 @@ def beside(kept: int, tasks: int = 200, gap_s: float = 0.025) -> None:
 
 
 def main() -> None:
-    cli = parser(__doc__)
+    cli = Parser(__name__)
     cli.add_argument("--only", nargs="*", choices=["ours", "redis"], default=["ours", "redis"])
     cli.add_argument("--streams", type=int, nargs="*", default=[100, 1000])
     cli.add_argument("--rate", type=float, default=3000)
@@ -198,13 +200,13 @@ def main() -> None:
     cli.add_argument("--cycles", type=int, default=3)
     cli.add_argument("--kept", type=int, nargs="*", default=[600, 6000])
     options = cli.parse_args()
-    for system in options.only:
+    for system in steps(options.only):
         compare(system, options)
-    for kept in options.kept:
+    for kept in steps(options.kept, "beside {} streams"):
         beside(kept)
     if options.cycles:
         expire(max(options.streams, default=1000), options.cycles, keep_s=6)
 
 
 if __name__ == "__main__":
-    main()
+    run_command(main)

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from collections.abc import Iterable
 from dataclasses import dataclass
-from pathlib import Path
 from time import monotonic
 from typing import Final
 
@@ -19,7 +17,7 @@ LIMIT_S: Final = 1200
 class Benchmark:
     """How to run one module."""
 
-    smallest: str
+    quick: str
     """The arguments of `--quick` and of the smoke test."""
 
     full: str = ""
@@ -38,7 +36,9 @@ BENCHMARKS: Final = {
         "--repeat 1 --messages 300 --receivers 1 --payload-bytes 100", "--repeat 1", compared=True
     ),
     "publish_latency": Benchmark("--repeat 1 --messages 50", compared=True),
-    "join_visible": Benchmark("--repeat 1 --rounds 3 --pace-ms 1", "--pace-ms 12", compared=True),
+    "join_visible": Benchmark(
+        "--repeat 1 --rounds 100 --pace-ms 12", "--pace-ms 12", compared=True
+    ),
     "joins_bulk": Benchmark("--joins 200", compared=True),
     "members": Benchmark("--repeat 1 --seconds 0.01 --members 10 --reads 2", compared=True),
     "fan_out": Benchmark("--repeat 1 --subscribers 3", compared=True),
@@ -46,6 +46,7 @@ BENCHMARKS: Final = {
     "detection": Benchmark("--kills 1 --silences 0", "--kills 30 --silences 20", compared=True),
     "import_time": Benchmark("--repeat 1", compared=True),
     "first_message": Benchmark("--repeat 1 --subscribers 1"),
+    "convergence": Benchmark("--nodes 3 6 --loss 0 10 --real 3 --repeat 3 --settle-s 1"),
     "calls": Benchmark("--repeat 2"),
     "micro": Benchmark("--repeat 1"),
     "join_under_load": Benchmark("--memberships 2000"),
@@ -60,10 +61,10 @@ BENCHMARKS: Final = {
     "idle": Benchmark("--nodes 3 --settle-s 0 --idle-s 0.5", standard=False),
     "election": Benchmark("--workers 2 --samples 1", standard=False),
     "streams": Benchmark(
-        "--only ours --streams 2 --entries 20 --replay 10 --cycles 1", standard=False
+        "--only ours --streams 2 --entries 20 --replay 10 --cycles 1 --kept 10", standard=False
     ),
     "channel_map": Benchmark("--repeat 1 --memberships 100 1000", standard=False),
-    "large_site": Benchmark("--quick", standard=False),
+    "large_site": Benchmark("--rooms 20 200 --sites watches-sharded", standard=False),
     "failure_traffic": Benchmark("--nodes 8", standard=False),
     "growth": Benchmark(
         "--nodes 2 --simulated 4 --channels 50 --members 1000 --churn 100 --heal 0 --cut 0"
@@ -78,20 +79,14 @@ BENCHMARKS: Final = {
 STANDARD: Final = [name for name, benchmark in BENCHMARKS.items() if benchmark.standard]
 
 
-def run_benchmarks(names: Iterable[str], path: Path, *, quick: bool) -> bool:
-    """Run the benchmarks in turn, and write their lines to `path`; return whether all passed."""
-    passed = True
-    with path.open("w", encoding="utf-8") as out:
-        for name in names:
-            arguments = BENCHMARKS[name].smallest if quick else BENCHMARKS[name].full
-            passed &= run_module(name, *arguments.split(), out=out.fileno())
-    return passed
+def run_module(name: str, *arguments: str, out: int, place: str) -> bool:
+    """Run one module in a process of its own; return whether it passed.
 
-
-def run_module(name: str, *arguments: str, out: int) -> bool:
-    """Run one module in a process of its own; return whether it passed."""
+    A terminal shows its `place` in the whole run, such as 2/5.
+    """
     command, start = [sys.executable, "-m", f"benchmarks.{name}", *arguments], monotonic()
-    log(" ".join(command[2:]))
+    prefix = f"[{place}] " if sys.stderr.isatty() else ""
+    log(prefix + " ".join(command[2:]))
     try:
         subprocess.run(command, stdout=out, timeout=LIMIT_S, check=True, cwd=ROOT)
     except subprocess.SubprocessError as error:

@@ -21,22 +21,29 @@ Prints    A line of medians for each case and system, and a table to stderr.
 
 from __future__ import annotations
 
-import sys
 from argparse import ArgumentTypeError
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from itertools import product
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-from benchmarks.harness.output import ROOT, parser, print_line
+from benchmarks.harness.command import Parser, run_command
+from benchmarks.harness.output import (
+    ROOT,
+    Lines,
+    print_line,
+    print_summary,
+)
+from benchmarks.harness.progress import steps
 from benchmarks.harness.question import Numbers, Question, available, names_of, run_case
 from benchmarks.systems.registry import OURS
 from benchmarks.workload.cases import CARRIERS, CASES, PLAIN, SYSTEMS
 from benchmarks.workload.run import measure
 
 COLUMNS: Final = "per_s p50_us p99_us cpu_us rank0_us broker_us frames sleeps calls"
+RATIO: Final = "our_cpu_to_this_ratio"
 
 
 def matching_cases(pattern: str) -> list[str]:
@@ -52,22 +59,33 @@ def source_tree(text: str) -> tuple[str, Path]:
     return name, Path(path).resolve()
 
 
-def table(lines: Iterable[Mapping[str, Any]]) -> str:
-    """Return the medians, and our CPU time as a multiple of each other system's."""
-    keys = [*COLUMNS.split(), "ours/this"]
-    rows = [f"{'case':20}{'system':16}" + "".join(f"{key:>10}" for key in keys)]
+def for_table(lines: Lines) -> Lines:
+    """Keep the `COLUMNS`, and add our CPU time as a multiple of each other system's."""
+    rows = []
     ratios: Mapping[str, Numbers] = {}
     for line in lines:
         ratios = line.get("ratios", ratios)  # our line is the first of its case
-        ratio = ratios.get(line["system"], {}).get("cpu_us")
-        values = map({**line.get("numbers", {}), "ours/this": ratio}.get, keys)
+        measured = line.get("numbers", {})
+        numbers = {key: measured[key] for key in COLUMNS.split() if key in measured}
+        if ratio := ratios.get(line["system"], {}).get("cpu_us"):
+            numbers[RATIO] = ratio
+        rows.append({**line, "numbers": numbers})
+    return rows
+
+
+def table(lines: Lines) -> str:
+    """Return the summary that accompanies piped output."""
+    keys = COLUMNS.split()
+    rows = [f"{'case':20}{'system':16}" + "".join(f"{key:>10}" for key in (*keys, "ours/this"))]
+    for line in for_table(lines):
+        values = map(line["numbers"].get, [*keys, RATIO])
         cells = "".join(f"{x:10.{2 if x < 20 else 0}f}" if x else " " * 10 for x in values)
         rows.append(f"{line['case']:20}{line['system']:16}{line.get('reason', cells)}".rstrip())
     return "\n".join(rows)
 
 
 def main() -> int:
-    cli = parser(__doc__)
+    cli = Parser(__name__)
     cli.add_argument("--cases", nargs="+", type=matching_cases, help=f"globs of {', '.join(CASES)}")
     cli.add_argument(
         "--only", type=names_of(SYSTEMS), help=f"of {','.join(SYSTEMS)}; ours always runs"
@@ -98,7 +116,7 @@ def main() -> int:
         return measure(case, system, trees.get(system), args.scale, count_calls=args.calls)
 
     lines = []
-    for name in dict.fromkeys(name for names in args.cases or [CASES] for name in names):
+    for name in steps(dict.fromkeys(name for names in args.cases or [CASES] for name in names)):
         rivals = [*others, *(rival for rival in CASES[name].rivals if rival in installed)]
         rivals += carriers
         question = Question("workloads", run, {}, rivals)
@@ -107,9 +125,9 @@ def main() -> int:
                 line["tree"] = str(others[line["system"]])
             print_line(line)
             lines.append(line)
-    print(table(lines), file=sys.stderr)
+    print_summary(table(lines))
     return int(any(line.get("failed") for line in lines))
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_command(main)

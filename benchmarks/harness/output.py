@@ -1,8 +1,7 @@
-"""Command-line help, JSON lines, progress messages, and the facts about the machine."""
+"""JSON lines, log messages, and the facts about the machine."""
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import platform
@@ -10,16 +9,23 @@ import re
 import subprocess
 import sys
 import sysconfig
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import cache
 from pathlib import Path
-from typing import Final
+from typing import Any, Final, TextIO
 
 import zmq
 
+from benchmarks.harness.progress import PROGRESS
+
 ROOT: Final = Path(__file__).resolve().parents[2]
+
+Lines = Sequence[Mapping[str, Any]]
+
+TABLE_LINES: Final[list[Mapping[str, Any]]] = []
+"""The results so far, if stdout is a terminal."""
 
 
 @cache
@@ -97,15 +103,23 @@ def emit(benchmark: str, case: str, **values: object) -> None:
 
 
 def print_line(line: Mapping[str, object]) -> None:
-    print(json.dumps(line), flush=True)
+    """Print the line as JSON or, on a terminal, keep it for the table."""
+    if sys.stdout.isatty():
+        TABLE_LINES.append(line)
+    else:
+        print_text(json.dumps(line), sys.stdout)
+
+
+def print_summary(text: str) -> None:
+    """Print a summary of the JSON lines to stderr, unless a terminal gets the table instead."""
+    if not sys.stdout.isatty():
+        print_text(text, sys.stderr)
 
 
 def log(text: str) -> None:
-    print(f"benchmarks: {text}", file=sys.stderr, flush=True)
+    print_text(f"benchmarks: {text}", sys.stderr)
 
 
-def parser(doc: str | None) -> argparse.ArgumentParser:
-    """A parser whose help is the header of the benchmark."""
-    return argparse.ArgumentParser(
-        description=doc, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+def print_text(text: str, file: TextIO) -> None:
+    with PROGRESS.erased():
+        print(text, file=file, flush=True)

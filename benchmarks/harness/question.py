@@ -9,8 +9,14 @@ from statistics import median
 from time import monotonic
 from typing import Any, Final
 
+from benchmarks.harness.command import Parser
 from benchmarks.harness.namespace import enter_namespace
-from benchmarks.harness.output import facts, log, parser, print_line
+from benchmarks.harness.output import (
+    facts,
+    log,
+    print_line,
+)
+from benchmarks.harness.progress import PROGRESS, steps
 from benchmarks.systems.registry import OURS, SYSTEMS, System
 
 Numbers = Mapping[str, float | None]
@@ -71,9 +77,9 @@ def names_of(known: Collection[str]) -> Callable[[str], list[str]]:
     return parse
 
 
-def question_parser(doc: str | None, repeat: int = 3) -> ArgumentParser:
+def question_parser(module_name: str, repeat: int = 3) -> ArgumentParser:
     """Return a parser with the options that all questions have."""
-    cli = parser(doc)
+    cli = Parser(module_name)
     cli.add_argument(
         "--only", type=names_of(SYSTEMS), help=f"of {','.join(SYSTEMS)}; ours always runs"
     )
@@ -89,10 +95,10 @@ def run_questions(args: Namespace, *questions: tuple[Question, Cases]) -> int:
     if set(args.only or ()) - {OURS}:
         enter_namespace()
     failed = False
-    for question, cases in questions:
+    for question, cases in steps(questions, "{0[0].name}"):
         systems = available(args.only or question.baselines)
-        for case, arguments in cases.items():
-            for line in run_case(question, case, arguments, systems, args.repeat):
+        for case in steps(cases):
+            for line in run_case(question, case, cases[case], systems, args.repeat):
                 failed |= line.get("failed", False)
                 print_line(line)
     return int(failed)
@@ -127,8 +133,8 @@ def run_case(
         for key in (question.name, f"{question.name}, {case}")
         if key in known[name].cannot
     }
-    for _ in range(question.times(repeat)):
-        for name in systems:
+    for _ in steps(range(question.times(repeat)), "run"):
+        for name in steps(systems):
             if name in skipped or any(None in run.values() for run in runs[name]):
                 continue  # a run that timed out is not repeated
             start, label = monotonic(), f"{question.name}, {case}, {name}"
@@ -142,8 +148,9 @@ def run_case(
                 log(f"{label}: {error}")
             else:
                 runs[name].append(numbers)
-                rounded = {key: value and round(value, 2) for key, value in numbers.items()}
-                log(f"{label}: {rounded} ({monotonic() - start:.1f} s)")
+                if not PROGRESS.is_shown:
+                    rounded = {key: value and round(value, 2) for key, value in numbers.items()}
+                    log(f"{label}: {rounded} ({monotonic() - start:.1f} s)")
     results: dict[str, dict[str, Any]] = {
         name: skipped.get(name) or _result(question, runs[name]) for name in systems
     }

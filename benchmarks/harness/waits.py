@@ -30,3 +30,16 @@ async def counted(node: Node, channel: str, holds: Callable[[int], bool], timeou
         timeout_s=timeout_s,
         timeout_message=lambda: f"{channel!r} has {node.count(channel)} members",
     )
+
+
+async def listed(node: Node, channel: str, clients: set[str], timeout_s: float) -> None:
+    """Wait until the members of the channel are exactly these clients."""
+    await wait_until(
+        node._runtime.bell,  # noqa: SLF001
+        lambda: (
+            node.count(channel) == len(clients)
+            and {member.id for member in node.members(channel)} == clients
+        ),
+        timeout_s=timeout_s,
+        timeout_message=lambda: f"{channel!r} does not have the {len(clients)} expected members",
+    )

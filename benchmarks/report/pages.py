@@ -14,15 +14,19 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from benchmarks.report.table import DETAILS, HEADLINES, Lines, machine, number, summary, versions
+from benchmarks.harness.output import Lines
+from benchmarks.report.table import DETAILS, HEADLINES, machine, number, summary, versions
 from benchmarks.systems.registry import OURS
 
 BEGIN, END = "<!-- performance:begin -->\n", "<!-- performance:end -->\n"
 MISSING: Final = "—"
+
+Figures = Mapping[str, float | None]
+"""The recorded figures, by the names of their placeholders."""
 
 
 def rewritten(text: str, figures: str) -> str:
@@ -34,15 +38,20 @@ def rewritten(text: str, figures: str) -> str:
     return before + begin + figures + end + after
 
 
-def filled(page: str, into: Path) -> str:
-    """Return the generated text of the page with that file name, from the lines in `into`."""
-    lines = _read(sorted(into.glob("*.jsonl")))
-    peers = _read([*into.glob("headlines.jsonl"), *into.glob("details.jsonl")])
-    texts, figures = _texts(lines, peers), {}
-    for line in (*lines, *peers):  # a case that two parts measure agrees with the tables
+def figures_in(into: Path) -> Figures:
+    """Return the figures of the files in `into`."""
+    figures = {}
+    for line in (*_all(into), *_peers(into)):  # a case that two parts measure agrees with the table
         system = "" if line.get("system", OURS) == OURS else f"{line['system']}."
         for key, value in line.get("numbers", line).items():
             figures[f"{line['benchmark']}; {line['case']}; {system}{key}"] = value
+    return figures
+
+
+def filled(page: str, into: Path) -> str:
+    """Return the generated text of the page with that file name, from the lines in `into`."""
+    texts = _texts(_all(into), _peers(into))
+    figures = figures_in(into)
 
     def fill(field: re.Match[str]) -> str:
         if field["name"] in texts:
@@ -67,13 +76,20 @@ def _texts(lines: Lines, peers: Lines) -> dict[str, str]:
     return {
         "machine": machine(lines),
         "versions": versions(lines),
-        "headlines": summary(peers, HEADLINES),
-        "details": summary(peers, DETAILS),
+        "comparison": summary(peers, (*HEADLINES, *DETAILS)),
         "runs": runs("latency"),
         "formation runs": runs("formation"),
         "lost": total("lost"),
         "false downs": total("false_downs"),
     }
+
+
+def _all(into: Path) -> Lines:
+    return _read(sorted(into.glob("*.jsonl")))
+
+
+def _peers(into: Path) -> Lines:
+    return _read([*into.glob("headlines.jsonl"), *into.glob("details.jsonl")])
 
 
 def _read(paths: Iterable[Path]) -> list[dict[str, Any]]:

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from benchmarks.harness.output import Lines
 from benchmarks.systems.registry import OURS, SYSTEMS
 
-Lines = Sequence[Mapping[str, Any]]
 ByCase = dict[tuple[str, str], dict[str, Mapping[str, Any]]]
 """(question, case) -> system -> its line."""
 
@@ -62,7 +62,7 @@ HEADLINES: Final = (
     Line("formation", "40 nodes", "ms", "time until 40 new nodes list each other, ms"),
     Line("import", "the client", "cpu_ms", "importing the library, CPU ms"),
 )
-"""The first comparison of docs/performance.md."""
+"""The first rows of the comparison in docs/performance.md."""
 
 DETAILS: Final = (
     Line(
@@ -86,7 +86,7 @@ DETAILS: Final = (
         "time until one node notices that the other is paused (`SIGSTOP`), s",
     ),
 )
-"""The second comparison of docs/performance.md."""
+"""The last rows of the comparison in docs/performance.md."""
 
 LINES: Final = (
     *HEADLINES,

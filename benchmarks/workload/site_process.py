@@ -173,6 +173,9 @@ class Presence:
 
 
 async def main(options: dict[str, Any]) -> None:
+    if options["no_pipes"]:
+        library = import_module("crdtpubsub")
+        library.Node.set_shared_config(library.Config(pipe_peers_max=0))
     is_rival = options["system"] == "rival"
     if options["django"]:
         connect = with_layer

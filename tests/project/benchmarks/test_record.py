@@ -72,7 +72,9 @@ def test_pages_show_recorded_figures_and_a_dash_for_the_others(tmp_path: Path) -
     assert f"| {MISSING} times the normal p99 latency |" in text
     rooms = {"benchmark": "workloads", "case": "rooms"}
     write(tmp_path / "everyday.jsonl", throughput("nats", 499_910.0) | rooms)
-    assert f"rooms in four processes | more | {MISSING} | 500 k |" in filled("README.md", tmp_path)
+    row = f"rooms in four processes | {MISSING} | {MISSING} | {MISSING} | 500 k |"
+    assert row in filled("performance.md", tmp_path)
+    assert f"sends {MISSING} messages" in filled("README.md", tmp_path)
 
 
 def test_parts_from_different_interpreters_name_both(tmp_path: Path) -> None:

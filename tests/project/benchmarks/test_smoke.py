@@ -29,6 +29,7 @@ Run = Callable[[str, str], list[dict[str, Any]]]
 
 LONGER = {
     "publish_throughput": "--repeat 1 --only ours --receivers 4 --payload-bytes 4096",
+    "connections": "--quick --warm --no-pipes-too",
     "joins_bulk": "--joins 200 --tracemalloc",
     "detection": "--kills 1 --silences 1",
     "confirmed_under_resets": "--messages 20000 --reset-every-s 0.5",
@@ -75,7 +76,7 @@ def run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> 
 
 @pytest.mark.parametrize("name", BENCHMARKS if NIGHTLY else ["micro", "publish_latency"])
 def test_benchmark_runs_at_its_smallest(name: str, run: Run) -> None:
-    for line in run(name, BENCHMARKS[name].smallest):
+    for line in run(name, "--quick"):
         assert "system" in line if BENCHMARKS[name].compared else line["benchmark"] == name
 
 
@@ -149,3 +150,7 @@ def test_every_runnable_module_is_listed() -> None:
     modules = Path(benchmarks.__file__).parent.glob("*.py")
     runnable = {path.stem for path in modules if "\ndef main(" in path.read_text("utf-8")}
     assert runnable == {*BENCHMARKS, "__main__", "peers", "record", "regress"}
+    for name in runnable - {"__main__", "record"}:  # those two start the others
+        assert (
+            (ROOT / "benchmarks" / f"{name}.py").read_text("utf-8").endswith("run_command(main)\n")
+        )
