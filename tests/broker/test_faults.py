@@ -138,6 +138,7 @@ async def test_failure_of_one_of_three_nats_servers_loses_nothing(fault, caplog)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_killed_processes_need_no_other_node_to_confirm_it(kind):
     async with Brokered(["a", "b", "c"], kind=kind, flags=()) as arena:

@@ -70,6 +70,7 @@ async def test_wait_for_delivery_fails_until_the_broker_is_reached(broker, end):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["close", "drain"])
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_node_that_gave_up_its_log_causes_a_gap_even_if_it_ends_at_once(broker, end):
     """The reader starts after the script. It answers only once the script has begun to end."""
@@ -290,6 +291,7 @@ async def test_node_that_starts_in_an_outage_waits_for_those_that_reconnect_late
 
 
 @ENDS
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_wait_for_delivery_outlasts_a_peer_that_is_hidden_meanwhile(broker, end):
     async with brokered(broker.url) as (publisher,), behind_a_line(broker) as (reader, line):

@@ -36,6 +36,7 @@ async def lose(arena, process, how):
 
 @pytest.mark.parametrize("how", ["killed", "cut off"])
 @pytest.mark.parametrize("paused_first", [False, True])
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_lost_peer_is_not_paused(how, paused_first):
     async with observed() as (arena, b, states):
@@ -58,6 +59,7 @@ async def test_lost_peer_is_not_paused(how, paused_first):
         pytest.param("stopped", None, marks=pytest.mark.nightly),
     ],
 )
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_pause_outlasts_the_handshake_timeout_and_causes_no_warning(how, secret):
     seconds = round(HANDSHAKE_S) + 3

@@ -73,6 +73,7 @@ async def test_every_connection_is_reset_each_second(resets: int) -> None:
 
 @pytest.mark.nightly
 @SHORT_AND_FULL
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_partition_that_drops_packets(seconds: int, config: dict[str, float]) -> None:
     async with streaming_arena("abc") as arena, steady_streams(arena, config) as (a, b, c):
@@ -84,6 +85,7 @@ async def test_partition_that_drops_packets(seconds: int, config: dict[str, floa
 
 
 @SHORT_AND_FULL
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_stopped_process(seconds: int, config: dict[str, float]) -> None:
     async with streaming_arena("abc") as arena, steady_streams(arena, config) as (a, b, c):

@@ -39,6 +39,7 @@ async def counter(process: Process, name: str) -> int:
         pytest.param({}, id="defaults"),
     ],
 )
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_host_that_never_returns(config: dict[str, float]) -> None:
     async with streaming_arena("abc") as arena:

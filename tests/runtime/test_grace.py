@@ -10,7 +10,7 @@ from math import inf
 from typing import Any, Final
 
 import pytest
-from hypothesis import example, given, settings
+from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from crdtpubsub import Cause, Change, Member, Snapshot, SyncNode, SyncWatch, Watch
@@ -137,7 +137,11 @@ ANN, ANN_THERE, LATER = membership(0), membership(1), ("read", 40)
 
 
 @pytest.mark.slow
-@settings(max_examples=scaled(40) if NIGHTLY else 10)
+@pytest.mark.usefixtures("fixed_timeouts")
+@settings(
+    max_examples=scaled(40) if NIGHTLY else 10,
+    suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture],
+)
 @given(st.lists(STEPS, min_size=10, max_size=40), st.sampled_from([0, 20]))
 @example([ANN, LATER, ANN, LATER, ANN, ANN, LATER, LATER], 20)  # a return within an interval
 @example([ANN, LATER, ANN, LATER, ANN_THERE, ("sleep", 60), LATER], 0)  # a return in the backlog

@@ -359,6 +359,7 @@ async def starting_beside(worker):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("confirmed", [False, True])
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_first_calls_keep_their_order_while_a_seed_is_silent(confirmed):
     async with Node(ANY_PORT) as worker, starting_beside(worker) as here:

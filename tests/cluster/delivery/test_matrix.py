@@ -174,6 +174,7 @@ def test_checker_lets_only_a_sharded_job_wait_and_none_repeat(scope, log, is_all
 
 @OUTAGES
 @TRANSPORTS
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_paused_receiver(network, hidden_s, config):
     async with streaming(network, **config) as (arena, sender, receiver):
@@ -188,6 +189,7 @@ async def test_paused_receiver(network, hidden_s, config):
 @pytest.mark.slow
 @OUTAGES
 @TRANSPORTS
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_paused_sender(network, hidden_s, config):
     async with streaming(network, **config) as (arena, sender, receiver):
@@ -221,6 +223,7 @@ async def test_resets(network):
 @pytest.mark.slow
 @NETWORKS
 @OUTAGES
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_partition(network, hidden_s, config):
     async with streaming(network, **config) as (arena, sender, receiver):
@@ -236,6 +239,7 @@ async def test_partition(network, hidden_s, config):
 
 @pytest.mark.slow
 @NETWORKS
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_partition_beyond_resume_s(network):
     async with streaming(network, resume_s=0.5, **QUICK) as (arena, sender, receiver):

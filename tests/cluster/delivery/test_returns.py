@@ -17,6 +17,7 @@ pytestmark = [pytest.mark.net, pytest.mark.slow]
 
 
 @networks("seeds", "nats")
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_caller_that_returns_after_resume_s_gets_answers(kind):
     config = {**QUICK, "resume_s": 2}

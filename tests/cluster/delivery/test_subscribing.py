@@ -89,6 +89,7 @@ def test_first_message_of_any_release_reaches_a_blocking_subscriber(commit, tmp_
                 assert messages.get(timeout=WAIT_S).data == job
 
 
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_hung_peer_is_skipped_and_only_later_subscribers_get_a_gap(monkeypatch):
     gaps = []

@@ -27,6 +27,7 @@ FORGETFUL: Final[dict[str, Any]] = {
 
 # P13 of Erlang's pg
 @pytest.mark.slow
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_changes_on_both_sides_merge_after_a_partition() -> None:
     async with Cluster() as cluster:
@@ -52,6 +53,7 @@ async def test_changes_on_both_sides_merge_after_a_partition() -> None:
 
 # P16 of Erlang's pg
 @pytest.mark.nightly
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_many_joins_and_leaves_around_a_partition() -> None:
     async with Cluster() as cluster:
@@ -85,6 +87,7 @@ async def test_many_joins_and_leaves_around_a_partition() -> None:
 
 # P22 of Erlang's pg
 @pytest.mark.nightly
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_repeated_synchronisation_changes_nothing() -> None:
     """Equal nodes compare their members again and again after a partition."""
@@ -185,6 +188,7 @@ async def _until_forgotten(process: Process, *nodes: str) -> None:
 
 
 @pytest.mark.nightly
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_two_halves_merge_after_their_seed_died() -> None:
     """The nodes reconnect to addresses that they kept, without a call of the application."""

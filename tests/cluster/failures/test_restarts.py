@@ -46,6 +46,7 @@ async def test_restart_at_the_same_address() -> None:
 
 # T05 of Phoenix.Tracker
 @pytest.mark.slow
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_pause_resume_kill_and_restart() -> None:
     async with Cluster() as cluster:

@@ -57,6 +57,7 @@ async def test_members_of_a_silent_peer_arrive_as_a_change():
         assert ids((await asyncio.wait_for(anext(watch), WAIT_S)).joined) == ["ann"]
 
 
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_silent_seed_delays_only_the_first_watch(monkeypatch):
     monkeypatch.setattr(discovery, "patience_s", lambda _: 1e3)  # how long other calls wait for it

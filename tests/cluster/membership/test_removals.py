@@ -97,6 +97,7 @@ async def test_cancelled_removal_still_takes_effect(then, caplog):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_removal_goes_ahead_with_a_warning_once_its_owner_is_hidden(caplog):
     async with cluster(config=QUICK) as (chat, owner, _):
@@ -130,6 +131,7 @@ async def test_removal_that_cannot_wait_goes_ahead():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_witness", [False, True])
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_node_that_ends_with_a_removal_warns_unless_another_has_it(has_witness, caplog):
     async with cluster(config=QUICK, third=has_witness) as (chat, owner, *_):
@@ -222,6 +224,7 @@ async def test_new_node_removes_what_it_knows_and_warns_of_a_silent_node(caplog)
 
 @pytest.mark.slow
 @networks("seeds", "redis")
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_new_node_warns_of_an_owner_that_was_hidden_before_it_started(kind, caplog):
     with network(kind) as (first, others), Remote("owner") as owner:
@@ -239,6 +242,7 @@ async def test_new_node_warns_of_an_owner_that_was_hidden_before_it_started(kind
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_followed", [False, True])
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_sharded_removal_names_a_hidden_owner_but_not_one_that_ended(
     is_followed, monkeypatch
@@ -263,6 +267,7 @@ USERS = "[x.id for x in chat.members('users')] if ann.get(timeout=20) else None"
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sharded", [False, True])
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_token_precedes_its_message_for_a_reader_that_was_hidden(sharded):
     async with cluster(config=QUICK, sharded=sharded) as (chat, reader, _):

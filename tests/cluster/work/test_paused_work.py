@@ -92,6 +92,7 @@ async def test_request_outlasts_a_long_c_call(start_worker):
         assert (await call).data == "done"
 
 
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_reply_is_held_for_a_hidden_caller(start_worker):
     process = start_worker()
@@ -105,6 +106,7 @@ async def test_reply_is_held_for_a_hidden_caller(start_worker):
 
 
 @pytest.mark.parametrize("end", ["timeout", "resume_s", "killed"])
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_request_to_a_paused_worker_waits_until(start_worker, end):
     process = start_worker()
@@ -123,6 +125,7 @@ async def test_request_to_a_paused_worker_waits_until(start_worker, end):
 
 
 @SHARDED
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_unsent_work_moves_to_the_first_available_worker(start_worker, sharded):
     process = start_worker(sharded)
@@ -155,6 +158,7 @@ async def test_unsent_work_moves_to_the_first_available_worker(start_worker, sha
         assert await resume(scope, process, hidden) == ["sent", "broadcast"]
 
 
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_receipts_for_a_hidden_worker_say_what_arrives(start_worker):
     process = start_worker()

@@ -133,6 +133,7 @@ def outcomes(scope, channel="work"):
         ("tcp://127.0.0.1:*", True, "kill"),
     ],
 )
+@pytest.mark.usefixtures("fixed_timeouts")
 def test_hung_worker_is_reported_until_it_resumes_or_dies(workers, bind, sharded, end):
     with SyncNode(bind, config=Config(suspicion_mult=1.0, suspicion_max_mult=1.0)) as node:
         scope, seeds = node.scope("app", sharded=sharded), [node.endpoint] if bind else []

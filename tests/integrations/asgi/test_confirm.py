@@ -58,6 +58,7 @@ async def test_invalid_confirm_removes_nobody(call, confirm):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_logout_says_how_long_a_worker_is_hidden_and_that_the_others_confirmed():
     async with nodes(2, config=Config(suspicion_max_mult=1)) as (lost, healthy):

@@ -93,6 +93,7 @@ async def test_wait_for_more_changes_than_fit_into_a_token_skips_a_silent_peer(m
         monkeypatch.undo()
 
 
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_group_discard_warns_of_a_hung_owner(caplog):
     owner, remover = server(0), server(1)

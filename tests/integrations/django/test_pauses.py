@@ -52,6 +52,7 @@ async def connect_s(layer: ChannelLayer) -> float:
 @pytest.mark.slow
 @pytest.mark.parametrize("is_new", [False, True])
 @suspends
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_hung_worker_delays_a_connection_by_less_than_a_second(is_new: bool) -> None:
     port, took_s = free_port(), list[float]()
@@ -117,6 +118,7 @@ async def test_group_discard_keeps_its_place_among_the_messages(is_new: bool) ->
 @pytest.mark.slow
 @pytest.mark.parametrize("send", ["none", "finished", "under way"])
 @suspends
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_group_discard_waits_once_for_a_paused_worker(send: str) -> None:
     port, layer, third, took_s = free_port(), server(0), server(1), list[float]()
@@ -232,6 +234,7 @@ async def test_group_add_warns_if_the_accepted_join_does_not_arrive(caplog) -> N
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_group_add_warns_if_the_worker_is_hidden_before_its_accepted_join_arrives(
     caplog, monkeypatch
@@ -252,6 +255,7 @@ async def test_group_add_warns_if_the_worker_is_hidden_before_its_accepted_join_
 
 @pytest.mark.nightly
 @suspends
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_group_add_warns_once_the_worker_of_its_consumer_is_hidden(caplog) -> None:
     port, layer = free_port(), ChannelLayer()

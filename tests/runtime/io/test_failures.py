@@ -80,6 +80,7 @@ async def check_delivery(*fleet: Node) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("what", WORK)
+@pytest.mark.usefixtures("fixed_timeouts")
 def test_failed_work_is_skipped(
     what: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

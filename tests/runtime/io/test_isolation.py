@@ -143,6 +143,7 @@ async def test_peer_that_is_listed_but_cannot_be_reached(caplog) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_peer_that_hangs_is_reported_and_one_that_closed_is_not(caplog) -> None:
     async with nodes(3) as (node, hangs, closes):
