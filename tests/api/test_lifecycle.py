@@ -247,6 +247,7 @@ async def test_repeated_starts_leak_no_thread_and_no_file() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("fixed_timeouts")  # it waits for probes
 @async_test
 async def test_two_clusters_on_one_host_never_see_each_other() -> None:
     async with (
