@@ -240,8 +240,9 @@ class Checks:
         if scope not in self.scopes[process.node] or not states[scope].gossip.unpushed:
             return  # the scope is not checked here, or the node has pushed all its changes
         peers = [peer for endpoint in to for peer in process.engine.cluster.at(endpoint)]
-        # A peer *is behind* if some of the pending changes have not been pushed to it.
-        if any(peer.linked and states[scope].gossip.is_behind(peer.node) for peer in peers):
+        # A peer that is not known to have opened the scope gets no pushes, so it has to pull.
+        targets = [peer.node for peer in peers if peer.linked and states[scope].shares(peer)]
+        if any(map(states[scope].gossip.is_behind, targets)):
             self.fail(
                 f"node {process.index} sent a digest of {scope} before the deltas that it covers"
             )

@@ -144,7 +144,11 @@ RIGHT: Final[Mapping[str, Callable[[World], object]]] = {
 ONE_OF_MANY: Final = ("channels", "types")
 """Arguments such as `*channels`."""
 
-WORDS: Final = {"member": ["client"], "memberships": ["client", "member"], "seeds": ["seed"]}
+WORDS: Final = {
+    "member": ["client"],
+    "memberships": ["channel", "client", "member"],
+    "seeds": ["seed"],
+}
 """Other words that an error message may use for an argument."""
 
 REFUSED: Final = (
