@@ -171,6 +171,7 @@ async def test_gaps_are_logged_once(caplog) -> None:
     assert caplog.text.count("subscribers may have missed messages") == 1
 
 
+@pytest.mark.usefixtures("no_pipes", "fixed_timeouts")
 @async_test
 async def test_warning_about_a_skipped_peer_names_only_the_new_channel(caplog) -> None:
     async with broadcasts("a", "b") as (a, _), a.subscribe("old"), AsyncExitStack() as stack:
@@ -179,6 +180,7 @@ async def test_warning_about_a_skipped_peer_names_only_the_new_channel(caplog) -
         await until(lambda: "missed messages in ['new'], because a peer has not" in caplog.text)
 
 
+@pytest.mark.usefixtures("no_pipes")
 @async_test
 async def test_cancelled_first_subscriber_does_not_affect_the_second(monkeypatch):
     async def receive():

@@ -29,3 +29,9 @@ def missing_parts(caplog: pytest.LogCaptureFixture) -> Iterator[Callable[[], lis
     warn_of_missing.cache_clear()
     yield lambda: [text for text in caplog.messages if text.startswith("cannot find ")]
     warn_of_missing.cache_clear()
+
+
+@pytest.fixture
+def no_pipes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Have subscribers wait for answers, although their nodes use local discovery."""
+    monkeypatch.setattr("crdtpubsub.runtime.io.addresses.HAS_PIPES", False)

@@ -74,7 +74,7 @@ async def nodes(count: int, **options: Any) -> AsyncIterator[list[Node]]:
 def local_nodes(
     count: int, config: Config = PATIENT, **options: Any
 ) -> AbstractAsyncContextManager[list[Node]]:
-    """Like `nodes`, but always by local discovery, and before any pipe is proved."""
+    """Like `nodes`, but always by local discovery, and without waiting for the pipes."""
     return nodes(count, bind=None, config=config, **options)
 
 

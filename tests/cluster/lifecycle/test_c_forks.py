@@ -18,12 +18,17 @@ pytestmark = [pytest.mark.net, needs_linux("memory that a fork wipes"), pytest.m
 PROGRAM: Final = """
 import ctypes, os, signal, sys, threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from crdtpubsub import ForkedError, SyncNode
 from crdtpubsub.hosts.uwsgi import pause_io_thread
 
 def open_files():
-    return {os.readlink(path) for path in Path("/proc/self/fd").iterdir() if path.exists()}
+    names = set()
+    for path in Path("/proc/self/fd").iterdir():
+        with suppress(FileNotFoundError):  # closed meanwhile
+            names.add(os.readlink(path))
+    return names
 
 def raises_forked_error(call):
     try:

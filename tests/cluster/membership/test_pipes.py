@@ -18,6 +18,7 @@ import pytest
 from crdtpubsub import Config, Node, system
 from crdtpubsub.concurrency.conditions import wait_until
 from crdtpubsub.delivery.pipes import PipeCarrier
+from crdtpubsub.engine.pipes.writer import PipeWriter
 from crdtpubsub.engine.replication import silent_peers
 from crdtpubsub.errors import ConfigError
 from crdtpubsub.internal import join_and_wait
@@ -370,6 +371,7 @@ async def test_deleted_files_stop_neither_old_writers_nor_new_ones():
 
 @async_test
 async def test_pipes_give_their_descriptors_to_a_link(monkeypatch):
+    monkeypatch.setattr(PipeWriter, "probe_new_peers", lambda *_: None)
     async with piped() as (a, b):
         transport = core_of(a).transport
         connect = transport.connect
