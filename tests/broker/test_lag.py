@@ -77,7 +77,7 @@ class LateLine(Line):
 @pytest.mark.net
 @daily("nats")
 @async_test
-async def test_node_connects_to_a_server_that_always_answers_later_than_silent_s(
+async def test_node_connects_to_a_server_that_always_answers_beyond_its_patience(
     broker, monkeypatch
 ):
     monkeypatch.setattr(lag, "PATIENCE_MIN_S", 0.5)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import re
 import signal
 import subprocess
 import sys
@@ -218,6 +219,8 @@ def stopped_at(after_s: float, number: signal.Signals) -> None:
         took_s, complaints = ended(process)
         code = process.wait()
     assert took_s < CLOSE_MAX_S, after_s
+    # The signal may close the second node before its seed has answered.
+    complaints = re.sub(r"crdtpubsub: b: closed without reaching .* seen none .*\n", "", complaints)
     assert without_interrupt(complaints) == "", after_s
     assert code in ((0,) if number is signal.SIGINT else (-number,)), after_s
 

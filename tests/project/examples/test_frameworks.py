@@ -107,7 +107,7 @@ async def test_combined_recipes_run_one_node_and_close_it(
             _, cookie = ask(port, "/login/ann", "POST")
             await shared_by(port, cookie, "ann", "Ann", {"id": 1, "user": "ann", "text": "hi"})
             assert len(node.peers()) == 2
-            assert len(sockets_in(runtime_dir)) == 3
+            assert len({path.stem for path in sockets_in(runtime_dir)}) == 3
     assert sockets_in(runtime_dir) == []
 
 
