@@ -336,16 +336,16 @@ def _create_memfd() -> int:
 
 def fixed_size_memory(size_bytes: int) -> int:
     """Return the descriptor of zeroed memory that is allocated, and that nobody can truncate."""
-    if sys.platform != "linux":
-        raise NotImplementedError
-    fd = _create_memfd()
-    try:
-        os.posix_fallocate(fd, 0, size_bytes)
-        fcntl.fcntl(fd, _F_ADD_SEALS, _F_SEAL_SHRINK_AND_GROW)
-    except BaseException:
-        os.close(fd)
-        raise
-    return fd
+    if sys.platform == "linux":
+        fd = _create_memfd()
+        try:
+            os.posix_fallocate(fd, 0, size_bytes)
+            fcntl.fcntl(fd, _F_ADD_SEALS, _F_SEAL_SHRINK_AND_GROW)
+        except BaseException:
+            os.close(fd)
+            raise
+        return fd
+    raise NotImplementedError
 
 
 def unnamed_fifo(temporary_path: Path) -> int:
@@ -367,8 +367,8 @@ def accept_and_send(listener: socket.socket, data: bytes, fds: list[int]) -> Non
 
 def receive_descriptors(connection: socket.socket, count_max: int) -> tuple[bytes, list[int]]:
     """Receive what `accept_and_send` has sent. `socket.recv_fds` would leak through `exec`."""
-    if sys.platform != "linux":
-        raise NotImplementedError
-    space = socket.CMSG_LEN(count_max * struct.calcsize("i"))
-    data, rights, _, _ = connection.recvmsg(64, space, socket.MSG_CMSG_CLOEXEC)
-    return data, [fd for _, _, packed in rights for (fd,) in struct.iter_unpack("i", packed)]
+    if sys.platform == "linux":
+        space = socket.CMSG_LEN(count_max * struct.calcsize("i"))
+        data, rights, _, _ = connection.recvmsg(64, space, socket.MSG_CMSG_CLOEXEC)
+        return data, [fd for _, _, packed in rights for (fd,) in struct.iter_unpack("i", packed)]
+    raise NotImplementedError
