@@ -67,6 +67,8 @@ MISSED_NUMBERS_MAX: Final = 512
 """Beyond this many numbers, a page keeps only the span of one owner's changes. The limit of
 `missed` is lower, to keep tokens small: an unlinked peer may never return."""
 
+COOKIE_BYTES_MAX: Final = 3800
+"""A token with a longer text is summarised. Headers and cookies have room for 4,096 bytes."""
 
 LIMIT_CHECK_CHANGES: Final = NUMBERS_MAX // 8
 """The size of `fresh` is checked once in this many changes, because that sorts its removals."""
@@ -373,9 +375,12 @@ class Ledger:
             for page in (self._missed, self.sealed, self.fresh):
                 parts += self._name_page(page, top, summarise=summarise)
             writes = combined(parts)
-            if numbers(writes) <= TOKEN_NUMBERS_MAX:
+            if numbers(writes) <= TOKEN_NUMBERS_MAX and (summarise or self._fits_cookie(writes)):
                 return writes
         return None
+
+    def _fits_cookie(self, writes: tuple[Writes, ...]) -> bool:
+        return len(str(Token(self._scope, writes)).encode()) <= COOKIE_BYTES_MAX
 
     def _name_page(self, page: _Page, top: int, *, summarise: bool) -> list[Writes]:
         """Return a token's parts for one page, and record on the page if they are a summary."""

@@ -13,7 +13,7 @@ from crdtpubsub.engine.membership.peers import PeerEvent
 from crdtpubsub.names import DEFAULT_SCOPE
 from tests.runtime.pairs import pair_of
 from tests.support.coroutines import async_test
-from tests.support.internals import cluster_of, core_of, engine_of
+from tests.support.internals import cluster_of, core_of, engine_of, stalled
 from tests.support.nodes import WAIT_S, nodes, until
 from tests.support.strategies import tokens
 
@@ -100,6 +100,21 @@ async def test_publisher_sends_the_changes_of_a_large_token_to_a_peer_that_it_sk
         pair.line.mend()
         await pair.read_until("hi")
         assert pair.there.count("crowd") == 300
+
+
+@pytest.mark.parametrize("leaves", [300, 600, 1000])
+@async_test
+async def test_token_of_many_unconfirmed_leaves_fits_in_a_header(leaves) -> None:
+    async with nodes(2) as [here, there]:
+        members = [("room", here.client()) for _ in range(2 * leaves)]
+        await here.join_many(members)
+        async with stalled(there):
+            for _, client in members[::2]:
+                await client.leave("room")
+            text = str(here.token())
+        await here.publish("news", 1, headers={"token": text})
+        await there.synced(Token.parse(text), timeout=WAIT_S)
+        assert there.count("room") == leaves
 
 
 @given(tokens)
