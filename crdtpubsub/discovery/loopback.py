@@ -117,6 +117,9 @@ class LoopbackRendezvous:
         entries = _sweep_entries(self._directory)
         return {endpoint for path, endpoint in entries if path.name.endswith(_USES_KEY)}
 
+    def runs_without_its_file(self, _endpoint: str) -> bool:
+        return False  # a port that refuses has no node
+
     def environment_of(self, endpoint: str) -> str:
         """Return another node's virtual environment; '' for a command or an earlier release."""
         for path, its_endpoint in _sweep_entries(self._directory):

@@ -18,13 +18,13 @@ from typing import Final, Self
 
 import pytest
 
-from crdtpubsub import Config, ConfigError, Node
+from crdtpubsub import Config, ConfigError, DrainError, Node
 from crdtpubsub.discovery import local
 from crdtpubsub.discovery.local import RUNTIME_DIR, LocalEntry
 from crdtpubsub.system import IPC_PATH_BYTES_MAX as PATH_BYTES_MAX
 from crdtpubsub.transport import ZmqTransport, is_endpoint
 from crdtpubsub.transport.ipc import PathLock
-from tests.cluster.cluster import ROOT, STRICT, WAIT_S, equals, until
+from tests.cluster.cluster import ROOT, STRICT, WAIT_S, equals, suspend, until
 from tests.support.coroutines import async_test
 from tests.support.forking import python
 from tests.support.internals import core_of
@@ -47,6 +47,11 @@ async def main():
 
 asyncio.run(main())
 """
+
+
+def delete_at_once(directory: Path) -> None:
+    """`rmtree` alone fails if a node restores its files meanwhile."""
+    shutil.rmtree(directory.rename(directory.with_name("deleted")))
 
 
 class Worker:
@@ -192,7 +197,7 @@ async def test_deleted_directory_is_recreated() -> None:
     async with Node(name="a", config=config) as a, Node(name="b", config=config) as b:
         await linked(a, b)
         path = Path(a.endpoint.removeprefix("ipc://"))
-        shutil.rmtree(path.parent.parent)
+        delete_at_once(path.parent.parent)
 
         async def back() -> bool:
             return path.exists() and Path(f"{path}.lock").exists()
@@ -213,6 +218,27 @@ async def test_deleted_directory_is_recreated() -> None:
     assert not path.exists()
 
 
+@pytest.mark.slow
+@async_test
+async def test_flush_waits_for_a_paused_node_whose_socket_is_deleted() -> None:
+    async with workers() as start:
+        paused = await start("paused")
+        suspend(paused.process.pid)
+        async with Node() as script:
+            await script.publish("room", "hello")
+            delete_at_once(Path(paused.endpoint.removeprefix("ipc://")).parent.parent)
+
+            async def was_refused() -> bool:
+                return bool(script.stats().counters.get("transport_refused"))
+
+            await until(was_refused)
+            with pytest.raises(DrainError):
+                await script.flush(timeout=0.5)
+            paused.process.send_signal(signal.SIGCONT)
+            await script.met(1, timeout=WAIT_S)
+            await script.flush(timeout=WAIT_S)
+
+
 @async_test
 async def test_first_message_after_a_restart_of_the_runtime_directory_arrives(
     monkeypatch: pytest.MonkeyPatch,
@@ -224,7 +250,7 @@ async def test_first_message_after_a_restart_of_the_runtime_directory_arrives(
     monkeypatch.setattr(local, "RESTORE_WAIT_S", WAIT_S)
     config = Config(discovery_interval_s=1000)
     async with Node(config=config) as worker, worker.subscribe("jobs") as jobs:
-        shutil.rmtree(unit)
+        delete_at_once(unit)
         with pytest.raises(ConfigError, match=f"; set {RUNTIME_DIR} to"):
             await Node().start()
         with core_of(worker).lock:  # it restores nothing until the message is published
