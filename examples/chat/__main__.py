@@ -23,4 +23,9 @@ if __name__ == "__main__":
         if shutil.which("npm") is None:
             sys.exit("the first start needs npm to fetch the page's client; install Node.js")
         subprocess.run(["npm", "install", "--no-save", "--prefix", HERE, "phoenix"], check=True)
-    uvicorn.run("examples.chat.app:app", workers=args.workers, port=args.port)
+    uvicorn.run(
+        "examples.chat.app:app",
+        workers=args.workers,
+        port=args.port,
+        timeout_worker_healthcheck=60,  # uvicorn kills a worker that starts more slowly
+    )

@@ -26,4 +26,9 @@ if __name__ == "__main__":
         subprocess.run(
             ["npm", "install", "--no-save", "--prefix", NPM_PREFIX, "phoenix"], check=True
         )
-    uvicorn.run("examples.notifications.app:app", workers=args.workers, port=args.port)
+    uvicorn.run(
+        "examples.notifications.app:app",
+        workers=args.workers,
+        port=args.port,
+        timeout_worker_healthcheck=60,  # uvicorn kills a worker that starts more slowly
+    )

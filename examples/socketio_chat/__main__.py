@@ -24,4 +24,9 @@ if __name__ == "__main__":
             sys.exit("the first start needs npm to fetch the page's client; install Node.js")
         command = ["npm", "install", "--no-package-lock", "--no-audit", "--no-fund"]
         subprocess.run(command, cwd=HERE, check=True)
-    uvicorn.run("examples.socketio_chat.app:app", workers=args.workers, port=args.port)
+    uvicorn.run(
+        "examples.socketio_chat.app:app",
+        workers=args.workers,
+        port=args.port,
+        timeout_worker_healthcheck=60,  # uvicorn kills a worker that starts more slowly
+    )

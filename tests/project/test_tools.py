@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import subprocess
 import sys
 import tempfile
+from contextlib import ExitStack, closing, suppress
 from itertools import pairwise
 from pathlib import Path
 from types import ModuleType
@@ -19,6 +21,8 @@ from hypothesis import strategies as st
 from tests import __main__ as runner
 from tests.conftest import NIGHTLY
 from tests.support import tiers, tools
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S, serving
 from tests.support.systems import needs_unix
 
 ROOT: Final = Path(__file__).resolve().parents[2]
@@ -77,6 +81,24 @@ def test_examples_do_not_depend_on_earlier_imports(monkeypatch) -> None:
         Path(module.__file__).write_text(f"NUMBERS = {tuple(range(10**9, 10**9 + 1000))}")
         monkeypatch.setitem(sys.modules, module.__name__, module)
         assert draw() == before
+
+
+@async_test
+async def test_open_connection_does_not_hide_the_failure_of_a_test():
+    async def greet(reader, writer):
+        writer.write(b"hello\n")
+        with suppress(asyncio.CancelledError):
+            await reader.read()
+
+    with ExitStack() as stack:
+        async with asyncio.timeout(WAIT_S):
+            with suppress(LookupError):
+                async with serving(greet) as port:
+                    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+                    stack.enter_context(closing(writer))
+                    await reader.readline()
+                    raise LookupError
+            assert await reader.read() == b""
 
 
 def run_pytest(tmp_path: Path, source: str, *options: str) -> str:

@@ -157,16 +157,20 @@ async def serving(handler: Handler) -> AsyncIterator[int]:
         assert task is not None
         tasks.add(task)
         try:
-            await handler(reader, writer)
+            if server.is_serving():  # a connection can arrive during the exit
+                await handler(reader, writer)
         finally:
             writer.transport.abort()
             tasks.discard(task)
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
-        yield server.sockets[0].getsockname()[1]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        try:
+            yield server.sockets[0].getsockname()[1]
+        finally:  # from Python 3.12, an open connection blocks the server's exit
+            server.close()
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
     await asyncio.sleep(0)  # aborted connections close in the next loop iteration
 
 
