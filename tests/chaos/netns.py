@@ -33,6 +33,8 @@ TABLE: Final = "table inet chaos"
 
 def missing() -> str | None:
     """Return the reason why namespaces are unavailable, or None."""
+    if sys.platform != "linux":
+        return "needs Linux"
     if os.geteuid() != 0:
         return "needs root"
     if not Path("/dev/net/tun").exists():
