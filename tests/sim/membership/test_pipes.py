@@ -14,6 +14,7 @@ from crdtpubsub.engine.pipes.reader import PipeReader
 from crdtpubsub.engine.pipes.writer import PipeWriter
 from crdtpubsub.engine.replication.deferred_writes import DeferredWrites
 from crdtpubsub.engine.replication.ledger import Ledger
+from crdtpubsub.engine.replication.replication import Replication
 from crdtpubsub.engine.replication.unsynced import Unsynced
 from crdtpubsub.sim.pipes import MixedPipesWorld, PipedWorld, SimulatedPipes
 from crdtpubsub.sim.script import run_world
@@ -62,6 +63,18 @@ def test_pipes_are_proved_before_the_first_subscriber_also_with_a_later_peer():
 
 def test_node_with_more_peers_than_pipes_opens_none_ahead_of_need():
     assert subscribe(settled(config=Config(pipe_peers_max=1)), 0, "room") > 0
+
+
+def test_proofs_do_not_cancel_the_pause_after_a_no(monkeypatch):
+    world = piped()
+    pipes_of(world, 1).capacity_bytes = 0
+    monkeypatch.setattr(Replication, "gossip_in", lambda *_, **__: None)  # the join never arrives
+    asked = world.slots[0].sent["Ask"]
+    waiting = begin(world, 0, "room")
+    pipes_of(world, 1).capacity_bytes = 65_536  # the probes arrive
+    world.run_for(0.3)
+    assert not waiting.done
+    assert 3 < world.slots[0].sent["Ask"] - asked < 20
 
 
 def test_paused_peer_neither_delays_a_subscriber_nor_misses_it():
