@@ -16,6 +16,7 @@ from operator import is_not
 from crdtpubsub.engine.effects import Deliver, Invited, Segment
 from crdtpubsub.engine.messaging.invitations import Invitations
 from crdtpubsub.engine.replication.replication import Replication
+from crdtpubsub.engine.replication.scopes import ScopeState
 from crdtpubsub.engine.replication.writer import LocalWriter
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import (
@@ -49,6 +50,15 @@ class Arrivals:
         self._scopes = replication.scopes
         self._counters = replication.cluster.counters
         self._invitations = Invitations(writer, replication.clients)
+        self._are_clients_closed = False
+        self._senders_of_dropped_jobs: set[NodeId] = set()
+
+    def on_clients_closed(self) -> None:
+        self._are_clients_closed = True
+
+    def may_acknowledge(self, sender: NodeId) -> bool:
+        """A job that arrives too late stays unacknowledged, so that its sender reports the loss."""
+        return sender not in self._senders_of_dropped_jobs
 
     def receive(
         self, batch: Batch, sender: NodeId, now: float, *, late: bool, legacy_counter: int = 0
@@ -116,6 +126,8 @@ class Arrivals:
                         # learn of a refusal, and so would not send these to another member.
                         departed = state.departed.clients_for(envelope, sender)
                         clients = tuple(dict.fromkeys(clients + departed))
+                    if self._are_clients_closed and _is_job(envelope, state, sender):
+                        self._senders_of_dropped_jobs.add(sender)
                 if not clients:
                     counters["publications_nobody"] += end - start
             if kind not in _PUBLISHED:
@@ -127,6 +139,13 @@ class Arrivals:
         if publications:
             counters["publications_received"] += publications
         return segments
+
+
+def _is_job(envelope: Envelope, state: ScopeState, sender: NodeId) -> bool:
+    """A job with a key names only its client. It counts if a drain has made that client leave."""
+    if envelope.kind != MESSAGE or not envelope.client:
+        return False
+    return bool(envelope.group or state.departed.clients_for(envelope, sender))
 
 
 def _ends_of_runs(envelopes: Sequence[Envelope]) -> list[int]:
