@@ -80,9 +80,10 @@ class MemberWait:
         if self._covered is not None:
             awaited = [x for x in awaited if x in self._covered]
             overdue = [x for x in overdue if x in self._covered]
-        elif not self.engine.cluster.doubts.missing() and rule is not LIST:
+        elif not self.engine.cluster.doubts.missing() and rule not in (LIST, RECEIPT):
             # Discovery is over, so limit the wait to the nodes that are unknown at this moment.
             # `LIST` gets no such limit, because its callers can read only a complete list.
+            # Nor does `RECEIPT`, because a receipt reports each unknown node as a failure.
             self._covered = {*unknown.missing, *unknown.hidden}
         if not (awaited or overdue) or rule.is_enough(self):
             self.blocking = []
