@@ -16,7 +16,6 @@ from operator import is_not
 from crdtpubsub.engine.effects import Deliver, Invited, Segment
 from crdtpubsub.engine.messaging.invitations import Invitations
 from crdtpubsub.engine.replication.replication import Replication
-from crdtpubsub.engine.replication.scopes import ScopeState
 from crdtpubsub.engine.replication.writer import LocalWriter
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import (
@@ -126,7 +125,7 @@ class Arrivals:
                         # learn of a refusal, and so would not send these to another member.
                         departed = state.departed.clients_for(envelope, sender)
                         clients = tuple(dict.fromkeys(clients + departed))
-                    if self._are_clients_closed and _is_job(envelope, state, sender):
+                    if self._are_clients_closed and _is_job(envelope):
                         self._senders_of_dropped_jobs.add(sender)
                 if not clients:
                     counters["publications_nobody"] += end - start
@@ -141,11 +140,9 @@ class Arrivals:
         return segments
 
 
-def _is_job(envelope: Envelope, state: ScopeState, sender: NodeId) -> bool:
-    """A job with a key names only its client. It counts if a drain has made that client leave."""
-    if envelope.kind != MESSAGE or not envelope.client:
-        return False
-    return bool(envelope.group or state.departed.clients_for(envelope, sender))
+def _is_job(envelope: Envelope) -> bool:
+    """A job names one member. So does a `send` to a `Member`, which therefore counts too."""
+    return envelope.kind == MESSAGE and bool(envelope.channel and envelope.client)
 
 
 def _ends_of_runs(envelopes: Sequence[Envelope]) -> list[int]:

@@ -13,7 +13,8 @@ from tests.support.nodes import WAIT_S, nodes, until
 pytestmark = [pytest.mark.net, pytest.mark.tcp("the publisher must miss a leave")]
 
 
-@pytest.mark.parametrize(("drains", "key"), [(True, None), (True, "ann"), (False, None)])
+@pytest.mark.parametrize("drains", [True, False])
+@pytest.mark.parametrize("key", [None, "ann"])
 @async_test
 async def test_job_for_a_closed_worker_is_not_acknowledged(drains, key, monkeypatch):
     clients_closed = threading.Event()
