@@ -34,6 +34,7 @@ from crdtpubsub.errors import CrdtPubSubError, QueueFullError
 from crdtpubsub.runtime.operations.publisher import wait_until_ready
 from crdtpubsub.runtime.runtime import Runtime
 from crdtpubsub.system import monotonic
+from crdtpubsub.waits.members import KEY_RECEIPT
 from crdtpubsub.wire.payload import PayloadPacker, pack
 
 BURST_BYTES: Final = 4 * 1024 * 1024
@@ -143,7 +144,7 @@ class Sending:
         check_seconds("confirm", confirm)
         confirm_s = confirm if max_age_s is None else min(confirm, max_age_s)
         if message.key is not None:
-            confirm_s = await self.waiting.for_key(message, confirm_s)  # the time that is left
+            confirm_s = await self.waiting.for_key(message, confirm_s, KEY_RECEIPT)  # what is left
             unanswered = self.waiting.missing()  # the nodes whose members are still unknown
             return await self.confirm_now(message, confirm_s, unanswered)
         if not self.waiting.may_await_receivers(message):  # the usual case

@@ -39,7 +39,7 @@ from crdtpubsub.runtime.operations.sharding import Shard
 from crdtpubsub.runtime.runtime import Runtime
 from crdtpubsub.system import monotonic
 from crdtpubsub.waits.changes import ahead_of_messages, seen_here
-from crdtpubsub.waits.members import CLIENT, GROUPS, KEY, RECEIPT, REQUEST, MemberWait
+from crdtpubsub.waits.members import CLIENT, GROUPS, KEY, RECEIPT, REQUEST, MemberWait, Rule
 
 KEY_WAIT_MAX_S: Final = 10.0
 """The limit for a call with a key that has no timeout of its own."""
@@ -137,7 +137,7 @@ class OrderedCalls:
                     "was sent: try again, or use publish()"
                 )
 
-    async def for_key(self, message: Outgoing, timeout_s: float) -> float:
+    async def for_key(self, message: Outgoing, timeout_s: float, rule: Rule = KEY) -> float:
         """Wait for the members, and for earlier calls with this key; return the seconds left.
 
         Raises:
@@ -147,7 +147,7 @@ class OrderedCalls:
             return timeout_s
         channel = message.channel
         until = monotonic() + timeout_s
-        wait = self._new_wait(KEY, channel=channel)
+        wait = self._new_wait(rule, channel=channel)
         destination = (channel, message.key)
         names = await self._in_turn(destination, wait, turn_s=timeout_s, timeout_s=timeout_s)
         if names:

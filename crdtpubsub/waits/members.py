@@ -36,6 +36,9 @@ class Rule(NamedTuple):
     need: Need  # what the call must know
     skips_overdue: Callable[[MemberWait], bool]  # ends the wait if only overdue nodes are unknown
     is_enough: Callable[[MemberWait], bool]  # ends the wait, whoever is still unknown
+    awaits_new_nodes: bool = False
+    """Whether a node that opens the scope during the wait extends it. A list can be read only once
+    it is complete, and a receipt reports each unknown node as a failure."""
 
 
 class MemberWait:
@@ -80,10 +83,8 @@ class MemberWait:
         if self._covered is not None:
             awaited = [x for x in awaited if x in self._covered]
             overdue = [x for x in overdue if x in self._covered]
-        elif not self.engine.cluster.doubts.missing() and rule not in (LIST, RECEIPT):
+        elif not self.engine.cluster.doubts.missing() and not rule.awaits_new_nodes:
             # Discovery is over, so limit the wait to the nodes that are unknown at this moment.
-            # `LIST` gets no such limit, because its callers can read only a complete list.
-            # Nor does `RECEIPT`, because a receipt reports each unknown node as a failure.
             self._covered = {*unknown.missing, *unknown.hidden}
         if not (awaited or overdue) or rule.is_enough(self):
             self.blocking = []
@@ -221,15 +222,19 @@ HOLDERS: Final       = Rule(Need.MEMBERS,                _has_holders,       _ne
 """`add_channel` with `outlives_node`."""
 CLIENT: Final        = Rule(Need.MEMBERS,                _never,             _reaches_owner)
 """A confirmed message, a request or a `join` for one client of another node."""
-RECEIPT: Final       = Rule(Need.MEMBERS | Need.GROUPS,  _has_receivers,     _never)
+RECEIPT: Final       = Rule(Need.MEMBERS | Need.GROUPS,  _has_receivers,     _never,
+                            awaits_new_nodes=True)
 """A confirmed message to a channel."""
 KEY: Final           = Rule(Need.MEMBERS | Need.LIST,    _has_key_owners,    _never)
-"""Any call with a key. With only some of the members, the key would have the wrong owner."""
+"""A call with a key. With only some of the members, the key would have the wrong owner."""
+KEY_RECEIPT: Final   = KEY._replace(awaits_new_nodes=True)
+"""A confirmed message with a key."""
 REQUEST: Final       = Rule(Need.MEMBERS | Need.LIST,    _reaches_a_member,  _check_workers)
 """A request to a channel."""
 EVERY_MEMBER: Final  = Rule(Need.MEMBERS | Need.OWNERS,  _has_receivers,     _never)
 """`request_all`."""
-LIST: Final          = Rule(Need.MEMBERS | Need.LIST,    _never,             _has_list)
+LIST: Final          = Rule(Need.MEMBERS | Need.LIST,    _never,             _has_list,
+                            awaits_new_nodes=True)
 """Sharded: `wait_for` and `watch`. They can read the list only once it is complete."""
 OWNERS_LIST: Final   = Rule(Need.OWNERS,                 _always,            _has_list_of_owner)
 """Sharded: `join` of another node's client."""

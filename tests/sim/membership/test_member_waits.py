@@ -2,11 +2,14 @@
 
 from operator import methodcaller
 
+import pytest
+
 from crdtpubsub.sim import World
-from crdtpubsub.waits.members import MEMBERS, RECEIPT, MemberWait
+from crdtpubsub.waits.members import KEY_RECEIPT, MEMBERS, RECEIPT, MemberWait
 
 
-def test_confirmed_message_waits_for_a_peer_that_its_receipt_would_blame():
+@pytest.mark.parametrize("confirmed", [RECEIPT, KEY_RECEIPT])
+def test_confirmed_message_waits_for_a_peer_that_its_receipt_would_blame(confirmed):
     world = World(1, 3, settle=True)
     world.run_for(3.0)
     publisher, early, late = world.slots
@@ -15,7 +18,7 @@ def test_confirmed_message_waits_for_a_peer_that_its_receipt_would_blame():
     world.run_for(0.1)
     publisher.feed(open_scope)
     receipt, other = (
-        MemberWait(publisher.dispatcher, rule, "site", "room") for rule in (RECEIPT, MEMBERS)
+        MemberWait(publisher.dispatcher, rule, "site", "room") for rule in (confirmed, MEMBERS)
     )
     assert {*receipt.check()} == {*other.check()} == {early.node}
     late.feed(open_scope)
