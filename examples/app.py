@@ -44,13 +44,14 @@ async def main() -> None:
     async with (
         Node.from_env() as node,
         node.subscribe("fleet", id=node.name),
-        await asyncio.start_server(partial(probe, node), host, port),
         asyncio.TaskGroup() as tasks,
     ):
-        printing = tasks.create_task(print_members(node))
-        await stop.wait()
-        printing.cancel()
-        await node.drain(timeout=DRAIN_S)
+        server = await asyncio.start_server(partial(probe, node), host, port)
+        with closing(server):  # `async with` would wait for idle connections
+            printing = tasks.create_task(print_members(node))
+            await stop.wait()
+            printing.cancel()
+            await node.drain(timeout=DRAIN_S)
 
 
 if __name__ == "__main__":

@@ -91,11 +91,12 @@ async def serve(port: int) -> None:
     async with (
         Node.from_env() as node,
         node.subscribe("invalidate", on_gap=cache.clear) as names,
-        await asyncio.start_server(partial(respond, cache), "127.0.0.1", port),
     ):
-        print(f"serving on port {port}", flush=True)
-        async for message in names:
-            cache.invalidate(str(message.data))  # any node can publish any data
+        server = await asyncio.start_server(partial(respond, cache), "127.0.0.1", port)
+        with closing(server):  # `async with` would wait for idle connections
+            print(f"serving on port {port}", flush=True)
+            async for message in names:
+                cache.invalidate(str(message.data))  # any node can publish any data
 
 
 if __name__ == "__main__":
