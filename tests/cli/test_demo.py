@@ -77,7 +77,7 @@ def demo_after(step: str) -> Iterator[tuple[subprocess.Popen[str], list[int]]]:
 def test_demo_passes_every_step() -> None:
     code, records, stderr = run_demo(STRICT)
     *steps, summary = records
-    assert (code, stderr) == (0, ""), (summary, stderr)
+    assert (code, stderr) == (0, ""), f"{steps[-1]}\n{stderr}"
     assert [record["step"] for record in records] == STEPS
     assert all(record["ok"] for record in records)
     by_name = {record["step"]: record for record in steps}
