@@ -12,6 +12,7 @@ from random import Random
 
 from crdtpubsub import ClosedError, Config, CrdtPubSubError, Member, Message, Receipt
 from tests.histories import records, settings
+from tests.histories.workload.pace import Pace
 
 
 class Actor:
@@ -21,6 +22,7 @@ class Actor:
         self.style, self.name, self.host = style, process, host
         self.record = records.Journal(Path(directory), process).add
         self.numbers = count()
+        self.pace = Pace(style)
         self.is_working = True
         """False once the process should begin no more work."""
         self.is_closing = False

@@ -30,7 +30,7 @@ async def keep_changing(actor):
         else:
             await result(client.close())
             users[at] = await new_user(channel)
-        await actor.style.sleep(rng.expovariate(CHANGES_PER_S))
+        await actor.pace.rest(rng.expovariate(CHANGES_PER_S))
 
 
 async def make_waves(actor):
@@ -44,7 +44,7 @@ async def make_waves(actor):
         await result(node.leave_many(rows[::2]))
         await actor.call("token", 0, lambda _: _in_style(actor, node.token))
         await result(client.close())
-        await actor.style.sleep(rng.uniform(20, 40))
+        await actor.pace.rest(rng.uniform(20, 40))
 
 
 async def keep_waiting(actor):
@@ -54,7 +54,7 @@ async def keep_waiting(actor):
         await actor.call("token", 0, lambda _: _in_style(actor, scope.token))  # noqa: B023
         await actor.call("synced", WAIT_S, lambda _: scope.synced(timeout=WAIT_S))  # noqa: B023
         await meet(actor)
-        await actor.style.sleep(rng.uniform(0.2, 1))
+        await actor.pace.rest(rng.uniform(0.2, 1))
 
 
 async def meet(actor):

@@ -46,7 +46,7 @@ async def keep_meeting(actor, sender, scopes):
         channel = meeting(rng.choice(scopes), f"{actor.name}.{next(actor.numbers)}")
         invited = await _invite(actor, rng, channel, node_ids)
         since = time.monotonic()
-        until = since + rng.choice([0, 1, 3, 8])
+        until = since + rng.choice([0, 1, 3, 8]) * actor.pace.slowdown
         while actor.hurried_at < since and time.monotonic() < until:
             await actor.style.sleep(0.1)
         if invited and actor.is_working:

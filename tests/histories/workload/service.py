@@ -51,6 +51,7 @@ class Service:
             streaming.write_streams(actor, streams),
             streaming.read_streams(actor, streams),
             self._flush_and_list(),
+            self._adapt_pace(),
         ):
             actor.spawn(activity)
 
@@ -81,6 +82,10 @@ class Service:
 
     async def _enter(self, manager):
         return await self._stack.enter_async_context(self._actor.style.enter(manager))
+
+    async def _adapt_pace(self):
+        while not self._actor.is_closing:
+            await self._actor.pace.adapt_for_a_second()
 
     async def _flush_and_list(self):
         actor, rng = self._actor, self._actor.rng("flush")

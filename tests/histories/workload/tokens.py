@@ -21,7 +21,7 @@ async def keep_changing_duty(actor, sender, channel):
     rng, client = actor.rng(channel), None
     while actor.is_working:
         client = await change_duty(actor, sender, channel, client)
-        await actor.style.sleep(rng.uniform(0.5, 5))
+        await actor.pace.rest(rng.uniform(0.5, 5))
 
 
 async def change_duty(actor, sender, channel, old):
