@@ -76,7 +76,7 @@ class PipeCarrier:
         failed: list[str] = []
         delayed: list[str] = []
         copied: list[str] = []
-        for endpoint, generation, first_new_seq, follows_push in push.targets:
+        for endpoint, generation, first_new_seq, follows_push, follows_round in push.targets:
             link = sender.links.get(endpoint)
             if link is None or not fits:
                 failed.append(endpoint)
@@ -85,7 +85,7 @@ class PipeCarrier:
             is_copy = push.needs_links or outbox.queued_bytes > 0
             must_wait = follows_push or outbox.stream.in_flight > 0
             position = outbox.position() if must_wait else NO_FRAMES
-            entry = encode_entry(record, is_copy, push.follows_round, first_new_seq, position)
+            entry = encode_entry(record, is_copy, follows_round, first_new_seq, position)
             if not self._ends.write(endpoint, entry, generation):
                 failed.append(endpoint)
                 continue

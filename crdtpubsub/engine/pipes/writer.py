@@ -53,7 +53,7 @@ class PipeWriter:
         self.proved: dict[ScopeState, dict[str, _ProvedPipe]] = {}  # by the peer's endpoint
         self._fully_probed: set[ScopeState] = set()
         self._pushes = 0
-        self._has_unreported_round = False
+        self._unaware_of_round: set[NodeId] = set()
 
     # ---------------------------------------------------------------- proofs
 
@@ -150,7 +150,7 @@ class PipeWriter:
         # A rejoin would end the old membership at once, ahead of the messages before the leave.
         suits_pipes = is_only_delta and not state.ledger.has_rejoin(delta)
         pipes = self.proved[state]
-        targets: list[tuple[str, int, int, bool]] = []
+        targets: list[tuple[str, int, int, bool, bool]] = []
         unserved: list[str] = []
         for endpoint in endpoints:
             pipe = pipes.get(endpoint)
@@ -161,7 +161,10 @@ class PipeWriter:
             may_pipe = suits_pipes and last_range_from <= pipe.pushed_below
             if may_pipe and (has_joins or not has_update):
                 follows_push = pipe.last_delayed_push > pipe.last_applied_push
-                targets.append((endpoint, pipe.generation, pipe.pushed_below, follows_push))
+                follows_round = pipe.node in self._unaware_of_round
+                self._unaware_of_round.discard(pipe.node)
+                target = endpoint, pipe.generation, pipe.pushed_below, follows_push, follows_round
+                targets.append(target)
             else:
                 pipe.last_delayed_push = self._pushes
                 unserved.append(endpoint)
@@ -170,9 +173,7 @@ class PipeWriter:
             if has_joins:
                 pipe.pushed_below = top
         if targets:
-            effect = PushToPipes(targets, record, has_update, self._has_unreported_round)
-            self._cluster.out.append(effect)
-            self._has_unreported_round = False
+            self._cluster.out.append(PushToPipes(targets, record, has_update))
         return tuple(unserved)
 
     def on_written(self, state: ScopeState, event: PipesWritten) -> None:
@@ -201,9 +202,9 @@ class PipeWriter:
         """Return the peers for which no write of the joins below `top` is pending."""
         return {x.node for x in self.proved.get(state, {}).values() if top <= x.written_below}
 
-    def on_round(self) -> None:
-        """Report a round with the next push, so that the peers' `Pace` counts it."""
-        self._has_unreported_round = True
+    def on_round(self, unasked: set[NodeId]) -> None:
+        """Report a round to each of these peers with its next push, for its `Pace`."""
+        self._unaware_of_round = set(unasked)
 
 
 def _gets_pushes(peer: KnownPeer, state: ScopeState) -> bool:

@@ -14,6 +14,7 @@ from crdtpubsub.engine.pipes.reader import PipeReader
 from crdtpubsub.engine.pipes.writer import PipeWriter
 from crdtpubsub.engine.replication.deferred_writes import DeferredWrites
 from crdtpubsub.engine.replication.ledger import Ledger
+from crdtpubsub.engine.replication.pace import Pace
 from crdtpubsub.engine.replication.replication import Replication
 from crdtpubsub.engine.replication.unsynced import Unsynced
 from crdtpubsub.sim.pipes import MixedPipesWorld, PipedWorld, SimulatedPipes
@@ -224,6 +225,40 @@ def test_late_timers_make_the_rounds_of_a_busy_site_share_pushes():
     world.run_for(0.003)
     pace.on_timer(0.05)
     assert begin(world, 0, "c") is begin(world, 0, "d")
+
+
+def test_every_peer_counts_a_round_although_the_next_push_is_for_one_of_them(monkeypatch):
+    world = piped()
+    subscribe(world, 0, "room")
+    assert world.views("room") == {frozenset({"reader@0"})}
+    counted = []
+    monkeypatch.setattr(Pace, "on_asked", lambda pace, _: counted.append(pace))
+    world.join(0, "ahead", "bob")
+    world.publish(0, "news", b"1")  # only node 1 gets the join at once
+    world.run_for(0.1)
+    assert world.views("ahead") == {frozenset({"bob@0"})}
+    assert len(counted) == len(set(counted)) == 2
+
+
+def test_peer_that_raises_its_incarnation_under_load_keeps_its_pipe():
+    world = piped()
+    peer = world.slots[1]
+    peer.feed(lambda writer: writer.cluster.raise_incarnation())
+    world.run_for(0.002)
+    assert world.slots[0].engine.cluster.peers[peer.node].info == peer.engine.info
+    assert subscribe(world, 0, "room") == 0
+
+
+def test_peer_that_has_reopened_its_scope_unnoticed_is_asked():
+    world = piped(2)
+    for process in world.slots:
+        process.feed(lambda writer: writer.open_scope("site"))
+    world.run_for(3.0)
+    assert subscribe(world, 0, "first", scope="site") == 0
+    world.lag(1, 0)
+    world.slots[1].feed(lambda writer: writer.close_scope("site"))
+    world.slots[1].feed(lambda writer: writer.open_scope("site"))
+    assert not begin(world, 0, "room", scope="site").done
 
 
 def test_waiting_leave_applies_when_its_writer_is_killed():
