@@ -193,6 +193,26 @@ def test_kill_excuses_only_a_job_that_was_on_its_way(killed, pause_s, killed_aft
 
 
 @pytest.mark.parametrize(
+    ("waited_s", "has_arrived", "killed_at", "expected"),
+    [
+        (1, False, 15, set()),
+        (0.1, False, 15, SILENT),
+        (1, True, 15, SILENT),
+        (1, False, 18, SILENT),
+    ],
+)
+def test_kill_excuses_a_job_behind_an_unconfirmed_token(waited_s, has_arrived, killed_at, expected):
+    builder = Builder()
+    builder.add("h1", records.Called(1, "broadcast", 10, target=ALL, token="token", at=10))
+    builder.add("h1", records.Returned(1, at=10 + waited_s))
+    if has_arrived:
+        builder.add("h2", records.Received(INBOX, "h1", 1, at=11.5))
+    lose_jobs(builder, 12)
+    builder.kill("h1", killed_at)
+    assert broken_job_rules(builder) == expected
+
+
+@pytest.mark.parametrize(
     ("reported_at", "publisher_killed_at", "expected"),
     [(33, None, set()), (None, None, SILENT), (70, None, SILENT), (None, 20, set())],
 )

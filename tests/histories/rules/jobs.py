@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from crdtpubsub import Config
 from tests.histories.history import Call, History, Process
 from tests.histories.outages import Outages, is_short, near
 from tests.histories.rules import Violations
@@ -14,6 +15,8 @@ from tests.histories.rules.logs import REPEAT_S
 from tests.histories.rules.loss_reports import LossReports, report_deadline
 from tests.histories.rules.losses import was_hidden_at_start
 from tests.histories.settings import KEYS, PROPAGATION_S, RECONNECT_S, SETTLE_S
+
+TOKEN_WAIT_S: Final = Config().publish_wait_max_s
 
 
 @dataclass
@@ -113,7 +116,20 @@ def _with_workers(call: Call, history: History, outages: Outages) -> LostJob:
 
 def _was_unsent_at_kill(call: Call, worker: Process, outages: Outages) -> bool:
     """guarantees.md: "A killed publisher loses its unsent messages"."""
-    return call.process.killed_at < outages.read_by(call.process, worker, call.ended_at)
+    read_by = outages.read_by(call.process, worker, call.ended_at)
+    return call.process.killed_at < read_by or _was_behind_token_at_kill(call, worker)
+
+
+def _was_behind_token_at_kill(call: Call, worker: Process) -> bool:
+    """If `publish(after=)` stops waiting for a slow node, later messages wait for its answer."""
+    publisher = call.process
+    return any(
+        earlier.called.token
+        and earlier.at + TOKEN_WAIT_S <= earlier.ended_at <= call.ended_at
+        and publisher.killed_at < earlier.ended_at + RECONNECT_S
+        and worker not in earlier.receivers
+        for earlier in publisher.calls.values()
+    )
 
 
 def _may_have_died_with(worker: Process, call: Call, outages: Outages) -> bool:
