@@ -42,14 +42,12 @@ def broadcast_on(backend: Backend) -> Broadcast:
 @asynccontextmanager
 async def broadcasts(*names: str) -> AsyncIterator[list[Broadcast]]:
     made = [broadcast_on(Backend(name=name)) for name in names]
-    for one in made:
-        await one.connect()
-    try:
-        yield made
-    finally:
+    async with AsyncExitStack() as stack:
         for name, one in zip(names, made, strict=True):
-            await one.disconnect()
-            await (await Node.shared(name=name)).close()
+            await one.connect()
+            stack.push_async_callback((await Node.shared(name=name)).close)
+            stack.push_async_callback(one.disconnect)
+        yield made
 
 
 @async_test
