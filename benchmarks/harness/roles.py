@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import logging
 import tracemalloc
 from collections.abc import Awaitable, Callable, Sequence
 from time import monotonic, process_time
@@ -86,8 +87,14 @@ class Timed(Reception):
             self.end()
 
 
+def _is_unexpected(record: logging.LogRecord) -> bool:
+    """Receivers subscribe before they meet. That is a warning, but nothing is published yet."""
+    return getattr(record, "crdtpubsub_kind", None) != "subscribe_skipped"
+
+
 async def subscriber(pipe: Pipe, driver: Driver, timed: int, in_loop: int = 0) -> None:
     """Receive numbered messages, one run for each count that the parent sends."""
+    logging.getLogger("crdtpubsub").addFilter(_is_unexpected)
     current = Reception(0)
     subscribe = driver.subscribe_in_loop if in_loop else driver.subscribe
     await subscribe(CHANNEL, lambda data: current.note(data))  # noqa: PLW0108  (another, later)

@@ -107,3 +107,11 @@ def test_large_site_marks_the_steps_above_their_limits():
 
     rows = large_site.for_table([line(20, 1.0), line(200, 3.0)])
     assert [row["numbers"]["over_limit"] for row in rows] == ["!", ""]
+
+
+@pytest.mark.nightly
+@pytest.mark.net
+def test_receivers_that_meet_late_write_no_warning_over_the_table():
+    shown = on_terminal("benchmarks.publish_throughput", "--quick", "--receivers", "4")
+    assert "1->4" in shown
+    assert "subscribe_skipped" not in shown
