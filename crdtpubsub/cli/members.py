@@ -5,11 +5,19 @@ from __future__ import annotations
 import argparse
 from typing import Final
 
-from crdtpubsub import Member, PayloadError
+from crdtpubsub import Member, Node, PayloadError, Scope
+from crdtpubsub.cli.down_members import DownNode, fetch_down_nodes
 from crdtpubsub.cli.options import Subparsers
 from crdtpubsub.cli.output import notify, print_json, table
 from crdtpubsub.cli.scopes import add_scope, joined_scope, scope_hint
-from crdtpubsub.cli.session import add_verb, wait_for_peers, warn_of_omitted
+from crdtpubsub.cli.session import (
+    add_verb,
+    omitted_nodes,
+    patience_s,
+    wait_for_peers,
+    warn_of_omitted,
+)
+from crdtpubsub.internal import known_members, with_round_trips
 
 COLUMNS: Final = ("member", "node", "node id", "queue", "meta", "reachable")
 
@@ -27,8 +35,10 @@ def add_parser(subparsers: Subparsers) -> None:
     )  # fmt: skip
     parser.add_argument("channel", metavar="CHANNEL", help="the name of the channel")
     parser.add_argument(
-        "--down", action="store_true", help="also list members whose node cannot be reached"
-    )
+        "--down", action="store_true",
+        help="also list members whose node cannot be reached. They are fetched from a node that "
+        "still has them; if there is none, a warning says so",
+    )  # fmt: skip
     add_scope(parser)
 
 
@@ -36,12 +46,15 @@ async def _run(args: argparse.Namespace) -> int:
     async with joined_scope(args, "members") as scope:
         node = scope.node
         remaining_s = await wait_for_peers(node, args)  # what remains of --timeout
-        warn_of_omitted(node)
+        if not args.down:
+            warn_of_omitted(node)
+        members = await _own_list(scope, args, max(remaining_s, with_round_trips(node, FETCH_S)))
         names = {peer.node: peer.name for peer in node.peers()}
-        # In a sharded scope, `wait_for` first fetches the members from their owners. With a count
-        # of 0 it waits for nothing else, so in a full scope it returns at once.
-        await scope.wait_for(args.channel, count=0, timeout=max(remaining_s, FETCH_S))
-        members = scope.members(args.channel, include_down=args.down)
+        if args.down:
+            down_nodes = await fetch_down_nodes(scope, args.channel, max(patience_s(args), FETCH_S))
+            _warn_of_unknown(node, down_nodes)
+            names |= {down.info.node: down.info.name for down in down_nodes}
+            members = _merged(members, down_nodes)
         hint = scope_hint(scope, args)
     if args.json:
         for member in members:
@@ -61,6 +74,40 @@ async def _run(args: argparse.Namespace) -> int:
     else:
         table(COLUMNS, [_row(member, names.get(member.node, "?")) for member in members])
     return 0
+
+
+async def _own_list(
+    scope: Node | Scope, args: argparse.Namespace, timeout_s: float
+) -> list[Member]:
+    """Return the members that the command's own node has."""
+    try:
+        # In a sharded scope, `wait_for` first fetches the members from their owners. With a count
+        # of 0 it waits for nothing else, so in a full scope it returns at once.
+        await scope.wait_for(args.channel, count=0, timeout=timeout_s)
+    except TimeoutError as error:
+        if not args.down:
+            raise
+        notify(f"members: {error}")
+        return known_members(scope, args.channel)
+    return [*scope.members(args.channel, include_down=args.down)]
+
+
+def _merged(members: list[Member], down_nodes: list[DownNode]) -> list[Member]:
+    """Add the members of the down nodes, sorted as `Node.members` does."""
+    fetched = [member for down in down_nodes for member in down.members]
+    by_key = {(member.node, member.id): member for member in (*members, *fetched)}
+    return [by_key[key] for key in sorted(by_key)]
+
+
+def _warn_of_unknown(node: Node, down_nodes: list[DownNode]) -> None:
+    """Name the nodes that do not answer, unless another node has sent all their members."""
+    known = {down.info.endpoint for down in down_nodes if down.is_whole}
+    for endpoint, description in omitted_nodes(node).items():
+        if endpoint not in known:
+            notify(
+                f"{description} does not answer, and no other node can list its members, so the "
+                "result may be incomplete"
+            )
 
 
 def _row(member: Member, node_name: str) -> list[object]:

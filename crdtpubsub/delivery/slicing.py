@@ -16,12 +16,14 @@ from dataclasses import replace
 from crdtpubsub.crdt.delta import CHECKS_PER_INSERT
 from crdtpubsub.crdt.intervals import count
 from crdtpubsub.wire.messages import (
+    CopiesRequest,
     Creators,
     Deltas,
     Digest,
     Frame,
     Hello,
     Live,
+    PageRequest,
     ProbeFor,
     Pull,
     Record,
@@ -30,7 +32,10 @@ from crdtpubsub.wire.messages import (
     StatsRequest,
 )
 
-COSTLY = frozenset({Creators, Digest, Pull, SegmentHashes, Live, Hello, ProbeFor, StatsRequest})
+COSTLY = frozenset({
+    Creators, Digest, Pull, SegmentHashes, Live, Hello, ProbeFor, StatsRequest, CopiesRequest,
+    PageRequest,
+})  # fmt: skip
 """The short requests that can need a long answer."""
 _MAY_NEED_SLICING = COSTLY | {Deltas, Removal}
 _DELTA_SEQS = 8

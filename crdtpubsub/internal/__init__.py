@@ -41,6 +41,7 @@ from crdtpubsub.internal.access import (
     open_client,
     possible_owners,
     runtime_of,
+    with_round_trips,
 )
 from crdtpubsub.internal.joining import (
     ask_silent_peers,

@@ -22,6 +22,7 @@ from crdtpubsub.names import NodeId
 from crdtpubsub.runtime.clients.gap_mark import GapMark
 from crdtpubsub.runtime.clients.inbox import Inbox
 from crdtpubsub.runtime.clients.mailbox import Mailbox
+from crdtpubsub.runtime.operations.queries import ANSWER_TRIPS
 from crdtpubsub.runtime.runtime import Runtime
 
 
@@ -93,6 +94,11 @@ def possible_owners(scope: ScopeBase, channel: str) -> set[NodeId]:
 def names_of(scope: ScopeBase, node_ids: Iterable[NodeId]) -> list[str]:
     """Return the names of these nodes, sorted, for a warning."""
     return sorted(runtime_of(scope).queries.names_of(node_ids))
+
+
+def with_round_trips(scope: ScopeBase, limit_s: float, count: int = ANSWER_TRIPS) -> float:
+    """Return `limit_s`, which peers on this host get, plus round trips to the farthest peer."""
+    return runtime_of(scope).queries.with_round_trips(limit_s, count)
 
 
 async def learn_members(scope: ScopeBase, is_enough: Callable[[], object] | None = None) -> None:

@@ -45,6 +45,9 @@ STATS_NUMBERS_MAX: Final = 512
 STATS_ROWS_MAX: Final = 32
 """The most counters or gauges, and the most peers or channels, in a `StatsReply`."""
 
+PAGE_ROWS_MAX: Final = 4096
+"""The most members in a `Page`."""
+
 STARTED_MS_MAX: Final = 2**43
 """A Unix time in the year 2248. A later start time might not be printable as a date."""
 

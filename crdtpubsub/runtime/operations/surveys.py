@@ -25,6 +25,7 @@ from crdtpubsub.engine.effects import Surveyed
 from crdtpubsub.engine.membership.peers import KnownPeer, PeerState
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId, is_name
 from crdtpubsub.runtime.core import Core
+from crdtpubsub.runtime.operations.member_copies import MemberCopies
 from crdtpubsub.runtime.reports.traffic import TrafficMeter
 from crdtpubsub.support.dataclass import mutable_dataclass
 from crdtpubsub.system import monotonic
@@ -33,8 +34,10 @@ from crdtpubsub.wire.messages import (
     KNOWS_LINKS,
     KNOWS_STATS,
     ChannelTraffic,
+    Copies,
     LinkReport,
     Opinion,
+    Page,
     PeerOpinion,
     ProcessInfo,
     StatsReply,
@@ -85,6 +88,7 @@ class Survey:
 class Surveys:
     def __init__(self, core: Core) -> None:
         self._core = core
+        self.member_copies = MemberCopies(core)
         self._last_id = 0
         self._started_at = monotonic()
         self._open: dict[int, Survey] = {}
@@ -206,8 +210,13 @@ class Surveys:
                 survey.replies[sender] = record
                 core.wakeups.ring_due = True
             return
+        if isinstance(record, Copies | Page):
+            self.member_copies.on_answer(sender, record)
+            return
         peer = core.engine.cluster.peers.get(sender)
-        if peer is not None:
+        if peer is None:
+            return
+        if isinstance(record, StatsRequest):
             reply = self._reply(record)
             # The engine has checked the peer's allowance already. The cost of the counting is known
             # only now, and limits the peer's next requests.
@@ -215,6 +224,8 @@ class Surveys:
             counted_items = gauges.get("channels", 0) + gauges.get("clients", 0)
             peer.allowance.spend(counted_items // ITEMS_PER_UNIT)
             core.engine.cluster.send([sender], reply)
+        else:
+            self.member_copies.on_request(peer, record)
 
     def _reply(self, request: StatsRequest) -> StatsReply:
         core = self._core

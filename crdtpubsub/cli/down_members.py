@@ -1,0 +1,89 @@
+"""Fetches the members of unreachable nodes from the nodes that still have them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final, NamedTuple
+
+from crdtpubsub import Member, Node, NodeId, Scope
+from crdtpubsub.concurrency.conditions import wait_until
+from crdtpubsub.internal.access import name_of, runtime_of
+from crdtpubsub.wire.messages import Copies, CopiesRequest, Copy, NodeInfo, Page, PageRequest
+
+RESEND_S: Final = 2.0
+"""A request is repeated at this interval, which lets a page cross a distant link first."""
+
+
+class DownNode(NamedTuple):
+    info: NodeInfo
+    members: list[Member]
+    is_whole: bool  # if not, it may have more members in the channel
+
+
+async def fetch_down_nodes(scope: Node | Scope, channel: str, timeout_s: float) -> list[DownNode]:
+    """Return the nodes that a peer knows and this node does not reach, with their members.
+
+    `timeout_s` limits the wait for each answer.
+    """
+    queries = runtime_of(scope).queries
+    linked = tuple([peer.node for peer in scope.node.peers() if peer.linked])
+    request = partial(CopiesRequest, scope=name_of(scope), channel=channel, skipped=linked)
+    offers: dict[NodeId, list[tuple[NodeId, Copy]]] = {}  # by owner: who has which copy
+    for holder, answer in sorted((await _ask(scope, linked, request, timeout_s)).items()):
+        for copy in answer.rows if isinstance(answer, Copies) else ():
+            offers.setdefault(copy.owner.node, []).append((holder, copy))
+    found = []
+    for owner in sorted(offers):
+        holder, copy = max(offers[owner], key=lambda offer: (offer[1].is_whole, offer[1].size))
+        found.append(await _fetch(scope, channel, holder, copy, timeout_s))
+    # A node that was starting or closing has connected or said goodbye by now.
+    return [
+        down
+        for down in found
+        if not (queries.is_linked(down.info.node) or queries.has_left(down.info.node))
+    ]
+
+
+async def _fetch(
+    scope: Node | Scope, channel: str, holder: NodeId, copy: Copy, timeout_s: float
+) -> DownNode:
+    owner = copy.owner.node
+    request = partial(PageRequest, scope=name_of(scope), channel=channel, owner=owner)
+    members: list[Member] = []
+    next_seq = 1 if copy.size else 0
+    while next_seq:
+        answers = await _ask(scope, (holder,), partial(request, first_seq=next_seq), timeout_s)
+        page = answers.get(holder)
+        if not isinstance(page, Page) or 0 < page.next_seq <= next_seq:
+            return DownNode(copy.owner, members, is_whole=False)
+        members += [
+            Member(channel, client, owner, meta, down=True, group=group)
+            for client, group, meta in page.rows
+        ]
+        next_seq = page.next_seq
+    return DownNode(copy.owner, members, copy.is_whole)
+
+
+async def _ask(
+    scope: Node | Scope,
+    peers: tuple[NodeId, ...],
+    request_with_id: Callable[[int], CopiesRequest | PageRequest],
+    timeout_s: float,
+) -> dict[NodeId, Copies | Page]:
+    """Send a request to those peers that understand it, and return the answers that arrive."""
+    runtime = runtime_of(scope)
+    copies = runtime.surveys.member_copies
+    inquiry = copies.begin(peers, request_with_id)
+    ask = partial(copies.ask, inquiry)
+    is_complete = partial(copies.is_complete, inquiry)
+    try:
+        ask()
+        with suppress(TimeoutError):
+            await wait_until(
+                runtime.bell, is_complete, timeout_s=timeout_s, again_s=RESEND_S, again=ask
+            )
+    finally:
+        copies.forget(inquiry)
+    return inquiry.answers
