@@ -51,7 +51,8 @@ TRIAL_S: Final = 3.0
 LONG_TRIAL_S: Final = 4 * TRIAL_S
 TRIAL_PER_PEER_S: Final = 1.0
 """How long a link on trial waits for an answer: `TRIAL_S` if probably no node is there, and
-`LONG_TRIAL_S` if one may be. A new node gets at least `TRIAL_PER_PEER_S` for each peer."""
+`LONG_TRIAL_S` if one may be. A new node gets at least `TRIAL_PER_PEER_S` for each peer. The
+first connection renews the wait: at a round trip of 300 ms, each direction takes about 1.5 s."""
 
 OWED_WELCOMES_MAX: Final = 16
 """The most nodes whose WELCOME waits for the connection of one link."""
@@ -138,6 +139,10 @@ class Redials:
     def restart_wait(self, now: float) -> None:
         self.unanswered_since = now
 
+    def began_within(self, seconds: float, now: float) -> bool:
+        """Return whether the wait is that recent. A new link's wait starts with its first check."""
+        return self.unanswered_since is None or now - self.unanswered_since < seconds
+
     def check_due(self, now: float, *, excused_until: float) -> bool:
         """Return whether it is time to redial. The first check starts the wait, if none runs."""
         if self.unanswered_since is None:
@@ -214,9 +219,12 @@ class Link:
     def on_connected(self, number: int, nonce: int, now: float, monotonic: float) -> None:
         self.state = LinkState.GREETING
         self.connection_number = number
-        # An endpoint that has refused before and accepts now has a new process, which needs time.
-        if self.refused and self.on_trial:
-            self.trial_ends_at = now + LONG_TRIAL_S
+        if self.trial_ends_at is not None:
+            is_first_connection = not self.nonce
+            if self.refused:  # the endpoint accepts now, so it has a new process, which needs time
+                self.trial_ends_at = now + LONG_TRIAL_S
+            elif is_first_connection:  # the answer needs a connection in the other direction
+                self.trial_ends_at = max(self.trial_ends_at, now + TRIAL_S)
         self.refused = False
         self.refusers = ()
         self._transport_backs_off = False

@@ -167,7 +167,7 @@ def pull_mark_never_cleared(patch: pytest.MonkeyPatch) -> None:
         return []
 
     patch.setattr(AntiEntropy, "answered", answered)
-    patch.setattr(AntiEntropy, "retry_stalled_pulls", lambda self, now, live: [])
+    patch.setattr(AntiEntropy, "retry_stalled_pulls", lambda self, *_: [])
 
 
 def live_purged_before_seen(patch: pytest.MonkeyPatch) -> None:
