@@ -175,9 +175,12 @@ async def wait_until_unneeded(runtime: Runtime, scope: str) -> None:
 
 
 async def wait_for_round(runtime: Runtime, awaited: Round | None) -> None:
-    """Wait until the peers have acknowledged a subscriber's joins, if the caller can wait."""
+    """Wait until the peers have acknowledged a subscriber's joins, or else give it a gap."""
     status = runtime.status
-    if awaited is None or status.cannot_wait():
+    if awaited is None:
+        return
+    if status.cannot_wait():
+        awaited.abandon()
         return
     if awaited.done:  # as by pipes. A loop of such calls must not starve other tasks and threads
         if can_pause():
@@ -187,15 +190,18 @@ async def wait_for_round(runtime: Runtime, awaited: Round | None) -> None:
     def is_over() -> bool:
         return awaited.done or status.closing or status.forked
 
-    if blocking.in_blocking_call():  # it needs a limit for the reason in `wait_until_closed`
-        with contextlib.suppress(TimeoutError):
-            await wait_until(runtime.bell, is_over, timeout_s=CLOSE_WAIT_MAX_S)
-        return
     try:
         while not is_over():
-            await wait_for_ring(runtime.bell, is_over, check_in_loop=True)
-    except WouldBlockError:
-        return  # no asyncio loop runs
+            if not blocking.in_blocking_call():
+                await wait_for_ring(runtime.bell, is_over, check_in_loop=True)
+                continue
+            with contextlib.suppress(TimeoutError):
+                await wait_until(runtime.bell, is_over, timeout_s=CLOSE_WAIT_MAX_S)
+            if not runtime.healthy:  # the I/O thread may wait for this one: see `wait_until_closed`
+                awaited.abandon()
+                return
+    except WouldBlockError:  # no asyncio loop runs
+        awaited.abandon()
 
 
 async def wait_until_replicated(runtime: Runtime, scope: str) -> None:

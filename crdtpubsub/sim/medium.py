@@ -14,7 +14,7 @@ A *cut* blocks one direction between two hosts, and loses the frames in flight. 
 A `SimulatedLink` carries frames in one direction: from its `owner` to its `peer`, which is None
 while there is no connection. Its owner learns what happens to it through events:
 
-    `_dial` finds a listener     LinkUp
+    `_dial` finds a listener     `Tick.accepted` after a round trip, and LinkUp after the handshake
     `_dial` finds none           LinkRefused, if the dial is refused; the link dials again
     `break_link`                 LinkDown, and LinkRefused if `refused`; the link dials again
 """
@@ -38,6 +38,7 @@ from crdtpubsub.wire.encode import Encoder
 
 _REDIAL_MAX_S: Final = 5.0
 _KEEPALIVE_S: Final = 4.0  # `check_hosts` notices a lost host after this time
+_CONNECT_ROUND_TRIPS: Final = 4.5  # TCP, ZMTP and CURVE
 _FRAMES_A_SECOND_MAX: Final = 4000  # per node; random simulations reach a few hundred
 _GREETINGS_MAX: Final = 20
 """The frames that each link adds to the limit of `_guard_against_storms`. All links may form in one
@@ -209,17 +210,28 @@ class Medium:
         self.later(seconds, self._dial, link, link.dials)
 
     def _dial(self, link: SimulatedLink, number: int) -> None:
+        if self._find_listener(link, number) is not None:
+            round_trip_s = 2 * self.network.weather.delay_s
+            self.later(round_trip_s, link.owner.on_accepted, link.endpoint)
+            self.later(_CONNECT_ROUND_TRIPS * round_trip_s, self._connect, link, number)
+
+    def _connect(self, link: SimulatedLink, number: int) -> None:
+        if (target := self._find_listener(link, number)) is not None:
+            connection_number = link.owner.connected(link, target)
+            link.owner.receive(LinkUp(link.endpoint, connection_number))
+
+    def _find_listener(self, link: SimulatedLink, number: int) -> Process | None:
+        """Return the process that a dial reaches. If there is none, dial again later."""
         if link.closed or number != link.dials:
-            return  # the link was closed, or a newer dial has replaced this one
+            return None  # the link was closed, or a newer dial has replaced this one
         target = self.listening.get(link.endpoint)
         source = link.owner
         if target is None or not self.network.passes(source.index, target.index):
             self._report_refusal(link, target)
             self.dial_later(link, link.redial_s)
             link.redial_s = min(2 * link.redial_s, _REDIAL_MAX_S)
-            return
-        connection_number = source.connected(link, target)
-        source.receive(LinkUp(link.endpoint, connection_number))
+            return None
+        return target
 
     def _report_refusal(self, link: SimulatedLink, target: Process | None) -> None:
         """Report a failed dial as refused, if the port is closed or a firewall rejects it.

@@ -251,6 +251,7 @@ class Process(NoClients):
         self._inputs_before_tick = 0  # with a `Cpu`: how many inputs remain in the current batch
         self._tick_due = False  # the timer has fired, but the process has not run since
         self._links_made = 0
+        self._accepted: set[str] = set()  # for the next tick
         self._read_pipe: Callable[[], bytes] | None = None
         self._decoder = Decoder(CLUSTER, world.bodies)
         self._tick_at = inf  # the world's time for which the timer is set
@@ -461,7 +462,9 @@ class Process(NoClients):
             self._guard_against_spinning()
             listening = self.world.check_hosts(self)
             overdue = self.sender.overdue()  # endpoints whose acknowledgement is late
-            self.engine.handle(Tick(overdue, listening=listening), self.clock())
+            accepted = sorted(self._accepted)
+            self._accepted.clear()
+            self.engine.handle(Tick(overdue, accepted, listening), self.clock())
             self._callers.wake_all()
             # Drop the unfinished records of senders that will not send the rest.
             self.assemblies.sweep(self.engine.cluster.is_expected)
@@ -546,6 +549,9 @@ class Process(NoClients):
         """Send a frame for a caller, while the I/O thread sleeps. For `Sender`."""
         self.engine.counters["sent_directly"] += 1
         return self.try_send(endpoint, frame)
+
+    def on_accepted(self, endpoint: str) -> None:
+        self._accepted.add(endpoint)
 
     def connected(self, link: SimulatedLink, peer: Process) -> int:
         """Record a completed handshake; return the connection's number within this process."""

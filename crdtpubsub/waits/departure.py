@@ -15,7 +15,7 @@ this node gives up on it:
     no workers      have a link                           `CONFIRM_S` after the start
     workers         have not refused a dial               the linked ones are quiet for `PAUSE_S`
 
-With workers, it also waits out a broker outage.
+Both times grow with the distance. With workers, it also waits out a broker outage.
 
 Each wait is a generator. It yields the latest time at which to resume it, and its caller resumes it
 sooner when an answer arrives or a link changes.
@@ -99,14 +99,17 @@ def _wait_ends_at(
     """Return when the wait ends as things stand; `-inf` if no peer is worth waiting for."""
     # `update_lacking` returns the peers that have not confirmed, except hidden ones.
     unconfirmed = [peer for query in queries for peer in query.update_lacking()]
+    round_trips = engine.cluster.round_trips
     if not has_workers:
-        return began_at + CONFIRM_S if any(peer.linked for peer in unconfirmed) else -inf
+        distances_s = [round_trips.to(peer.node) for peer in unconfirmed if peer.linked]
+        return began_at + CONFIRM_S + max(distances_s, default=-inf)
     # These peers may still have jobs for this node's workers. So also wait for a peer whose link is
     # broken, since it resends them on the next link. Frames from a linked peer extend the wait.
     running = [peer for peer in unconfirmed if not engine.cluster.has_refused(peer.node)]
     if not running:
         return -inf
     heard_at = max([began_at, *[peer.heard_at for peer in running if peer.linked]])
+    reconnect_s = max([round_trips.reconnect_s(peer.node) for peer in running])
     # Also outlast a broker outage. `recovered_at` is infinite during one. Afterwards it is the time
     # by which the peers should have reconnected too.
-    return max(heard_at + PAUSE_S, engine.brokered.recovered_at)
+    return max(heard_at + PAUSE_S + reconnect_s, engine.brokered.recovered_at)

@@ -10,11 +10,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
-from math import inf
 from typing import Final
 
 from crdtpubsub.crdt.token import Token
 from crdtpubsub.delivery.dispatcher import Dispatcher
+from crdtpubsub.engine.membership import unmet
 from crdtpubsub.engine.replication.backoff import Backoff
 from crdtpubsub.errors import ClosedError
 from crdtpubsub.names import NodeId
@@ -22,11 +22,13 @@ from crdtpubsub.waits.changes import seen_by_linked
 from crdtpubsub.waits.steps import Steps, deadline
 from crdtpubsub.wire.messages import DigestEntry
 
-DIAL_S: Final = 1.0
-"""`met` waits this long for a node that is dialled and does not answer."""
+CATCH_UP_S: Final = 1.0
+"""`met` leaves this much of its timeout for the digests, as far as the dials get as much."""
 
 LAST_CHANCE_S: Final = 0.02
-"""The peers get this long to answer, even if the dials have used the whole timeout."""
+"""The peers get this long and two round trips to answer, even at the end of the timeout."""
+
+_NAMES_MAX: Final = 8
 
 PAUSE_FIRST_S: Final = 0.005
 """The shortest pause before a request is repeated. It is short, because a newly linked node usually
@@ -97,6 +99,7 @@ class CatchUp:
         pause_max_s = max(PAUSE_MAX_S, PAUSE_MAX_PER_PEER_S * count)
         pause_s = max(PAUSE_FIRST_S, PAUSE_PER_DIGEST_S * count**2)  # each node may ask each other
         pause_s = min(pause_s, pause_max_s / 5)  # the first pause leaves the backoff room to grow
+        pause_s += engine.cluster.round_trips.longest_s()
         # The pause doubles with each repeat. Most repeats skip the peers whose link has a backlog.
         backoff = Backoff(clock(), pause_s, pause_max_s, engine.queries.has_backlog)
         while True:
@@ -113,25 +116,39 @@ class CatchUp:
             yield min(backoff.due_at, until)
 
     def met(self, count: int, timeout_s: float | None) -> Steps:
-        """Wait for `count` links, and up to `DIAL_S` for each unanswered dial. Then catch up.
+        """Wait for `count` links, and for the unanswered dials. Then catch up.
 
         If the timeout ends with too few links, just return. The caller checks `links`.
         """
         cluster = self._engine.cluster
         clock = self._dispatcher.clock
         until = deadline(clock, timeout_s)
-        dialled_at: dict[str, float] = {}  # when this wait first saw each unanswered dial
+        dials_until = max(until - CATCH_UP_S, min(until, clock() + CATCH_UP_S))
+        since = cluster.clock.now
         while True:
             self.links = len([peer for peer in cluster.peers.values() if peer.linked])
-            has_links = self.links >= count
-            now = clock()
-            dialled_at = {x: dialled_at.get(x, now) for x in cluster.unanswered_dials()}
-            dials_end_at = max(dialled_at.values(), default=-inf) + DIAL_S
-            if now >= until or (has_links and now >= dials_end_at):
+            ends_at = until
+            if self.links >= count:
+                ends_at = min(unmet.awaited_until(cluster, since), dials_until)
+            if clock() >= ends_at:
                 break
-            yield min(until, dials_end_at) if has_links else until
-        if has_links:
-            yield from self.steps(max(until, now + LAST_CHANCE_S))
+            yield ends_at
+        if self.links < count:
+            return
+        given_up = unmet.unmet(cluster)
+        last_chance_s = LAST_CHANCE_S + 2 * cluster.round_trips.longest_s()
+        yield from self.steps(max(until, clock() + last_chance_s))
+        self._warn_of(given_up & unmet.unmet(cluster))
+
+    def _warn_of(self, dials: set[str]) -> None:
+        cluster = self._engine.cluster
+        if new := cluster.discovery.report_unmet_once(dials):
+            names = ", ".join(self._engine.names_of(new[:_NAMES_MAX]))
+            text = (
+                f"met has returned without an answer from {names}, so member lists may be "
+                "incomplete; `crdtpubsub doctor` finds out why"
+            )
+            cluster.report("met_incomplete", text, subject=new[0])
 
 
 class Convergence(CatchUp):

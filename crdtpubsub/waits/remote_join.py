@@ -13,7 +13,7 @@ resumes it under the lock, at that time or after any event that may end the wait
 A join `for_integration`, such as Django's `group_add`, has no metadata, and differs in three ways:
 
 - It waits for a hidden owner only until `HIDDEN_S` after the join began.
-- After the answer, it waits at most `SILENT_S` for the membership.
+- After the answer, it waits at most `SILENT_S` and a round trip for the membership.
 - It *renews* an existing membership: the owner replaces it by a new one. A removal of the old
   membership may still be in flight, and then does not end the new one.
 """
@@ -85,7 +85,8 @@ class RemoteJoin:
         dispatcher.requests.invite(self.pending, self._to, self._group, value, timeout_s)
         yield from self._unless_hidden(self._wait_for_answer())
         if self.pending.outcome is Outcome.DELIVERED:  # step 3: the owner has added the client
-            until = min(until, dispatcher.clock() + self._arrival_max_s)
+            round_trip_s = self._engine.cluster.round_trips.to(self._owner)
+            until = min(until, dispatcher.clock() + self._arrival_max_s + round_trip_s)
             yield from self._unless_hidden(self._wait_for_membership(until))
 
     def _unless_hidden(self, steps: Steps) -> Steps:

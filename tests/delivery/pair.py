@@ -11,6 +11,7 @@ from crdtpubsub.config import Config
 from crdtpubsub.delivery.buffers.batch import entries_of
 from crdtpubsub.delivery.buffers.entry import QueueEntry
 from crdtpubsub.delivery.buffers.sender import Sender
+from crdtpubsub.engine.membership.round_trips import RoundTrips
 from crdtpubsub.engine.messaging.accounting import Inbound
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire import messages as msg
@@ -41,7 +42,7 @@ class Publisher:
             queries=SimpleNamespace(),
             knows=lambda *_: True,
             is_visible=lambda node_id: self.peers[node_id].visible,
-            cluster=SimpleNamespace(peers={}),
+            cluster=SimpleNamespace(peers={}, round_trips=RoundTrips()),
             set_alarm=lambda _at: None,
         )
         self.sender = Sender(

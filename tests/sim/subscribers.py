@@ -21,7 +21,7 @@ def begin(world, i, channel, client="reader", *, scope="default", group="", meta
     return rounds[0]
 
 
-def subscribe(world, *arguments, limit_s=SILENT_S + 0.02, **options):
+def subscribe(world, *arguments, limit_s=SILENT_S + 0.05, **options):
     """Return how long the subscriber waits."""
     began_at, awaited = world.now, begin(world, *arguments, **options)
     while awaited is not None and not awaited.done:

@@ -135,7 +135,8 @@ class Admission:
             if not line:  # the `advance` below has emptied it, in an earlier iteration
                 continue
             without_progress_s = now - max(line[0].since, self._backpressure.progress_at(node_id))
-            stalled = without_progress_s >= queues.config.publish_stall_s
+            stall_s = queues.config.publish_stall_s + self._backpressure.distance_s(node_id)
+            stalled = without_progress_s >= stall_s
             if stalled:
                 self._backpressure.stall(node_id)
                 # A stalled outbox is limited by the memory that the healthy ones leave free,

@@ -6,6 +6,8 @@ The rule: publishers wait before a message is refused, but never for a stalled o
     no progress for `publish_stall_s`  the peer is *stalled*: publishers stop waiting for it
     above `outbox_bytes_max`           the message waits in line, or is refused if the peer stalled
 
+That time grows by the peer's distance.
+
 A node's buffer is its held messages if it has any, and otherwise the outbox of its link.
 `LinkSender.room_bytes` and `Queues.held_room_bytes` are negative while publishers should wait.
 The argument `full` collects what the publisher must wait for. This module appends the names of
@@ -31,7 +33,7 @@ node id, so that a wait continues when a link breaks or comes up."""
 
 
 class Backpressure:
-    """All methods require the lock, except `progress_if_full`."""
+    """All methods require the lock, except `progress_if_full` and `distance_s`."""
 
     def __init__(self, engine: Engine, queues: Queues) -> None:
         self._engine = engine
@@ -126,7 +128,14 @@ class Backpressure:
         if (link := queues.link_of(node_id)) is None:
             return True
         # A peer that acknowledges again stays `stalled` until its outbox is down to the mark.
-        return link.stalled and queues.clock() - link.progress_at >= self._config.publish_stall_s
+        return link.stalled and not link.is_recent(link.progress_at)
+
+    def distance_s(self, queue: str) -> float:
+        """Return how much longer than on one host a queue may make no progress."""
+        round_trips = self._engine.cluster.round_trips
+        if queue in self._queues.held:
+            return round_trips.reconnect_s(NodeId(queue))
+        return round_trips.to(NodeId(queue))
 
     def progress_at(self, node_id: NodeId) -> float:
         """Return when a node last made progress, or when holding its messages began.
@@ -157,11 +166,10 @@ class Backpressure:
             held.stalled = True
         elif (link := queues.link_of(NodeId(queue))) is not None:
             link.stall(queues.leftover)
-            cutoff = queues.clock() - self._config.publish_stall_s
             for other in queues.links.values():
                 if other.stalled or not other.outbox.stream.resumes:
                     continue
                 without_progress_since = max(other.outbox.busy_since, other.progress_at)
-                if without_progress_since <= cutoff:
+                if not other.is_recent(without_progress_since):
                     other.stall(queues.leftover)
             queues.trim()

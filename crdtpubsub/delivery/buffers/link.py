@@ -19,22 +19,34 @@ from math import inf
 from crdtpubsub.config import Config
 from crdtpubsub.delivery.buffers.budget import Budget
 from crdtpubsub.delivery.buffers.outbox import Outbox
+from crdtpubsub.engine.membership.round_trips import RoundTrips
 
 
 class LinkSender:
     def __init__(
-        self, endpoint: str, outbox: Outbox, config: Config, clock: Callable[[], float]
+        self,
+        endpoint: str,
+        outbox: Outbox,
+        config: Config,
+        clock: Callable[[], float],
+        round_trips: RoundTrips,
     ) -> None:
         self.endpoint = endpoint
         self.outbox = outbox
         self._config = config
         self._clock = clock
+        self._round_trips = round_trips
         self.ends = b""  # the part of each frame header that names the cluster and both nodes
         self.parked: bytes | None = None  # a frame that the transport has not taken yet
         self.blocked = False  # until the transport reports that it takes frames again
         self.progress_at = 0.0  # when the peer last acknowledged, or held messages entered the link
         self.stalled = False  # publishers do not wait at the high-water mark
         self.publisher_waits = False  # until the outbox is below its high-water mark
+
+    def is_recent(self, at: float) -> bool:
+        """Return whether progress at that time still keeps the link from stalling."""
+        round_trip_s = self._round_trips.to(self.outbox.stream.node_id)
+        return self._clock() - at < self._config.publish_stall_s + round_trip_s
 
     def block(self) -> None:
         """Build no more frames, because the connection or the broker is lost, or a send failed.
@@ -67,8 +79,7 @@ class LinkSender:
         below_mark_bytes = outbox.mark_bytes(config.outbox_high_water_bytes) - outbox.queued_bytes
         if not self.stalled or below_mark_bytes >= 0 or not outbox.stream.resumes:
             return below_mark_bytes
-        makes_progress = self._clock() - self.progress_at < config.publish_stall_s
-        if makes_progress:
+        if self.is_recent(self.progress_at):
             return outbox.bytes_max // 2 - outbox.queued_bytes
         return outbox.bytes_max - outbox.queued_bytes if refusing else inf
 

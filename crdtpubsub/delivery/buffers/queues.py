@@ -148,7 +148,7 @@ class Queues:
                 encode_age=self._encode_age,
             )
             self.links[endpoint] = LinkSender(
-                endpoint, outbox, config=self.config, clock=self.clock
+                endpoint, outbox, self.config, self.clock, self._engine.cluster.round_trips
             )
 
     def _encode_age(self, node_id: NodeId, waited_ms: int, max_ms: int) -> bytes | None:

@@ -45,7 +45,7 @@ from crdtpubsub.wire.limits import U32_MAX
 from crdtpubsub.wire.messages import DISCARD, INVITE, KNOWS_REVOKE, RENEW, REQUEST, Row
 
 RECONNECT_S: Final = 2.0
-"""A request waits this long for a broken connection to a visible peer."""
+"""A request waits this long for a broken connection to a visible peer; longer if it is far."""
 
 REPLY_RETRY_MIN_S: Final = 1.0
 """A reply is kept for at least this long, even if its request is about to expire."""
@@ -275,9 +275,8 @@ class Requests:
         # The peer or this node has lost the broker. The peer soon returns, or else is hidden.
         if peer.off_broker:
             return True
-        was_just_linked = (
-            not peer.is_first_meeting and cluster.clock.now - peer.unlinked_at < RECONNECT_S
-        )
+        reconnects_by = peer.unlinked_at + RECONNECT_S + cluster.round_trips.reconnect_s(owner)
+        was_just_linked = not peer.is_first_meeting and cluster.clock.now < reconnects_by
         return was_just_linked and not cluster.has_refused(owner)
 
     def should_move(self, pending: PendingRequest) -> bool:

@@ -1,6 +1,6 @@
 """The table of a new node's open questions about its cluster. Three answers follow from it:
 
-    awaited()   whom `close` and the calls that need members wait for, for seconds
+    awaited()   whom `subscribe`, `met`, `close` and the calls that need members wait for
     missing()   who may have unknown members; `flush` waits for these, and errors name them
     keeps_log   whether messages are also kept in the replay log, for nodes that are found later
 
@@ -35,6 +35,7 @@ class Reason(Enum):
     LATE_SEED = "the seed has answered late, so it may have restarted"
     EMPTY_ROLL = "the other nodes may have lost the broker"
     RESTARTED_SEED = "this node may be a seed whose cluster has yet to redial it"
+    DISTANT_CLUSTER = "this node may be a seed whose cluster is far away"
 
     UNREACHED_BROKER = "this node has only a broker, and has never reached it"
 
@@ -56,7 +57,7 @@ UNSURE_OF_SEEDS: Final = (
     Reason.LATE_SEED,
     Reason.EMPTY_ROLL,
 )
-PRECAUTIONS: Final = (*UNSURE_OF_SEEDS, Reason.RESTARTED_SEED)
+PRECAUTIONS: Final = (*UNSURE_OF_SEEDS, Reason.RESTARTED_SEED, Reason.DISTANT_CLUSTER)
 """These rows keep the replay log, but no node is missing: this one may be the first."""
 
 
@@ -104,6 +105,8 @@ class Doubt:
     is_absent: bool = False  # at the broker
     has_members: bool = False  # according to a peer
     label: str = ""
+    # The node is on this host, or has appeared after the start: `subscribe` and `met` wait less.
+    is_brief: bool = False
     outlasted: frozenset[Waiter] = frozenset()
 
     @property
@@ -124,7 +127,7 @@ class Doubt:
 
     def on_evidence(self, evidence: Evidence, wait_s: float, node_id: NodeId | None = None) -> None:
         self.evidence = max(self.evidence, evidence)
-        self.wait_until = self.since + wait_s
+        self.wait_until = max(self.wait_until, self.since + wait_s)
         self.node_id = node_id or self.node_id
 
     def on_connected(self, wait_s: float) -> None:
@@ -189,8 +192,20 @@ class Doubts:
     def outlasting(self, waiter: Waiter) -> set[str]:
         return {row.name for row in self.unanswered() if waiter in row.outlasted}
 
-    def is_awaited_by(self, waiter: Waiter) -> bool:
-        return any(row.is_awaited and waiter not in row.outlasted for row in self.unanswered())
+    def awaited_briefly(self) -> list[Doubt]:
+        """Return the brief rows that `subscribe` has not given up."""
+        awaited = [row for row in self.unanswered() if row.is_awaited and row.is_brief]
+        return [row for row in awaited if Waiter.SUBSCRIBE not in row.outlasted]
+
+    def fully_awaited_until(self) -> float:
+        """Return until when `subscribe` and `met` wait for the other rows, as things stand."""
+        times = [row.wait_until for row in self.unanswered() if row.is_awaited and not row.is_brief]
+        if (distant := self._rows.get(Key(Reason.DISTANT_CLUSTER))) is not None:
+            times.append(distant.moot_at)
+        return max(times, default=-inf)
+
+    def delays_subscribers(self) -> bool:
+        return self._clock.now < self.fully_awaited_until() or bool(self.awaited_briefly())
 
     def hidden_when_overdue(self) -> set[str]:
         return {row.name for row in self.unanswered() if row.wait is Wait.HIDDEN_WHEN_OVERDUE}
@@ -239,8 +254,18 @@ class Doubts:
             self.has_news = True
 
     def on_timed_out(self, waiter: Waiter) -> None:
-        for row in self.unanswered():
+        """Record a wait in vain. `subscribe` gives up only the brief rows by itself."""
+        rows = self.awaited_briefly() if waiter is Waiter.SUBSCRIBE else self.unanswered()
+        for row in rows:
             row.outlasted |= {waiter}
+
+    def renew(self, key: Key, wait_s: float) -> None:
+        """Begin the wait for a row again, unless a peer has hidden its node."""
+        row = self._rows.get(key)
+        if row is not None and not row.is_hidden:
+            row.wait_until = self._clock.now + wait_s
+            self.has_news |= not row.is_awaited
+            row.wait = Wait.AWAITED
 
     def resume_waiting(self) -> None:
         for row in self.unanswered():
@@ -280,7 +305,8 @@ class Doubts:
         return expired
 
     def next_deadline(self) -> float:
-        times = [row.wait_until if row.is_awaited else row.keep_until for row in self.unanswered()]
+        rows = self.unanswered()
+        times = [min(x.wait_until, x.keep_until) if x.is_awaited else x.keep_until for x in rows]
         return min(times, default=inf)
 
     def on_news_reported(self) -> None:

@@ -29,6 +29,8 @@ from typing import Final
 
 from crdtpubsub.config import Config
 from crdtpubsub.engine.effects import Connect, Disconnect, Effect, Redial
+from crdtpubsub.engine.membership.clock import LocalClock
+from crdtpubsub.engine.membership.dial_progress import DialProgress
 from crdtpubsub.engine.membership.peers import KnownPeer, PeerState, without_port
 from crdtpubsub.names import NodeId, is_via
 from crdtpubsub.support.dataclass import mutable_dataclass
@@ -174,6 +176,7 @@ class Link:
 
     endpoint: str
     serial: int
+    progress: DialProgress  # since the first dial, or since the link was last up
     state: LinkState = LinkState.DIALLING
     node_id: NodeId | None = None  # the node verified at the far end; None if none has answered
     connection_number: int = 0  # as in the header of its frames
@@ -235,7 +238,9 @@ class Link:
         self.was_reported_unanswered = False
         self.welcomes.last_echo = 0  # a WELCOME on the old connection may be lost
 
-    def on_disconnected(self) -> None:
+    def on_disconnected(self, now: float) -> None:
+        if self.up:
+            self.progress = DialProgress(now)
         self.state = LinkState.DIALLING
 
     def on_refused(self) -> None:
@@ -298,12 +303,14 @@ class Links(dict[str, Link]):
         self,
         *,
         config: Config,
+        clock: LocalClock,
         peers: Mapping[NodeId, KnownPeer],
         peers_at: Callable[[str], list[KnownPeer]],
         emit: Callable[[Effect], None],
         counters: Counter[str],
     ) -> None:
         super().__init__()
+        self._clock = clock
         self._peers = peers
         self._peers_at = peers_at
         self._emit = emit
@@ -327,7 +334,7 @@ class Links(dict[str, Link]):
         if link is None:
             self._created += 1
             self.review(endpoint)
-            link = Link(endpoint, serial=self._created)
+            link = Link(endpoint, self._created, DialProgress(self._clock.now))
             self[endpoint] = link
             self._emit(Connect(endpoint))
         return link

@@ -90,7 +90,7 @@ class Relays:
             asker_nonce=request.nonce,
             target=request.target,
             next_hop=next_hop,
-            times_out_at=now + cluster.config.probe_timeout_max_s * hops,
+            times_out_at=now + cluster.detector.timeout_max_s(request.target) * hops,
         )
         # Even if no PROBE is sent, the relay can end early: `answer_all` passes on the ack of an
         # earlier probe, and `report_refusals` passes on a refused connection.

@@ -15,6 +15,10 @@ from crdtpubsub.support.dataclass import mutable_dataclass
 ROUND_TRIP_MAX_S: Final = 1.0
 """No peer counts as farther away. Two nodes that are each 300 ms from their broker need 0.6 s."""
 
+RECONNECT_ROUND_TRIPS: Final = 7
+RECONNECT_MAX_S: Final = 3.0
+"""A broken connection takes this many round trips to be replaced, and to carry an answer."""
+
 WINDOW_S: Final = 60.0
 """A round trip counts in its own window and in the next, so a longer route is noticed."""
 
@@ -33,6 +37,10 @@ class RoundTrips:
     def to(self, node_id: NodeId) -> float:
         """Return the round trip to a peer, or 0 if none was measured."""
         return self._shortest_s.get(node_id, 0.0)
+
+    def reconnect_s(self, node_id: NodeId) -> float:
+        """Return how much longer than on one host a peer takes to answer after a broken link."""
+        return min(RECONNECT_ROUND_TRIPS * self.to(node_id), RECONNECT_MAX_S)
 
     def longest_s(self) -> float:
         """Return the round trip to the farthest peer, or 0 without peers."""

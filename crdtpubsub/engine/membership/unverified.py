@@ -7,7 +7,8 @@ An *unverified peer* takes these steps, and an answer at any of them admits it:
 
 1. It waits for one of the `DIALS_MAX` dials.
 2. This node dials it.
-3. The *reporter*, the peer that named it, is asked to probe it. After three probes, it is dropped.
+3. If the handshake makes no progress, the *reporter*, the peer that named it, is asked to probe it.
+   After three probes, it is dropped.
 
 Without an endpoint to dial, it starts at step 3.
 """
@@ -17,6 +18,7 @@ from __future__ import annotations
 from math import inf
 
 from crdtpubsub.engine.membership.cluster import Cluster
+from crdtpubsub.engine.membership.discovery import patience_s
 from crdtpubsub.engine.membership.peers import UnverifiedPeer
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import NodeInfo
@@ -75,6 +77,17 @@ def dial_waiting(cluster: Cluster, now: float) -> None:
         assert unverified_peer.info is not None
         unverified_peer.on_dialled(now + cluster.config.hello_interval_s)
         cluster.links.connect(unverified_peer.info.endpoint)
+
+
+def is_connecting(cluster: Cluster, unverified_peer: UnverifiedPeer, now: float) -> bool:
+    """Return whether the dial of a new node is under way, so that no relay is needed yet.
+
+    A relayed ack takes two round trips, and would admit each distant node before it has a link.
+    """
+    if unverified_peer.info is None or unverified_peer.node in cluster.peers:
+        return False
+    link = cluster.links.get(unverified_peer.info.endpoint)
+    return link is not None and link.progress.is_under_way(now, patience_s(cluster.config))
 
 
 def _is_full(cluster: Cluster, reported_by: NodeId) -> bool:

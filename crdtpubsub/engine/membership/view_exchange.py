@@ -67,7 +67,8 @@ class ViewExchange:
             was_dialled or is_needed_seed
         ) and discovery.seeds.best is Answer.INCOMPLETE
         if relies_on_list and welcome.capabilities & VIEW_AWAITS_SEEDS:
-            discovery.expect_seeds_of(sender)
+            progress = self._cluster.links[endpoint].progress
+            discovery.expect_seeds_of(sender, progress.handshake_s(discovery.patience_s))
 
     def on_named(self, infos: Sequence[NodeInfo], sender: NodeId) -> None:
         """Expect the nodes that a seed has admitted during its handshake with this one."""

@@ -65,6 +65,7 @@ class PipeReader:
         has_room = members.size(sender) < cluster.config.owner_members_max
         if probe.nonce in self._nonces and is_listed and has_room:
             self.writers.add(sender)
+            self._pace.on_pipe_proved()
             seen = members.seen(sender)
             known_below = seen[1] if seen and seen[0] == 1 else 1
             proof = PipeProof(probe.scope, probe.nonce, probe.pushes, self._generation, known_below)

@@ -5,15 +5,15 @@ round costs every node a question and an answer. So while the peers send many ro
 its own less often, and each covers more joins. `Pace` measures two signs of load:
 
     the rate     how many rounds a second the peers send to this node
-    the delay    how long the peers take to answer the rounds of this node
+    the delay    how long the peers take to answer the rounds of this node, beyond their distance
 
 For example, with 45 peers that answer promptly:
 
     rate    pause between two rounds    a leave waits for other changes
     5       none                        no
     20      none                        0.5 s
-    45      0.25 s                      0.5 s
-    60      0.5 s                       1 s
+    150     0.075 s                     0.5 s
+    200     0.15 s                      0.5 s
 
 A leave waits so that it can share a frame with the next round or message.
 """
@@ -23,12 +23,17 @@ from __future__ import annotations
 from math import exp, inf, log
 from typing import Final
 
-ROUNDS_PER_S: Final = 90
+ROUNDS_PER_S: Final = 300
 """In a busy cluster, each node pauses for `peers / ROUNDS_PER_S` seconds between its rounds. So all
-peers together send a node about this many rounds a second."""
+peers together send a node about this many rounds a second, each of which costs it a millisecond.
+The pause grows from 0 at a third of this rate to its full length at two thirds."""
+
+PIPED_ROUNDS_PER_S: Final = 90
+"""Replaces `ROUNDS_PER_S` on a node with pipes. It shares its cores with its peers, whose rounds
+get no answers, so no delay slows them down."""
 
 BUSY_PER_S: Final = 30
-"""The pause of `ROUNDS_PER_S` grows from 0 at this rate to its full length at twice this rate."""
+"""From this rate on, even the delay of a prompt answer spaces the rounds."""
 
 INTERVAL_MAX_S: Final = 1.0
 """The longest pause between two rounds."""
@@ -75,6 +80,7 @@ class Pace:
         "_longest_delay_s",
         "_mean_delay_s",
         "_mean_lateness_s",
+        "_rounds_per_s",
         "calm_at",
     )
 
@@ -88,6 +94,10 @@ class Pace:
         self._mean_delay_s = 0.0
         self._longest_delay_s = 0.0
         self._mean_lateness_s = 0.0
+        self._rounds_per_s = ROUNDS_PER_S
+
+    def on_pipe_proved(self) -> None:
+        self._rounds_per_s = PIPED_ROUNDS_PER_S
 
     def on_timer(self, late_s: float) -> None:
         lateness_s = min(late_s, _LATENESS_MAX_S)  # one long pause is no overload
@@ -102,7 +112,7 @@ class Pace:
         self.calm_at = now + _RATE_MEMORY_S * log(self._asked_per_s / LEAVES_BUSY_PER_S)
 
     def on_answered(self, delay_s: float, now: float) -> None:
-        """Record how long a peer took to answer a round of this node."""
+        """Record how much longer than its round trip a peer took to answer this node's round."""
         decay = self._delay_decay(now)
         self._answered_at = now
         self._longest_delay_s = max(delay_s, self._longest_delay_s * decay)
@@ -128,11 +138,11 @@ class Pace:
         if now > self.calm_at:
             return 0.0
         rate = self._rate(now)
-        busy_share = min(rate / BUSY_PER_S - 1, 1.0)  # 0 at `BUSY_PER_S`, and 1 at twice that
-        pause_for_rate_s = peers / ROUNDS_PER_S * busy_share  # negative below `BUSY_PER_S`
+        busy_share = min(3 * rate / self._rounds_per_s - 1, 1.0)
+        pause_for_rate_s = peers / self._rounds_per_s * busy_share  # negative at a low rate
         delay_s = self._mean_delay_s * self._delay_decay(now)
         if rate < BUSY_PER_S or not peers:
-            # The rate asks for no pause, so only the delay beyond that of a prompt answer counts.
+            # Rounds are rare, so only the delay beyond that of a prompt answer counts.
             delay_s -= PROMPT_S
         return min(max(pause_for_rate_s, LATENCY_FACTOR * delay_s, 0.0), INTERVAL_MAX_S)
 

@@ -35,7 +35,8 @@ from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import ORDERED_IDS, Ask, Seen
 
 REPEATS_IN_PATIENCE: Final = 5
-"""The first pause before a repeat is `patience_s` divided by this: 0.1 s without load."""
+"""The first pause before a repeat is `patience_s` divided by this: 0.1 s without load. The
+round trip to the farthest peer adds to it."""
 
 PAUSE_MAX_S: Final = 1.0
 
@@ -136,7 +137,8 @@ class Queries:
 
         `concerns` selects the peers that can answer: by default, those with the token's scope.
         """
-        pause_s = max(pause_min_s, self._silent.patience_s() / REPEATS_IN_PATIENCE)
+        pause_s = self._silent.patience_s() / REPEATS_IN_PATIENCE
+        pause_s = max(pause_min_s, pause_s + self._cluster.round_trips.longest_s())
         backoff = Backoff(self._cluster.clock.monotonic, pause_s, PAUSE_MAX_S, self.has_backlog)
         first_id = self._next_id
         if is_ordered:  # the peer recognises an ordered query by its id

@@ -34,8 +34,8 @@ CYCLES_MAX: Final = 10
 """After this many gossip cycles without the age of a live rival, the smaller node id loses."""
 
 ANSWER_CYCLES: Final = 0.5
-"""Step 4 waits for this share of a gossip interval after step 2. An age that arrives sooner may
-have left B before B had A's age."""
+"""Step 4 waits for this share of a gossip interval and a round trip after step 2. An age that
+arrives sooner may have left B before B had A's age."""
 
 Losers = list[tuple[NodeId, Ranges]]
 """The memberships that the caller must end, by owner."""
@@ -123,7 +123,7 @@ class Replacements:
             return self._losers(sender, client, loser=sender)
         if sender < me:
             return []  # this node is B, which repeats its age in each gossip cycle
-        waited_s = cluster.clock.now - conflict.answered_at
+        waited_s = cluster.clock.now - conflict.answered_at - cluster.round_trips.to(sender)
         if waited_s >= ANSWER_CYCLES * cluster.config.gossip_interval_s:  # step 4
             return self._losers(sender, client, loser=me)
         conflict.answered_at = min(conflict.answered_at, cluster.clock.now)  # step 2

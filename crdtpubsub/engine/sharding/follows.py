@@ -53,7 +53,7 @@ REPEAT_S: Final = 20.0
 """The interval at which a follow is renewed, which also repairs lost updates."""
 
 ANSWER_S: Final = 0.5
-"""The retry interval for an owner that has not answered yet."""
+"""The retry interval for an owner that has not answered yet, besides its round trip."""
 
 SLICE_CHANNELS: Final = RENEWALS_MAX
 """Followed channels that are checked per tick: a few milliseconds, and one RENEWALS per owner."""
@@ -85,11 +85,13 @@ class Follows:
         owners_of: Callable[[str], Iterable[NodeId]],
         send: Callable[[Iterable[NodeId], Follow | Renewals], None],
         knows_renewals: Callable[[NodeId], bool] = lambda _owner: False,
+        round_trip_to: Callable[[NodeId], float] = lambda _: 0.0,
     ) -> None:
         self._marks_scope = marks_scope
         self._members = members
         self._owners_of = owners_of
         self._knows_renewals = knows_renewals
+        self._round_trip_to = round_trip_to
         self._send = send
 
         self._follows: dict[str, _FollowedChannel] = {}
@@ -227,7 +229,7 @@ class Follows:
             self._outdated.get(sender, {}).pop(channel, None)
             self._end_request(channel, sender)
         elif is_part_of_list:  # ask again only if the other parts stop coming
-            follow.ask_at[sender] = now + ANSWER_S
+            follow.ask_at[sender] = self._answer_due_at(sender, now)
             self.recheck_owners((channel,))
         elif known_below < top(delta.ranges):  # an update, but an earlier record is missing
             follow.ask_at[sender] = min(follow.ask_at.get(sender, now), now + ANSWER_S)
@@ -301,11 +303,14 @@ class Follows:
                 else:
                     entry = self._digest_entry(channel, owner)
                     self._send([owner], Follow(self._marks_scope, channel, entry))
-                    ask_at = now + (ANSWER_S if awaits_answer else REPEAT_S)
+                    ask_at = self._answer_due_at(owner, now) if awaits_answer else now + REPEAT_S
                 follow.ask_at[owner] = ask_at
             due = min(due, ask_at)
         self._schedule(channel, due)
         return to_renew
+
+    def _answer_due_at(self, owner: NodeId, now: float) -> float:
+        return now + ANSWER_S + self._round_trip_to(owner)
 
     def _renewal_time(self, owner: NodeId, now: float) -> float:
         """Return when to renew a list: at a whole second, if renewals can share a record."""

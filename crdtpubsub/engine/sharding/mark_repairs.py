@@ -39,7 +39,7 @@ from crdtpubsub.wire.limits import U64_MAX
 from crdtpubsub.wire.messages import Digest, DigestEntry, Pull
 
 ANSWER_S: Final = 0.5
-"""The minimum interval between two requests for the marks of one peer."""
+"""The minimum interval between two requests for the marks of one peer, besides a round trip."""
 
 
 class MarkRepairs:
@@ -134,7 +134,8 @@ class MarkRepairs:
     def pull(self, peer: NodeId, now: float, *, whole: bool = False) -> None:
         """Pull the marks of a peer that are missing here, or with `whole`, all of its marks."""
         known = self._interests.peers[peer]
-        was_just_asked = now < self.asked_at.get(peer, -inf) + ANSWER_S
+        answer_s = ANSWER_S + self._cluster.round_trips.to(peer)
+        was_just_asked = now < self.asked_at.get(peer, -inf) + answer_s
         if was_just_asked or not self._interests.wants_marks(peer):
             return
         self.asked_at[peer] = now

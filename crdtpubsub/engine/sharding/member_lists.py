@@ -43,6 +43,7 @@ class MemberLists:
             owners_of=self._owners_of,
             send=cluster.send,
             knows_renewals=self._knows_renewals,
+            round_trip_to=cluster.round_trips.to,
         )
         self._state = state
         self._members = members

@@ -352,6 +352,7 @@ _WARNINGS: Final = {
         "Times that a peer did not acknowledge a new subscriber without `on_gap` in time, so the "
         "subscriber may have missed messages."
     ),
+    "met_incomplete": "Times that `met` returned without a further node that has not answered.",
     "pipe_revoked": (
         "Times that this node could not apply the changes in its pipe, and fetched them instead."
     ),

@@ -2,6 +2,7 @@
 
 import pytest
 
+from crdtpubsub.engine.membership.dial_progress import DialProgress
 from crdtpubsub.engine.membership.links import (
     CURED_S,
     LONG_TRIAL_S,
@@ -15,7 +16,7 @@ from tests.engine.helpers import OTHER, PEER, PEER_ENDPOINT
 
 @pytest.fixture
 def link():
-    return Link(PEER_ENDPOINT, serial=1)
+    return Link(PEER_ENDPOINT, serial=1, progress=DialProgress(0.0))
 
 
 def test_refusal_counts_for_all_that_have_greeted_until_the_next_connection(link):

@@ -45,7 +45,7 @@ def test_starting_node_does_not_call_its_view_complete():
 
 def test_polls_get_rarer_with_age():
     node, views, _ = waiting_for_a_seed()
-    node.cluster.discovery.expect_seeds_of(PEER)
+    node.cluster.discovery.expect_seeds_of(PEER, handshake_s=0.0)
     polls = []
     for now in (1.0, 1.05, 1.2, 10.0, 10.5):
         views.poll_if_due(now)
@@ -68,7 +68,7 @@ def test_guest_hears_of_an_unanswered_seed_and_once_of_its_end():
 def test_reported_seed_is_awaited_unless_this_node_dials_it_too():
     node, _, reports = waiting_for_a_seed()
     discovery = node.cluster.discovery
-    discovery.expect_seeds_of(PEER)
+    discovery.expect_seeds_of(PEER, handshake_s=0.0)
     reports.on_dials(Dials(reply=True, awaited=(ELSEWHERE,)), PEER, 0.1)
     assert discovery.peers_behind_seeds() == [PEER]
     reports.on_dials(Dials(reply=True, awaited=(SEED,)), PEER, 0.1)

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from crdtpubsub.crdt.delta import PATTERN
-from crdtpubsub.engine.membership.discovery import RETURN_S
+from crdtpubsub.engine.membership.discovery import RETURN_S, patience_s
 from crdtpubsub.engine.replication.join_acks import CHURN_S, JoinAcks
 from crdtpubsub.engine.replication.silent_peers import SILENT_S
 from crdtpubsub.sim import World
@@ -126,7 +126,8 @@ def test_new_node_waits_once_for_a_hung_seed():
     world.run_for(3.0)  # a seed that is new itself would replay its messages
     world.pause(0)
     new = world.add_node()
-    assert subscribe(world, new, "a") >= SILENT_S - 0.001
+    waited_s = subscribe(world, new, "a", limit_s=5.0)
+    assert waited_s == pytest.approx(patience_s(world.config), abs=0.15)
     assert subscribe(world, new, "b") < 0.05
     world.resume(0)
     world.run_for(3.0)
