@@ -2,9 +2,11 @@
 
 Setup     The simulator runs the real engine and codec, with the default settings. Each node has ten
           members in one channel. At the same moment, every node adds a member and removes another.
-          A frame takes 0.5 to 1 ms, and `--loss` percent of all frames vanish. That is harsher than
-          lost packets, which TCP would send again. In the case `partition`, the changes happen
-          while two halves of the cluster are apart, for 30 to 35 s; no frame is lost afterwards.
+          A frame takes 0.5 to 1 ms. The faults are:
+          `broken connections`  a tenth of all connections break while the changes are in flight.
+          `partition`           the changes happen while two halves are apart, for 30 to 35 s.
+          `loss`                `--loss` percent of all frames vanish. This is simulated only: TCP
+                                never drops a frame of a live connection.
 Measures  From the changes, or from the end of the partition, until every node lists exactly the
           right members: the time, and the bytes that a node sends, probes and gossip included.
 Excludes  The headers of ZeroMQ, TCP and IP. In the simulator, computing takes no time.
@@ -18,6 +20,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import permutations
+from math import ceil
 from random import Random
 from statistics import median
 from time import monotonic, sleep
@@ -35,6 +39,9 @@ from crdtpubsub.sim.faults import CutMode, Weather
 CHANNEL: Final = "room"
 MEMBERS_EACH: Final = 10
 PARTITION_S: Final = (30.0, 35.0)
+BROKEN_SHARE: Final = 0.1
+IN_FLIGHT_S: Final = 0.0002
+"""This long after the changes, their frames have left, and none has arrived."""
 REST_S: Final = (1.0, 2.0)
 """Before each change. Random lengths let the changes meet the nodes' timers in any phase."""
 GIVE_UP_S: Final = 300.0
@@ -72,6 +79,19 @@ class Simulation:
         sample = self._measure(self._change)
         self.world.network.calm()
         return sample
+
+    def with_broken_connections(self) -> Sample:
+        self._rest()
+        connections = list(permutations(self._nodes, 2))
+        broken = self._rng.sample(connections, ceil(BROKEN_SHARE * len(connections)))
+
+        def change_and_break() -> None:
+            self._change()
+            self.world.run_for(IN_FLIGHT_S)
+            for source, target in broken:
+                self.world.reset(source, target)
+
+        return self._measure(change_and_break)
 
     def after_partition(self) -> Sample:
         self._rest()
@@ -165,6 +185,10 @@ def on_real_processes(nodes: int, repeat: int, settle_s: float) -> list[Sample]:
     return samples
 
 
+def loss_label(percent: float) -> str:
+    return f"{percent:g}% loss, simulated only" if percent else "0% loss"
+
+
 def report(case: str, system: str, samples: Sequence[Sample]) -> None:
     took_ms = [1000 * sample.took_s for sample in samples]
     emit(
@@ -197,7 +221,8 @@ def main() -> None:
         cli.error(f"--repeat must be at least 1, got {args.repeat}")
     for nodes in steps(args.nodes, "{} simulated nodes"):
         simulation = Simulation(nodes, args.seed)
-        cases = {f"{x:g}% loss": partial(simulation.with_loss, x) for x in args.loss}
+        cases = {loss_label(x): partial(simulation.with_loss, x) for x in args.loss}
+        cases["broken connections"] = partial(simulation.with_broken_connections)
         cases["partition"] = partial(simulation.after_partition)
         for case in steps(cases):
             samples = [cases[case]() for _ in steps(range(args.repeat), "run")]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from time import process_time
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from benchmarks.harness.progress import steps
 from crdtpubsub.config import Config
@@ -61,9 +61,10 @@ class Crowd(Counting):
     """A world without checks after each step."""
 
     checked_by = Trusting
+    process_type: ClassVar[type[Process]] = Process
 
     def _create(self, index: int, node: NodeId, **options: Any) -> Process:
-        process = super()._create(index, node, **options)
+        process = self.process_type(self, index, node, **options)
         # That check visits every peer after each step: a third of the CPU time with 20 nodes.
         process.engine.check_caches = lambda: None  # type: ignore[method-assign]
         return process

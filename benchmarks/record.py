@@ -44,7 +44,8 @@ PARTS: Final = {
     ),
     "headlines": "peers --headlines",
     "details": "peers --details --give-up-s 15 --kill-give-up-s 10",
-    "convergence": "convergence",
+    "convergence_simulated": "convergence --real 0",
+    "convergence_real": "convergence --nodes",
     "first_message": "first_message",
     "joins_bulk": "joins_bulk --only ours",
     "join_under_load": "join_under_load",
@@ -65,6 +66,7 @@ PARTS: Final = {
     "failure_traffic": "failure_traffic --nodes 10 100",
     "connections_4": "connections --nodes 4 --rates 10 100 500 --warm --no-pipes-too",
     "connections_20": "connections --nodes 20 --rates 10 100 500 --warm --no-pipes-too",
+    "busy_hosts": "busy_hosts",
     "fleet_40": "fleet --nodes 40 --over mesh nats redis",
     "fleet_100": "fleet --nodes 100 --over mesh nats redis --steps script",
     "idle": "idle --nodes 40 1000",
@@ -75,6 +77,7 @@ PARTS: Final = {
 
 ALIASES: Final = {
     "peers": "headlines details",
+    "convergence": "convergence_simulated convergence_real",
     "ours": "first_message join_under_load detection joins_bulk slow_reader confirmed_under_resets",
     "channel_layers": "integrations",
     "socketio_managers": "integrations",

@@ -57,6 +57,7 @@ BENCHMARKS: Final = {
     ),
     "cluster_size": Benchmark("--nodes 3 --batch 2 --killed-of 4", standard=False),
     "connections": Benchmark("--nodes 2 --rates 20 --seconds 0.5 --only ours", standard=False),
+    "busy_hosts": Benchmark("--nodes 4 --seconds 0.5", standard=False),
     "fleet": Benchmark("--nodes 3 --over mesh", standard=False),
     "idle": Benchmark("--nodes 3 --settle-s 0 --idle-s 0.5", standard=False),
     "election": Benchmark("--workers 2 --samples 1", standard=False),

@@ -43,9 +43,10 @@ CURVES: Final = {
     "NATS": (GREY, "s-"),
     "no loss": (BLUE, "o-"),
     "no loss, real processes": (INK, "x"),
-    "1% loss": (GREEN, "s-"),
-    "10% loss": (AMBER, "^-"),
-    "after a partition": (PURPLE, "D--"),
+    "broken connections": (RED, "v-"),
+    "after a partition": (PURPLE, "D-"),
+    "1% loss, simulated only": (GREEN, "s:"),
+    "10% loss, simulated only": (AMBER, "^:"),
 }
 """The colour of each curve, and its marker for readers who cannot tell the colours apart."""
 

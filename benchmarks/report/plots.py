@@ -130,8 +130,9 @@ def _convergence(figures: Figures) -> Plot:
     cases = {
         "no loss": "0% loss; simulated",
         "no loss, real processes": "0% loss; real",
-        **{f"{percent}% loss": f"{percent}% loss; simulated" for percent in (1, 10)},
+        "broken connections": "broken connections; simulated",
         "after a partition": "partition; simulated",
+        **{f"{x}% loss, simulated only": f"{x}% loss, simulated only; simulated" for x in (1, 10)},
     }
 
     def panel(title: str, key: str, unit: str) -> Curves:

@@ -48,6 +48,7 @@ class Cpu:
         self._cores = cores
         self._queue: deque[Task] = deque()  # while it has tasks, a `_run` is scheduled
         self._free_at = timer.now  # when the last step has ended
+        self.busy_s = 0.0  # the CPU time of all steps so far
 
     def wake(self, task: Task) -> None:
         if task not in self._queue:
@@ -55,14 +56,23 @@ class Cpu:
             if len(self._queue) == 1:
                 self._schedule()
 
+    def cost_before_step_s(self, task: Task, *, was_idle: bool) -> float:
+        """Return the CPU time until the task's next step runs. A finer model overrides this."""
+        del task, was_idle
+        return STEP_S
+
     def _schedule(self) -> None:
-        starts_at = max(self._timer.now, self._free_at)
-        self._timer.at(starts_at + STEP_S / self._cores, self._run)
+        now = self._timer.now
+        cost_s = self.cost_before_step_s(self._queue[0], was_idle=now > self._free_at)
+        self.busy_s += cost_s
+        self._timer.at(max(now, self._free_at) + cost_s / self._cores, self._run)
 
     def _run(self) -> None:
         task = self._queue[0]
         if task.runnable(self):  # it may have been paused or stopped while it was queued
-            self._free_at = self._timer.now + task.step() / self._cores
+            cost_s = task.step()
+            self.busy_s += cost_s
+            self._free_at = self._timer.now + cost_s / self._cores
         self._queue.popleft()
         if task.runnable(self):
             self._queue.append(task)
