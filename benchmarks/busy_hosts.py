@@ -35,6 +35,7 @@ from crdtpubsub.sim.process import Command, Process
 
 CLIENT: Final = "user"
 ROUND_TRIP_MS: Final = 0.5
+JITTER_S: Final = 0.0001
 FORMED_S: Final = 2.0
 """The first room opens this long after all hosts have met."""
 WARM_S: Final = 1.5
@@ -129,7 +130,8 @@ class Site(Crowd):
 
     def __init__(self, hosts: int, round_trip_ms: float = ROUND_TRIP_MS, seed: int = 1) -> None:
         one_way_s = round_trip_ms / 2000  # on average
-        super().__init__(seed, hosts, weather=Weather(0.8 * one_way_s, jitter_s=0.4 * one_way_s))
+        jitter_s = min(JITTER_S, one_way_s)
+        super().__init__(seed, hosts, weather=Weather(one_way_s - jitter_s / 2, jitter_s))
         self.run_until(self.met, within=MET_S)
         self.run_for(FORMED_S)
         self._hosts = cast("list[Host]", self.slots)

@@ -1,5 +1,7 @@
 """`benchmarks.convergence` measures until the replicas agree."""
 
+from statistics import median
+
 import pytest
 
 from benchmarks import convergence
@@ -19,6 +21,17 @@ def test_each_measurement_ends_with_its_changes_on_all_replicas():
     for faulty in (check(simulation.with_loss(30), 2), check(simulation.after_partition(), 3)):
         assert 0 < calm.took_s < faulty.took_s
         assert 0 < calm.bytes_per_node < faulty.bytes_per_node
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "nodes", [8, pytest.param(40, marks=[pytest.mark.nightly, pytest.mark.timeout(900)])]
+)
+def test_replicas_agree_soon_after_broken_connections_and_a_partition(nodes):
+    simulation = Simulation(nodes, seed=1)
+    broken_s = median(simulation.with_broken_connections().took_s for _ in range(5))
+    assert 0.1 < broken_s <= 0.2  # the transport dials again after 0.1 s
+    assert median(simulation.after_partition().took_s for _ in range(3)) <= 0.6
 
 
 def test_bytes_include_the_pushes_that_leave_at_once(monkeypatch):
