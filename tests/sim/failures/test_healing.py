@@ -145,6 +145,28 @@ def test_first_peer_that_returns_brings_back_the_others(seed):
     assert world.rare["handshakes"] == 2 * 4 * 4
 
 
+@pytest.mark.parametrize("seed", first_seeds(3))
+def test_peer_that_was_visible_only_through_others_is_dialled_when_it_greets(seed):
+    world = with_members(Mesh(seed, 3))
+    first, second, _ = world.slots
+    world.cut(0, 1, mode=CutMode.BREAK)
+    world.run_for(22.0 + seed)
+    assert world.states(0)[1] == "alive"
+    world.heal()
+    world.redial(second.links[first.endpoint])
+    assert seconds_until(world, lambda: world.network.in_touch(first, second)) < 0.25
+
+
+def test_greetings_of_a_peer_that_never_had_a_link_cause_no_dial():
+    """While a cluster forms, a relay may admit a peer whose first handshake is under way."""
+    world = with_members(Mesh(1, 2))
+    world.cut(0, 2, one_way=True, mode=CutMode.BREAK)
+    world.add_node()
+    world.run_until(lambda: world.states(0).get(2) == "alive", within=3.0)
+    world.run_for(1.5)
+    assert world.rare["redials"] == 0
+
+
 @pytest.mark.parametrize("mode", [CutMode.BREAK, *slow(CutMode.REJECT)])
 def test_peer_that_keeps_greeting_from_behind_a_firewall_is_dialled_rarely(mode):
     world = with_members(Mesh(1, 2))
