@@ -168,10 +168,14 @@ async def wait_for_feed(
 async def wait_until_unneeded(runtime: Runtime, scope: str) -> None:
     """Wait, as long as `close` would, until `Scopes.is_needed` is false."""
     is_needed = partial(runtime.scopes.is_needed, scope)
-    if not runtime.status.cannot_wait() and is_needed():
-        limit_s = runtime.scopes.close_wait_s
-        with contextlib.suppress(TimeoutError, ClosedError, WouldBlockError):
-            await wait_until(runtime.bell, lambda: not is_needed(), timeout_s=limit_s)
+    if runtime.status.cannot_wait() or not is_needed():
+        return
+    began_at = monotonic()
+    with contextlib.suppress(ClosedError, WouldBlockError):
+        while (left_s := runtime.scopes.needed_until(began_at) - monotonic()) > 0:
+            with contextlib.suppress(TimeoutError):
+                await wait_until(runtime.bell, lambda: not is_needed(), timeout_s=left_s)
+                return
 
 
 async def wait_for_round(runtime: Runtime, awaited: Round | None) -> None:

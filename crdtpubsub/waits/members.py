@@ -105,6 +105,9 @@ class MemberWait:
                 return
             now = clock()
             if now >= until:
+                if timeout_s:
+                    self.engine.cluster.discovery.end_wait_for_distant_nodes()
+                    self.check()
                 return
             yield min(until, self.spreads_until) if now < self.spreads_until else until
 

@@ -27,6 +27,7 @@ class Reason(Enum):
     ROLL = "a broker that has not brought the roll"
     LOOKUP = "a seed whose address is not known yet"
     RETURNING = "the nodes that return to a restarted seed or broker"
+    RETURNING_FROM_AFAR = "the distant nodes that return to a restarted seed"
     BEHIND_SEED = "the seeds of a starting seed"
     BEHIND_OLD_SEED = "the seeds of a starting seed of an earlier release"
 
@@ -35,18 +36,18 @@ class Reason(Enum):
     LATE_SEED = "the seed has answered late, so it may have restarted"
     EMPTY_ROLL = "the other nodes may have lost the broker"
     RESTARTED_SEED = "this node may be a seed whose cluster has yet to redial it"
-    DISTANT_CLUSTER = "this node may be a seed whose cluster is far away"
 
     UNREACHED_BROKER = "this node has only a broker, and has never reached it"
 
 
 BEHIND_SEEDS: Final = (Reason.BEHIND_SEED, Reason.BEHIND_OLD_SEED)
+RETURNING: Final = (Reason.RETURNING, Reason.RETURNING_FROM_AFAR)
 UNANSWERED: Final = (
     Reason.DIAL,
     Reason.SEED_LIST,
     Reason.ROLL,
     Reason.LOOKUP,
-    Reason.RETURNING,
+    *RETURNING,
     *BEHIND_SEEDS,
 )
 """These rows stand for nodes that owe an answer, so callers can wait for them."""
@@ -57,7 +58,7 @@ UNSURE_OF_SEEDS: Final = (
     Reason.LATE_SEED,
     Reason.EMPTY_ROLL,
 )
-PRECAUTIONS: Final = (*UNSURE_OF_SEEDS, Reason.RESTARTED_SEED, Reason.DISTANT_CLUSTER)
+PRECAUTIONS: Final = (*UNSURE_OF_SEEDS, Reason.RESTARTED_SEED)
 """These rows keep the replay log, but no node is missing: this one may be the first."""
 
 
@@ -199,13 +200,11 @@ class Doubts:
 
     def fully_awaited_until(self) -> float:
         """Return until when `subscribe` and `met` wait for the other rows, as things stand."""
-        times = [row.wait_until for row in self.unanswered() if row.is_awaited and not row.is_brief]
-        if (distant := self._rows.get(Key(Reason.DISTANT_CLUSTER))) is not None:
-            times.append(distant.moot_at)
-        return max(times, default=-inf)
+        rows = [row for row in self.unanswered() if row.is_awaited and not row.is_brief]
+        return max([row.wait_until for row in rows], default=-inf)
 
     def delays_subscribers(self) -> bool:
-        return self._clock.now < self.fully_awaited_until() or bool(self.awaited_briefly())
+        return any(x.is_awaited and Waiter.SUBSCRIBE not in x.outlasted for x in self.unanswered())
 
     def hidden_when_overdue(self) -> set[str]:
         return {row.name for row in self.unanswered() if row.wait is Wait.HIDDEN_WHEN_OVERDUE}
@@ -259,13 +258,10 @@ class Doubts:
         for row in rows:
             row.outlasted |= {waiter}
 
-    def renew(self, key: Key, wait_s: float) -> None:
-        """Begin the wait for a row again, unless a peer has hidden its node."""
-        row = self._rows.get(key)
-        if row is not None and not row.is_hidden:
-            row.wait_until = self._clock.now + wait_s
-            self.has_news |= not row.is_awaited
-            row.wait = Wait.AWAITED
+    def renew(self, row: Doubt, wait_s: float) -> None:
+        row.wait_until = self._clock.now + wait_s
+        self.has_news |= not row.is_awaited
+        row.wait = Wait.AWAITED
 
     def resume_waiting(self) -> None:
         for row in self.unanswered():

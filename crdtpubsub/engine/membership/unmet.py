@@ -12,7 +12,7 @@ from typing import Final
 
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.discovery import patience_s
-from crdtpubsub.engine.membership.doubts import Reason, dial_of
+from crdtpubsub.engine.membership.doubts import RETURNING, dial_of
 from crdtpubsub.engine.membership.hidden_reports import unanswered_processes
 
 BRIEF_S: Final = 1.0
@@ -47,6 +47,6 @@ def _brief_wait_ends_at(cluster: Cluster, endpoint: str, since: float) -> float:
 def unmet(cluster: Cluster) -> set[str]:
     """Return the unanswered dials that may lead to members, or where a process is known to run."""
     doubts = cluster.doubts
-    rows = [row for row in doubts.unanswered() if row.key.reason is not Reason.RETURNING]
+    rows = [row for row in doubts.unanswered() if row.key.reason not in RETURNING]
     missing = {row.name for row in rows if doubts.is_missing(row)}
     return missing.union(unanswered_processes(cluster))

@@ -10,7 +10,7 @@ An *unverified peer* takes these steps, and an answer at any of them admits it:
 3. If the handshake makes no progress, the *reporter*, the peer that named it, is asked to probe it.
    After three probes, it is dropped.
 
-Without an endpoint to dial, it starts at step 3.
+Without an endpoint to dial, it starts at step 3. If the ack names one, it goes back to step 1.
 """
 
 from __future__ import annotations
@@ -77,6 +77,20 @@ def dial_waiting(cluster: Cluster, now: float) -> None:
         assert unverified_peer.info is not None
         unverified_peer.on_dialled(now + cluster.config.hello_interval_s)
         cluster.links.connect(unverified_peer.info.endpoint)
+
+
+def prefers_dial(cluster: Cluster, info: NodeInfo, now: float) -> bool:
+    """Return whether a node's relayed ack does not admit it, since a dial will probably do that."""
+    known = cluster.unverified_peers.get(info.node)
+    if known is None or info.node in cluster.peers:
+        return False
+    if known.info is None and cluster.may_dial(info.endpoint):
+        cluster.unverified_peers[info.node] = UnverifiedPeer(
+            info.node, info, known.reported_by, inf
+        )
+        dial_waiting(cluster, now)
+        return True
+    return is_connecting(cluster, known, now)
 
 
 def is_connecting(cluster: Cluster, unverified_peer: UnverifiedPeer, now: float) -> bool:

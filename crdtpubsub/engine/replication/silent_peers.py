@@ -92,7 +92,7 @@ class SilentPeers:
         # Any frame shows that the peer is only busy. Without a link it has not got the question.
         heard_at = max(asked_at, peer.heard_at) if peer.linked else asked_at
         distance_s = cluster.round_trips.reconnect_s(peer.node)
-        limit_at = since + max(cluster.config.resume_s, SILENT_S + distance_s)
+        limit_at = asked_at + max(cluster.config.resume_s, SILENT_S + distance_s)
         return min(heard_at + self.patience_s() + distance_s, limit_at)
 
     def _dials_overdue_at(self, since: float) -> float:

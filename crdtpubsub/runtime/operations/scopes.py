@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from crdtpubsub.engine.membership.discovery import patience_s
 from crdtpubsub.runtime.clients.inbox import Inbox
 from crdtpubsub.runtime.clients.message import Exit
 from crdtpubsub.runtime.core import Core
@@ -21,9 +20,14 @@ from crdtpubsub.system import monotonic
 class Scopes:
     def __init__(self, core: Core) -> None:
         self._core = core
-        # How long a closing scope may wait while `is_needed`: as long as a closing node would wait
-        # for a peer that may be paused.
-        self.close_wait_s = min(patience_s(core.config), CLOSE_MAX_S)
+
+    def needed_until(self, since: float) -> float:
+        """Return until when a closing scope may wait while `is_needed`.
+
+        It waits for the peer timeout, which each step of a new node's handshakes renews.
+        """
+        discovery = self._core.engine.cluster.discovery
+        return max(since, discovery.stepped_at) + min(discovery.patience_s, CLOSE_MAX_S)
 
     def open(self, scope: str, sharded: bool | None) -> bool:
         """Open a scope unless it is open; return whether it is sharded."""

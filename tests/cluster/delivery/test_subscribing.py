@@ -6,19 +6,22 @@ import asyncio
 import os
 import signal
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import pytest
 
 from crdtpubsub import ConfigError, Node, SyncNode
 from crdtpubsub.engine.replication import silent_peers
+from crdtpubsub.runtime.runtime import Runtime
+from crdtpubsub.testing import private_cluster
 from tests.cluster.cluster import ROOT
 from tests.cluster.workers import Worker
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of
+from tests.support.internals import core_of, io_thread_busy
 from tests.support.nodes import PATIENT, WAIT_S, at_once, nodes, until
 from tests.support.releases import RELEASES, unpack_release
 from tests.support.systems import WINDOWS
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.net
 
@@ -164,3 +167,86 @@ def test_signal_handler_inside_another_call_does_not_wait():
         node.synced(timeout=WAIT_S)
         worker.send_command("a", "later")
         assert made[0].get(timeout=WAIT_S).data == "later"
+
+
+def read_until_gap(messages, gaps):
+    def has_gap():
+        with suppress(TimeoutError):
+            messages.get(timeout=0)  # `on_gap` runs in a read
+        return gaps
+
+    wait_until(has_gap)
+
+
+@pytest.mark.usefixtures("patient")
+def test_subscriber_in_a_signal_handler_gets_a_gap():
+    made, gaps = [], []
+
+    def subscribe(*_):
+        made.append(node.subscribe("a", on_gap=lambda: gaps.append(1)))
+
+    with publisher() as (_, endpoint, _), SyncNode(BIND, seeds=[endpoint]) as node:
+        node.met(1, timeout=WAIT_S)
+        before = signal.signal(signal.SIGINT, subscribe)
+        try:
+            with core_of(node).lock:
+                signal.raise_signal(signal.SIGINT)
+        finally:
+            signal.signal(signal.SIGINT, before)
+        read_until_gap(made[0], gaps)
+
+
+@pytest.mark.usefixtures("patient")
+def test_blocking_subscribe_waits_for_a_slow_peer_while_its_own_node_runs(monkeypatch):
+    checks, resumed = [], []
+
+    def is_healthy(_runtime):
+        checks.append(1)
+        if len(checks) == 5:
+            resumed.append(worker.signal(signal.SIGCONT))
+        return True
+
+    with (
+        publisher() as (worker, endpoint, pid),
+        SyncNode(BIND, seeds=[endpoint], config=PATIENT) as node,
+    ):
+        node.met(1, timeout=WAIT_S)
+        pause(pid)
+        with monkeypatch.context() as patch:
+            patch.setattr("crdtpubsub.calls.suspending.CLOSE_WAIT_MAX_S", 0.01)
+            patch.setattr(Runtime, "healthy", property(is_healthy))
+            messages = node.subscribe("a")
+        assert resumed
+        worker.send_command("a", "first")
+        assert messages.get(timeout=WAIT_S).data == "first"
+
+
+@pytest.mark.usefixtures("patient")
+def test_blocking_subscribe_that_stops_waiting_for_its_own_node_gives_a_gap(monkeypatch):
+    gaps = []
+    with publisher() as (_, endpoint, _), SyncNode(BIND, seeds=[endpoint]) as node:
+        node.met(1, timeout=WAIT_S)
+        with monkeypatch.context() as patch, io_thread_busy(node):
+            patch.setattr("crdtpubsub.calls.suspending.CLOSE_WAIT_MAX_S", 0.01)
+            patch.setattr("crdtpubsub.runtime.runtime.LATE_MAX_S", 0.01)
+            messages = node.subscribe("a", on_gap=lambda: gaps.append(1))
+        read_until_gap(messages, gaps)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fixed_timeouts")
+def test_frozen_local_node_delays_the_first_calls_briefly_and_is_logged_once(caplog):
+    with (
+        private_cluster(),
+        SyncNode.from_env() as frozen,
+        io_thread_busy(frozen),
+        SyncNode.from_env(config=PATIENT) as node,
+    ):
+        node.subscribe("a", on_gap=lambda: None).close()
+        for _ in range(3):
+            assert node.met(0) == ()
+        assert (
+            core_of(node).engine.unknown("default").awaited != []
+        )  # the peer timeout is 100 s here
+    (text,) = [x.getMessage() for x in caplog.records if x.crdtpubsub_kind == "met_incomplete"]
+    assert f"pid {os.getpid()}" in text

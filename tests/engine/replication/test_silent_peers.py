@@ -33,7 +33,9 @@ def test_any_frame_extends_the_wait_up_to_resume_s(node):
     silent = node.replication.silent
     node.receive(frame_from(PEER, Seen(DEFAULT_SCOPE, 0, seen=False), seq=2), 100, 0.25)
     assert silent.awaited_until(PEER, SINCE) == 0.25 + SILENT_S
-    assert silent.awaited_until(PEER, since=-node.cluster.config.resume_s) == 0
+    limit_at = SINCE + node.cluster.config.resume_s
+    node.receive(frame_from(PEER, Seen(DEFAULT_SCOPE, 0, seen=False), seq=3), 100, limit_at - 0.1)
+    assert silent.awaited_until(PEER, SINCE) == limit_at
 
 
 @pytest.mark.parametrize(("seen", "still_silent"), [(True, set()), (False, {PEER})])

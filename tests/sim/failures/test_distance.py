@@ -1,0 +1,294 @@
+"""With the defaults, a round trip of 300 ms is neither a failure nor a sign of load."""
+
+from random import Random
+
+import pytest
+
+from crdtpubsub.delivery.outgoing import Outgoing
+from crdtpubsub.engine.membership.discovery import RETURN_FROM_AFAR_S, RETURN_S
+from crdtpubsub.engine.membership.unmet import BRIEF_S
+from crdtpubsub.engine.replication.silent_peers import SILENT_S
+from crdtpubsub.sim import Weather, World
+from crdtpubsub.sim.faults import CALM, CutMode
+from crdtpubsub.waits.digests import CatchUp
+from crdtpubsub.waits.members import NODES, MemberWait
+from tests.sim.helpers import slow
+from tests.sim.sites import OneSeed
+from tests.sim.subscribers import begin, received
+from tests.sim.worlds.broker import BrokerWorld
+
+ROUND_TRIP_S = 0.3
+FAR = Weather(delay_s=ROUND_TRIP_S / 2, jitter_s=0.002)
+PEER_TIMEOUT_S = 4.0
+
+
+class Mesh(OneSeed):
+    outbox_bytes_max = 2**20
+
+    def dial_later(self, link, seconds):
+        is_seed = link.endpoint in link.owner.engine.cluster.links.seeds
+        super().dial_later(link, min(seconds, 0.2) if is_seed else seconds)  # as the transport
+
+
+class Brokered(BrokerWorld):
+    outbox_bytes_max = 2**20
+
+
+each_transport = pytest.mark.parametrize("world_type", [Mesh, Brokered])
+
+
+def settled(world_type=Mesh, nodes=3, weather=FAR):
+    world = world_type(1, nodes, weather=weather)
+    for i in range(nodes):
+        world.join(i, "room")
+    world.run_for(15.0)
+    return world
+
+
+def seconds_until(world, holds):
+    began_at = world.now
+    while not holds():
+        assert world.now < began_at + 30
+        world.run_for(0.005)
+    return world.now - began_at
+
+
+def subscribe(world, i, channel):
+    waiting = begin(world, i, channel)
+    return seconds_until(world, lambda: waiting is None or waiting.done)
+
+
+def met(world, i, timeout_s=None):
+    process = world.slots[i]
+    catch_up = CatchUp(process.dispatcher)
+    call = process.call(catch_up.met(0, timeout_s))
+    took_s = seconds_until(world, lambda: call.is_done)
+    assert not catch_up.differing
+    return took_s
+
+
+def warnings(world):
+    return [note.kind for process in world.running() for note in process.notes]
+
+
+def assert_no_trouble(world):
+    world.run_for(10.0)
+    assert warnings(world) == []
+    assert [process.gap_times for process in world.running()] == [[]] * len(world.running())
+
+
+# ---------------------------------------------------------------- a new node
+
+
+@each_transport
+def test_first_subscribe_gets_the_next_message_of_every_node(world_type):
+    world = settled(world_type)
+    new = world.add_node()
+    assert subscribe(world, new, "news") < 23 * ROUND_TRIP_S
+    for i in range(3):
+        world.publish(i, "news", b"%d" % i)
+    assert_no_trouble(world)
+    assert sorted(received(world, new)) == [b"0", b"1", b"2"]
+
+
+@each_transport
+def test_first_met_lists_the_whole_cluster(world_type):
+    world = settled(world_type)
+    new = world.add_node()
+    met(world, new)
+    assert len(world.members(new, "room")) == 3
+    assert_no_trouble(world)
+
+
+@pytest.mark.parametrize("world_type", [Mesh, World, Brokered])
+def test_nodes_that_start_together_need_no_relay_and_leave_no_gap(world_type):
+    world = world_type(1, 5, weather=FAR)
+    waiting = [begin(world, i, "news") for i in range(5)]
+    seconds_until(world, lambda: all(x.done for x in waiting))
+    assert_no_trouble(world)
+    assert "relay_admitted" not in world.counters()
+
+
+def test_slow_handshakes_are_no_sign_of_overload():
+    world = settled(nodes=6)
+    clock = world.slots[world.add_node()].engine.cluster.clock
+    world.run_for(10.0)
+    assert clock.behind_s == 0
+
+
+def test_each_step_of_a_handshake_renews_the_wait():
+    world = settled(nodes=1, weather=Weather(delay_s=0.3, jitter_s=0))
+    new = world.add_node()
+    assert met(world, new) > 1.5 * PEER_TIMEOUT_S
+    assert len(world.members(new, "room")) == 1
+
+
+def test_newcomers_that_keep_coming_do_not_prolong_the_first_calls():
+    world = settled(nodes=1)
+    new = world.add_node()
+    for n in range(16):
+        world.later(n, world.add_node)
+    waiting = begin(world, new, "news")
+    assert met(world, new) < 12
+    assert waiting.done
+
+
+# ---------------------------------------------------------------- a restarted seed
+
+
+def test_restarted_seed_waits_for_its_distant_cluster():
+    world = settled()
+    world.restart(0)
+    subscribe(world, 0, "news")
+    for i in (1, 2):
+        world.publish(i, "news", b"%d" % i)
+    assert_no_trouble(world)
+    assert sorted(received(world, 0)) == [b"1", b"2"]
+
+
+def test_new_node_waits_for_those_that_return_to_its_seed():
+    world = settled()
+    world.restart(0)
+    new = world.add_node()
+    met(world, new)
+    assert len(world.members(new, "room")) == 2
+
+
+@pytest.mark.parametrize(("nodes", "wait_s"), [(1, RETURN_FROM_AFAR_S), (2, RETURN_S)])
+def test_first_seed_waits_until_another_host_has_answered(nodes, wait_s):
+    assert subscribe(Mesh(1, nodes), 0, "news") == pytest.approx(wait_s, abs=0.15)
+
+
+def test_short_timeout_on_the_first_seed_is_no_error():
+    world = Mesh(1, 1)
+    wait = MemberWait(world.slots[0].dispatcher, NODES, "default")
+    call = world.slots[0].call(wait.steps(1.0))
+    seconds_until(world, lambda: call.is_done)
+    assert wait.blocking == []
+
+
+# ---------------------------------------------------------------- a frozen stranger
+
+
+@pytest.mark.parametrize("first_call", [met, lambda world, i: subscribe(world, i, "first")])
+def test_new_node_pays_once_for_a_frozen_node(first_call):
+    world = settled(weather=CALM)
+    world.pause(2)
+    new = world.add_node()
+    assert first_call(world, new) == pytest.approx(PEER_TIMEOUT_S, abs=0.15)
+    for round_number in range(8):  # until long after its row has expired
+        assert met(world, new) < 0.02
+        assert subscribe(world, new, f"room-{round_number}") < 0.05
+        world.run_for(10.0)
+    (warning,) = [x for x in world.slots[new].notes if x.kind == "met_incomplete"]
+    assert world.slots[2].endpoint in warning.text
+
+
+def test_frozen_seed_that_others_have_hidden_delays_no_call():
+    world = settled(World, weather=CALM)
+    world.pause(1)
+    world.run_for(10.0)
+    new = world.add_node()
+    assert subscribe(world, new, "news") < 0.05
+    assert met(world, new) < 0.05
+
+
+def test_frozen_node_leaves_met_time_for_the_members_of_the_others():
+    world = settled(weather=Weather(delay_s=0.02))
+    world.pause(2)
+    new = world.add_node()
+    assert met(world, new, timeout_s=3.0) < 2.2
+    assert len(world.members(new, "room")) == 2
+
+
+def test_later_newcomer_that_freezes_delays_met_briefly_and_once():
+    world = settled(weather=CALM)
+    new = world.add_node()
+    seconds_until(world, lambda: world.slots[new].endpoint in world.slots[0].links)
+    world.pause(new)
+    assert met(world, 0) == pytest.approx(BRIEF_S, abs=0.05)
+    assert met(world, 0) < 0.02
+
+
+# ---------------------------------------------------------------- connected peers
+
+
+@each_transport
+def test_idle_cluster_neither_suspects_nor_asks_helpers(world_type):
+    world = settled(world_type)
+    before = world.counters().get("indirect", 0)
+    behind_s = [process.engine.cluster.clock.behind_s for process in world.slots]
+    assert_no_trouble(world)
+    assert world.counters().get("indirect", 0) == before
+    assert [x.engine.cluster.clock.behind_s for x in world.slots] == pytest.approx(behind_s)
+
+
+@pytest.mark.parametrize(("world_type", "hops"), [(Mesh, 1), (Brokered, 2)])
+@pytest.mark.parametrize("per_s", [20, *slow(100)])
+def test_subscribe_takes_one_round_trip_and_asks_once(world_type, hops, per_s):
+    world, rng, waiting, waits_s = settled(world_type), Random(1), [], []
+    asked = sum(process.sent["Ask"] for process in world.slots)
+    for n in range(3 * per_s):
+        waiting.append((begin(world, rng.randrange(3), f"room-{n}"), world.now))
+        for _ in range(200 // per_s):
+            world.run_for(0.005)
+            waits_s += [world.now - since for x, since in waiting if x.done]
+            waiting = [(x, since) for x, since in waiting if not x.done]
+    assert len(waits_s) > 2 * per_s
+    assert max(waits_s) < 1.1 * hops * ROUND_TRIP_S
+    ledger_questions = 3 * 6
+    assert sum(x.sent["Ask"] for x in world.slots) - asked <= 3 * per_s + ledger_questions
+    assert_no_trouble(world)
+
+
+def test_subscribe_outlasts_a_broken_connection():
+    world = settled()
+    world.reset(0, 1)
+    world.reset(1, 0)
+    assert subscribe(world, 0, "news") > SILENT_S + ROUND_TRIP_S
+    assert_no_trouble(world)
+
+
+def test_patience_for_a_frozen_peer_grows_with_its_round_trip():
+    world = settled()
+    world.pause(2)
+    assert subscribe(world, 0, "news") == pytest.approx(SILENT_S + 7 * ROUND_TRIP_S, abs=0.1)
+
+
+def test_request_waits_for_a_connection_that_takes_seconds_to_replace():
+    world = settled()
+    world.cut(0, 1, mode=CutMode.BREAK)
+    world.later(0.7, world.heal)
+    message = Outgoing("default", "", b"?", owner=world.slots[1].node, client="client-1")
+    pending = world.slots[0].request(message, 30.0)
+    assert seconds_until(world, lambda: world.slots[1].asked or pending.ready) > 2.0
+    assert not pending.ready
+
+
+def test_receiver_behind_a_distant_broker_is_not_stalled():
+    world = settled(Brokered)
+    publisher, blockers = world.slots[0], []
+    publisher.publish(*[Outgoing("default", "room", bytes(50_000))] * 60, blockers=blockers)
+    assert blockers
+    seconds_until(world, lambda: len(world.slots[1].delivered) == 60)
+    assert not publisher.engine.counters["stalled"]
+
+
+def test_drain_waits_out_a_short_pause_of_a_distant_publisher():
+    world = settled(Brokered)
+    world.join(1, "jobs", "worker", group="g")
+    world.run_for(3.0)
+    for channel, client in (("room", "client-1"), ("jobs", "worker")):
+        world.checks.leaving(world.slots[1], "default", channel, client)
+    world.pause(0)
+    world.later(2.3, world.resume, 0)
+    drain = world.slots[1].drain("default")
+    assert seconds_until(world, lambda: drain.is_done) >= 2.3 + ROUND_TRIP_S
+
+
+def test_abandoned_round_gives_its_gap_when_the_peers_know_the_subscriber():
+    world = settled()
+    waiting = begin(world, 0, "news")
+    waiting.abandon()
+    seconds_until(world, lambda: waiting.done)
+    assert world.slots[0].gap_times == [pytest.approx(world.now, abs=0.006)]
