@@ -68,9 +68,9 @@ class Weather:
 
     @staticmethod
     def draw(dice: Random, *, loss: float | None = None) -> Weather:
-        """Return random conditions, with this `loss` unless it is None."""
+        """Return random conditions, with round trips up to 300 ms, and this `loss` if not None."""
         return Weather(
-            delay_s=dice.choice((0.0003, 0.002, 0.02)),
+            delay_s=dice.choice((0.0003, 0.002, 0.02, 0.15)),
             jitter_s=dice.choice((0.0002, 0.002, 0.03)),
             loss=dice.choice((0.0, 0.0, 0.02, 0.1)) if loss is None else loss,
             duplicate=dice.choice((0.0, 0.0, 0.05)),

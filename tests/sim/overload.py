@@ -39,7 +39,7 @@ def overloaded_world(seed: int, nodes: int | None = None, idle_within_s: float =
     """No node is ever hidden, and the traffic returns to idle although the limits stay."""
     rng = Random(seed)
     nodes = nodes or rng.choice((2, 3, 5, 8, 12, 20))
-    weather = Weather(delay_s=rng.choice((0.0003, 0.002, 0.02)), jitter_s=0.002)
+    weather = Weather(delay_s=rng.choice((0.0003, 0.002, 0.02, 0.15)), jitter_s=0.002)
     world = World(seed, nodes=nodes, weather=weather, settle=rng.random() < 0.7)
     order = rng.sample(range(nodes), nodes)
     while order:  # each node has a limit of its own, shares one, or has none

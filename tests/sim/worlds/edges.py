@@ -24,6 +24,11 @@ _RECONNECT_S: Final = 3.0  # the part of `resume_s` that reconnecting may take
 _SEED_REDIAL_MAX_S: Final = 0.2  # as in the real transport
 
 
+def _handshakes_s(weather: Weather) -> float:
+    """Return the time for two first connections in a row, which counts towards `resume_s`."""
+    return 20 * 2 * weather.delay_s
+
+
 class _Mesh(World):
     """Each node has a single seed."""
 
@@ -74,7 +79,8 @@ class _Script:
         faults = [self._pause, self._pause, self._disconnect, self._kill, special, special]
         history.has_fault = rng.random() < 0.85
         seconds = rng.choice(faults)() if history.has_fault else 0.0
-        history.exceeds_resume_s = seconds + _RECONNECT_S > world.config.resume_s
+        reconnect_s = _RECONNECT_S + _handshakes_s(world.network.weather)
+        history.exceeds_resume_s = seconds + reconnect_s > world.config.resume_s
         is_idle = all(process.paused for process in world.running())
         if is_idle:  # two new nodes find only each other
             self._add_node()
@@ -208,10 +214,9 @@ def run_edges(seed: int, *, programs: type[Programs] = Programs, trace: bool = F
         Violation: a guarantee was broken.
     """
     rng = Random(f"edges {seed}")
-    # Frames take up to 50 ms. On slower links, a new node's `subscribe` skips healthy peers.
-    drawn, hops = Weather.draw(rng), 1 + seed % 2
-    weather = Weather(drawn.delay_s / hops, drawn.jitter_s / hops)
-    config = Config(resume_s=rng.choice((5.0, 60.0)))
+    drawn = Weather.draw(rng)
+    weather = Weather(drawn.delay_s, drawn.jitter_s)
+    config = Config(resume_s=rng.choice((5.0, 60.0)) + _handshakes_s(weather))
     world_type = with_release(_Brokered if seed % 2 else _Mesh, "0_3")
     earlier = 0.4 if seed % _PREVIOUS_IN == 2 else 0.0
     world = world_type(seed, 0, weather=weather, config=config, trace=trace, earlier_share=earlier)

@@ -11,7 +11,6 @@ from typing import Final
 
 from crdtpubsub.crdt.token import numbers
 from crdtpubsub.delivery.outgoing import Outgoing
-from crdtpubsub.engine.membership.discovery import patience_s
 from crdtpubsub.engine.replication.unknown import Need
 from crdtpubsub.engine.replication.writer import LocalWriter
 from crdtpubsub.sim.process import Process
@@ -148,7 +147,13 @@ class Programs:
         if routing.has_unrouted(_TENANT):
             routing.end_spreading(_TENANT)
             process.perform()
-        yield from self._wait(lambda: not routing.has_unrouted(_TENANT), patience_s(process.config))
+        since, discovery = process.clock(), process.engine.cluster.discovery
+
+        def may_close() -> bool:
+            is_overdue = process.clock() >= max(since, discovery.stepped_at) + discovery.patience_s
+            return is_overdue or not routing.has_unrouted(_TENANT)
+
+        yield from self._wait(may_close)
         for call in calls:
             call.abandoned = self.history.has_fault
         if (cluster := process.engine.cluster).doubts.keeps_log:
@@ -206,7 +211,9 @@ class Programs:
             call.message = replace(call.message, max_age_ms=500)
         is_known = not process.engine.unknown(scope, channel, Need.GROUPS).missing
         if rng.random() < self._confirmed_share and is_known:
-            confirm_s = call.message.max_age_ms / 1000 or rng.choice((0.3, 0.3, _FOREVER_S))
+            # A message that is still unsent at its timeout is refused, and leaves a gap.
+            short_s = 0.3 + 10 * self._world.network.weather.delay_s
+            confirm_s = call.message.max_age_ms / 1000 or rng.choice((short_s, short_s, _FOREVER_S))
             call.result = process.confirm(call.message, confirm_s)
         else:
             (call.result,) = process.publish(call.message)
