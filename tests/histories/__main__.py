@@ -25,7 +25,7 @@ def main(arguments: list[str] | None = None) -> int:
     if options.tamper:
         return _tamper(options.tamper)
     plans = [
-        make_plan(transport, seed, options.seconds, options.faults)
+        make_plan(transport, seed, options.seconds, options.faults, is_distant=options.distant)
         for transport in options.transport
         for seed in options.seeds
     ]
@@ -75,6 +75,7 @@ def _parse(arguments: list[str] | None) -> argparse.Namespace:
     add, faults = parser.add_argument, sorted(set().union(*FAULTS.values()))
     add("--seeds", type=_seeds, default=[1], help="such as 1-20 or 3,7")
     add("--transport", nargs="+", choices=TRANSPORTS, default=["mesh"])
+    add("--distant", action="store_true", help="with a round trip of 150 ms, and a secret")
     add("--jobs", type=int, default=1, help="runs at a time; each needs two cores")
     add("--seconds", type=float, default=SECONDS, help="of faults")
     add("--faults", nargs="+", choices=faults, default=(), help="default: a few for each seed")
@@ -87,6 +88,8 @@ def _parse(arguments: list[str] | None) -> argparse.Namespace:
     for directory in filter(None, [*(options.judge or ()), options.tamper]):
         if not (directory / f"{records.DRIVER}.jsonl").exists():
             parser.error(f"RUN must be the directory of a kept run, got {str(directory)!r}")
+    if options.distant and "local" in options.transport:
+        parser.error("--distant needs a transport with proxies, got 'local'")
     for transport in options.transport:
         if wrong := {*options.faults} - {*FAULTS[transport]}:
             parser.error(f"--faults must exist over {transport}, got {sorted(wrong)}")

@@ -16,11 +16,10 @@ from random import Random
 from typing import Final
 
 from tests.chaos.arena import Arena
-from tests.chaos.brokered import Brokered
-from tests.chaos.mesh import Mesh, ProxiedProcess
 from tests.chaos.schedule import Step
-from tests.cluster.cluster import Gone, Process, until
+from tests.cluster.cluster import Gone, until
 from tests.histories import records
+from tests.histories.arenas import create_arena
 from tests.histories.local import LocalCluster
 from tests.histories.plan import FAILOVERS, RESTART_MIN_S, Plan
 from tests.histories.settings import BROKERS, HOSTS, SCRIPTS, SETTLE_S, UPLINK
@@ -37,7 +36,7 @@ def run_plan(plan: Plan, directory: Path) -> None:
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # or each process would compile the package
 
     async def run() -> None:
-        arena = _create_arena(plan.transport)
+        arena = create_arena(plan)
         arena.module = "tests.histories.workload"
         async with arena:
             await _Driver(plan, arena, directory, journal).run()
@@ -46,27 +45,6 @@ def run_plan(plan: Plan, directory: Path) -> None:
 
     with closing(records.Journal(directory, records.DRIVER)) as journal:
         asyncio.run(run())
-
-
-def _create_arena(transport: str) -> Arena | LocalCluster:
-    hosts = (*HOSTS, *SCRIPTS, UPLINK)
-    if transport in BROKERS:
-        return Brokered(hosts, kind=transport)
-    return _Mesh(hosts) if transport == "mesh" else LocalCluster()
-
-
-class _RefusingProcess(ProxiedProcess):
-    """Its address refuses connections while the process loads, as it would without a proxy."""
-
-    async def address(self) -> dict[str, object]:
-        options = await super().address()
-        await self.proxy.refuse()
-        return options
-
-
-class _Mesh(Mesh):
-    def make(self, name: str) -> Process:
-        return _RefusingProcess(self, name, self.flags)
 
 
 class _Driver:
@@ -91,7 +69,9 @@ class _Driver:
         plan = self._plan
         await asyncio.gather(*map(self._load, HOSTS))
         self._began_at = time.monotonic() + RESTART_MIN_S
-        began = records.RunBegan(plan.transport, plan.seed, [*plan.seed_hosts], at=self._began_at)
+        began = records.RunBegan(
+            plan.transport, plan.seed, [*plan.seed_hosts], plan.round_trip_s, at=self._began_at
+        )
         self._record(began)
         async with asyncio.TaskGroup() as tasks:
             for step in plan.steps:
@@ -268,9 +248,9 @@ class _Driver:
             process=name,
             host=host,
             seed=plan.seed,
+            round_trip_s=plan.round_trip_s,
             is_asyncio=Random(f"{plan.seed} {name}").random() < 0.5,
-            # The proxies of a mesh have to read the node ids, and a secret turns pipes off.
-            secret=SECRET if plan.transport in BROKERS and plan.seed % 2 else None,
+            secret=SECRET if plan.has_secret else None,
         )
 
     async def _serve(self, host: str) -> None:

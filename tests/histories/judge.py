@@ -45,7 +45,8 @@ class Verdict:
     def summary(self) -> str:
         history = self.history
         counts = ", ".join(f"{rule} {len(found)}" for rule, found in self.violations.items())
-        line = f"{history.run.transport} seed {history.run.seed}: "
+        distant = "distant " if history.run.round_trip_s else ""
+        line = f"{distant}{history.run.transport} seed {history.run.seed}: "
         line += f"FAILED ({counts})" if counts else "ok"
         deliveries = sum(len(each.deliveries) for each in history.subscriptions())
         entries = len(list(history.all(records.EntryRead)))

@@ -14,16 +14,17 @@ from tests.histories import records
 from tests.histories.history import History, Process
 from tests.histories.records import DRIVER, Fault
 from tests.histories.settings import (
-    KILL_DETECTION_S,
     OUTAGES_APART_S,
     OUTBOX_BYTES,
     PROPAGATION_S,
+    RECONNECT_ROUND_TRIPS,
     RECONNECT_S,
     RECOVERY_S,
     RESUME_S,
     SETTLE_S,
     SHORT_OUTAGE_S,
     UPLINK,
+    kill_detection_s,
 )
 
 IN_FLIGHT_S: Final = 1.0
@@ -62,6 +63,7 @@ def is_global(fault: Fault) -> bool:
 class Outages:
     def __init__(self, history: History) -> None:
         self._history = history
+        self.round_trip_s = history.run.round_trip_s
         endings = [fault for fault in history.faults if fault.name in ("kill", "drain")]
         self.endings = [_until_detected(fault, history) for fault in endings]
         self.stalls = [
@@ -71,7 +73,9 @@ class Outages:
         ]
         """Waits for a CPU. They excuse lateness, but never silence."""
         faults = [fault for fault in history.faults if fault not in endings]
-        self.all = [_cut_unless_alone(fault, faults + self.stalls) for fault in faults]
+        reconnect_s = RECONNECT_ROUND_TRIPS * self.round_trip_s
+        faults = [replace(x, at=x.at + reconnect_s) if is_short(x) else x for x in faults]
+        self.all = [_cut_unless_alone(x, faults + self.stalls, reconnect_s) for x in faults]
         """Everything that kept running nodes from communicating."""
         self.short = [fault for fault in self.all if is_short(fault)]
         self.all += [stall for stall in self.stalls if stall.at - stall.since > HARMLESS_PAUSE_S]
@@ -246,15 +250,15 @@ def _is_starvation(name: str, stall: records.Stalled, history: History) -> bool:
 def _until_detected(ending: Fault, history: History) -> Fault:
     """Over a broker, a kill lasts until the other nodes have hidden the process."""
     if ending.name == "kill" and history.run.has_broker:
-        return replace(ending, at=ending.at + KILL_DETECTION_S)
+        return replace(ending, at=ending.at + kill_detection_s(history.run.round_trip_s))
     return ending
 
 
-def _cut_unless_alone(fault: Fault, faults: list[Fault]) -> Fault:
+def _cut_unless_alone(fault: Fault, faults: list[Fault], reconnect_s: float) -> Fault:
     """Return a short outage as an ordinary cut if it took too long, or another fault overlaps."""
     if not is_short(fault):
         return fault
-    is_too_long = fault.at - fault.since > SHORT_OUTAGE_S
+    is_too_long = fault.at - fault.since > SHORT_OUTAGE_S + reconnect_s
     is_overlapped = any(_overlaps(other, fault) for other in faults if other is not fault)
     return replace(fault, name="cut") if is_too_long or is_overlapped else fault
 

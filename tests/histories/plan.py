@@ -9,8 +9,12 @@ from typing import Final
 
 from tests.chaos.schedule import Rules, Step, between
 from tests.histories.settings import (
+    BROKERS,
+    DISTANT_ROUND_TRIP_S,
+    FORMING_ROUND_TRIPS,
     HOSTS,
     OUTAGES_APART_S,
+    RECONNECT_ROUND_TRIPS,
     RECOVERY_S,
     RESUME_S,
     SCRIPTS,
@@ -54,15 +58,27 @@ class Plan:
     seconds: float
     seed_hosts: tuple[str, ...]
     steps: tuple[Step, ...]
+    round_trip_s: float
+
+    @property
+    def has_secret(self) -> bool:
+        """Distant runs have one, and so do the odd seeds over a broker."""
+        return self.round_trip_s > 0 or (self.transport in BROKERS and self.seed % 2 == 1)
 
 
 def make_plan(
-    transport: str, seed: int, seconds: float = SECONDS, faults: Sequence[str] = ()
+    transport: str,
+    seed: int,
+    seconds: float = SECONDS,
+    faults: Sequence[str] = (),
+    *,
+    is_distant: bool = False,
 ) -> Plan:
     """Without `faults`, the seed chooses a few kinds, because faults can mask each other. For the
     same reason, a plan with proxies then begins with short outages that no other fault overlaps.
     """
     rng = Random(f"{transport} {seed}")
+    round_trip_s = DISTANT_ROUND_TRIP_S if is_distant else 0.0
     is_mesh = transport == "mesh"
     kinds = rng.sample(FAULTS[transport], rng.randint(2, 6))
     planner = _Planner(rng, seed_hosts=HOSTS[: rng.choice([1, 1, 2, 3])] if is_mesh else ())
@@ -70,7 +86,9 @@ def make_plan(
     planner.steps += [Step(rng.uniform(0, spread_s), "start", (host,), 0) for host in HOSTS]
     for at_s in (rng.uniform(0, 3), *[rng.uniform(0, seconds) for _ in range(4)]):
         planner.add_script(at_s)
-    first_at_s = 4.0 if faults or transport == "local" else planner.add_opening(4.0)
+    first_at_s = 4.0 + FORMING_ROUND_TRIPS * round_trip_s
+    if not faults and transport != "local":
+        first_at_s = planner.add_opening(first_at_s, RECONNECT_ROUND_TRIPS * round_trip_s)
     at_s = first_at_s
     long_share = rng.choice([0, 0.2, 0.4])
     while at_s < seconds - 3:
@@ -83,7 +101,7 @@ def make_plan(
             at_s = first_at_s + share * (seconds - first_at_s)
             planner.add_fault(rng.choice(FAILOVERS), at_s, rng.uniform(3, 8))
     steps = sorted(planner.steps, key=lambda step: step.at_s)
-    return Plan(transport, seed, seconds, planner.seed_hosts, tuple(steps))
+    return Plan(transport, seed, seconds, planner.seed_hosts, tuple(steps), round_trip_s)
 
 
 class _Planner:
@@ -97,11 +115,11 @@ class _Planner:
         if self._unused_scripts:
             self.steps.append(Step(at_s, "script", (self._unused_scripts.pop(0),), 0))
 
-    def add_opening(self, at_s: float) -> float:
+    def add_opening(self, at_s: float, reconnect_s: float) -> float:
         """Add three short outages, and return the time at which other faults may begin."""
         kinds = ("short_outage", self._rng.choice(SHORT_OUTAGES), "short_outage_and_drain")
         for kind, host in zip(kinds, self._rng.sample(HOSTS, len(kinds)), strict=True):
-            ends_at_s = self._short_outage(kind, host, at_s)
+            ends_at_s = self._short_outage(kind, host, at_s) + reconnect_s
             at_s = ends_at_s + OUTAGES_APART_S + MARGIN_S
         return ends_at_s + RECOVERY_S + MARGIN_S
 

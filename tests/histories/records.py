@@ -38,6 +38,7 @@ class RunBegan(Record):
     transport: str
     seed: int
     seed_hosts: list[str]
+    round_trip_s: float = 0.0
 
     @property
     def has_broker(self) -> bool:

@@ -9,6 +9,13 @@ UPLINK: Final = "uplink"
 """The other end of a host's connection to the broker. `Brokered` needs it to sort after hosts."""
 BROKERS: Final = ("redis", "nats", "sentinel", "cluster")
 """The transports without direct links between the nodes."""
+DISTANT_ROUND_TRIP_S: Final = 0.15
+"""In a distant run: between two hosts of a mesh, or between each host and the broker."""
+RECONNECT_ROUND_TRIPS: Final = 12
+"""A connection to a peer or the broker takes about this many. "Reconnecting counts as part of the
+outage", so in a distant run a short outage ends that much later."""
+FORMING_ROUND_TRIPS: Final = 20
+"""A new node needs two first connections in a row: to its seed, and to the peers named there."""
 
 RESUME_S: Final = 18.0
 OUTBOX_BYTES: Final = 2**20
@@ -58,6 +65,11 @@ TASKS: Final = {host: f"sharded.tasks.{host}" for host in HOSTS}
 SHARDED_DUTY: Final = "sharded.duty"
 SHARDED_CROWD: Final = "sharded.crowd"
 SHARDED_ROOMS: Final = ("sharded.room0", "sharded.room1")
+
+
+def kill_detection_s(round_trip_s: float) -> float:
+    """Return `KILL_DETECTION_S`, plus the time that a distant node gets to reconnect."""
+    return KILL_DETECTION_S + RECONNECT_ROUND_TRIPS * round_trip_s
 
 
 def scope_name(channel: str) -> str:

@@ -22,9 +22,12 @@ def test_plans(transport: str) -> None:
 
 
 @pytest.mark.parametrize("transport", [each for each in TRANSPORTS if each != "local"])
-def test_each_plan_with_proxies_begins_with_short_outages_and_a_drain(transport: str) -> None:
+@pytest.mark.parametrize("is_distant", [False, True])
+def test_each_plan_with_proxies_begins_with_short_outages_and_a_drain(
+    transport: str, is_distant: bool
+) -> None:
     for seed in range(1, 21):
-        steps = make_plan(transport, seed).steps
+        steps = make_plan(transport, seed, is_distant=is_distant).steps
         faults = [step for step in steps if step.kind not in ("start", "script", "send_work")]
         assert {step.kind for step in faults[:2]} <= {*SHORT_OUTAGES}
         assert faults[2].kind == "short_outage_and_drain"

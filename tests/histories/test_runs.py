@@ -11,17 +11,33 @@ from tests.histories import records
 from tests.histories.damage import check_judge
 from tests.histories.driver import run_plan
 from tests.histories.judge import judge
-from tests.histories.plan import TRANSPORTS, make_plan
+from tests.histories.plan import TRANSPORTS, Plan, make_plan
 
 pytestmark = [pytest.mark.net, pytest.mark.nightly, pytest.mark.timeout(300)]
+
+
+def check_run(plan: Plan, directory: Path) -> None:
+    run_plan(plan, directory)
+    verdict = judge(records.load(directory))
+    assert not verdict.violations, f"{verdict.summary()}; {directory}\n{verdict.details()}"
 
 
 @pytest.mark.parametrize("seed", range(1, 1 + scaled(2)))
 @pytest.mark.parametrize("transport", TRANSPORTS)
 def test_run_obeys_all_rules(transport: str, seed: int, tmp_path: Path) -> None:
-    run_plan(make_plan(transport, seed), tmp_path)
-    verdict = judge(records.load(tmp_path))
-    assert not verdict.violations, f"{verdict.summary()}; {tmp_path}\n{verdict.details()}"
+    check_run(make_plan(transport, seed), tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("transport", "seed"),
+    [
+        *[("mesh", seed) for seed in range(1, 1 + scaled(2))],
+        *[("redis", seed) for seed in range(1, 1 + scaled(1))],
+    ],
+)
+@pytest.mark.usefixtures("private_network")
+def test_distant_run_obeys_all_rules(transport: str, seed: int, tmp_path: Path) -> None:
+    check_run(make_plan(transport, seed, is_distant=True), tmp_path)
 
 
 def test_damage_to_a_real_history_is_noticed(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from typing import Final
 
 from tests.histories.history import Call, History, Process
 from tests.histories.outages import Outages
-from tests.histories.settings import KILL_DETECTION_S, RECONNECT_S, RESUME_S
+from tests.histories.settings import RECONNECT_S, RESUME_S, kill_detection_s
 
 COUNT_FOR_PEER: Final = re.compile(r"(\d+) (?:job\(s\) for|message\(s\) for|for|by) ([^\s,;]+)")
 """A number of messages and their receiver, in a warning or a `DrainError`."""
@@ -82,5 +82,6 @@ def report_deadline(call: Call, receiver: Process, outages: Outages) -> float:
     publisher = call.process
     known_at = outages.read_by(publisher, receiver, call.ended_at)
     if receiver.gone_at < known_at:
-        known_at = max(known_at, receiver.last_record_at) + KILL_DETECTION_S + RESUME_S
+        ended_at = max(known_at, receiver.last_record_at)
+        known_at = ended_at + kill_detection_s(outages.round_trip_s) + RESUME_S
     return outages.healed_at(publisher, receiver, known_at) + RECONNECT_S

@@ -16,7 +16,9 @@ from tests.histories.rules.deliveries import precedes
 from tests.histories.settings import RECONNECT_S, RESUME_S, SETTLE_S
 
 SKIP_AFTER_S: Final = 0.45
-"""`subscribe` skips a peer that has not answered in half a second."""
+"""`subscribe` skips a peer that has not answered in half a second and a round trip."""
+PEER_TIMEOUT_S: Final = 3.95
+"""A node that has just started waits this long for its first connections."""
 
 
 @dataclass
@@ -252,7 +254,7 @@ def _may_have_skipped(miss: Miss, outages: Outages) -> bool:
     if opened.is_guest or opened.at < miss.publisher.started.since:
         return False
     hangs = outages.between(*pair) + outages.of_discovery(*pair) + outages.stalls
-    hangs += _slow_subscribes_of(miss.subscriber)
+    hangs += _slow_subscribes_of(miss.subscriber, outages.round_trip_s)
     hangs = near(hangs, opened.since, opened.at, RECONNECT_S)
     healed_at = max([outages.healed_at(*pair, opened.at), *[fault.at for fault in hangs]])
     return bool(hangs) and miss.call.at < healed_at + RECONNECT_S
@@ -283,14 +285,22 @@ def _is_undiscoverable(miss: Miss, outages: Outages) -> bool:
 
 
 def _slow_subscribes(history: History) -> list[records.Fault]:
-    return [wait for process in history.processes.values() for wait in _slow_subscribes_of(process)]
+    round_trip_s = history.run.round_trip_s
+    return [
+        x for each in history.processes.values() for x in _slow_subscribes_of(each, round_trip_s)
+    ]
 
 
-def _slow_subscribes_of(process: Process) -> list[records.Fault]:
+def _slow_subscribes_of(process: Process, round_trip_s: float) -> list[records.Fault]:
+    def skips_after_s(opened: records.Subscribed) -> float:
+        # In a distant run, each node's first calls take seconds. That must excuse no loss.
+        is_first_call = opened.since < process.started.at + SKIP_AFTER_S
+        return PEER_TIMEOUT_S if round_trip_s and is_first_call else SKIP_AFTER_S + round_trip_s
+
     return [
         records.Fault("skip", opened.since, at=opened.at)
         for opened in process.all(records.Subscribed)
-        if opened.at - opened.since > SKIP_AFTER_S
+        if opened.at - opened.since > skips_after_s(opened)
     ]
 
 

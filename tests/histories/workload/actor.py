@@ -18,8 +18,10 @@ from tests.histories.workload.pace import Pace
 class Actor:
     """The state that the parts of the workload share."""
 
-    def __init__(self, style, *, directory, process, host, seed, **node_options):
+    def __init__(self, style, *, directory, process, host, seed, round_trip_s, **node_options):
         self.style, self.name, self.host = style, process, host
+        self.distance_s = settings.FORMING_ROUND_TRIPS * round_trip_s
+        """What a call that must succeed adds to its timeout."""
         self.record = records.Journal(Path(directory), process).add
         self.numbers = count()
         self.pace = Pace(style)

@@ -49,10 +49,11 @@ async def make_waves(actor):
 
 async def keep_waiting(actor):
     rng = actor.rng("waits")
+    wait_s = WAIT_S + actor.distance_s
     while not actor.is_closing:
         scope = actor.scope_of(rng.choice([CROWD, SHARDED_CROWD]))
         await actor.call("token", 0, lambda _: _in_style(actor, scope.token))  # noqa: B023
-        await actor.call("synced", WAIT_S, lambda _: scope.synced(timeout=WAIT_S))  # noqa: B023
+        await actor.call("synced", wait_s, lambda _: scope.synced(timeout=wait_s))  # noqa: B023
         await meet(actor)
         await actor.pace.rest(rng.uniform(0.2, 1))
 
@@ -60,7 +61,8 @@ async def keep_waiting(actor):
 async def meet(actor):
     """Call `met`, and then list the inboxes, which stay."""
     node = actor.node
-    if await actor.call("met", WAIT_S, lambda _: node.met(0, timeout=WAIT_S)) is not None:
+    wait_s = WAIT_S + actor.distance_s
+    if await actor.call("met", wait_s, lambda _: node.met(0, timeout=wait_s)) is not None:
         await actor.call("members", 0, lambda _: _in_style(actor, lambda: node.members(ALL)))
 
 
