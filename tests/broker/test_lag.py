@@ -37,6 +37,48 @@ def test_node_retries_within_0_3_s_unless_the_broker_is_slow():
     assert slowness.retry_s == lag.RETRY_SLOW_S
 
 
+def distant_lag(round_trip_s, login_s):
+    distant = BrokerLag("a")
+    distant.on_answer(login_s / 2)
+    distant.on_ping(round_trip_s, 0.0)
+    distant.on_login(login_s)
+    return distant
+
+
+@pytest.mark.parametrize(
+    ("round_trip_s", "login_s", "return_s"),
+    [(0.3, 3.6, 4.5), (0.1, 0.5, 0.8), (0.1, 60.0, 2.7), (0.015, 5.0, 0.0), (0.9, 5.0, 0.0)],
+    ids=["far", "short login", "stalled login", "near", "overloaded"],
+)
+def test_only_distance_gives_a_return_time(round_trip_s, login_s, return_s):
+    assert distant_lag(round_trip_s, login_s).return_s == pytest.approx(return_s)
+
+
+def test_slow_pings_do_not_make_a_near_broker_distant():
+    near = distant_lag(0.001, login_s=1.0)
+    for second in range(1, 50):
+        near.on_ping(0.4, second)
+    assert (near.round_trip_s, near.return_s) == (0.001, 0.0)
+
+
+def test_distant_node_retries_as_often_as_a_near_one_unless_the_broker_is_slow():
+    distant = distant_lag(0.3, login_s=3.6)
+    assert distant.retry_s == lag.RETRY_S
+    distant.on_answer(6.0)
+    assert distant.retry_s == lag.RETRY_SLOW_S
+
+
+def test_node_withdraws_a_return_time_that_load_has_caused():
+    other = Roster("b", VIA + "b" * 32, lambda *_: None, 0.0, Config())
+    roster = Roster("a", VIA + "a" * 32, lambda _to, x, _tag: other.on_message(x, 0), 0.0, Config())
+    roster.lag = distant_lag(0.3, login_s=3.6)
+    roster.on_subscribed(0.0)
+    assert other.return_times.of(roster.endpoint) == pytest.approx(4.5, abs=0.002)
+    roster.lag.on_ping(0.001, 1.0)
+    roster.tick(1.0, 1)
+    assert other.return_times.longest_s == 0.0
+
+
 def test_timeouts_double_the_patience_twice():
     slowness = BrokerLag("a")
     for least_s in (8, 16, 16):
