@@ -26,6 +26,7 @@ from tests.cluster.cluster import ROOT
 from tests.support import tools
 from tests.support.coroutines import async_test
 from tests.support.internals import runtime_of
+from tests.support.lines import Line
 from tests.support.nodes import nodes, serving, until
 from tests.support.ports import free_port
 
@@ -324,6 +325,29 @@ def test_peer_at_the_last_address_of_its_name_is_found_at_once(silent: bool, tab
                 assert not here.stats().counters.get("redialled")
 
     found()
+
+
+class CountingLine(Line):
+    connections = 0
+
+    async def _serve(self, link, reader):
+        self.connections += 1
+        await super()._serve(link, reader)
+
+
+@pytest.mark.slow
+@async_test
+async def test_distant_address_of_a_name_gets_time_for_its_handshake(table: Table) -> None:
+    table["pod.example"] = ("127.0.0.2", "127.0.0.1")  # the first one refuses
+    async with (
+        Node(LOOPBACK, name="here") as here,
+        CountingLine(free_port(), round_trip_s=0.2) as line,
+    ):
+        place = line.endpoint.replace("127.0.0.1", "pod.example")
+        bind = f"tcp://127.0.0.1:{line.target_port}"
+        async with Node(bind, advertise=place, seeds=[here.endpoint], name="pod"):
+            await until(lambda: linked(here) == {"pod"})
+            assert line.connections == 1
 
 
 @async_test
