@@ -327,27 +327,19 @@ def test_peer_at_the_last_address_of_its_name_is_found_at_once(silent: bool, tab
     found()
 
 
-class CountingLine(Line):
-    connections = 0
-
-    async def _serve(self, link, reader):
-        self.connections += 1
-        await super()._serve(link, reader)
-
-
 @pytest.mark.slow
 @async_test
 async def test_distant_address_of_a_name_gets_time_for_its_handshake(table: Table) -> None:
-    table["pod.example"] = ("127.0.0.2", "127.0.0.1")  # the first one refuses
-    async with (
-        Node(LOOPBACK, name="here") as here,
-        CountingLine(free_port(), round_trip_s=0.2) as line,
-    ):
-        place = line.endpoint.replace("127.0.0.1", "pod.example")
-        bind = f"tcp://127.0.0.1:{line.target_port}"
-        async with Node(bind, advertise=place, seeds=[here.endpoint], name="pod"):
-            await until(lambda: linked(here) == {"pod"})
-            assert line.connections == 1
+    table["pod.example"] = ("127.0.0.1", "127.0.0.2")
+    async with Node(LOOPBACK, name="here") as here, Line(free_port(), round_trip_s=0.2) as line:
+        port = int(line.endpoint.rpartition(":")[2])
+        bind, place = f"tcp://127.0.0.1:{line.target_port}", f"tcp://pod.example:{port}"
+        with socket.create_server(("127.0.0.2", port)) as second_address:
+            async with Node(bind, advertise=place, seeds=[here.endpoint], name="pod"):
+                await until(lambda: linked(here) == {"pod"})
+            second_address.setblocking(False)
+            with pytest.raises(BlockingIOError):
+                second_address.accept()
 
 
 @async_test
