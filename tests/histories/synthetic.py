@@ -33,8 +33,9 @@ GUESTS: Final = dict(zip(SCOPES, count(3)))
 class Builder:
     """Five idle services in a mesh. Each name, such as `h1`, is also the host and the node id."""
 
-    def __init__(self) -> None:
-        self._records: Records = {DRIVER: [records.RunBegan("mesh", 0, ["h0"], at=0.0)]}
+    def __init__(self, round_trip_s: float = 0.0) -> None:
+        began = records.RunBegan("mesh", 0, ["h0"], round_trip_s, at=0.0)
+        self._records: Records = {DRIVER: [began]}
         self._numbers = count(10)
         for host in HOSTS:
             self.start(host, at=0.0)

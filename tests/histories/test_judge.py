@@ -606,3 +606,24 @@ def test_command_judges_a_saved_history(tmp_path: Path, capsys: pytest.CaptureFi
         print(as_line(records.Crashed("h1", "segmentation fault", at=5)), file=file)
     assert main(["--judge", str(tmp_path)]) == 1
     assert "5.00  h1: segmentation fault" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("took_s", "expected"), [(2.0, {"needless_gap"}), (4.0, set())])
+def test_slow_first_subscribe_of_a_distant_node_excuses_no_gap(
+    took_s: float, expected: set[str]
+) -> None:
+    builder = Builder(round_trip_s=0.15)
+    builder.start("script0", at=40)
+    builder.add("script0", records.Subscribed(7, 40.1, ["room0"], at=40.1 + took_s))
+    builder.add("script0", records.GapSignalled(7, at=45), records.Closing(at=46))
+    assert broken_rules(builder) == expected
+
+
+@pytest.mark.parametrize(("lasting_s", "ends_at"), [(1.0, [22.8]), (1.6, [])])
+def test_short_outage_of_a_distant_node_includes_its_reconnect(
+    lasting_s: float, ends_at: list[float]
+) -> None:
+    builder = Builder(round_trip_s=0.15)
+    builder.short_outage("h1", 20, 20 + lasting_s)
+    short = Outages(History(builder.build())).short
+    assert [outage.at for outage in short] == pytest.approx(ends_at)

@@ -71,7 +71,8 @@ class Actor:
 
     async def drain(self):
         self._begin_closing()
-        await self.call("drain", 5, lambda _: self.node.drain(timeout=5))
+        timeout_s = 5 + self.distance_s
+        await self.call("drain", timeout_s, lambda _: self.node.drain(timeout=timeout_s))
 
     async def close(self):
         self._begin_closing()
