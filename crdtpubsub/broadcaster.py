@@ -22,6 +22,7 @@ from crdtpubsub.internal import (
     is_open_on_a_peer,
     join_and_wait,
     learn_members,
+    limit_after_links,
     log_fields,
 )
 from crdtpubsub.names import quote
@@ -78,7 +79,7 @@ class Backend(BroadcastBackend):
         self._client: Client
 
     async def connect(self) -> None:
-        """Start the node of this process unless one was given, and wait up to 2 s for its peers."""
+        """Start the node of this process unless one was given, and wait for its peers."""
         # `Broadcast.subscribe` needs a wrapper: `_wait_in_subscribe` says why. Without the wrapper
         # the backend still works, with the defect that the warning names.
         broadcast = _calling_broadcast()
@@ -128,7 +129,7 @@ class Backend(BroadcastBackend):
     async def disconnect(self) -> None:
         """Wait until the other processes have all messages, and receive no more."""
         with suppress(DrainError):  # the node keeps the rest, and waits again when it closes
-            await self._scope.node.flush(timeout=_WAIT_S)
+            await self._scope.node.flush(timeout=await limit_after_links(self._scope, _WAIT_S))
             if self._unheard:
                 self._check_isolation()
         await self._client.close()

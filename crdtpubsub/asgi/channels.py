@@ -44,6 +44,7 @@ from crdtpubsub.asgi.tasks import log
 from crdtpubsub.asgi.types import Authorize, Handler, OnLeave, Push, check_key
 from crdtpubsub.errors import short_repr
 from crdtpubsub.internal import (
+    TRANSFER_TRIPS,
     Throttle,
     check_interval,
     check_node,
@@ -51,6 +52,7 @@ from crdtpubsub.internal import (
     counters_of,
     log_fields,
     may_miss_members,
+    with_round_trips,
 )
 from crdtpubsub.support.text import text_of
 
@@ -285,8 +287,8 @@ class Channels:
             topic: the topic, such as `room:1`.
             key: the key of the user, as in `Presence`.
             reason: up to 4,096 characters, which `channel.onClose` gets as `{"reason": reason}`.
-            confirm: seconds to wait for the workers, before the call raises. None: wait 2 seconds,
-                and only log.
+            confirm: seconds to wait for the workers, before the call raises. None: wait 2 seconds
+                and six round trips, and only log.
 
         Raises:
             ConfigError: `reason` or `confirm` is not valid.
@@ -353,7 +355,7 @@ class Channels:
             check_seconds("confirm", confirm)
         expect_reply()  # if a handler removes its own user, the browser gets the reply first
         node = await self._service.node()
-        problems = await removals.carry_out(node, removal, confirm or removals.CONFIRM_S)
+        problems = await removals.carry_out(node, removal, confirm)
         for problem in problems:
             log.warning(
                 "%s", problem, extra=log_fields("logout_unconfirmed", self._service.node_name)
@@ -464,7 +466,8 @@ def _report_no_page(node: Node | Scope, receipt: Receipt, channel: str, topic: s
 async def _members(node: Node | Scope, channel: str) -> tuple[Member, ...]:
     with suppress(ConfigError):  # a sharded scope that does not follow the channel yet
         return node.members(channel)
-    return await node.wait_for(channel, 0, timeout=FETCH_S)  # 0: only wait for the list
+    timeout_s = with_round_trips(node, FETCH_S, TRANSFER_TRIPS)
+    return await node.wait_for(channel, 0, timeout=timeout_s)  # 0: only wait for the list
 
 
 def _check_reason(reason: object) -> str | None:

@@ -414,7 +414,7 @@ class Connection:
         push = Push(
             frame.topic, frame.event, frame.payload, session.presence, session.update, session.id
         )
-        call = self._calls[frame.topic] = HandlerCall()
+        call = self._calls[frame.topic] = HandlerCall(session.rooms.node)
         # If the handler sends a removal, `Channels` finds the call in `handling`. The close of this
         # browser's topic or socket then waits longer for the handler's reply.
         token = handling.set(call)

@@ -39,6 +39,7 @@ from crdtpubsub import (
 )
 from crdtpubsub.asgi.people import key_of
 from crdtpubsub.internal import (
+    TRANSFER_TRIPS,
     describe_hidden,
     hidden_strangers,
     known_members,
@@ -47,6 +48,7 @@ from crdtpubsub.internal import (
     names_of,
     possible_owners,
     remove_within,
+    with_round_trips,
 )
 from crdtpubsub.system import monotonic
 
@@ -60,7 +62,7 @@ Workers of 0.4 understand only a `Removal` that has both a channel and a key.
 """
 
 CONFIRM_S: Final = 2.0
-"""Without `confirm=`, the longest wait for a worker that does not answer."""
+"""Without `confirm=`, the longest wait for a worker that does not answer, beyond round trips."""
 
 LIST_S: Final = 0.5
 """The longest wait of step 1 in a sharded scope. It delays the removal for all workers."""
@@ -124,8 +126,9 @@ def read(message: Message) -> Removal | None:
     return None
 
 
-async def carry_out(node: Node | Scope, removal: Removal, confirm_s: float) -> list[str]:
+async def carry_out(node: Node | Scope, removal: Removal, confirm_s: float | None) -> list[str]:
     """Send a removal to all workers, and wait until they have it. Return what is unconfirmed."""
+    confirm_s = confirm_s or with_round_trips(node, CONFIRM_S, TRANSFER_TRIPS)
     old_workers: set[NodeId] = set()
     if removal.channel is None or removal.key is None:  # workers of 0.4 ignore such a removal
         old_workers = _workers_of_0_4(node)
@@ -174,7 +177,7 @@ async def _listed(
         # Waiting for 0 members makes a sharded scope fetch the list. If a worker is silent, the
         # wait times out, and `_unconfirmed` names that worker.
         with suppress(TimeoutError):
-            await node.wait_for(removal.channel, 0, timeout=LIST_S)
+            await node.wait_for(removal.channel, 0, timeout=with_round_trips(node, LIST_S))
         return known_members(node, removal.channel)
     # This is a `disconnect`, after which the browser must rejoin its topics. It would not rejoin a
     # topic whose membership was removed. So only members on workers of 0.4 are removed.

@@ -22,9 +22,12 @@ from collections.abc import Callable, Collection
 from contextvars import ContextVar
 from typing import Final
 
+from crdtpubsub import Node, Scope
+from crdtpubsub.internal import TRANSFER_TRIPS, with_round_trips
+
 BRIEF_S: Final = 0.6
 """The limit for a handler that has made no removal call. It may still have caused the removal, by
-asking another process for it."""
+asking another process for it. So the round trips of that removal and its answer are added."""
 
 REMOVING_S: Final = 10.0
 """The limit for a handler that has made a removal call. A browser waits this long for a reply."""
@@ -35,8 +38,8 @@ class HandlerCall:
 
     __slots__ = ("_actions", "_timer", "wait_s")
 
-    def __init__(self) -> None:
-        self.wait_s = BRIEF_S
+    def __init__(self, node: Node | Scope) -> None:
+        self.wait_s = with_round_trips(node, BRIEF_S, TRANSFER_TRIPS)
         self._actions: tuple[Callable[[], object], ...] = ()
         self._timer: asyncio.TimerHandle | None = None
 

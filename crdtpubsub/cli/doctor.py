@@ -58,6 +58,7 @@ from crdtpubsub.discovery.local import RUNTIME_DIR
 from crdtpubsub.discovery.seeds import default_secret, rendezvous
 from crdtpubsub.internal import runtime_of, survey_nodes
 from crdtpubsub.names import DEFAULT_SCOPE, is_via
+from crdtpubsub.runtime.operations.queries import CONNECT_TRIPS
 from crdtpubsub.support.spelling import spelling
 from crdtpubsub.system import monotonic
 from crdtpubsub.transport.endpoints import is_loopback_or_path, is_on_this_machine
@@ -154,7 +155,7 @@ async def _run(args: argparse.Namespace) -> int:
         rejections: set[str] = set()  # the node's reasons for rejecting what others have sent
         unanswered: dict[str, str] = {}  # endpoint -> the likely cause, according to the node
         reader = asyncio.create_task(_collect_notices(notices, unanswered, rejections))
-        answered = await _wait_for_peers(node, candidates, patience_s(args))  # up to --timeout
+        answered = await _wait_for_peers(node, candidates, args)  # up to --timeout
         reader.cancel()
         unresponsive_nodes = runtime_of(node).queries.unanswered_nodes()
         # Step 3.
@@ -383,10 +384,12 @@ async def _collect_notices(
             rejections.add(notice.reason)
 
 
-async def _wait_for_peers(node: Node, addresses: Collection[str], within_s: float) -> _Answers:
+async def _wait_for_peers(
+    node: Node, addresses: Collection[str], args: argparse.Namespace
+) -> _Answers:
     """Wait until all addresses and nodes have answered and no new one appears, or time is up."""
-    until = monotonic() + within_s
-    quiet_since = monotonic()
+    began_at = monotonic()
+    quiet_since = began_at
     before = node.peers()
     answered: _Answers = {}
     while True:
@@ -408,7 +411,7 @@ async def _wait_for_peers(node: Node, addresses: Collection[str], within_s: floa
         # do not use the broker. Only gossip names those, so wait for the whole time.
         needs_gossip = is_via(node.endpoint) and not all(is_via(peer.endpoint) for peer in peers)
         has_settled = all_met and not needs_gossip and now - quiet_since >= SETTLE_S
-        if has_settled or now >= until:
+        if has_settled or now >= began_at + patience_s(args, node):
             return {address: answered[address] for address in addresses if address in answered}
         await asyncio.sleep(POLL_S)
 
@@ -544,7 +547,10 @@ async def _diagnose_unresponsive(
 async def _is_in_default(args: argparse.Namespace, endpoint: str) -> bool:
     """Return whether the node at `endpoint` is in the cluster `default`."""
     options = {"cluster": "default", "seeds": [endpoint], "bind": None, "advertise": None}
-    until = monotonic() + SETTLE_S
+    began_at = monotonic()
+    await probe(endpoint, PROBE_S)  # it takes at least a round trip, which is not known otherwise
+    now = monotonic()
+    until = now + SETTLE_S + CONNECT_TRIPS * (now - began_at)
     async with make_node(args, "doctor", broker=None, **options) as node:
         return await poll(lambda: any(peer.linked for peer in node.peers()), until)
 

@@ -48,10 +48,13 @@ async def _run(args: argparse.Namespace) -> int:
         remaining_s = await wait_for_peers(node, args)  # what remains of --timeout
         if not args.down:
             warn_of_omitted(node)
-        members = await _own_list(scope, args, max(remaining_s, with_round_trips(node, FETCH_S)))
+        fetch_s = with_round_trips(node, FETCH_S)
+        members = await _own_list(scope, args, round(max(remaining_s, fetch_s), 1))
         names = {peer.node: peer.name for peer in node.peers()}
         if args.down:
-            down_nodes = await fetch_down_nodes(scope, args.channel, max(patience_s(args), FETCH_S))
+            down_nodes = await fetch_down_nodes(
+                scope, args.channel, max(patience_s(args, node), fetch_s)
+            )
             _warn_of_unknown(node, down_nodes)
             names |= {down.info.node: down.info.name for down in down_nodes}
             members = _merged(members, down_nodes)

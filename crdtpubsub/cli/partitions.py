@@ -11,7 +11,7 @@ from itertools import combinations
 from typing import Final, NamedTuple
 
 from crdtpubsub import Node, NodeId
-from crdtpubsub.internal import survey_nodes
+from crdtpubsub.internal import RECONNECT_TRIPS, survey_nodes, with_round_trips
 from crdtpubsub.runtime.io.isolation import PATIENCE_S
 from crdtpubsub.runtime.operations.surveys import NodeReport
 from crdtpubsub.system import monotonic
@@ -123,7 +123,7 @@ async def find_partitions(node: Node) -> list[Partition]:
         return await survey_nodes(node, ANSWER_S, same_host=False, census=False, links=True)
 
     pairs = broken_pairs(await survey())
-    confirmed_at = monotonic() + CONFIRM_S
+    confirmed_at = monotonic() + with_round_trips(node, CONFIRM_S, RECONNECT_TRIPS)
     while pairs:
         await asyncio.sleep(REPEAT_S)
         reports = await survey()

@@ -36,7 +36,6 @@ from crdtpubsub.internal.access import name_of, runtime_of
 from crdtpubsub.internal.starting import confirmed, is_discovering, knows_groups
 from crdtpubsub.names import check_channel
 from crdtpubsub.support.text import trim
-from crdtpubsub.system import monotonic
 
 SHOW_EVERY: Final = 500  # the number of lines between two updates of the progress bar
 
@@ -77,8 +76,7 @@ async def _run(args: argparse.Namespace) -> int:
     async with joined_scope(args, "pub") as scope:
         node = scope.node
         channel = check_channel(args.channel)
-        until = monotonic() + patience_s(args)
-        await wait_for_link(node, args)  # step 1
+        until = await wait_for_link(node, args)  # step 1
         await poll(lambda: knows_groups(scope, channel), until)  # step 2
         unresponsive_count = warn_of_unresponsive(node)
         if args.lines:
@@ -110,12 +108,12 @@ async def _wait_for_readers(
     scope: Node | Scope, args: argparse.Namespace, channel: str, until: float
 ) -> None:
     if not await poll(lambda: _has_readers(scope, channel), until):
-        raise TimeoutError(f"{channel!r} had no members within {patience_s(args):g} s")
+        raise TimeoutError(f"{channel!r} had no members within {patience_s(args, scope.node):g} s")
 
 
 async def _publish(scope: Node | Scope, args: argparse.Namespace, data: object) -> Receipt:
     headers = dict(args.header)
-    confirm_s = patience_s(args)
+    confirm_s = patience_s(args, scope.node)
     if args.key is not None:
         return await scope.publish(
             args.channel, data, key=args.key, headers=headers, confirm=confirm_s
@@ -157,7 +155,7 @@ async def _lines(scope: Node | Scope, args: argparse.Namespace) -> int:
             failure = error
     if failure is not None:
         notify(f"pub: line {sent + blank + 1}: {failure}; only the lines before it were published")
-    await scope.node.drain(timeout=patience_s(args))
+    await scope.node.drain(timeout=patience_s(args, scope.node))
     if args.json:
         print_json({"channel": args.channel, "published": sent, "refused": refused})
     else:

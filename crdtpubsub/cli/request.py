@@ -10,7 +10,7 @@ from crdtpubsub.cli.options import Subparsers
 from crdtpubsub.cli.output import data_of, print_json, printable
 from crdtpubsub.cli.payload import add_data, read_message
 from crdtpubsub.cli.scopes import add_scope, joined_scope
-from crdtpubsub.cli.session import add_verb, patience_s, wait_for_link
+from crdtpubsub.cli.session import add_verb, wait_for_link
 from crdtpubsub.system import monotonic
 
 REQUEST_MIN_S: Final = 0.05
@@ -40,8 +40,7 @@ async def _run(args: argparse.Namespace) -> int:
     data = await read_message(args)
     async with joined_scope(args, "request") as scope:
         node = scope.node
-        until = monotonic() + patience_s(args)  # --timeout, or its default
-        await wait_for_link(node, args)  # the first connection to another node
+        until = await wait_for_link(node, args)  # the first connection to another node
         remaining_s = max(REQUEST_MIN_S, round(until - monotonic(), 1))
         headers = dict(args.header)
         try:

@@ -145,7 +145,7 @@ async def _read(client: Client, args: argparse.Namespace) -> int:
             await asyncio.sleep(ACKNOWLEDGED_S)  # let the acknowledgement reach the publisher
             if args.echo or args.reply is not None:
                 # Wait until the last reply has reached its caller.
-                await client.node.drain(timeout=patience_s(args))
+                await client.node.drain(timeout=patience_s(args, client.node))
             return 0
         if isinstance(item, Exit) and not client.channels:
             return 1  # the client was removed from its last channel

@@ -29,6 +29,7 @@ from crdtpubsub.cli.partitions import broken_pairs, group, without_starting
 from crdtpubsub.cli.scopes import add_scope, joined_scope, warn_if_unopened
 from crdtpubsub.cli.session import add_verb, expects_peers, wait_for_peers
 from crdtpubsub.cli.top_screen import Sample, screen
+from crdtpubsub.internal.access import with_round_trips
 from crdtpubsub.internal.starting import catch_up
 from crdtpubsub.internal.survey import survey_nodes
 from crdtpubsub.names import DEFAULT_SCOPE
@@ -76,14 +77,16 @@ def add_parser(subparsers: Subparsers) -> None:
 
 async def _run(args: argparse.Namespace) -> int:
     every_s: float = args.every
-    lag_max_s = max(every_s, ANSWER_S)
     async with joined_scope(args, "top", lists_channels=True) as scope:
         node = scope.node
+
+        def lag_max_s() -> float:
+            return with_round_trips(node, max(every_s, ANSWER_S))
 
         async def ask() -> list[NodeReport]:
             # A node counts its messages by channel only on request, for `count_s`. That time must
             # last until the next survey. `census` would also make each node count all members.
-            count_s = every_s + lag_max_s + ANSWER_S
+            count_s = every_s + lag_max_s() + with_round_trips(node, ANSWER_S)
             return await survey_nodes(
                 node, ANSWER_S, same_host=False, census=False, count_s=count_s, links=True
             )
@@ -96,7 +99,7 @@ async def _run(args: argparse.Namespace) -> int:
         updates = 0
         while args.count is None or updates < args.count:
             await asyncio.sleep(every_s)
-            reports, lag_ms = await asyncio.gather(ask(), _lag_ms(node, lag_max_s))
+            reports, lag_ms = await asyncio.gather(ask(), _lag_ms(node, lag_max_s()))
             sample = _sample(scope, args.scope, before, reports, lag_ms)
             _show(sample, args.scope or DEFAULT_SCOPE, as_json=args.json)
             before = reports

@@ -35,7 +35,7 @@ from crdtpubsub.django.addressing import GROUP_OF_DIRECT, GROUP_OF_NORMAL, READE
 from crdtpubsub.django.inbox import ChannelInbox
 from crdtpubsub.django.inboxes import Inboxes
 from crdtpubsub.django.recipients import may_lack_members
-from crdtpubsub.internal import silent_peers
+from crdtpubsub.internal import silent_peers, with_round_trips
 from crdtpubsub.system import monotonic
 
 RETIRE_S: Final = 0.5
@@ -134,11 +134,11 @@ class Listings:
                     run(self.by_name.pop(channel).client.close())
 
     def _wait_for_peers(self) -> bool:
-        """Return whether all peers have confirmed the changes of this node within `RETIRE_S`."""
+        """Return whether all peers have confirmed the changes of this node in time."""
         if silent_peers(self._scope):  # some peer has stopped answering, so do not wait
             return False
         try:
-            run(self._scope.synced(timeout=RETIRE_S))
+            run(self._scope.synced(timeout=with_round_trips(self._scope, RETIRE_S)))
         except (NotSeenError, TimeoutError):
             return False
         return True

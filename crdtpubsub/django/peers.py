@@ -14,6 +14,7 @@ from typing import Final
 from crdtpubsub import Address, NodeId, Outcome, QueueFullError, Receipt, Scope
 from crdtpubsub.django.isolation import log
 from crdtpubsub.internal import (
+    RECONNECT_TRIPS,
     ask_silent_peers,
     awaited_dials,
     confirm_or_hold,
@@ -21,11 +22,12 @@ from crdtpubsub.internal import (
     silent_peers,
     skip_peers,
     wait_for_links,
+    with_round_trips,
 )
 from crdtpubsub.system import monotonic
 
 SEND_S: Final = 0.5
-"""The longest wait of a sender for a process that is silent."""
+"""The longest wait of a sender for a process that is silent, if all are on its host."""
 SILENT_SEND_S: Final = 0.005
 """Replaces `SEND_S` if a member's process is known to be silent: just time to send the message."""
 ASK_AGAIN_S: Final = 1.0
@@ -53,7 +55,7 @@ class Peers:
     async def send(self, address: Address, data: bytes) -> Outcome:
         """Send to one client, and return when its process has the message, or is silent."""
         scope = self._scope
-        wait_s = 0.0 if address.node in self.silent() else SEND_S
+        wait_s = 0.0 if address.node in self.silent() else self._patience_s()
         try:
             outcome = await confirm_or_hold(scope, address, data, self._expiry_s, wait_s=wait_s)
         except QueueFullError:
@@ -77,7 +79,7 @@ class Peers:
         one_is_silent = bool(silent) and any(
             member.node in silent for member in scope.members(channel)
         )
-        wait_s = SILENT_SEND_S if one_is_silent else SEND_S
+        wait_s = SILENT_SEND_S if one_is_silent else self._patience_s()
         try:
             result = await confirmed_or_silent(
                 scope, channel, data, self._expiry_s, max_age_s, wait_s=wait_s
@@ -88,7 +90,7 @@ class Peers:
         if isinstance(result, Receipt):
             return result
         if not one_is_silent:  # `result` names the nodes that have not answered in the full time
-            self._skip(result, SEND_S)
+            self._skip(result, wait_s)
         return None
 
     async def all_answer(self) -> bool:
@@ -101,6 +103,10 @@ class Peers:
         if silent and monotonic() >= self._asked_at + ASK_AGAIN_S:
             self._ask()
         return silent
+
+    def _patience_s(self) -> float:
+        """Return the wait for a confirmation: at least as long as the node needs for `_skip`."""
+        return with_round_trips(self._scope, SEND_S, RECONNECT_TRIPS)
 
     def _skip(self, nodes: Collection[NodeId], waited_s: float) -> None:
         skip_peers(self._scope, nodes, waited_s)

@@ -264,7 +264,7 @@ def _stop_after_job() -> None:
     nodes = list(_running)
     for node in nodes:
         # A node that waits for an unresponsive peer may say no goodbye. So end that wait early.
-        node.status.limit_close(JOB_FLUSH_MAX_S)
+        node.status.limit_close(node.queries.with_round_trips(JOB_FLUSH_MAX_S))
         node.stop()
     for node in nodes:
         run(wait_until(node.end_bell, node.stopped, timeout_s=until - monotonic()))

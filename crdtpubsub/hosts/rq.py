@@ -19,6 +19,8 @@ from typing import Any, Final
 
 from crdtpubsub.calls.suspending import wait_until_flushed, wait_until_replicated
 from crdtpubsub.errors import ClosedError, DrainError, WouldBlockError
+from crdtpubsub.names import NodeId
+from crdtpubsub.runtime.operations.queries import START_TRIPS
 from crdtpubsub.runtime.reports.logs import log, log_fields
 from crdtpubsub.runtime.runtime import CLOSE_WAIT_MAX_S, Runtime
 from crdtpubsub.system import monotonic
@@ -95,16 +97,21 @@ class JobFlusher:
         """Wait for the peers that are not in `_stalled`, and log those that fail to acknowledge."""
         # About as long as `close` waits for a peer: twice the shortest suspicion.
         patience_s = min(2 * self._runtime.config.suspicion_min_s(nodes=1), CLOSE_WAIT_MAX_S)
-        until = monotonic() + patience_s
+        began_at = monotonic()
         # A flush cannot omit a peer, so poll with short flushes until only `_stalled` is left.
         wait_s = FIRST_POLL_S if self._stalled else patience_s
+        missing: Missing = {}
         while True:
             poll_at = monotonic() + wait_s
-            missing = await self._missing_after(wait_s)
+            latest = await self._missing_after(wait_s)
+            # A flush omits a peer that was hidden during the flush before it.
+            missing = {peer: missing[peer] for peer in filter(self._is_hidden, missing)} | latest
             new = [missing[peer] for peer in missing if peer not in self._stalled]
             if not new:
                 break
             now = monotonic()
+            # Each job has a new node, which learns the distance of its peers during this wait.
+            until = began_at + self._runtime.queries.with_round_trips(patience_s, START_TRIPS)
             has_failed_early = now < poll_at  # such a flush has nothing left to wait for
             if has_failed_early or now >= until:
                 break
@@ -118,6 +125,10 @@ class JobFlusher:
                 ", ".join([f"{count} for {name}" for name, count in new]),
                 extra=log_fields("rq_unconfirmed", self._runtime.status.name),
             )
+
+    def _is_hidden(self, peer: str) -> bool:
+        queries = self._runtime.queries
+        return queries.is_held(NodeId(peer)) and not queries.is_visible(NodeId(peer))
 
     async def _missing_after(self, timeout_s: float) -> Missing:
         """Flush for up to `timeout_s`, and return what is still unacknowledged."""

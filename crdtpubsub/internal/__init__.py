@@ -74,6 +74,7 @@ from crdtpubsub.internal.starting import (
     has_receivers,
     is_discovering,
     is_loading_members,
+    limit_after_links,
     load_members,
     publish_and_flush,
     wait_for_all_members,
@@ -91,6 +92,7 @@ from crdtpubsub.internal.undelivered import (
 )
 from crdtpubsub.runtime.clients.candidates import ELECTION_PREFIX, leaderships
 from crdtpubsub.runtime.clients.leader_jobs import LeaderJob
+from crdtpubsub.runtime.operations.queries import ANSWER_TRIPS, RECONNECT_TRIPS, TRANSFER_TRIPS
 from crdtpubsub.runtime.operations.surveys import NodeReport
 from crdtpubsub.runtime.reports.browser_counters import (
     BROWSER_COUNTERS,

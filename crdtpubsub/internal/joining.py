@@ -1,8 +1,8 @@
 """Joins and removals for the integrations, which wait for peers as `subscribe` does.
 
 A join waits for a *round*, in which each peer confirms that it knows the new member. A peer that
-sends nothing for `SILENT_S` (half a second), or longer under load, counts as *silent*. Later joins
-do not wait for it until it answers, so one paused process does not delay every call.
+sends nothing for `SILENT_S` (half a second), or longer if it is distant or under load, counts as
+*silent*. Later joins do not wait for it until it answers, so one paused process delays only one.
 
 The removals here call `remove`, as `leave_many` and `del_channel` do. It waits in two phases, and
 they pass shorter limits for both:
@@ -26,9 +26,16 @@ from crdtpubsub.calls.suspending import (
     wait_until_replicated,
 )
 from crdtpubsub.crdt.delta import INVISIBLE
-from crdtpubsub.internal.access import inside_client, name_of, runtime_of, sending_of
+from crdtpubsub.internal.access import (
+    inside_client,
+    name_of,
+    runtime_of,
+    sending_of,
+    with_round_trips,
+)
 from crdtpubsub.names import NodeId, check_channel
 from crdtpubsub.runtime.operations.consistency import SILENT_S
+from crdtpubsub.runtime.operations.queries import RECONNECT_TRIPS
 from crdtpubsub.waits.changes import seen_unless_silent
 
 
@@ -145,8 +152,9 @@ async def remove_members(
     The removal then finishes after this call has returned. This is for scopes without sharding.
     """
     rows = [(who.node, channel, who.client) for channel, who in members]
+    confirm_s = with_round_trips(scope, SILENT_S, RECONNECT_TRIPS)
     return await remove(
-        runtime_of(scope), name_of(scope), rows, learn_s=learn_s, confirm_s=SILENT_S
+        runtime_of(scope), name_of(scope), rows, learn_s=learn_s, confirm_s=confirm_s
     )
 
 
@@ -166,7 +174,8 @@ async def remove_within(
 
 async def remove_channel(scope: ScopeBase, channel: str) -> None:
     """Like `remove_members`, for `del_channel`."""
-    await remove(runtime_of(scope), name_of(scope), channel, learn_s=0, confirm_s=SILENT_S)
+    confirm_s = with_round_trips(scope, SILENT_S, RECONNECT_TRIPS)
+    await remove(runtime_of(scope), name_of(scope), channel, learn_s=0, confirm_s=confirm_s)
 
 
 async def wait_for_joins(scope: ScopeBase) -> None:

@@ -17,12 +17,19 @@ from crdtpubsub.api.types import Address
 from crdtpubsub.calls.suspending import run_steps, wait_for_members, wait_for_nodes
 from crdtpubsub.delivery.receipt import Receipt
 from crdtpubsub.errors import ConfigError, DrainError, QueueFullError, short_repr
-from crdtpubsub.internal.access import learn_members, name_of, runtime_of, sending_of
+from crdtpubsub.internal.access import (
+    learn_members,
+    name_of,
+    runtime_of,
+    sending_of,
+    with_round_trips,
+)
 from crdtpubsub.names import NodeId, check_channel
 from crdtpubsub.runtime.operations.publisher import wait_until_ready
+from crdtpubsub.runtime.operations.queries import START_TRIPS, TRANSFER_TRIPS
 from crdtpubsub.runtime.operations.requests import Outcome
 from crdtpubsub.system import monotonic
-from crdtpubsub.waits.digests import CatchUp
+from crdtpubsub.waits.digests import LAST_CHANCE_S, CatchUp
 from crdtpubsub.waits.members import ALL_MEMBERS, GROUPS, MemberWait
 from crdtpubsub.wire.payload import check_headers
 
@@ -51,7 +58,9 @@ def _is_any_node_awaited(scope: ScopeBase) -> bool:
 
 def answers_due_within_s(scope: ScopeBase) -> float:
     """Return for how long a call should wait for a node that may only be paused."""
-    return runtime_of(scope).queries.patience_s if _is_any_node_awaited(scope) else 0.0
+    if not _is_any_node_awaited(scope):
+        return 0.0
+    return with_round_trips(scope, runtime_of(scope).queries.patience_s, START_TRIPS)
 
 
 def awaited_dials(scope: ScopeBase) -> list[str]:
@@ -64,6 +73,17 @@ def awaited_dials(scope: ScopeBase) -> list[str]:
 async def wait_for_links(scope: ScopeBase) -> None:
     """Wait until the dialled nodes have answered or are silent, but not for their members."""
     await learn_members(scope, lambda: not runtime_of(scope).queries.unanswered_dials())
+
+
+async def limit_after_links(scope: ScopeBase, limit_s: float) -> float:
+    """Like `wait_for_links`, as the first part of a wait of `limit_s`; return what is left of it.
+
+    The nodes that have answered get time for their first answers, however long the dials took.
+    """
+    began_at = monotonic()
+    await wait_for_links(scope)
+    left_s = max(began_at + limit_s - monotonic(), LAST_CHANCE_S)
+    return with_round_trips(scope, left_s, TRANSFER_TRIPS)
 
 
 async def load_members(scope: ScopeBase) -> None:
@@ -81,8 +101,10 @@ async def wait_until_known(
 
 async def wait_for_all_members(scope: ScopeBase) -> None:
     """Like `wait_until_known`, but also wait for the nodes that have stopped answering."""
-    wait = MemberWait(runtime_of(scope).dispatcher, ALL_MEMBERS, name_of(scope))
-    await wait_for_nodes(runtime_of(scope), wait, runtime_of(scope).queries.patience_s)
+    runtime = runtime_of(scope)
+    timeout_s = await limit_after_links(scope, runtime.queries.patience_s)
+    wait = MemberWait(runtime.dispatcher, ALL_MEMBERS, name_of(scope))
+    await wait_for_nodes(runtime, wait, timeout_s)
 
 
 def is_loading_members(scope: ScopeBase) -> bool:
@@ -215,6 +237,8 @@ async def publish_and_flush(
     The plain way is `publish` and then `flush`. A shortcut costs a third less: it sends one
     confirmed message, and waits for the confirmations. It applies if all nodes and their queue
     groups are known, and this thread may wait, which the I/O thread and a reentrant call may not.
+
+    `timeout_s` is the limit on one host.
     """
     sending = sending_of(scope)
     runtime = sending.runtime
@@ -222,9 +246,10 @@ async def publish_and_flush(
     if not (unknown.missing or is_discovering(scope) or runtime.status.cannot_wait()):
         payload = sending.pack(data)
         message = sending.outgoing(channel, payload, {})
-        kept_s = max(timeout_s, runtime.config.resume_s)  # as long as a plain message is kept
+        wait_s = with_round_trips(scope, timeout_s, TRANSFER_TRIPS)
+        kept_s = max(wait_s, runtime.config.resume_s)  # as long as a plain message is kept
         with suppress(QueueFullError):  # nothing was sent, so take the plain way
-            ticket = runtime.publisher.confirm(message, kept_s, timeout_s)
+            ticket = runtime.publisher.confirm(message, kept_s, wait_s)
             await wait_until_ready(ticket)
             silent = ticket.in_doubt()
             if silent:
@@ -234,5 +259,5 @@ async def publish_and_flush(
                 raise DrainError(publications=missing, waited_s=waited_s, closed=False)
             return ticket.receipt(runtime.queries.names_of)
     receipt = await scope.publish(channel, data)
-    await scope.node.flush(timeout=timeout_s)
+    await scope.node.flush(timeout=await limit_after_links(scope, timeout_s))
     return receipt

@@ -8,7 +8,7 @@ from typing import Final
 
 from crdtpubsub.api.scope_base import ScopeBase
 from crdtpubsub.concurrency.conditions import wait_until
-from crdtpubsub.internal.access import runtime_of
+from crdtpubsub.internal.access import runtime_of, with_round_trips
 from crdtpubsub.runtime.operations.surveys import NodeReport, Survey
 from crdtpubsub.wire.messages import StatsRequest
 
@@ -30,7 +30,7 @@ async def survey_nodes(
 
     Args:
         scope: the asking node.
-        timeout_s: how long to wait for replies.
+        timeout_s: how long to wait for replies, beyond their round trips.
         same_host: only the nodes of this host.
         census: have each node count the channels and members of the default scope.
         count_s: have each node count its messages by channel for this long.
@@ -42,11 +42,13 @@ async def survey_nodes(
     survey = Survey(request, same_host)
     ask = partial(surveys.ask, survey)
     is_complete = partial(surveys.is_complete, survey)
+    timeout_s = with_round_trips(scope, timeout_s)
+    resend_s = with_round_trips(scope, RESEND_S, 1)
     try:
         ask()
         with contextlib.suppress(TimeoutError):
             await wait_until(
-                runtime.bell, is_complete, timeout_s=timeout_s, again_s=RESEND_S, again=ask
+                runtime.bell, is_complete, timeout_s=timeout_s, again_s=resend_s, again=ask
             )
         return surveys.reports(survey)
     finally:

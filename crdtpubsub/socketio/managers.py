@@ -44,8 +44,9 @@ class AsyncManager(Base, AsyncPubSubManager):
     user on one host. The node of the process starts at the first client or emit.
 
     `AsyncManager(write_only=True)` emits from a process without a server, such as a script. Its
-    `emit` returns when all servers have the event, or after 2 s. So does that of a Celery or RQ
-    task, unless a client has ever connected to its process. An event can have up to 16 MiB.
+    `emit` returns when all servers have the event, or after 2 s, and later if they are distant. So
+    does that of a Celery or RQ task, unless a client has ever connected to its process. An event
+    can have up to 16 MiB.
 
     A server whose node cannot start or send logs the error, and still serves its own clients. Each
     server needs 1.3 kB for each of its own sessions, and 0.4 kB for each of another server.
@@ -144,7 +145,8 @@ class Manager(Base, PubSubManager):
     after `monkey.patch_all()`. The node of the process starts at the first client or emit.
 
     `Manager(write_only=True)` emits from a process without a server, such as a cron script or a
-    Celery worker. Its `emit` returns when all servers have the event, or after 2 s.
+    Celery worker. Its `emit` returns when all servers have the event, or after 2 s, and later if
+    they are distant.
 
     The arguments and errors are those of `AsyncManager`, but `node` is a `SyncNode` or `SyncScope`.
     """

@@ -45,7 +45,7 @@ from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
 from crdtpubsub import Address, ClosedError, QueueFullError, RemoteError, UnreachableError
-from crdtpubsub.internal import Throttle, child_log, log_fields
+from crdtpubsub.internal import TRANSFER_TRIPS, Throttle, child_log, log_fields, with_round_trips
 from crdtpubsub.streams.directory import KEEPERS, newest
 from crdtpubsub.streams.placement import Keepers
 from crdtpubsub.streams.store import COPIES_SHARE, Block, Store, StreamLog, size_of
@@ -55,7 +55,8 @@ logger: Final = child_log("streams")
 
 COPIES: Final = 2
 ANSWER_S: Final = 2.0
-"""The first timeout of a request. It doubles after each failure, up to `ANSWER_MAX_S`."""
+"""The first timeout of a request, beyond its round trips. It doubles after each failure, up to
+`ANSWER_MAX_S`."""
 ANSWER_MAX_S: Final = 30.0
 RETRY_S: Final = 0.2
 NO_ANSWER: Final = (TimeoutError, UnreachableError, QueueFullError, RemoteError)
@@ -225,7 +226,7 @@ class Copies:
     async def _send(self, keeper: Address, due: Due) -> None:
         """Send one batch at a time, so that nothing piles up for a slow keeper."""
         scope = self._store.scope
-        answer_s = ANSWER_S
+        answer_s = with_round_trips(scope, ANSWER_S, TRANSFER_TRIPS)
         # A silent keeper is sent even empty batches, to learn when it answers again.
         while (due.first() or keeper in self._silent) and keeper in self._keepers().hosts:
             with self._store.lock:

@@ -16,13 +16,13 @@ from collections.abc import Sequence
 from typing import Final
 
 from crdtpubsub.concurrency.conditions import next_signal
-from crdtpubsub.internal import Throttle, log_fields
+from crdtpubsub.internal import ANSWER_TRIPS, TRANSFER_TRIPS, Throttle, log_fields, with_round_trips
 from crdtpubsub.streams.copies import logger
 from crdtpubsub.streams.store import Block, Store, StreamLog
 from crdtpubsub.system import monotonic
 
 PATIENCE_S: Final = 5.0
-"""How long `Handover.wait` waits without progress."""
+"""How long `Handover.wait` waits without progress, beyond the round trips of a log."""
 
 
 class Handover:
@@ -41,12 +41,16 @@ class Handover:
         """
         began_at = monotonic()
         for log in logs:
+            pages = log.size_bytes // self._store.page_bytes  # each awaits the answer to the last
+            trips = TRANSFER_TRIPS + ANSWER_TRIPS * pages
+            patience_s = with_round_trips(self._store.scope, PATIENCE_S, trips)
             while not _is_safe(log):
                 progress_at = max([began_at, *[block.progress_at for block in blocks]])
-                left_s = progress_at + PATIENCE_S - monotonic()
+                left_s = progress_at + patience_s - monotonic()
                 if left_s <= 0:
                     self._warn(
-                        log, f"its copies were not complete after a wait of {PATIENCE_S:g} s"
+                        log,
+                        f"its copies were not complete after a wait of {round(patience_s, 1):g} s",
                     )
                     break
                 await next_signal(log.bell, lambda: _is_safe(log), left_s)  # noqa: B023

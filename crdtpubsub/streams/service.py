@@ -48,7 +48,13 @@ from crdtpubsub import Address, ClosedError, ForkedError, Message, Node, QueueFu
 from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.concurrency.conditions import next_signal, wait_until
 from crdtpubsub.concurrency.native import thread
-from crdtpubsub.internal import log_fields, open_client, runtime_of, wait_for_all_members
+from crdtpubsub.internal import (
+    log_fields,
+    open_client,
+    runtime_of,
+    wait_for_all_members,
+    with_round_trips,
+)
 from crdtpubsub.names import STREAMS_SCOPE
 from crdtpubsub.streams import directory
 from crdtpubsub.streams.copies import Copies, logger
@@ -62,6 +68,8 @@ ROUND_S: Final = 0.05
 LIVE_BYTES: Final = 32 * 1024
 """A stream publishes this much in a round. Readers fetch the rest at their own pace, so a fast
 writer does not fill the send buffers."""
+SYNCED_S: Final = 0.5
+"""A new keeper waits this long, beyond the round trips, for the other nodes to learn of it."""
 SWEEP_S: Final = 1.0
 """The interval at which expired streams are dropped."""
 REVIEW_SWEEPS: Final = 30
@@ -130,7 +138,7 @@ class StreamService:
                 # `Node.met` would also wait for the members of all other scopes.
                 await wait_for_all_members(self.scope)
                 with suppress(TimeoutError):
-                    await self.scope.synced(timeout=0.5)
+                    await self.scope.synced(timeout=with_round_trips(self.scope, SYNCED_S))
                 self._knows_members = True
         except BaseException:
             self._begin_closing(block)

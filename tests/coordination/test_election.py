@@ -17,8 +17,8 @@ import pytest
 from crdtpubsub import ClosedError, Codec, Config, ConfigError, InvalidNameError, Node, SyncNode
 from crdtpubsub.coordination import Election, SyncElection, election_job, election_thread
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of
-from tests.support.nodes import PATIENT, WAIT_S, in_a_child, nodes, until, wait_until
+from tests.support.internals import core_of, stalled
+from tests.support.nodes import PATIENT, WAIT_S, in_a_child, local_nodes, nodes, until, wait_until
 
 pytestmark = pytest.mark.net
 
@@ -570,3 +570,18 @@ def test_twins_have_the_same_names_and_arguments() -> None:
         return {k: callable(v) and [*inspect.signature(v).parameters] for k, v in public.items()}
 
     assert surface(SyncElection) == surface(Election)
+
+
+@pytest.mark.slow
+@async_test
+async def test_new_candidate_outwaits_the_lease_of_a_node_that_does_not_answer() -> None:
+    """`met` gives up on a local node after a second, but a paused leader's lease lasts two."""
+    async with (
+        local_nodes(1) as [paused],
+        stalled(paused),
+        Node() as new,
+        Election(new, "cron") as election,
+    ):
+        with pytest.raises(TimeoutError):
+            await election.won(timeout=new.config.suspicion_min_s(1))
+        await election.won(timeout=WAIT_S)
