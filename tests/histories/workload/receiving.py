@@ -63,7 +63,8 @@ class Receiver:
     async def _subscribe(self, stack, channels, *, by_pattern=False, is_slow=False, **options):
         actor, since = self._actor, time.monotonic()
         number = next(actor.numbers)
-        actor.record(records.Called(number, "subscribe", SUBSCRIBE_LIMIT_S, channels[0]))
+        limit_s = SUBSCRIBE_LIMIT_S + actor.distance_s
+        actor.record(records.Called(number, "subscribe", limit_s, channels[0]))
         try:
             subscription = actor.scope_of(channels[0]).subscribe(
                 *([] if by_pattern else channels),
