@@ -383,9 +383,9 @@ def healthy_world(seed: int) -> None:
         world.restart(i, new_port=rng.random() < 0.5)
         roomy(world.slots[i])
         listeners.subscribe(world.slots[i], promised=True)
-        for _ in range(12):  # throughout the handshakes
-            listeners.publish(world.slots[i], 2)
-            world.run_for(0.0002)
+        for _ in range(24):  # throughout the handshakes
+            listeners.publish(world.slots[i], 1)
+            world.run_for(0.0006)
     world.run_for(1.0)
     listeners.last_round()
     assert [process.index for process in world.processes if process.gaps_at] == [], f"seed {seed}"
