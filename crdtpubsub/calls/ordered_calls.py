@@ -112,12 +112,13 @@ class OrderedCalls:
         # This starts to fetch the channel's queue groups, and returns whether some may be unknown.
         return self.shard.follow_unknown_groups(message.channel)
 
-    def missing(self) -> list[str]:
-        """Return the names of the nodes whose members a receipt would leave out."""
+    def missing(self, timeout_s: float | None = None) -> list[str]:
+        """Return the names of the nodes whose members a call with this timeout would leave out."""
         if not self._runtime.is_learning(self._scope):
             return []
         queries = self._runtime.queries
-        return queries.names_of(queries.unknown(self._scope).missing)
+        ignored = self._runtime.dispatcher.engine.cluster.doubts.too_long_for(timeout_s)
+        return queries.names_of(queries.unknown(self._scope).without(ignored).missing)
 
     def check_key(self, message: Outgoing) -> None:
         """Raise `QueueFullError` if a call with this key would have to wait."""

@@ -23,7 +23,7 @@ from crdtpubsub.waits.steps import Steps, deadline
 from crdtpubsub.wire.messages import DigestEntry
 
 CATCH_UP_S: Final = 1.0
-"""`met` leaves this much of its timeout for the digests, as far as the dials get as much."""
+"""`met` asks for digests this long before its timeout, but gives the dials as much time first."""
 
 LAST_CHANCE_S: Final = 0.02
 """The peers get this long and two round trips to answer, even at the end of the timeout."""
@@ -122,23 +122,41 @@ class CatchUp:
         """
         cluster = self._engine.cluster
         clock = self._dispatcher.clock
+        began_at = clock()
         until = deadline(clock, timeout_s)
-        dials_until = max(until - CATCH_UP_S, min(until, clock() + CATCH_UP_S))
         since = cluster.clock.now
+        # The dials may take the whole timeout, so catch up with the linked peers before its end.
+        catch_up_at = max(until - CATCH_UP_S, min(until, began_at + CATCH_UP_S))
+        yield from self._wait_for_links(count, since, dials_until=catch_up_at, until=until)
+        if self.links < count:
+            return
+        has_further_dials = clock() < unmet.awaited_until(cluster, since)
+        given_up = unmet.unmet(cluster)
+        yield from self._catch_up(until)
+        if has_further_dials and not self.differing:
+            yield from self._wait_for_links(count, since, dials_until=until, until=until)
+            given_up = unmet.unmet(cluster)
+            if any(peer.node not in self._asked for peer in cluster.reachable()):
+                yield from self._catch_up(until)
+        self._warn_of(given_up & unmet.unmet(cluster))
+
+    def _wait_for_links(
+        self, count: int, since: float, *, dials_until: float, until: float
+    ) -> Steps:
+        """Wait for `count` links, and for the dials. `since` is a time of the local clock."""
+        cluster = self._engine.cluster
         while True:
             self.links = len([peer for peer in cluster.peers.values() if peer.linked])
             ends_at = until
             if self.links >= count:
                 ends_at = min(unmet.awaited_until(cluster, since), dials_until)
-            if clock() >= ends_at:
-                break
+            if self._dispatcher.clock() >= ends_at:
+                return
             yield ends_at
-        if self.links < count:
-            return
-        given_up = unmet.unmet(cluster)
-        last_chance_s = LAST_CHANCE_S + 2 * cluster.round_trips.longest_s()
-        yield from self.steps(max(until, clock() + last_chance_s))
-        self._warn_of(given_up & unmet.unmet(cluster))
+
+    def _catch_up(self, until: float) -> Steps:
+        last_chance_s = LAST_CHANCE_S + 2 * self._engine.cluster.round_trips.longest_s()
+        return self.steps(max(until, self._dispatcher.clock() + last_chance_s))
 
     def _warn_of(self, dials: set[str]) -> None:
         cluster = self._engine.cluster

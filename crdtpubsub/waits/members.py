@@ -70,6 +70,7 @@ class MemberWait:
         self.unknown = Unknown(awaited=[], overdue=[], hidden=[])
         self.blocking: list[str] = []  # the nodes that the call waits for; none once it is over
         self._rule = rule
+        self._ignored: set[str] = set()
         self._covered: set[str] | None = None
         """The only nodes that the call may wait for, so that new nodes cannot extend the wait.
         None until this node has discovered its cluster."""
@@ -77,7 +78,10 @@ class MemberWait:
     def check(self) -> list[str]:
         """Update and return `blocking`. This changes nothing in the engine."""
         rule = self._rule
-        self.unknown = unknown = self.engine.unknown(self.scope, self.channel, rule.need)
+        unknown = self.engine.unknown(self.scope, self.channel, rule.need)
+        if self._ignored:
+            unknown = unknown.without(self._ignored)
+        self.unknown = unknown
         awaited = unknown.awaited
         overdue = unknown.overdue
         if self._covered is not None:
@@ -98,6 +102,7 @@ class MemberWait:
         """Wait until nothing is `blocking`, or for this long. Yield the latest time to resume."""
         clock = self.dispatcher.clock
         until = deadline(clock, timeout_s)
+        self._ignored |= self.engine.cluster.doubts.too_long_for(timeout_s)
         while True:
             if (state := self.engine.replication.scopes.get(self.scope)) is not None:
                 state.request(self.channel, self._rule.need, clock())  # a sharded node has to ask
@@ -105,9 +110,6 @@ class MemberWait:
                 return
             now = clock()
             if now >= until:
-                if timeout_s:
-                    self.engine.cluster.discovery.end_wait_for_distant_nodes()
-                    self.check()
                 return
             yield min(until, self.spreads_until) if now < self.spreads_until else until
 

@@ -60,7 +60,12 @@ def test_a_planted_bug_shows_in_calls_and_reads(story: str, pinned) -> None:  # 
             verdict = judge_world(seed).verdict
         assert verdict.valid or not getattr(verdict, CAUGHT[story]), "the checker objects"
 
-    pinned(lambda _: PLANTED[story](), run, "the checker objects")
+    def is_valid_without_the_bug(seed: int) -> bool:
+        with without_the_simulators_checks():
+            return judge_world(seed).valid
+
+    seeds = filter(is_valid_without_the_bug, range(300))
+    pinned(lambda _: PLANTED[story](), run, "the checker objects", seeds=seeds)
 
 
 @pytest.mark.parametrize("seed", [1, *slow(*range(2, 9 if NIGHTLY else 5))])

@@ -72,7 +72,11 @@ class Backlog:
         # Only at start-up: the endpoints whose dial has timed out, and whose node a peer has then
         # reported as hidden. They were hidden before the wait, so `undiscovered` omits them.
         self._down_dials = engine.cluster.doubts.hidden_when_overdue()
+        self._ignored_dials: set[str] = set()
         queues.outbound.backlogs.append(self)  # so that `on_loss` is called
+
+    def ignore(self, dials: set[str]) -> None:
+        self._ignored_dials = dials
 
     def close(self) -> None:
         if self in self._queues.outbound.backlogs:
@@ -137,7 +141,8 @@ class Backlog:
         doubts = self._engine.cluster.doubts
         has_covered_messages = log.entries and (log.dropped or log.entries[0].since <= self._until)
         if has_covered_messages:
-            undiscovered = [*doubts.missing(), *sorted(log.addressed)]
+            dials = [name for name in doubts.missing() if name not in self._ignored_dials]
+            undiscovered = [*dials, *sorted(log.addressed)]
             if undiscovered:
                 return undiscovered
         # If the broker has never answered, no message has left this node. So the broker's name

@@ -18,6 +18,9 @@ from crdtpubsub.engine.membership.clock import LocalClock
 from crdtpubsub.names import NodeId
 from crdtpubsub.support.dataclass import mutable_dataclass
 
+CALL_S: Final = 1.0
+"""A call needs this much of its timeout for its own work."""
+
 
 class Reason(Enum):
     """Why nodes may be unknown. Errors show the value of a row that has no subject."""
@@ -106,7 +109,7 @@ class Doubt:
     is_absent: bool = False  # at the broker
     has_members: bool = False  # according to a peer
     label: str = ""
-    # The node is on this host, or has appeared after the start: `subscribe` and `met` wait less.
+    # For a node of local discovery, or one that appears later, `subscribe` and `met` wait less.
     is_brief: bool = False
     outlasted: frozenset[Waiter] = frozenset()
 
@@ -205,6 +208,17 @@ class Doubts:
 
     def delays_subscribers(self) -> bool:
         return any(x.is_awaited and Waiter.SUBSCRIBE not in x.outlasted for x in self.unanswered())
+
+    def too_long_for(self, timeout_s: float | None) -> set[str]:
+        """Return the rows that a call with this timeout ignores.
+
+        A seed is usually the first node of its cluster, and its short calls must work.
+        """
+        row = self._rows.get(Key(Reason.RETURNING_FROM_AFAR))
+        if row is None or timeout_s is None:
+            return set()
+        left_for_call_s = timeout_s - (row.wait_until - self._clock.now)
+        return {row.name} if left_for_call_s < CALL_S else set()
 
     def hidden_when_overdue(self) -> set[str]:
         return {row.name for row in self.unanswered() if row.wait is Wait.HIDDEN_WHEN_OVERDUE}

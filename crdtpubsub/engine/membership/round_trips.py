@@ -33,6 +33,7 @@ class RoundTrips:
     def __init__(self) -> None:
         self._shortest_s: dict[NodeId, float] = {}
         self._windows: dict[NodeId, _Window] = {}
+        self._longest_s = 0.0
 
     def to(self, node_id: NodeId) -> float:
         """Return the round trip to a peer, or 0 if none was measured."""
@@ -43,8 +44,8 @@ class RoundTrips:
         return min(RECONNECT_ROUND_TRIPS * self.to(node_id), RECONNECT_MAX_S)
 
     def longest_s(self) -> float:
-        """Return the round trip to the farthest peer, or 0 without peers."""
-        return max(self._shortest_s.values(), default=0.0)
+        """Return the round trip to the farthest peer, or 0 without peers. Needs no lock."""
+        return self._longest_s
 
     def record(self, node_id: NodeId, took_s: float, now: float) -> None:
         """Record that a peer has answered after `took_s`, which may include any other delay."""
@@ -57,7 +58,14 @@ class RoundTrips:
         elif took_s < window.shortest_s:
             self._shortest_s[node_id] = min(self._shortest_s[node_id], took_s)
             window.shortest_s = took_s
+        else:
+            return
+        self._update_longest()
 
     def forget(self, node_id: NodeId) -> None:
         self._windows.pop(node_id, None)
         self._shortest_s.pop(node_id, None)
+        self._update_longest()
+
+    def _update_longest(self) -> None:
+        self._longest_s = max(self._shortest_s.values(), default=0.0)

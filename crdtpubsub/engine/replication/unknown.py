@@ -7,6 +7,7 @@ members there, for its list. A call passes its `Need`, and gets the nodes that h
 
 from __future__ import annotations
 
+from collections.abc import Container
 from enum import Flag, auto
 from typing import NamedTuple
 
@@ -42,6 +43,11 @@ class Unknown(NamedTuple):
     awaited: list[str]  # nodes that are about to answer, so calls wait for them
     overdue: list[str]  # nodes that probably run, but may take long; only some calls wait for them
     hidden: list[str]  # peers that may have ended; messages are held for them
+
+    def without(self, ignored: Container[str]) -> Unknown:
+        awaited = [node for node in self.awaited if node not in ignored]
+        overdue = [node for node in self.overdue if node not in ignored]
+        return Unknown(awaited, overdue, self.hidden)
 
     @property
     def missing(self) -> list[str]:

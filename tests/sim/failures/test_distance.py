@@ -163,8 +163,17 @@ def test_short_timeout_on_the_first_seed_is_no_error():
     world = Mesh(1, 1)
     wait = MemberWait(world.slots[0].dispatcher, NODES, "default")
     call = world.slots[0].call(wait.steps(1.0))
-    seconds_until(world, lambda: call.is_done)
-    assert wait.blocking == []
+    assert seconds_until(world, lambda: call.is_done) < RETURN_S + 0.15
+    assert wait.blocking == wait.unknown.missing == []
+    assert world.slots[0].engine.cluster.doubts.awaited() != []  # for the other calls
+
+
+def test_met_uses_its_whole_timeout_for_handshakes_that_advance():
+    world = settled(weather=Weather(delay_s=0.04))
+    new = world.add_node()
+    assert met(world, new, timeout_s=2.0) > 1.5
+    assert len(world.members(new, "room")) == 3
+    assert warnings(world) == []
 
 
 # ---------------------------------------------------------------- a frozen stranger
@@ -193,11 +202,11 @@ def test_frozen_seed_that_others_have_hidden_delays_no_call():
     assert met(world, new) < 0.05
 
 
-def test_frozen_node_leaves_met_time_for_the_members_of_the_others():
+def test_met_that_a_frozen_node_holds_until_its_timeout_has_the_members_of_the_others():
     world = settled(weather=Weather(delay_s=0.02))
     world.pause(2)
     new = world.add_node()
-    assert met(world, new, timeout_s=3.0) < 2.2
+    assert met(world, new, timeout_s=3.0) == pytest.approx(3.0, abs=0.01)
     assert len(world.members(new, "room")) == 2
 
 
@@ -247,6 +256,16 @@ def test_subscribe_outlasts_a_broken_connection():
     world.reset(1, 0)
     assert subscribe(world, 0, "news") > SILENT_S + ROUND_TRIP_S
     assert_no_trouble(world)
+
+
+def test_answer_that_finds_a_round_unsent_measures_no_round_trip():
+    world = settled()
+    begin(world, 0, "first")
+    world.run_for(ROUND_TRIP_S - 0.002)
+    begin(world, 0, "second")
+    world.slots[0].feed(lambda writer: writer.join_acks.ask_again(world.slots[1].node))
+    world.run_for(1.0)
+    assert world.slots[0].engine.cluster.round_trips.to(world.slots[1].node) >= ROUND_TRIP_S
 
 
 def test_patience_for_a_frozen_peer_grows_with_its_round_trip():
