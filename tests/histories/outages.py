@@ -74,7 +74,7 @@ class Outages:
         """Waits for a CPU. They excuse lateness, but never silence."""
         faults = [fault for fault in history.faults if fault not in endings]
         reconnect_s = RECONNECT_ROUND_TRIPS * self.round_trip_s
-        faults = [replace(x, at=x.at + reconnect_s) if is_short(x) else x for x in faults]
+        faults = [_until_reconnected(fault, reconnect_s) for fault in faults]
         self.all = [_cut_unless_alone(x, faults + self.stalls, reconnect_s) for x in faults]
         """Everything that kept running nodes from communicating."""
         self.short = [fault for fault in self.all if is_short(fault)]
@@ -252,6 +252,13 @@ def _until_detected(ending: Fault, history: History) -> Fault:
     if ending.name == "kill" and history.run.has_broker:
         return replace(ending, at=ending.at + kill_detection_s(history.run.round_trip_s))
     return ending
+
+
+def _until_reconnected(fault: Fault, reconnect_s: float) -> Fault:
+    """guarantees.md: "Reconnecting counts as part of the outage." That takes long at a distance."""
+    if is_short(fault) or fault.name == "broker_restart":
+        return replace(fault, at=fault.at + reconnect_s)
+    return fault
 
 
 def _cut_unless_alone(fault: Fault, faults: list[Fault], reconnect_s: float) -> Fault:

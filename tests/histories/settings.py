@@ -13,7 +13,7 @@ DISTANT_ROUND_TRIP_S: Final = 0.15
 """In a distant run: between two hosts of a mesh, or between each host and the broker."""
 RECONNECT_ROUND_TRIPS: Final = 12
 """A connection to a peer or the broker takes about this many. "Reconnecting counts as part of the
-outage", so in a distant run a short outage ends that much later."""
+outage", so in a distant run a short outage or a restart of the broker ends that much later."""
 FORMING_ROUND_TRIPS: Final = 20
 """A new node needs two first connections in a row: to its seed, and to the peers named there."""
 

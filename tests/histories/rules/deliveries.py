@@ -9,7 +9,7 @@ from typing import Final
 from tests.histories.history import MESSAGE_OPERATIONS, Call, Delivery, History
 from tests.histories.outages import Outages, near
 from tests.histories.rules import Violations
-from tests.histories.settings import ALL, NEWS, SETTLE_S, is_sharded
+from tests.histories.settings import ALL, FORMING_ROUND_TRIPS, NEWS, SETTLE_S, is_sharded
 
 NOT_SENT: Final = re.compile(
     "nothing was sent|no member accepted|not carried out|no member was ask"
@@ -72,7 +72,8 @@ def precedes(first: Call, second: Call, outages: Outages) -> bool:
         return False
     if first.wait_s and outages.finds_running_peer(process, first.at, second.at):
         return False
-    start_faults = near(outages.all + outages.seed_absences, process.started.at, process.started.at)
+    formed_at = process.started.at + FORMING_ROUND_TRIPS * outages.round_trip_s
+    start_faults = near(outages.all + outages.seed_absences, process.started.at, formed_at)
     new_until = max([process.started.at, *[fault.at for fault in start_faults]]) + SETTLE_S
     return first.at > new_until and not is_sharded(first.target) and not first.called.token
 

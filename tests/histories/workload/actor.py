@@ -71,7 +71,7 @@ class Actor:
 
     async def drain(self):
         self._begin_closing()
-        timeout_s = 5 + self.distance_s
+        timeout_s = 5 + 2 * self.distance_s  # it asks the peers before and after it leaves
         await self.call("drain", timeout_s, lambda _: self.node.drain(timeout=timeout_s))
 
     async def close(self):
