@@ -195,14 +195,17 @@ async def wait_for_round(runtime: Runtime, awaited: Round | None) -> None:
         return awaited.done or status.closing or status.forked
 
     try:
-        while not is_over():
-            if not blocking.in_blocking_call():
+        while True:
+            if blocking.in_blocking_call():
+                with contextlib.suppress(TimeoutError):
+                    await wait_until(runtime.bell, is_over, timeout_s=CLOSE_WAIT_MAX_S)
+                # The I/O thread may wait for this one: see `wait_until_closed`.
+                if not runtime.healthy:
+                    awaited.abandon()
+                    return
+            else:
                 await wait_for_ring(runtime.bell, is_over, check_in_loop=True)
-                continue
-            with contextlib.suppress(TimeoutError):
-                await wait_until(runtime.bell, is_over, timeout_s=CLOSE_WAIT_MAX_S)
-            if not runtime.healthy:  # the I/O thread may wait for this one: see `wait_until_closed`
-                awaited.abandon()
+            if is_over():
                 return
     except WouldBlockError:  # no asyncio loop runs
         awaited.abandon()

@@ -23,7 +23,7 @@ QUICK: Final = Config(suspicion_mult=1.0, suspicion_max_mult=2.0, forget_after_s
 
 Changes = list[tuple[str, str, str]]
 
-WITHOUT_0_3 = [seed for seed in range(300) if seed % _PREVIOUS_IN != 2]
+WITHOUT_0_3 = [seed for seed in range(1000) if seed % _PREVIOUS_IN != 2]
 
 
 def slow(*values: object) -> list[Any]:

@@ -47,20 +47,20 @@ class RoundTrips:
         """Return the round trip to the farthest peer, or 0 without peers. Needs no lock."""
         return self._longest_s
 
-    def record(self, node_id: NodeId, took_s: float, now: float) -> None:
-        """Record that a peer has answered after `took_s`, which may include any other delay."""
+    def record(self, node_id: NodeId, took_s: float, now: float) -> float:
+        """Record an answer after `took_s`, which may include any delay; return the round trip."""
         took_s = min(took_s, ROUND_TRIP_MAX_S)
         window = self._windows.get(node_id)
         if window is None or now >= window.began_at + WINDOW_S:
             earlier_s = took_s if window is None else window.shortest_s
             self._shortest_s[node_id] = min(earlier_s, took_s)
             self._windows[node_id] = _Window(now, took_s)
+            self._update_longest()
         elif took_s < window.shortest_s:
             self._shortest_s[node_id] = min(self._shortest_s[node_id], took_s)
             window.shortest_s = took_s
-        else:
-            return
-        self._update_longest()
+            self._update_longest()
+        return self._shortest_s[node_id]
 
     def forget(self, node_id: NodeId) -> None:
         self._windows.pop(node_id, None)
