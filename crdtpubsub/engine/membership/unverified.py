@@ -85,12 +85,10 @@ def prefers_dial(cluster: Cluster, info: NodeInfo, now: float) -> bool:
     if known is None or info.node in cluster.peers:
         return False
     if known.info is None and cluster.may_dial(info.endpoint):
-        cluster.unverified_peers[info.node] = UnverifiedPeer(
-            info.node, info, known.reported_by, inf
-        )
+        known.on_endpoint_learned(info)
         dial_waiting(cluster, now)
-        return True
-    return is_connecting(cluster, known, now)
+    was_probed_before_dial = known.info is not None and not known.unanswered_probes
+    return was_probed_before_dial or is_connecting(cluster, known, now)
 
 
 def is_connecting(cluster: Cluster, unverified_peer: UnverifiedPeer, now: float) -> bool:

@@ -109,6 +109,17 @@ def test_nodes_that_start_together_need_no_relay_and_leave_no_gap(world_type):
     assert "relay_admitted" not in world.counters()
 
 
+@pytest.mark.parametrize(("apart_s", "seed"), [(0.3, 4), (0.7, 7), (1.1, 3), (1.5, 2)])
+def test_nodes_that_start_during_each_others_handshakes_leave_no_gap(apart_s, seed):
+    world = Mesh(seed, 1, weather=FAR)
+    for i in range(6):
+        begin(world, i, "news")
+        world.run_for(apart_s)
+        world.add_node()
+    assert_no_trouble(world)
+    assert "relay_admitted" not in world.counters()
+
+
 def test_slow_handshakes_are_no_sign_of_overload():
     world = settled(nodes=6)
     clock = world.slots[world.add_node()].engine.cluster.clock
