@@ -73,9 +73,9 @@ class Outages:
         ]
         """Waits for a CPU. They excuse lateness, but never silence."""
         faults = [fault for fault in history.faults if fault not in endings]
-        reconnect_s = RECONNECT_ROUND_TRIPS * self.round_trip_s
-        faults = [_until_reconnected(fault, reconnect_s) for fault in faults]
-        self.all = [_cut_unless_alone(x, faults + self.stalls, reconnect_s) for x in faults]
+        self.connect_s = RECONNECT_ROUND_TRIPS * self.round_trip_s
+        faults = [_until_reconnected(fault, self.connect_s) for fault in faults]
+        self.all = [_cut_unless_alone(x, faults + self.stalls, self.connect_s) for x in faults]
         """Everything that kept running nodes from communicating."""
         self.short = [fault for fault in self.all if is_short(fault)]
         self.all += [stall for stall in self.stalls if stall.at - stall.since > HARMLESS_PAUSE_S]
@@ -126,7 +126,8 @@ class Outages:
         for seed in self._history.processes.values():
             if seed.host in self._history.run.seed_hosts:
                 faults += self.between(one, seed) + self.between(other, seed)
-        until = since = max(one.started.since, other.started.since)
+        since = max(one.started.since, other.started.since)
+        until = since + self.connect_s  # a seed that ends sooner has not answered
         found = []
         for fault in sorted(faults, key=lambda fault: fault.since):
             if since <= fault.at + RECONNECT_S and fault.since <= until + IN_FLIGHT_S:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from contextlib import suppress
-from typing import Final, Self
+from typing import Final, Self, cast
 
 from crdtpubsub.cli.demo.proxy import ProxiedConnection, Proxy, ProxyNetwork
 
@@ -41,7 +41,7 @@ class DistantProxy(Proxy):
         delayed = _DelayedReader(self.round_trip_s / 2)
         async with asyncio.TaskGroup() as tasks:
             filling = tasks.create_task(delayed.fill_from(reader, self.chunk_bytes))
-            await super()._pump(link, delayed, inward=inward)
+            await super()._pump(link, cast("asyncio.StreamReader", delayed), inward=inward)
             filling.cancel()
         if not delayed.has_ended:  # the receiver has closed, and its last bytes are still in flight
             await asyncio.sleep(self.round_trip_s / 2)

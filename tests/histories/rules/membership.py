@@ -81,7 +81,8 @@ def _must_list(call: Call, inbox: Subscription, outages: Outages) -> bool:
         return False
     # A node whose seed refuses connections waits for nobody, and is found a little later.
     for absence in near(outages.seed_absences, call.at, call.at, RECONNECT_S):
-        if any(near([absence], node.started.since, node.started.at, 0) for node in (reader, owner)):
+        starts = (reader.started, owner.started)
+        if any(near([absence], x.since, x.at + outages.connect_s, 0) for x in starts):
             return False
     return True
 
