@@ -1,11 +1,13 @@
 """With the defaults, a round trip of 300 ms is neither a failure nor a sign of load."""
 
+from functools import partialmethod
 from random import Random
 
 import pytest
 
 from crdtpubsub.delivery.outgoing import Outgoing
-from crdtpubsub.engine.membership.discovery import RETURN_FROM_AFAR_S, RETURN_S
+from crdtpubsub.engine.membership.dial_reports import DialReports
+from crdtpubsub.engine.membership.discovery import RETURN_FROM_AFAR_S, RETURN_S, Discovery
 from crdtpubsub.engine.membership.unmet import BRIEF_S
 from crdtpubsub.engine.replication.silent_peers import SILENT_S
 from crdtpubsub.sim import Weather, World
@@ -118,6 +120,25 @@ def test_nodes_that_start_during_each_others_handshakes_leave_no_gap(apart_s, se
         world.add_node()
     assert_no_trouble(world)
     assert "relay_admitted" not in world.counters()
+
+
+def test_only_the_seed_of_a_forming_cluster_reports_its_dials(monkeypatch):
+    reporters = set()
+    on_dials = DialReports.on_dials
+
+    def record_reporter(self, dials, sender, now):
+        if dials.reply:
+            reporters.add(sender)
+        on_dials(self, dials, sender, now)
+
+    monkeypatch.setattr(Discovery, "start", partialmethod(Discovery.start, fixed_address=True))
+    monkeypatch.setattr(DialReports, "on_dials", record_reporter)
+    world = Mesh(1, 1)
+    for _ in range(12):
+        world.add_node()
+        world.run_for(0.002)
+    assert_no_trouble(world)
+    assert reporters == {world.slots[0].engine.me}
 
 
 def test_slow_handshakes_are_no_sign_of_overload():
