@@ -117,7 +117,7 @@ class OrderedCalls:
         if not self._runtime.is_learning(self._scope):
             return []
         queries = self._runtime.queries
-        ignored = self._runtime.dispatcher.engine.cluster.doubts.too_long_for(timeout_s)
+        ignored = queries.waits_too_long_for(timeout_s)
         return queries.names_of(queries.unknown(self._scope).without(ignored).missing)
 
     def check_key(self, message: Outgoing) -> None:

@@ -51,9 +51,10 @@ class MemberCopies:
         self, peers: Iterable[NodeId], request_with_id: Callable[[int], CopiesRequest | PageRequest]
     ) -> Inquiry:
         """Open an inquiry of those peers that understand it. The caller must call `forget`."""
+        knows = self._core.engine.knows
+        asked = self._core.read(lambda: [peer for peer in peers if knows(peer, KNOWS_COPIES)])
         with self._core.lock:
             self._last_id += 1
-            asked = [peer for peer in peers if self._core.engine.knows(peer, KNOWS_COPIES)]
             inquiry = self._open[self._last_id] = Inquiry(request_with_id(self._last_id), asked)
         return inquiry
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+import time
 from contextlib import AsyncExitStack
 
 import pytest
@@ -10,7 +11,7 @@ from crdtpubsub import Node, SyncNode
 from crdtpubsub.engine.membership import discovery
 from tests.support.brokers import KINDS, Broker, brokered
 from tests.support.coroutines import async_test
-from tests.support.internals import io_thread_busy, is_learning
+from tests.support.internals import io_thread_busy
 from tests.support.nodes import PATIENT, WAIT_S, joined, nodes
 
 pytestmark = pytest.mark.net
@@ -60,12 +61,13 @@ async def test_members_of_a_silent_peer_arrive_as_a_change():
 @pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_silent_seed_delays_only_the_first_watch(monkeypatch):
-    monkeypatch.setattr(discovery, "patience_s", lambda _: 1e3)  # how long other calls wait for it
+    monkeypatch.setattr(discovery, "patience_s", lambda _: 1.0)  # the peer timeout
+    began_at = time.monotonic()
     with socket.create_server(("127.0.0.1", 0)) as seed:
         seeds = [f"tcp://127.0.0.1:{seed.getsockname()[1]}"]
         async with Node("tcp://127.0.0.1:*", seeds=seeds) as node:
             assert (await asyncio.wait_for(anext(node.watch("room")), WAIT_S)).members == ()
-            assert is_learning(node)
+            assert time.monotonic() - began_at >= 1.0
             async with asyncio.timeout(0):  # it would cancel a read that suspends
                 assert (await anext(node.watch("other"))).members == ()
 
