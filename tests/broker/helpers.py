@@ -7,7 +7,7 @@ import subprocess
 import sys
 import time
 import traceback
-from contextlib import contextmanager
+from contextlib import asynccontextmanager, contextmanager
 
 import pytest
 
@@ -15,8 +15,11 @@ from crdtpubsub import ConfigError, Node
 from tests.cluster.cluster import ROOT
 from tests.support import tools
 from tests.support.brokers import KINDS, Broker, brokered
+from tests.support.lines import Line
 from tests.support.nodes import WAIT_S, Resources, until
 
+ROUND_TRIP_S = 0.3
+"""The longest distance from a broker that the manual promises."""
 PASSWORD = "s3cr/et#p@ss,w?rd"
 LOGINS = {
     "redis": f'requirepass "{PASSWORD}"',
@@ -57,6 +60,15 @@ def with_mutual_tls(kind, directory):
     broker = Broker(kind, settings)
     broker.url = f"{scheme}://localhost:{broker.port}?ssl_ca_certs={pem}&ssl_certfile={pem}"
     return broker
+
+
+@asynccontextmanager
+async def distant_node(broker):
+    """Yield a node that has just started, and its line to the broker."""
+    async with Line(broker.port, round_trip_s=ROUND_TRIP_S) as line:
+        url = broker.url.replace(f":{broker.port}", f":{line.port}")
+        async with Node(broker=url) as node:
+            yield node, line
 
 
 def _new_seed(kind, crc16):

@@ -1,36 +1,22 @@
 """Nodes that are 300 ms from a real broker with TLS, beside near ones."""
 
 import logging
-from contextlib import asynccontextmanager
 
 import pytest
 
-from crdtpubsub import Node
-from tests.broker.helpers import daily, with_mutual_tls
+from tests.broker.helpers import daily, distant_node, with_mutual_tls
 from tests.support.brokers import KINDS, brokered
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of
-from tests.support.lines import Line
 from tests.support.nodes import WAIT_S, until
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(120)]
-
-ROUND_TRIP_S = 0.3
 
 
 @pytest.fixture(params=KINDS)
 def broker(request, tmp_path):
     with with_mutual_tls(request.param, tmp_path) as server:
         yield server
-
-
-@asynccontextmanager
-async def distant_node(broker):
-    """Yield a node that has just started, and its line to the broker."""
-    async with Line(broker.port, round_trip_s=ROUND_TRIP_S) as line:
-        url = broker.url.replace(f":{broker.port}", f":{line.port}")
-        async with Node(broker=url) as node:
-            yield node, line
 
 
 @daily("nats")

@@ -30,11 +30,7 @@ PASSED_MIN: Final = {
 }
 """About three quarters of the tests that pass in each directory, without its subdirectories."""
 
-CORRECTED: Final[dict[str, str]] = {
-    "tests/integrations/test_metrics.py::test_http_scrape_reports_the_node_counters": (
-        "it lists all label names, and the new series `crdtpubsub_node_info` adds two"
-    ),
-}
+CORRECTED: Final[dict[str, str]] = {}
 """The tests that must fail, because a result was changed on purpose, and the reason for each."""
 
 PACKAGE_CHECK: Final = f"""

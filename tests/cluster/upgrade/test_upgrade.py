@@ -16,10 +16,11 @@ import pytest
 from crdtpubsub import Codec, SyncNode
 from crdtpubsub.wire.messages import KNOWS_AGE
 from tests.cluster.cluster import ROOT
+from tests.cluster.remote import Remote, network
 from tests.cluster.workers import Worker
 from tests.support.internals import engine_of
 from tests.support.ports import free_port
-from tests.support.releases import RELEASES, RELEASES_0_1, unpack_release
+from tests.support.releases import RELEASES, RELEASES_0_1, RELEASES_WITH_LASTING, unpack_release
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(180)]
 
@@ -144,7 +145,9 @@ node.close()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", [RELEASES[0], *RELEASES[len(RELEASES_0_1) :]])
+@pytest.mark.parametrize(
+    "commit", [RELEASES[0], *RELEASES[len(RELEASES_0_1) : -len(RELEASES_WITH_LASTING)]]
+)
 def test_released_node_works_beside_lasting_channels(commit, workers, tmp_path_factory, caplog):
     port = free_port()
     seeds = [f"tcp://127.0.0.1:{port}"]
@@ -174,6 +177,25 @@ def test_released_node_works_beside_lasting_channels(commit, workers, tmp_path_f
     assert "lasting_lost" in caplog.text, "the released node is no holder"
     counters = old.ask("counters")
     assert not any(counters.get(name) for name in ("records_unknown", "scope_not_open"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", RELEASES_WITH_LASTING)
+def test_released_node_holds_lasting_channels(commit, tmp_path_factory, caplog):
+    with (
+        network("seeds") as (first, others),
+        Remote("old", unpack_release(commit, tmp_path_factory)) as old,
+    ):
+        old.start(**first)
+        old.ask("bool(node.add_channel('go', outlives_node=True))")
+        with SyncNode(**others) as script:
+            script.add_channel("chess", outlives_node=True)
+        assert old.ask("node.channels()") == ["chess", "go"]
+        with SyncNode(**others) as holder:
+            holder.met(1, timeout=30)
+            assert "lasting_lost" not in caplog.text
+            assert old.ask("[node.del_channel('chess'), stop()]") == [0, None]
+            assert holder.channels() == ("go",)
 
 
 def test_released_node_forwards_invisible_members(seeds: list[str], workers: list[Worker]) -> None:
