@@ -2,6 +2,7 @@
 
 The end of the timeout is reserved for the flush. With a timeout of 10 s:
 
+    until 4 s    with workers in a sharded scope, wait until the peers have routed their jobs
     until 8 s    leave the channels, and wait for the accepted work
     until 9 s    if that has timed out, wait for the services to stop
     until 10 s   the *flush*: wait for the replies and the acknowledgements

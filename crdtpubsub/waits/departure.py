@@ -46,12 +46,16 @@ def jobs_routed(dispatcher: Dispatcher, until: float) -> Steps:
 
     A publisher holds a job until it has fetched the channel's workers, and a broken connection can
     delay that. If the workers left before, the publisher would find none, and lose the job.
+
+    This takes at most half of the time that remains before `until`. New jobs arrive for as long as
+    the workers stay, so `leaves_confirmed` needs as much time to wait for the last of them.
     """
     engine = dispatcher.engine
+    halfway_at = (dispatcher.clock() + until) / 2
     scopes = [scope for scope in engine.scopes() if _has_sharded_workers(engine, scope)]
     with ExitStack() as stack:
         queries = [stack.enter_context(closing(_ask_peers(engine, scope))) for scope in scopes]
-        yield from _answers(dispatcher, queries, until, has_workers=True)
+        yield from _answers(dispatcher, queries, halfway_at, has_workers=True)
 
 
 def leaves_confirmed(dispatcher: Dispatcher, until: float, *, has_workers: bool) -> Steps:
