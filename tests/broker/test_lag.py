@@ -8,6 +8,7 @@ from crdtpubsub import Config, Node
 from crdtpubsub.broker import lag
 from crdtpubsub.broker.lag import PATIENCE_MIN_S, BrokerLag
 from crdtpubsub.broker.roster import CALL, Roster
+from crdtpubsub.engine.membership.return_times import ReturnTimes
 from crdtpubsub.names import VIA
 from tests.broker.helpers import daily
 from tests.support.coroutines import async_test
@@ -68,15 +69,23 @@ def test_distant_node_retries_as_often_as_a_near_one_unless_the_broker_is_slow()
     assert distant.retry_s == lag.RETRY_SLOW_S
 
 
+def new_roster(letter, on_publish, return_times):
+    def publish(_to, message, _tag):
+        on_publish(message)
+
+    return Roster(letter, VIA + letter * 32, publish, 0.0, Config(), return_times=return_times)
+
+
 def test_node_withdraws_a_return_time_that_load_has_caused():
-    other = Roster("b", VIA + "b" * 32, lambda *_: None, 0.0, Config())
-    roster = Roster("a", VIA + "a" * 32, lambda _to, x, _tag: other.on_message(x, 0), 0.0, Config())
+    known_to_other = ReturnTimes()
+    other = new_roster("b", lambda _message: None, known_to_other)
+    roster = new_roster("a", lambda message: other.on_message(message, 0), ReturnTimes())
     roster.lag = distant_lag(0.3, login_s=3.6)
     roster.on_subscribed(0.0)
-    assert other.return_times.of(roster.endpoint) == pytest.approx(4.5, abs=0.002)
+    assert known_to_other.of(roster.endpoint) == pytest.approx(4.5, abs=0.002)
     roster.lag.on_ping(0.001, 1.0)
     roster.tick(1.0, 1)
-    assert other.return_times.longest_s == 0.0
+    assert known_to_other.longest_s == 0.0
 
 
 def test_timeouts_double_the_patience_twice():
@@ -99,7 +108,7 @@ def test_calls_of_a_starting_fleet_add_patience_that_differs_among_the_nodes():
 def test_unanswered_call_is_repeated_later_while_the_broker_is_slow():
     def calls_within(seconds, lag_s):
         sent = []
-        roster = Roster("a", VIA + "a" * 32, lambda _to, x, _tag: sent.append(x), 0.0, Config())
+        roster = new_roster("a", sent.append, ReturnTimes())
         roster.lag.on_answer(lag_s)
         roster.on_subscribed(0.0)
         while roster.due_at < seconds:

@@ -31,10 +31,6 @@ class DistantBrokerWorld(BrokerWorld):
 class DistantProcess(BrokeredProcess):
     round_trip_s = 0.0
 
-    def __init__(self, *arguments, **options):
-        super().__init__(*arguments, **options)
-        self.engine.cluster.discovery.return_times = self.roster.return_times
-
     def _time_the_broker(self):
         self.roster.lag.on_answer(self.round_trip_s)
         self.roster.lag.on_ping(self.round_trip_s, self.clock())

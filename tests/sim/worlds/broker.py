@@ -80,7 +80,14 @@ class BrokeredProcess(Process):
     def __init__(self, world: BrokerWorld, index: int, node: NodeId, **options: Any) -> None:
         super().__init__(world, index, node, **options)
         self.address = address_of(self.endpoint)
-        self.roster = Roster(node, self.endpoint, self._publish, self.clock(), self.config)
+        self.roster = Roster(
+            node,
+            self.endpoint,
+            self._publish,
+            self.clock(),
+            self.config,
+            return_times=self.engine.cluster.discovery.return_times,
+        )
         self.rejected_until = 0.0
         self._connection: object = None  # None while nothing gets through
         self._arrivals = [0.0, 0.0]  # the latest at the broker, and here: TCP keeps the order
