@@ -145,7 +145,7 @@ class Sending:
         confirm_s = confirm if max_age_s is None else min(confirm, max_age_s)
         if message.key is not None:
             confirm_s = await self.waiting.for_key(message, confirm_s, KEY_RECEIPT)  # what is left
-            unanswered = self.waiting.missing(confirm_s)  # their members are still unknown
+            unanswered = self.waiting.missing()  # their members are still unknown
             return await self.confirm_now(message, confirm_s, unanswered)
         if not self.waiting.may_await_receivers(message):  # the usual case
             return await self.confirm_now(message, confirm_s)

@@ -33,6 +33,7 @@ from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.concurrency.conditions import loop_here, wait_until
 from crdtpubsub.crdt.token import Token
 from crdtpubsub.delivery.outgoing import Outgoing
+from crdtpubsub.engine.membership.doubts import OPTIONAL_WAITS
 from crdtpubsub.errors import QueueFullError, WouldBlockError
 from crdtpubsub.names import NodeId
 from crdtpubsub.runtime.operations.sharding import Shard
@@ -112,13 +113,12 @@ class OrderedCalls:
         # This starts to fetch the channel's queue groups, and returns whether some may be unknown.
         return self.shard.follow_unknown_groups(message.channel)
 
-    def missing(self, timeout_s: float | None = None) -> list[str]:
-        """Return the names of the nodes whose members a call with this timeout would leave out."""
+    def missing(self) -> list[str]:
+        """Return the names of the nodes whose members a call would leave out."""
         if not self._runtime.is_learning(self._scope):
             return []
         queries = self._runtime.queries
-        ignored = queries.waits_too_long_for(timeout_s)
-        return queries.names_of(queries.unknown(self._scope).without(ignored).missing)
+        return queries.names_of(queries.unknown(self._scope).without(OPTIONAL_WAITS).missing)
 
     def check_key(self, message: Outgoing) -> None:
         """Raise `QueueFullError` if a call with this key would have to wait."""

@@ -238,7 +238,7 @@ async def wait_until_flushed(runtime: Runtime, timeout_s: float) -> None:
         DrainError: acknowledgements are missing, or a publication was lost.
     """
     began_at = monotonic()
-    flush = runtime.begin_flush(timeout_s)
+    flush = runtime.begin_flush()
     try:
         runtime.request_acks()  # asks the peers to acknowledge all messages now
         with contextlib.suppress(TimeoutError):

@@ -26,6 +26,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from crdtpubsub.delivery.dispatcher import Dispatcher
+from crdtpubsub.engine.membership.doubts import OPTIONAL_WAITS
 from crdtpubsub.engine.messaging.queue_groups import NO_GROUP, GroupMember
 from crdtpubsub.engine.replication.unknown import Need, Unknown
 from crdtpubsub.names import NodeId
@@ -102,16 +103,18 @@ class MemberWait:
         """Wait until nothing is `blocking`, or for this long. Yield the latest time to resume."""
         clock = self.dispatcher.clock
         until = deadline(clock, timeout_s)
-        self._ignored |= self.engine.cluster.doubts.too_long_for(timeout_s)
+        # The HELLO of a distant node arrives halfway through its handshake. So a node that has
+        # sent none after half of the timeout would be too late for this call anyway.
+        halfway = (clock() + until) / 2
         while True:
-            if (state := self.engine.replication.scopes.get(self.scope)) is not None:
-                state.request(self.channel, self._rule.need, clock())  # a sharded node has to ask
-            if not self.check():
-                return
             now = clock()
-            if now >= until:
+            if now >= halfway:
+                self._ignored |= OPTIONAL_WAITS
+            if (state := self.engine.replication.scopes.get(self.scope)) is not None:
+                state.request(self.channel, self._rule.need, now)  # a sharded node has to ask
+            if not self.check() or now >= until:
                 return
-            yield min(until, self.spreads_until) if now < self.spreads_until else until
+            yield min([at for at in (halfway, self.spreads_until, until) if now < at])
 
 
 def members_unless_silent(dispatcher: Dispatcher, scope: str, since: float) -> Steps:

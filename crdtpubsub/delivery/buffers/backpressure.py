@@ -97,13 +97,12 @@ class Backpressure:
     def progress_if_full(self, queue: str) -> float | None:
         """Return None if publishers need not wait for a queue; else when it last made progress.
 
-        Only a link makes progress. For the replay log and for held messages, that time is 0.
+        Held messages make no progress, so their time is 0.
         """
         queues = self._queues
         if queue == REPLAY_LOG:
             is_full = queues.replay.full and not queues.replay.stalled
-            # Publishers wait for the log only while this starting node awaits the answer to a dial.
-            return 0.0 if is_full and self._engine.cluster.doubts.awaited() else None
+            return self._progress_of_dials() if is_full else None
         held = queues.held.get(NodeId(queue))
         if held is not None:
             is_full = not held.stalled and queues.held_room_bytes(held) < 0
@@ -112,6 +111,16 @@ class Backpressure:
         if link is not None and link.room_bytes() < 0:
             return link.progress_at
         return None
+
+    def _progress_of_dials(self) -> float | None:
+        """Publishers wait for the replay log only while this node awaits the answer to a dial.
+
+        The log does not stall during a handshake with another host, which takes many round trips.
+        """
+        doubts = self._engine.cluster.doubts
+        if doubts.fully_awaited_until() > -inf:
+            return inf
+        return 0.0 if doubts.awaited() else None
 
     def is_slow(self, node_id: NodeId) -> bool:
         link = self._queues.link_of(node_id)

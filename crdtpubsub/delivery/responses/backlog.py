@@ -26,6 +26,7 @@ from crdtpubsub.delivery.buffers.queues import Queues
 from crdtpubsub.delivery.buffers.streams import Stream
 from crdtpubsub.delivery.responses.questions import Questions
 from crdtpubsub.engine.engine import Engine
+from crdtpubsub.engine.membership.doubts import OPTIONAL_WAITS
 from crdtpubsub.names import NodeId
 
 
@@ -72,11 +73,7 @@ class Backlog:
         # Only at start-up: the endpoints whose dial has timed out, and whose node a peer has then
         # reported as hidden. They were hidden before the wait, so `undiscovered` omits them.
         self._down_dials = engine.cluster.doubts.hidden_when_overdue()
-        self._ignored_dials: set[str] = set()
         queues.outbound.backlogs.append(self)  # so that `on_loss` is called
-
-    def ignore(self, dials: set[str]) -> None:
-        self._ignored_dials = dials
 
     def close(self) -> None:
         if self in self._queues.outbound.backlogs:
@@ -141,8 +138,7 @@ class Backlog:
         doubts = self._engine.cluster.doubts
         has_covered_messages = log.entries and (log.dropped or log.entries[0].since <= self._until)
         if has_covered_messages:
-            dials = [name for name in doubts.missing() if name not in self._ignored_dials]
-            undiscovered = [*dials, *sorted(log.addressed)]
+            undiscovered = [*doubts.missing(), *sorted(log.addressed)]
             if undiscovered:
                 return undiscovered
         # If the broker has never answered, no message has left this node. So the broker's name
@@ -157,7 +153,8 @@ class Backlog:
         during the wait. `_blocking_names` omits it so that the wait can end, but it lacks them too.
         """
         hidden_during_wait = self._engine.cluster.doubts.hidden_when_overdue() - self._down_dials
-        undiscovered = [*self._blocking_names(), *sorted(hidden_during_wait)]
+        blocking = [name for name in self._blocking_names() if name not in OPTIONAL_WAITS]
+        undiscovered = [*blocking, *sorted(hidden_during_wait)]
         if not undiscovered:
             return Counter()
         log = self._queues.replay

@@ -22,7 +22,7 @@ from crdtpubsub.crdt.intervals import EMPTY, Ranges, difference, intersection
 from crdtpubsub.engine.effects import Answered
 from crdtpubsub.engine.lasting.store import LastingStore
 from crdtpubsub.engine.membership.cluster import Cluster
-from crdtpubsub.engine.replication.antientropy import PULL_TIMEOUT_S
+from crdtpubsub.engine.replication.antientropy import PULL_ROUND_TRIPS, PULL_TIMEOUT_S
 from crdtpubsub.names import NodeId
 from crdtpubsub.support.dataclass import mutable_dataclass
 from crdtpubsub.wire.messages import NO_LASTING, CreatorRow, Creators, DigestEntry
@@ -76,7 +76,10 @@ class LastingRepairs:
     @property
     def due_at(self) -> float:
         fetch = self._fetch
-        return inf if fetch is None else fetch.progress_at + fetch.difference.timeout_s
+        if fetch is None:
+            return inf
+        distance_s = PULL_ROUND_TRIPS * self._cluster.round_trips.to(fetch.peer)
+        return fetch.progress_at + fetch.difference.timeout_s + distance_s
 
     # ---------------------------------------------------------------- events
 

@@ -18,9 +18,6 @@ from crdtpubsub.engine.membership.clock import LocalClock
 from crdtpubsub.names import NodeId
 from crdtpubsub.support.dataclass import mutable_dataclass
 
-CALL_S: Final = 1.0
-"""A call needs this much of its timeout for its own work."""
-
 
 class Reason(Enum):
     """Why nodes may be unknown. Errors show the value of a row that has no subject."""
@@ -54,6 +51,10 @@ UNANSWERED: Final = (
     *BEHIND_SEEDS,
 )
 """These rows stand for nodes that owe an answer, so callers can wait for them."""
+
+OPTIONAL_WAITS: Final = frozenset({Reason.RETURNING_FROM_AFAR.value})
+"""The names of the rows that never make a call fail. A seed is usually the first node of its
+cluster, and its calls must work although their timeout is shorter than the wait."""
 
 UNSURE_OF_SEEDS: Final = (
     Reason.NO_SEED_ANSWER,
@@ -188,7 +189,8 @@ class Doubts:
     def unanswered(self) -> list[Doubt]:
         if not self.unanswered_count:
             return []
-        return [row for row in self._rows.values() if row.key.reason in UNANSWERED]
+        rows = [*self._rows.values()]  # a copy, since waiting publishers do not hold the lock
+        return [row for row in rows if row.key.reason in UNANSWERED]
 
     def overdue_processes(self) -> list[str]:
         return [row.name for row in self.unanswered() if row.has_process and not row.is_awaited]
@@ -208,17 +210,6 @@ class Doubts:
 
     def delays_subscribers(self) -> bool:
         return any(x.is_awaited and Waiter.SUBSCRIBE not in x.outlasted for x in self.unanswered())
-
-    def too_long_for(self, timeout_s: float | None) -> set[str]:
-        """Return the rows that a call with this timeout ignores.
-
-        A seed is usually the first node of its cluster, and its short calls must work.
-        """
-        row = self._rows.get(Key(Reason.RETURNING_FROM_AFAR))
-        if row is None or timeout_s is None:
-            return set()
-        left_for_call_s = timeout_s - (row.wait_until - self._clock.now)
-        return {row.name} if left_for_call_s < CALL_S else set()
 
     def hidden_when_overdue(self) -> set[str]:
         return {row.name for row in self.unanswered() if row.wait is Wait.HIDDEN_WHEN_OVERDUE}

@@ -20,7 +20,7 @@ async def test_flush_and_drain_do_not_wait_for_an_unanswered_request() -> None:
         async with stalled(there):
             asking = asyncio.create_task(here.request("room", 1, timeout=WAIT_S))
             await until(lambda: open_questions(here))
-            flush = runtime_of(here).begin_flush(WAIT_S)
+            flush = runtime_of(here).begin_flush()
             assert flush.is_settled()
             assert flush.end() == {}
             asking.cancel()

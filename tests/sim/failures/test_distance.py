@@ -195,9 +195,22 @@ def test_short_timeout_on_the_first_seed_is_no_error():
     world = Mesh(1, 1)
     wait = MemberWait(world.slots[0].dispatcher, NODES, "default")
     call = world.slots[0].call(wait.steps(1.0))
-    assert seconds_until(world, lambda: call.is_done) < RETURN_S + 0.15
+    assert seconds_until(world, lambda: call.is_done) == pytest.approx(0.5, abs=0.01)
     assert wait.blocking == wait.unknown.missing == []
     assert world.slots[0].engine.cluster.doubts.awaited() != []  # for the other calls
+
+
+@pytest.mark.parametrize(("round_trip_s", "timeout_s"), [(0.06, 1.2), (0.1, 2.0), (0.15, 2.5)])
+def test_short_call_on_a_restarted_seed_covers_the_nodes_that_it_can_reach_in_time(
+    round_trip_s, timeout_s
+):
+    world = settled(weather=Weather(delay_s=round_trip_s / 2))
+    world.restart(0)
+    wait = MemberWait(world.slots[0].dispatcher, NODES, "default")
+    call = world.slots[0].call(wait.steps(timeout_s))
+    assert seconds_until(world, lambda: call.is_done) > RETURN_S + 0.15
+    assert wait.blocking == []
+    assert sum(peer.linked for peer in world.slots[0].engine.peers()) == 2
 
 
 def test_met_uses_its_whole_timeout_for_handshakes_that_advance():
@@ -314,6 +327,18 @@ def test_request_waits_for_a_connection_that_takes_seconds_to_replace():
     pending = world.slots[0].request(message, 30.0)
     assert seconds_until(world, lambda: world.slots[1].asked or pending.ready) > 2.0
     assert not pending.ready
+
+
+def test_fetch_of_lasting_channels_outlasts_a_short_pause_of_a_distant_peer():
+    world = settled(Brokered, nodes=1)
+    world.add_channel(0, "lobby", outlives_node=True)
+    world.run_for(5.0)
+    new = world.slots[world.add_node()]
+    seconds_until(world, lambda: new.sent["Creators"])
+    world.pause(0)
+    world.later(1.0, world.resume, 0)
+    world.run_for(2.5)
+    assert new.sent["Creators"] == 1
 
 
 def test_receiver_behind_a_distant_broker_is_not_stalled():
