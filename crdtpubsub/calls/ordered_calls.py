@@ -33,7 +33,6 @@ from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.concurrency.conditions import loop_here, wait_until
 from crdtpubsub.crdt.token import Token
 from crdtpubsub.delivery.outgoing import Outgoing
-from crdtpubsub.engine.membership.doubts import OPTIONAL_WAITS
 from crdtpubsub.errors import QueueFullError, WouldBlockError
 from crdtpubsub.names import NodeId
 from crdtpubsub.runtime.operations.sharding import Shard
@@ -117,8 +116,7 @@ class OrderedCalls:
         """Return the names of the nodes whose members a call would leave out."""
         if not self._runtime.is_learning(self._scope):
             return []
-        queries = self._runtime.queries
-        return queries.names_of(queries.unknown(self._scope).without(OPTIONAL_WAITS).missing)
+        return self._runtime.queries.names_of_missing(self._scope)
 
     def check_key(self, message: Outgoing) -> None:
         """Raise `QueueFullError` if a call with this key would have to wait."""
