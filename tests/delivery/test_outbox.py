@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import random
+from bisect import bisect
+from itertools import accumulate
+from statistics import mean
 
 import msgpack
 import pytest
@@ -55,9 +58,39 @@ class SimulatedLink:
             self.unacked_bytes += size
             if self.unacked_bytes >= 16 * 1024:
                 self.unacked_bytes = 0
-                self.acks.append((self.free_at + self.rtt_s, seq))
+                self.acknowledge(seq)
             records += drawn[1]
         return records
+
+    def acknowledge(self, seq: int) -> None:
+        self.acks.append((self.free_at + self.rtt_s, seq))
+
+
+class LinkToBusyPeer(SimulatedLink):
+    """The peer pauses for `pause_s` on average, and then acknowledges all frames at once."""
+
+    def __init__(self, bytes_per_s: float, rtt_s: float, pause_s: float, seed: int) -> None:
+        super().__init__(outbox(), 500 * MIB, rtt_s)
+        self.wakes_at: list[float] = []
+        self.box.add_if_room(publication(bytes(16 * 1024)))
+        self.run(until=2.0)  # measures the round trip without load
+        self.bytes_per_s = bytes_per_s
+        rng = random.Random(seed)
+        self.wakes_at = [*accumulate(rng.expovariate(1 / pause_s) for _ in range(1000))]
+
+    def acknowledge(self, seq: int) -> None:
+        at = self.free_at + self.rtt_s
+        if self.wakes_at:
+            at = self.wakes_at[bisect(self.wakes_at, at)]
+        self.acks = [ack for ack in self.acks if ack[0] != at]
+        self.acks.append((at, seq))
+
+    def seconds_to_send(self, size_bytes: int) -> float:
+        began_at = self.now
+        self.box.add_if_room(publication(bytes(size_bytes)))
+        self.run(until=100.0)
+        assert not self.box.queued_bytes
+        return self.now - began_at
 
 
 def test_slow_link_keeps_little_data_in_flight() -> None:
@@ -122,6 +155,25 @@ def test_own_delay_never_opens_the_window(bytes_per_s: int) -> None:
     line.run(until=60.0)
     assert line.now >= 60.0
     assert line.longest_s * bytes_per_s < 2.5 * WINDOW_MIN_BYTES
+
+
+@pytest.mark.parametrize(("rtt_s", "mean_max_s"), [(0.15, 5.0), (0.3, 7.5)])
+def test_pauses_of_a_distant_peer_do_not_keep_the_window_small(
+    rtt_s: float, mean_max_s: float
+) -> None:
+    lines = [LinkToBusyPeer(500 * MIB, rtt_s, 0.25, seed) for seed in range(20)]
+    # This takes 11.7 and 15.9 s if the pauses count as queueing.
+    assert mean(line.seconds_to_send(2 * MIB) for line in lines) < mean_max_s
+
+
+@pytest.mark.parametrize(("rtt_s", "mean_max_s"), [(0.001, 0.45), (0.3, 0.8)])
+def test_pauses_of_the_peer_add_little_to_the_queue_of_a_slow_link(
+    rtt_s: float, mean_max_s: float
+) -> None:
+    lines = [LinkToBusyPeer(250_000, rtt_s, 0.25, seed) for seed in range(20)]
+    for line in lines:
+        line.seconds_to_send(2 * MIB)
+    assert mean(line.longest_s for line in lines) < mean_max_s
 
 
 @given(st.lists(st.integers(0, 3000), max_size=12), st.randoms(use_true_random=False))
