@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
-from functools import partial
 from typing import Final, NamedTuple
 
 from crdtpubsub import Member, Node, NodeId, Scope
-from crdtpubsub.concurrency.conditions import wait_until
 from crdtpubsub.internal.access import name_of, runtime_of
+from crdtpubsub.internal.survey import collect_replies
+from crdtpubsub.runtime.operations.surveys import Survey
 from crdtpubsub.wire.messages import Copies, CopiesRequest, Copy, NodeInfo, Page, PageRequest
 
 RESEND_S: Final = 2.0
@@ -29,10 +27,12 @@ async def fetch_down_nodes(scope: Node | Scope, channel: str, timeout_s: float) 
     """
     queries = runtime_of(scope).queries
     linked = tuple([peer.node for peer in scope.node.peers() if peer.linked])
-    request = partial(CopiesRequest, scope=name_of(scope), channel=channel, skipped=linked)
+    request = CopiesRequest(id=0, scope=name_of(scope), channel=channel, skipped=linked)
+    survey = Survey(request, Copies, only=linked)
+    await collect_replies(scope, survey, timeout_s, RESEND_S)
     offers: dict[NodeId, list[tuple[NodeId, Copy]]] = {}  # by owner: who has which copy
-    for holder, answer in sorted((await _ask(scope, linked, request, timeout_s)).items()):
-        for copy in answer.rows if isinstance(answer, Copies) else ():
+    for holder, answer in sorted(survey.replies.items()):
+        for copy in answer.rows:
             offers.setdefault(copy.owner.node, []).append((holder, copy))
     found = []
     for owner in sorted(offers):
@@ -50,13 +50,16 @@ async def _fetch(
     scope: Node | Scope, channel: str, holder: NodeId, copy: Copy, timeout_s: float
 ) -> DownNode:
     owner = copy.owner.node
-    request = partial(PageRequest, scope=name_of(scope), channel=channel, owner=owner)
     members: list[Member] = []
     next_seq = 1 if copy.size else 0
     while next_seq:
-        answers = await _ask(scope, (holder,), partial(request, first_seq=next_seq), timeout_s)
-        page = answers.get(holder)
-        if not isinstance(page, Page) or 0 < page.next_seq <= next_seq:
+        request = PageRequest(
+            id=0, scope=name_of(scope), channel=channel, owner=owner, first_seq=next_seq
+        )
+        survey = Survey(request, Page, only=[holder])
+        await collect_replies(scope, survey, timeout_s, RESEND_S)
+        page = survey.replies.get(holder)
+        if page is None or 0 < page.next_seq <= next_seq:
             return DownNode(copy.owner, members, is_whole=False)
         members += [
             Member(channel, client, owner, meta, down=True, group=group)
@@ -64,26 +67,3 @@ async def _fetch(
         ]
         next_seq = page.next_seq
     return DownNode(copy.owner, members, copy.is_whole)
-
-
-async def _ask(
-    scope: Node | Scope,
-    peers: tuple[NodeId, ...],
-    request_with_id: Callable[[int], CopiesRequest | PageRequest],
-    timeout_s: float,
-) -> dict[NodeId, Copies | Page]:
-    """Send a request to those peers that understand it, and return the answers that arrive."""
-    runtime = runtime_of(scope)
-    copies = runtime.surveys.member_copies
-    inquiry = copies.begin(peers, request_with_id)
-    ask = partial(copies.ask, inquiry)
-    is_complete = partial(copies.is_complete, inquiry)
-    try:
-        ask()
-        with suppress(TimeoutError):
-            await wait_until(
-                runtime.bell, is_complete, timeout_s=timeout_s, again_s=RESEND_S, again=ask
-            )
-    finally:
-        copies.forget(inquiry)
-    return inquiry.answers

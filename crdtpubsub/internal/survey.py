@@ -1,16 +1,16 @@
-"""How `crdtpubsub top` and `crdtpubsub.metrics` get the statistics of other nodes. Not public."""
+"""How the commands and `crdtpubsub.metrics` get the state of other nodes. Not public."""
 
 from __future__ import annotations
 
 import contextlib
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from crdtpubsub.api.scope_base import ScopeBase
 from crdtpubsub.concurrency.conditions import wait_until
 from crdtpubsub.internal.access import runtime_of, with_round_trips
 from crdtpubsub.runtime.operations.surveys import NodeReport, Survey
-from crdtpubsub.wire.messages import StatsRequest
+from crdtpubsub.wire.messages import StatsReply, StatsRequest
 
 RESEND_S: Final = 0.4
 """The request is repeated at this interval. A reply is lost if the peer has no link to this node
@@ -36,20 +36,25 @@ async def survey_nodes(
         count_s: have each node count its messages by channel for this long.
         links: have each node report its links.
     """
-    runtime = runtime_of(scope)
-    surveys = runtime.surveys
     request = StatsRequest(id=0, census=census, count_ms=int(1000 * count_s), links=links)
-    survey = Survey(request, same_host)
-    ask = partial(surveys.ask, survey)
-    is_complete = partial(surveys.is_complete, survey)
-    timeout_s = with_round_trips(scope, timeout_s)
+    survey = Survey(request, StatsReply, same_host=same_host)
     resend_s = with_round_trips(scope, RESEND_S, 1)
+    await collect_replies(scope, survey, with_round_trips(scope, timeout_s), resend_s)
+    return runtime_of(scope).surveys.reports(survey)
+
+
+async def collect_replies(
+    scope: ScopeBase, survey: Survey[Any], timeout_s: float, resend_s: float
+) -> None:
+    """Fill `survey.replies`, until each visible peer has replied or the time is up."""
+    runtime = runtime_of(scope)
+    ask = partial(runtime.surveys.ask, survey)
+    is_complete = partial(runtime.surveys.is_complete, survey)
     try:
         ask()
         with contextlib.suppress(TimeoutError):
             await wait_until(
                 runtime.bell, is_complete, timeout_s=timeout_s, again_s=resend_s, again=ask
             )
-        return surveys.reports(survey)
     finally:
-        surveys.forget(survey)
+        runtime.surveys.forget(survey)

@@ -1,10 +1,10 @@
-"""Asks the peers for their statistics, and answers them. For `crdtpubsub top` and Prometheus.
+"""Asks the peers for their state, and answers them. For the commands and Prometheus.
 
-A *survey* sends one `StatsRequest` to the peers, and collects the `StatsReply` of each. Its caller
-calls `ask` at intervals, until `is_complete` is true or the time is up. It then reads the result
-from `reports`, and ends the survey with `forget`.
+A *survey* sends one request to the peers, and collects the reply of each. Its caller calls `ask` at
+intervals, until `is_complete` is true or the time is up, and then ends the survey with `forget`.
+`member_copies.py` answers the requests for members, and this module those for statistics.
 
-A request can ask for three costly extras:
+`reports` returns the result of a `StatsRequest`, which can ask for three costly extras:
 
     census     count the channels and members of the default scope
     count_ms   count the messages of each channel for this long, and report the busiest ones
@@ -16,28 +16,31 @@ A reply also lists the *troubled* peers: those that the replying node considers 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import dataclass, field, replace
 from operator import attrgetter
-from typing import Final
+from typing import Any, Final, Generic, TypeVar
 
 from crdtpubsub.engine.effects import Surveyed
 from crdtpubsub.engine.membership.peers import KnownPeer, PeerState
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId, is_name
 from crdtpubsub.runtime.core import Core
-from crdtpubsub.runtime.operations.member_copies import MemberCopies
+from crdtpubsub.runtime.operations import member_copies
 from crdtpubsub.runtime.reports.traffic import TrafficMeter
 from crdtpubsub.support.dataclass import mutable_dataclass
 from crdtpubsub.system import monotonic
 from crdtpubsub.wire.limits import STATS_ROWS_MAX
 from crdtpubsub.wire.messages import (
+    KNOWS_COPIES,
     KNOWS_LINKS,
     KNOWS_STATS,
     ChannelTraffic,
     Copies,
+    CopiesRequest,
     LinkReport,
     Opinion,
     Page,
+    PageRequest,
     PeerOpinion,
     ProcessInfo,
     StatsReply,
@@ -55,6 +58,8 @@ ENDED_SHOWN_S: Final = 30.0
 """How long a peer whose process has ended is still reported. An operator cannot act on it."""
 
 _OPINIONS: Final = {PeerState.SUSPECT: Opinion.SUSPECT, PeerState.DOWN: Opinion.DOWN}
+
+_Reply = TypeVar("_Reply", StatsReply, Copies, Page)
 
 
 @mutable_dataclass
@@ -76,29 +81,35 @@ class NodeReport:
 
 
 @dataclass(eq=False, slots=True)
-class Survey:
-    """One request to all peers, or to those of this host, and the replies so far."""
+class Survey(Generic[_Reply]):
+    """One request to the peers, and the replies so far."""
 
-    request: StatsRequest
-    same_host: bool
+    request: StatsRequest | CopiesRequest | PageRequest  # `ask` replaces its id of 0
+    reply_type: type[_Reply]
+    same_host: bool = False  # ask only the peers of this host
+    only: Container[NodeId] | None = None  # ask only these peers
     asked: set[NodeId] = field(default_factory=set)
-    replies: dict[NodeId, StatsReply] = field(default_factory=dict)
+    replies: dict[NodeId, _Reply] = field(default_factory=dict)
+
+    @property
+    def capability(self) -> int:
+        """What a peer needs to understand the request."""
+        return KNOWS_STATS if isinstance(self.request, StatsRequest) else KNOWS_COPIES
 
 
 class Surveys:
     def __init__(self, core: Core) -> None:
         self._core = core
-        self.member_copies = MemberCopies(core)
         self._last_id = 0
         self._started_at = monotonic()
-        self._open: dict[int, Survey] = {}
+        self._open: dict[int, Survey[Any]] = {}
 
     def on_started(self) -> None:
         self._started_at = monotonic()
 
     # ---------------------------------------------------------------- asking
 
-    def ask(self, survey: Survey) -> None:
+    def ask(self, survey: Survey[Any]) -> None:
         """Send the request to the peers that have not replied. The caller must call `forget`."""
 
         def send() -> None:
@@ -109,25 +120,30 @@ class Surveys:
                 survey.asked = {
                     peer.node
                     for peer in self._shown_peers()
-                    if self._includes(survey, peer.process) and not self._runs_earlier_release(peer)
+                    if (survey.only is None or peer.node in survey.only)
+                    and self._includes(survey, peer.process)
+                    and not self._is_too_old(peer, survey)
                 }
             engine = self._core.engine
+            request = survey.request
             # `asked` may have peers whose release is unknown. They get the request once their
             # handshake has shown that they understand it.
-            receivers = [node for node in self._awaited(survey) if engine.knows(node, KNOWS_STATS)]
-            current = {node for node in receivers if engine.knows(node, KNOWS_LINKS)}
-            engine.cluster.send(current, survey.request)
-            engine.cluster.send({*receivers} - current, replace(survey.request, links=False))
+            receivers = {x for x in self._awaited(survey) if engine.knows(x, survey.capability)}
+            if isinstance(request, StatsRequest):
+                older = {node for node in receivers if not engine.knows(node, KNOWS_LINKS)}
+                engine.cluster.send(older, replace(request, links=False))
+                receivers -= older
+            engine.cluster.send(receivers, request)
             self._core.perform()
 
         self._core.submit(send, while_sealed=True)
 
-    def is_complete(self, survey: Survey) -> bool:
+    def is_complete(self, survey: Survey[Any]) -> bool:
         self._core.status.check()
         with self._core.lock:
             return not self._awaited(survey)
 
-    def forget(self, survey: Survey) -> None:
+    def forget(self, survey: Survey[Any]) -> None:
         self._open.pop(survey.request.id, None)
 
     def _shown_peers(self) -> list[KnownPeer]:
@@ -135,28 +151,29 @@ class Surveys:
         since = engine.cluster.clock.now - ENDED_SHOWN_S
         return [peer for peer in engine.peers() if not (peer.ended and peer.down_since <= since)]
 
-    def _awaited(self, survey: Survey) -> list[NodeId]:
+    def _awaited(self, survey: Survey[Any]) -> list[NodeId]:
         return [*filter(self._core.engine.is_visible, survey.asked - survey.replies.keys())]
 
-    def _includes(self, survey: Survey, process: ProcessInfo | None) -> bool:
+    def _includes(self, survey: Survey[Any], process: ProcessInfo | None) -> bool:
         mine = self._core.engine.handshake.process
         assert mine is not None
         return not survey.same_host or (process is not None and process.host == mine.host)
 
-    def _runs_earlier_release(self, peer: KnownPeer) -> bool:
-        """Return whether a peer is too old for surveys. Without a link, that may be unknown."""
-        return peer.linked and not self._core.engine.knows(peer.node, KNOWS_STATS)
+    def _is_too_old(self, peer: KnownPeer, survey: Survey[Any]) -> bool:
+        """Return whether a peer is too old for the request. Without a link, that may be unknown."""
+        return peer.linked and not self._core.engine.knows(peer.node, survey.capability)
 
-    def reports(self, survey: Survey) -> list[NodeReport]:
+    def reports(self, survey: Survey[StatsReply]) -> list[NodeReport]:
         """Return reports on this node, its peers, and the troubled nodes that the replies name."""
         self._core.status.check()
         with self._core.lock:
             found = self._all_reports(survey)
         return [report for report in found.values() if self._includes(survey, report.process)]
 
-    def _all_reports(self, survey: Survey) -> dict[NodeId, NodeReport]:
+    def _all_reports(self, survey: Survey[StatsReply]) -> dict[NodeId, NodeReport]:
         engine = self._core.engine
         me = engine.info
+        assert isinstance(survey.request, StatsRequest)
         own_reply = self._reply(replace(survey.request, count_ms=0))  # without counting by channel
         found = {
             me.node: NodeReport(
@@ -173,7 +190,7 @@ class Surveys:
                 info.node, info.name, state="suspect", linked=False, process=None
             )
         for peer in self._shown_peers():
-            earlier_release = self._runs_earlier_release(peer)
+            earlier_release = self._is_too_old(peer, survey)
             # A peer that was admitted after the request is left to the next survey.
             if earlier_release or peer.node in survey.asked:
                 found[peer.node] = NodeReport(
@@ -204,14 +221,11 @@ class Surveys:
         core = self._core
         sender = effect.sender
         record = effect.record
-        if isinstance(record, StatsReply):
+        if isinstance(record, StatsReply | Copies | Page):
             survey = self._open.get(record.id)
-            if survey is not None and sender in survey.asked:
+            if survey and sender in survey.asked and isinstance(record, survey.reply_type):
                 survey.replies[sender] = record
                 core.wakeups.ring_due = True
-            return
-        if isinstance(record, Copies | Page):
-            self.member_copies.on_answer(sender, record)
             return
         peer = core.engine.cluster.peers.get(sender)
         if peer is None:
@@ -225,7 +239,7 @@ class Surveys:
             peer.allowance.spend(counted_items // ITEMS_PER_UNIT)
             core.engine.cluster.send([sender], reply)
         else:
-            self.member_copies.on_request(peer, record)
+            core.engine.cluster.send([sender], member_copies.answer(core.engine, peer, record))
 
     def _reply(self, request: StatsRequest) -> StatsReply:
         core = self._core

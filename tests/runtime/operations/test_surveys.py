@@ -15,8 +15,8 @@ from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.membership.allowance import BURST, STATS_COST, Allowance
 from crdtpubsub.engine.membership.clock import PULSE_S
-from crdtpubsub.internal.survey import survey_nodes
-from crdtpubsub.runtime.operations import surveys
+from crdtpubsub.internal.survey import collect_replies, survey_nodes
+from crdtpubsub.runtime.operations import member_copies, surveys
 from crdtpubsub.runtime.operations.surveys import NodeReport
 from crdtpubsub.runtime.reports.traffic import CHANNELS_MAX, TrafficMeter
 from crdtpubsub.wire import messages as msg
@@ -138,6 +138,20 @@ async def test_reply_is_charged_for_the_clients_that_it_counts(
         monkeypatch.setattr(Allowance, "spend", lambda _, units: spent.append(units))
         await ask(a)
     assert (STATS_COST, 7) in pairwise(spent)
+
+
+@async_test
+async def test_reply_of_another_kind_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
+    def answer_twice(engine: Any, asker: Any, request: msg.CopiesRequest) -> msg.Page:
+        engine.cluster.send([asker.node], msg.Copies(request.id, ()))
+        return msg.Page(request.id, (), next_seq=0)  # it must not replace the first answer
+
+    monkeypatch.setattr(member_copies, "answer", answer_twice)
+    async with nodes(3) as (a, b, _not_asked):
+        request = msg.CopiesRequest(0, "default", "room", ())
+        survey = surveys.Survey(request, msg.Copies, only=[b.id])
+        await collect_replies(a, survey, WAIT_S, resend_s=WAIT_S)
+        assert survey.replies == {b.id: msg.Copies(survey.request.id, ())}
 
 
 @async_test
