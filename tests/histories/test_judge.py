@@ -619,6 +619,42 @@ def test_slow_first_subscribe_of_a_distant_node_excuses_no_gap(
     assert broken_rules(builder) == expected
 
 
+def seed_ends_after_a_start(round_trip_s: float, after_s: float) -> Builder:
+    """`script0` starts at 30 s. The seed is killed `after_s` later, and returns at 60 s."""
+    builder = Builder(round_trip_s)
+    builder.start("script0", at=30)
+    builder.kill("h0", at=30 + after_s)
+    builder.add("h0-1", records.Started(60, "h0-1", "h0", True, at=60.01))
+    builder.add("script0", records.Closing(at=90))
+    return builder
+
+
+@pytest.mark.parametrize(
+    ("round_trip_s", "after_s", "is_allowed"),
+    [(0.15, 1.7, True), (0.15, 1.9, False), (0.0, 0.1, False)],
+)
+def test_list_may_be_partial_if_the_seed_ends_within_a_distant_handshake(
+    round_trip_s: float, after_s: float, is_allowed: bool
+) -> None:
+    """The handshake takes 12 round trips, or 1.8 s."""
+    builder = seed_ends_after_a_start(round_trip_s, after_s)
+    builder.call("script0", "list", 35, {"target": NEWS}, members=[])
+    assert ("partial_list" not in broken_rules(builder)) == is_allowed
+
+
+@pytest.mark.parametrize(
+    ("round_trip_s", "after_s", "is_fault"),
+    [(0.15, 2.7, True), (0.15, 2.9, False), (0.0, 0.9, True), (0.0, 1.1, False)],
+)
+def test_seed_that_ends_within_a_distant_handshake_is_a_fault_of_discovery(
+    round_trip_s: float, after_s: float, is_fault: bool
+) -> None:
+    """Any run allows a second for what is in flight. A distant one adds the handshake's 1.8 s."""
+    history = History(seed_ends_after_a_start(round_trip_s, after_s).build())
+    faults = Outages(history).of_discovery(history.processes["script0"], history.processes["h1"])
+    assert [(fault.name, fault.at) for fault in faults] == [("no seed", 60.01)] * is_fault
+
+
 @pytest.mark.parametrize(("lasting_s", "ends_at"), [(1.0, [22.8]), (1.6, [])])
 def test_short_outage_of_a_distant_node_includes_its_reconnect(
     lasting_s: float, ends_at: list[float]
