@@ -6,7 +6,7 @@ Setup     The simulator runs the real engine and codec, with the default setting
           Each frame, call and timer occupies its host's core for a time that was measured on real
           processes, on a Xeon with 2 GHz. `benchmarks.connections` runs this site for real.
 Measures  The wait from a room's start until it is subscribed, the mean share of a core that a host
-          uses, and the rooms that missed their message. The first `WARM_S` only count for misses.
+          uses, and the rooms that missed their message. Waits and CPU time skip the first 1.5 s.
 Excludes  Forming the cluster, encryption, and the application's own work.
 Run       python -m benchmarks.busy_hosts --nodes 20 50 --rates 100 --round-trip-ms 20
 Prints    A line for each size and rate. A seed always gives the same figures.
@@ -46,12 +46,13 @@ GIVE_UP_S: Final = 60.0
 
 # CPU times. With them, a round of `subscribe` costs what it does on real processes: 0.9 ms at each
 # peer, and 0.15 ms for each peer at the subscriber.
-WAKE_S: Final = 200e-6  # if the core was idle
+WAKE_S: Final = 200e-6  # added to an input that finds the core idle
 CALL_S: Final = 600e-6
 TICK_S: Final = 300e-6
 FRAME_S: Final = 350e-6
-ANSWER_S: Final = 90e-6  # a frame below `ANSWER_BYTES`, which has no change to merge
+ANSWER_S: Final = 90e-6
 ANSWER_BYTES: Final = 90
+"""A shorter frame has no change to merge, and takes `ANSWER_S` instead of `FRAME_S`."""
 FIRST_SEND_S: Final = 300e-6
 FURTHER_SEND_S: Final = 60e-6
 
@@ -73,6 +74,7 @@ class Host(Process):
         self._subscribing: list[tuple[Round, Callable[[], None]]] = []
 
     def queue_call(self, command: Command) -> None:
+        """Run a call of the application once the core has handled the earlier inputs."""
         self._inbox.append(command)
         self._wake()
 
@@ -83,7 +85,7 @@ class Host(Process):
             writer.join(DEFAULT_SCOPE, room, CLIENT, report=False)
             seq = writer.scopes[DEFAULT_SCOPE].reliances.on_subscribed(room, CLIENT)
             awaited = writer.join_acks.request(DEFAULT_SCOPE, seq)
-            assert awaited is not None  # it is None only without peers to wait for
+            assert awaited is not None, "a new join must need the acknowledgements of the peers"
             self._subscribing.append((awaited, then))
 
         self.queue_call(join)
@@ -109,6 +111,7 @@ class Host(Process):
         return ANSWER_S if len(item) < ANSWER_BYTES else FRAME_S + BYTE_S * len(item)
 
     def step(self) -> float:
+        """Return the CPU time of sending. `Core` has charged `next_input_s` before the step."""
         frames_before = self.frames_sent
         super().step()
         frames = self.frames_sent - frames_before
@@ -201,7 +204,7 @@ def main() -> None:
     if not args.seconds > 0:
         cli.error(f"--seconds must be above 0, got {args.seconds:g}")
     if min(args.rates) * args.seconds < ROOMS_MIN:
-        cli.error(f"--rates must be enough for {ROOMS_MIN} rooms, got {min(args.rates)}")
+        cli.error(f"--rates must be at least {ROOMS_MIN} / --seconds, got {min(args.rates)}")
     if not args.round_trip_ms >= 0:
         cli.error(f"--round-trip-ms must be at least 0, got {args.round_trip_ms:g}")
     for hosts in steps(args.nodes, "{} simulated hosts"):

@@ -36,8 +36,8 @@ def add_parser(subparsers: Subparsers) -> None:
     parser.add_argument("channel", metavar="CHANNEL", help="the name of the channel")
     parser.add_argument(
         "--down", action="store_true",
-        help="also list members whose node cannot be reached. They are fetched from a node that "
-        "still has them; if there is none, a warning says so",
+        help="also list the members of unreachable nodes. The command fetches them from the other "
+        "nodes, and warns if none of those has the complete list",
     )  # fmt: skip
     add_scope(parser)
 

@@ -131,7 +131,7 @@ def test_sharded_members_are_listed_if_a_node_has_them(holder: str) -> None:
 
 
 @pytest.mark.slow
-def test_earlier_release_is_not_asked_and_the_gap_is_named() -> None:
+def test_earlier_release_is_not_asked_and_the_unlisted_node_is_named() -> None:
     with site_of("tcp") as site:
         site.worker.client("ann").join("room", wait="all")
         engine_of(site.healthy).capabilities.own &= ~KNOWS_COPIES

@@ -55,11 +55,11 @@ def message(channel, number, **options):
     return Outgoing(APP, channel, b"%d" % number, **options)
 
 
-def seconds_until(world, condition):
+def seconds_until(world, condition, step_s=0.01):
     began_at = world.now
     while not condition():
         assert world.now < began_at + 30
-        world.run_for(0.01)
+        world.run_for(step_s)
     return world.now - began_at
 
 

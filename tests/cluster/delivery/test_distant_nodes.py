@@ -39,7 +39,8 @@ async def test_first_calls_of_a_new_node_cover_its_seed_and_those_that_it_names(
         for node in (seed, other):
             await node.client(node.name).join("room")
         await other.met(timeout=WAIT_S)
-        (subscriber, _), (reader, _) = await start(stack, alias), await start(stack, alias)
+        subscriber, _ = await start(stack, alias)
+        reader, _ = await start(stack, alias)
 
         async with subscriber.subscribe("news") as news:
             for node in (seed, other):

@@ -152,23 +152,6 @@ async def test_wait_can_be_declined_or_cancelled_and_ends_with_scope_and_node():
             assert (await of_node).client.closed
 
 
-@pytest.mark.usefixtures("patient")
-def test_signal_handler_inside_another_call_does_not_wait():
-    made = []
-    with publisher() as (worker, endpoint, _), SyncNode(BIND, seeds=[endpoint]) as node:
-        node.met(1, timeout=WAIT_S)
-        before = signal.signal(signal.SIGINT, lambda *_: made.append(node.subscribe("a")))
-        try:
-            with core_of(node).lock:
-                signal.raise_signal(signal.SIGINT)
-                assert made
-        finally:
-            signal.signal(signal.SIGINT, before)
-        node.synced(timeout=WAIT_S)
-        worker.send_command("a", "later")
-        assert made[0].get(timeout=WAIT_S).data == "later"
-
-
 def read_until_gap(messages, gaps):
     def has_gap():
         with suppress(TimeoutError):
@@ -179,31 +162,35 @@ def read_until_gap(messages, gaps):
 
 
 @pytest.mark.usefixtures("patient")
-def test_subscriber_in_a_signal_handler_gets_a_gap():
+def test_signal_handler_inside_another_call_does_not_wait_and_gets_a_gap():
     made, gaps = [], []
 
     def subscribe(*_):
         made.append(node.subscribe("a", on_gap=lambda: gaps.append(1)))
 
-    with publisher() as (_, endpoint, _), SyncNode(BIND, seeds=[endpoint]) as node:
+    with publisher() as (worker, endpoint, _), SyncNode(BIND, seeds=[endpoint]) as node:
         node.met(1, timeout=WAIT_S)
         before = signal.signal(signal.SIGINT, subscribe)
         try:
             with core_of(node).lock:
                 signal.raise_signal(signal.SIGINT)
+                assert made
         finally:
             signal.signal(signal.SIGINT, before)
         read_until_gap(made[0], gaps)
+        node.synced(timeout=WAIT_S)
+        worker.send_command("a", "later")
+        assert made[0].get(timeout=WAIT_S).data == "later"
 
 
 @pytest.mark.usefixtures("patient")
 def test_blocking_subscribe_waits_for_a_slow_peer_while_its_own_node_runs(monkeypatch):
-    checks, resumed = [], []
+    checks = []
 
     def is_healthy(_runtime):
         checks.append(1)
-        if len(checks) == 5:
-            resumed.append(worker.signal(signal.SIGCONT))
+        if len(checks) == 5:  # the call has outlasted `CLOSE_WAIT_MAX_S` five times
+            worker.signal(signal.SIGCONT)
         return True
 
     with (
@@ -216,7 +203,7 @@ def test_blocking_subscribe_waits_for_a_slow_peer_while_its_own_node_runs(monkey
             patch.setattr("crdtpubsub.calls.suspending.CLOSE_WAIT_MAX_S", 0.01)
             patch.setattr(Runtime, "healthy", property(is_healthy))
             messages = node.subscribe("a")
-        assert resumed
+        assert len(checks) >= 5
         worker.send_command("a", "first")
         assert messages.get(timeout=WAIT_S).data == "first"
 
@@ -245,8 +232,7 @@ def test_frozen_local_node_delays_the_first_calls_briefly_and_is_logged_once(cap
         node.subscribe("a", on_gap=lambda: None).close()
         for _ in range(3):
             assert node.met(0) == ()
-        assert (
-            core_of(node).engine.unknown("default").awaited != []
-        )  # the peer timeout is 100 s here
+        # The calls have returned before the peer timeout, which `PATIENT` makes very long.
+        assert core_of(node).engine.unknown("default").awaited != []
     (text,) = [x.getMessage() for x in caplog.records if x.crdtpubsub_kind == "met_incomplete"]
     assert f"pid {os.getpid()}" in text

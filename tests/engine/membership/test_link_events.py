@@ -8,6 +8,7 @@ from crdtpubsub.engine.membership.links import (
     LONG_TRIAL_S,
     OWED_WELCOMES_MAX,
     STALLS_APART_S,
+    TRIAL_S,
     Link,
     LinkState,
 )
@@ -66,3 +67,12 @@ def test_link_stalls_if_two_close_redials_are_answered_at_once(
         verdicts.append(link.redials.on_answered_again(now + answer_s))
         link.on_verified(PEER)
     assert verdicts == [False, is_stalling]
+
+
+def test_trial_of_a_link_is_renewed_by_its_first_connection_only(link):
+    link.begin_trial(TRIAL_S)
+    link.on_connected(1, nonce=7, now=2.0, monotonic=2.0)
+    assert link.trial_ends_at == 2.0 + TRIAL_S
+    link.on_disconnected(3.0)
+    link.on_connected(2, nonce=9, now=4.0, monotonic=4.0)
+    assert link.trial_ends_at == 2.0 + TRIAL_S

@@ -1,6 +1,5 @@
-"""The distance of a peer, and the steps of a handshake."""
+"""The distance of a peer."""
 
-from crdtpubsub.engine.membership.dial_progress import DialProgress, Step
 from crdtpubsub.engine.membership.round_trips import (
     RECONNECT_MAX_S,
     ROUND_TRIP_MAX_S,
@@ -34,11 +33,3 @@ def test_peer_that_pauses_in_its_handshake_gets_bounded_patience():
     assert round_trips.reconnect_s(PEER) == RECONNECT_MAX_S
     round_trips.forget(PEER)
     assert round_trips.longest_s() == 0.1
-
-
-def test_each_step_of_a_handshake_counts_once():
-    progress = DialProgress(now=10.0)
-    steps = [Step.CONNECTED, Step.ACCEPTED, Step.CONNECTED, Step.GREETED]
-    is_new = [progress.advance(step, 11.0 + n) for n, step in enumerate(steps)]
-    assert is_new == [True, False, False, True]
-    assert (progress.connect_s, progress.stepped_at) == (1.0, 14.0)

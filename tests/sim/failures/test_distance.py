@@ -1,6 +1,6 @@
 """With the defaults, a round trip of 300 ms is neither a failure nor a sign of load."""
 
-from functools import partialmethod
+from functools import partial, partialmethod
 from random import Random
 
 import pytest
@@ -9,19 +9,22 @@ from crdtpubsub.delivery.outgoing import Outgoing
 from crdtpubsub.engine.membership.dial_reports import DialReports
 from crdtpubsub.engine.membership.discovery import RETURN_FROM_AFAR_S, RETURN_S, Discovery
 from crdtpubsub.engine.membership.unmet import BRIEF_S
+from crdtpubsub.engine.replication.ledger import SEAL_S
 from crdtpubsub.engine.replication.silent_peers import SILENT_S
 from crdtpubsub.sim import Weather, World
 from crdtpubsub.sim.faults import CALM, CutMode
 from crdtpubsub.waits.digests import CatchUp
 from crdtpubsub.waits.members import NODES, MemberWait
+from tests.sim import sites
 from tests.sim.helpers import slow
-from tests.sim.sites import OneSeed
+from tests.sim.sites import OneSeed, Roomy
 from tests.sim.subscribers import begin, received
-from tests.sim.worlds.broker import BrokerWorld
 
 ROUND_TRIP_S = 0.3
 FAR = Weather(delay_s=ROUND_TRIP_S / 2, jitter_s=0.002)
 PEER_TIMEOUT_S = 4.0
+
+seconds_until = partial(sites.seconds_until, step_s=0.005)
 
 
 class Mesh(OneSeed):
@@ -32,11 +35,7 @@ class Mesh(OneSeed):
         super().dial_later(link, min(seconds, 0.2) if is_seed else seconds)  # as the transport
 
 
-class Brokered(BrokerWorld):
-    outbox_bytes_max = 2**20
-
-
-each_transport = pytest.mark.parametrize("world_type", [Mesh, Brokered])
+each_transport = pytest.mark.parametrize("world_type", [Mesh, Roomy])
 
 
 def settled(world_type=Mesh, nodes=3, weather=FAR):
@@ -45,14 +44,6 @@ def settled(world_type=Mesh, nodes=3, weather=FAR):
         world.join(i, "room")
     world.run_for(15.0)
     return world
-
-
-def seconds_until(world, holds):
-    began_at = world.now
-    while not holds():
-        assert world.now < began_at + 30
-        world.run_for(0.005)
-    return world.now - began_at
 
 
 def subscribe(world, i, channel):
@@ -102,7 +93,7 @@ def test_first_met_lists_the_whole_cluster(world_type):
     assert_no_trouble(world)
 
 
-@pytest.mark.parametrize("world_type", [Mesh, World, Brokered])
+@pytest.mark.parametrize("world_type", [Mesh, World, Roomy])
 def test_nodes_that_start_together_need_no_relay_and_leave_no_gap(world_type):
     world = world_type(1, 5, weather=FAR)
     waiting = [begin(world, i, "news") for i in range(5)]
@@ -277,7 +268,7 @@ def test_idle_cluster_neither_suspects_nor_asks_helpers(world_type):
     assert [x.engine.cluster.clock.behind_s for x in world.slots] == pytest.approx(behind_s)
 
 
-@pytest.mark.parametrize(("world_type", "hops"), [(Mesh, 1), (Brokered, 2)])
+@pytest.mark.parametrize(("world_type", "hops"), [(Mesh, 1), (Roomy, 2)])
 @pytest.mark.parametrize("per_s", [20, *slow(100)])
 def test_subscribe_takes_one_round_trip_and_asks_once(world_type, hops, per_s):
     world, rng, waiting, waits_s = settled(world_type), Random(1), [], []
@@ -288,9 +279,9 @@ def test_subscribe_takes_one_round_trip_and_asks_once(world_type, hops, per_s):
             world.run_for(0.005)
             waits_s += [world.now - since for x, since in waiting if x.done]
             waiting = [(x, since) for x, since in waiting if not x.done]
-    assert len(waits_s) > 2 * per_s
-    assert max(waits_s) < 1.1 * hops * ROUND_TRIP_S
-    ledger_questions = 3 * 6
+    waits_s += [world.now - since for _, since in waiting]  # these are still waiting
+    assert hops * ROUND_TRIP_S <= max(waits_s) < 1.1 * hops * ROUND_TRIP_S
+    ledger_questions = 3 * round(3.0 / SEAL_S)  # of three nodes, in the 3 s of subscribing
     assert sum(x.sent["Ask"] for x in world.slots) - asked <= 3 * per_s + ledger_questions
     assert_no_trouble(world)
 
@@ -330,7 +321,7 @@ def test_request_waits_for_a_connection_that_takes_seconds_to_replace():
 
 
 def test_fetch_of_lasting_channels_outlasts_a_short_pause_of_a_distant_peer():
-    world = settled(Brokered, nodes=1)
+    world = settled(Roomy, nodes=1)
     world.add_channel(0, "lobby", outlives_node=True)
     world.run_for(5.0)
     new = world.slots[world.add_node()]
@@ -342,7 +333,7 @@ def test_fetch_of_lasting_channels_outlasts_a_short_pause_of_a_distant_peer():
 
 
 def test_receiver_behind_a_distant_broker_is_not_stalled():
-    world = settled(Brokered)
+    world = settled(Roomy)
     publisher, blockers = world.slots[0], []
     publisher.publish(*[Outgoing("default", "room", bytes(50_000))] * 60, blockers=blockers)
     assert blockers
@@ -351,7 +342,7 @@ def test_receiver_behind_a_distant_broker_is_not_stalled():
 
 
 def test_drain_waits_out_a_short_pause_of_a_distant_publisher():
-    world = settled(Brokered)
+    world = settled(Roomy)
     world.join(1, "jobs", "worker", group="g")
     world.run_for(3.0)
     for channel, client in (("room", "client-1"), ("jobs", "worker")):

@@ -8,8 +8,7 @@ import pytest
 
 from crdtpubsub.config import Config
 from crdtpubsub.engine.effects import Redial
-from crdtpubsub.engine.membership.dial_progress import DialProgress
-from crdtpubsub.engine.membership.links import PATIENCE_MIN_S, TRIAL_S, Link
+from crdtpubsub.engine.membership.links import PATIENCE_MIN_S
 from crdtpubsub.sim import CutMode, Weather, World
 from crdtpubsub.sim.cpu import IDLE_CORES
 from crdtpubsub.sim.process import Process
@@ -230,16 +229,6 @@ def test_distant_nodes_heal_with_one_handshake_for_each_link(seed, seconds, with
     world.run_for(15.0)
     assert world.rare["handshakes"] == 2 * 3 * 3
     assert warnings(world) == before
-
-
-def test_trial_of_a_link_is_renewed_by_its_first_connection_only():
-    link = Link("tcp://10.0.0.1:7400", 1, DialProgress(0.0))
-    link.begin_trial(TRIAL_S)
-    link.on_connected(1, nonce=7, now=2.0, monotonic=2.0)
-    assert link.trial_ends_at == 2.0 + TRIAL_S
-    link.on_disconnected(3.0)
-    link.on_connected(2, nonce=9, now=4.0, monotonic=4.0)
-    assert link.trial_ends_at == 2.0 + TRIAL_S
 
 
 def test_pull_from_a_distant_peer_waits_three_round_trips_longer():
