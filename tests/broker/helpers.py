@@ -40,7 +40,9 @@ def write_certificate(directory):
     command = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=test"
     options = "-addext subjectAltName=DNS:localhost,IP:127.0.0.1 -keyout -"
     path = directory / "both.pem"
-    path.write_bytes(subprocess.check_output(f"{command} {options}".split()))
+    path.write_bytes(
+        subprocess.check_output(f"{command} {options}".split(), stderr=subprocess.PIPE)
+    )
     return path
 
 

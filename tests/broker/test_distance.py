@@ -1,16 +1,22 @@
 """Nodes that are 300 ms from a real broker with TLS, beside near ones."""
 
+import asyncio
 import logging
 
 import pytest
 
-from tests.broker.helpers import daily, distant_node, with_mutual_tls
+from crdtpubsub import Node
+from tests.broker.distant import SETUPS, secured_broker
+from tests.broker.helpers import ROUND_TRIP_S, daily, distant_node, with_mutual_tls
 from tests.support.brokers import KINDS, brokered
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of
 from tests.support.nodes import WAIT_S, until
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(120)]
+
+SHORT_OUTAGE_S = 1.5
+"""The longest outage that changes no member list."""
 
 
 @pytest.fixture(params=KINDS)
@@ -66,3 +72,48 @@ async def test_near_node_does_not_hide_a_distant_one_that_reconnects(broker):
         await until(lambda: not (peer.up and peer.off_broker), timeout=3 * WAIT_S)
         assert near.count("room") == 1
         assert (await room.get(timeout=WAIT_S)).data == "held"
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("setup", SETUPS)
+@async_test
+async def test_defaults_hold_from_start_to_close(setup, tmp_path, caplog):
+    def warnings():
+        return [x.getMessage() for x in caplog.records if x.levelno >= logging.WARNING]
+
+    async def echo(requests):
+        request = await requests.get(timeout=3 * WAIT_S)
+        await request.reply(request.data)
+
+    with secured_broker(setup, tmp_path) as broker:
+        async with (
+            brokered(broker.near_url) as (near,),
+            near.subscribe("near") as near_inbox,
+            broker.route() as route,
+            Node(broker=route.url) as far,
+        ):
+            assert far.connected
+            async with far.subscribe("far") as far_inbox:
+                await near.publish("far", "first")
+                assert (await far_inbox.get(timeout=WAIT_S)).data == "first"
+                request = far.request("near", "ping", timeout=WAIT_S)
+                reply, _ = await asyncio.gather(request, echo(near_inbox))
+                assert reply.data == "ping"
+                assert not warnings()
+
+                await route.cut()
+                await asyncio.sleep(SHORT_OUTAGE_S - ROUND_TRIP_S / 2)
+                await near.publish("far", "held")
+                await far.publish("near", "held")
+                await route.mend()
+                assert (await far_inbox.get(timeout=3 * WAIT_S)).data == "held"
+                assert (await near_inbox.get(timeout=WAIT_S)).data == "held"
+                assert (near.count("far"), far.count("near")) == (1, 1)
+                assert [x.stats().counters.get("returned", 0) for x in (near, far)] == [0, 0]
+
+            caplog.clear()
+            await far.publish("near", "last")
+            await far.close()
+            assert (await near_inbox.get(timeout=WAIT_S)).data == "last"
+            await until(lambda: core_of(near).engine.cluster.former.left)
+            assert not warnings()

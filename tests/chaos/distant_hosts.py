@@ -6,7 +6,7 @@ import asyncio
 import json
 import os
 import sys
-from asyncio.subprocess import DEVNULL, PIPE
+from asyncio.subprocess import DEVNULL, PIPE, STDOUT
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any, Final
@@ -18,10 +18,8 @@ from tests.cluster.cluster import ROOT
 WAIT_S: Final = 60.0
 JITTER_S: Final = 0.003
 BROKER: Final = "s"
-ROUND_TRIPS_S: Final = {
-    "mesh": {"ab": 0.04, "bc": 0.28, "ac": 0.3},
-    "redis": {"as": 0.3, "bs": 0.3, "cs": 0.3},
-}
+MESH_ROUND_TRIPS_S: Final = {"ab": 0.04, "bc": 0.28, "ac": 0.3}
+BROKER_ROUND_TRIPS_S: Final = {"as": 0.3, "bs": 0.3, "cs": 0.3}
 
 Event = dict[str, Any]
 
@@ -117,7 +115,7 @@ class Hosts:
             env["CRDTPUBSUB_BIND"] = f"tcp://{ip(host)}:{port}"
             env["CRDTPUBSUB_SEEDS"] = ",".join(f"tcp://{ip(seed)}:{PORT}" for seed in seeds)
         else:
-            env["CRDTPUBSUB_BROKER"] = f"redis://{ip(BROKER)}:6379"
+            env["CRDTPUBSUB_BROKER"] = f"{self._transport}://{ip(BROKER)}:{PORT}"
         process = await asyncio.create_subprocess_exec(
             *("ip", "netns", "exec", self._arena.namespace(host), sys.executable, *module),
             stdin=PIPE, stdout=PIPE, stderr=PIPE, cwd=ROOT, env=env,
@@ -127,17 +125,23 @@ class Hosts:
 
 
 @asynccontextmanager
-async def _redis(arena: Namespaces) -> AsyncIterator[None]:
+async def _broker(arena: Namespaces, kind: str) -> AsyncIterator[None]:
+    if kind == "redis":
+        options = ["--bind", arena.ip(BROKER), "--protected-mode", "no", "--save", ""]
+        ready = b"Ready to accept"
+    else:
+        options = ["--addr", arena.ip(BROKER)]
+        ready = b"Server is ready"
     server = await asyncio.create_subprocess_exec(
-        *("ip", "netns", "exec", arena.namespace(BROKER), "redis-server"),
-        *("--bind", arena.ip(BROKER), "--protected-mode", "no", "--save", ""),
-        stdin=DEVNULL, stdout=PIPE,
+        *("ip", "netns", "exec", arena.namespace(BROKER), f"{kind}-server"),
+        *("--port", str(PORT), *options),
+        stdin=DEVNULL, stdout=PIPE, stderr=STDOUT,
     )  # fmt: skip
     try:
         assert server.stdout is not None
         async with asyncio.timeout(WAIT_S):
-            while b"Ready to accept" not in (line := await server.stdout.readline()):
-                assert line, "redis-server has ended"
+            while ready not in (line := await server.stdout.readline()):
+                assert line, f"{kind}-server has ended"
         yield
     finally:
         server.kill()
@@ -148,11 +152,12 @@ async def _redis(arena: Namespaces) -> AsyncIterator[None]:
 async def distant_hosts(transport: str) -> AsyncIterator[Hosts]:
     """Yield the hosts a, b and c. At the end, the programs must stop without a warning."""
     async with Namespaces("abc" + BROKER) as arena, AsyncExitStack() as stack:
-        for (one, other), round_trip_s in ROUND_TRIPS_S[transport].items():
+        round_trips_s = MESH_ROUND_TRIPS_S if transport == "mesh" else BROKER_ROUND_TRIPS_S
+        for (one, other), round_trip_s in round_trips_s.items():
             shape = Shape(delay_s=round_trip_s / 2 - JITTER_S, jitter_s=JITTER_S)
             await arena.impose(Rules(shape=shape, ways=between(one, other)))
-        if transport == "redis":
-            await stack.enter_async_context(_redis(arena))
+        if transport != "mesh":
+            await stack.enter_async_context(_broker(arena, transport))
         hosts = Hosts(arena, transport)
         try:
             yield hosts

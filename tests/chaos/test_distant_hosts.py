@@ -1,7 +1,7 @@
 """With the default settings and a secret, distance causes no warning and no loss.
 
 On a mesh, the hosts are 40 to 300 ms apart. A script on c needs 3 s for its seed on a, and as long
-again for the node on b. Over Redis, each host is 300 ms from the server.
+again for the node on b. Over a broker, each host is 300 ms from the server.
 """
 
 from __future__ import annotations
@@ -19,15 +19,20 @@ from tests.support import tools
 from tests.support.coroutines import async_test
 
 WHY_NOT = missing()
-NO_REDIS = tools.missing("redis-server")
-OVER_REDIS = [pytest.mark.outside, pytest.mark.skipif(bool(NO_REDIS), reason=f"{NO_REDIS}")]
+
+
+def over(kind: str) -> object:
+    reason = tools.missing(f"{kind}-server")
+    skip = pytest.mark.skipif(bool(reason), reason=f"{reason}")
+    return pytest.param(kind, marks=[pytest.mark.outside, skip])
+
 
 pytestmark = [
     pytest.mark.net,
     pytest.mark.nightly,
     pytest.mark.timeout(240),
     pytest.mark.skipif(WHY_NOT is not None, reason=f"no network namespaces: {WHY_NOT}"),
-    pytest.mark.parametrize("transport", ["mesh", pytest.param("redis", marks=OVER_REDIS)]),
+    pytest.mark.parametrize("transport", ["mesh", over("redis"), over("nats")]),
 ]
 
 
