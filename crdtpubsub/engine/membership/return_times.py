@@ -18,12 +18,21 @@ class ReturnTimes:
     def __init__(self) -> None:
         self.longest_s = 0.0
         self._seconds: dict[str, float] = {}  # by endpoint, of this node too
+        self._relayed_s = 0.0  # the longest one that a peer knew when this node started
 
     def __len__(self) -> int:
         return len(self._seconds)
 
     def of(self, endpoint: str) -> float:
         return self._seconds.get(endpoint, 0.0)
+
+    @property
+    def of_absent_stranger_s(self) -> float:
+        """The time to assume for a node that has been absent since this one started."""
+        return max(self.longest_s, self._relayed_s)
+
+    def on_relayed(self, longest_s: float) -> None:
+        self._relayed_s = max(self._relayed_s, min(longest_s, RETURN_MAX_S))
 
     def record(self, endpoint: str, return_s: float) -> None:
         self._seconds[endpoint] = min(return_s, RETURN_MAX_S)

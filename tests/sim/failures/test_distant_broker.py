@@ -98,6 +98,16 @@ def test_killed_process_is_hidden_after_its_return_time(round_trips_s, earliest_
     assert earliest_s <= first_s <= last_s <= latest_s
 
 
+def run_script_with_a_job(world, script):
+    seconds_until(world, lambda: script.engine.brokered.connected)
+    open_scope(script, sharded=False)
+    script.publish(message("jobs", 7))
+    seconds_until(world, lambda: script.engine.brokered.has_roll)
+    doubts = script.engine.cluster.doubts
+    seconds_until(world, lambda: not (doubts.awaited() or doubts.expects_reconnects))  # as `close`
+    world.run_for(1)
+
+
 @pytest.mark.parametrize("other_worker_runs", [False, True], ids=["only node", "with a peer"])
 @pytest.mark.parametrize("after_s", [1.0, 3.5])
 def test_job_of_a_new_process_reaches_a_distant_worker_that_reconnects(other_worker_runs, after_s):
@@ -107,11 +117,20 @@ def test_job_of_a_new_process_reaches_a_distant_worker_that_reconnects(other_wor
     script = world.add_node_at(FAR_S)
     world.run_for(after_s)  # of the script's login
     world.evict(worker.index, 1.5)
-    seconds_until(world, lambda: script.engine.brokered.connected)
-    open_scope(script, sharded=False)
-    script.publish(message("jobs", 7))
-    seconds_until(world, lambda: script.engine.brokered.has_roll)
-    doubts = script.engine.cluster.doubts
-    seconds_until(world, lambda: not (doubts.awaited() or doubts.expects_reconnects))  # as `close`
-    world.run_for(1)
+    run_script_with_a_job(world, script)
+    assert (numbers(worker), script.losses) == ([7], [])
+
+
+@pytest.mark.parametrize("after_s", [0.1, 1.0, 3.0])
+@pytest.mark.parametrize("broker_restarts", [False, True], ids=["own outage", "restart"])
+def test_near_script_waits_for_a_distant_worker_that_a_peer_still_lists(broker_restarts, after_s):
+    world, worker, _near = site(1, [FAR_S, NEAR_S])
+    join(worker, "jobs", "worker", "workers")
+    world.run_for(2)
+    if broker_restarts:
+        world.outage(0.0)
+    world.evict(worker.index, 1.5)
+    world.run_for(after_s)
+    script = world.add_node_at(NEAR_S)
+    run_script_with_a_job(world, script)
     assert (numbers(worker), script.losses) == ([7], [])
