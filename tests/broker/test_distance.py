@@ -117,3 +117,26 @@ async def test_defaults_hold_from_start_to_close(setup, tmp_path, caplog):
             assert (await near_inbox.get(timeout=WAIT_S)).data == "last"
             await until(lambda: core_of(near).engine.cluster.former.left)
             assert not warnings()
+
+
+@daily("nats")
+@async_test
+async def test_distant_subscriber_gets_a_gap_for_a_script_that_was_alone(broker, caplog):
+    """The second script waits for the subscriber, as the manual advises."""
+    gaps = []
+    async with (
+        distant_node(broker) as (far, line),
+        far.subscribe("room", on_gap=lambda: gaps.append(1)) as room,
+    ):
+        await line.close()
+        broker.kill()
+        await asyncio.to_thread(broker.start)
+        async with Node(broker=broker.url) as script:
+            assert (await script.publish("room", "missed")).members == 0
+        async with Node(broker=broker.url) as script:
+            await line.listen()
+            await script.wait_for("room", timeout=3 * WAIT_S)
+            assert (await script.publish("room", "awaited")).members == 1
+        assert (await room.get(timeout=WAIT_S)).data == "awaited"
+        assert gaps
+        assert f"{far.name}: connected to" in caplog.text
