@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import sys
 import time
 from collections import Counter
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing, suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
@@ -43,8 +44,26 @@ def run_plan(plan: Plan, directory: Path) -> None:
             if plan.transport in BROKERS:
                 (directory / "broker.log").write_text(arena.broker.log())
 
-    with closing(records.Journal(directory, records.DRIVER)) as journal:
+    with closing(records.Journal(directory, records.DRIVER)) as journal, _note_other_load(journal):
         asyncio.run(run())
+
+
+@contextmanager
+def _note_other_load(journal: records.Journal) -> Iterator[None]:
+    """A process that lacks CPU still wakes up in time, so `Stalled` does not show such load."""
+    began_at, before_s = time.monotonic(), _cpu_of_others_s()
+    yield
+    journal.add(records.OtherLoad((_cpu_of_others_s() - before_s) / (time.monotonic() - began_at)))
+
+
+def _cpu_of_others_s() -> float:
+    """Return the CPU time of all but this process and its ended children; 0 except on Linux."""
+    if sys.platform != "linux":
+        return 0.0
+    _label, user, nice, system, *_ = Path("/proc/stat").read_text().split()
+    machine_s = (int(user) + int(nice) + int(system)) / os.sysconf("SC_CLK_TCK")
+    own = os.times()
+    return machine_s - (own.user + own.system + own.children_user + own.children_system)
 
 
 class _Driver:

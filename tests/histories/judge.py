@@ -22,6 +22,9 @@ from tests.histories.rules import (
     tokens,
 )
 
+NOTABLE_CORES: Final = 0.2
+"""A run's line mentions other programs if they used this many cores."""
+
 RULES: Final = {
     rule.__name__: rule
     for module in (
@@ -56,6 +59,9 @@ class Verdict:
         line += f"{len(list(history.all(records.Exited)))} exits"
         if pipe_writes := sum(each.pipe_writes for _, each in history.all(records.Closing)):
             line += f", {pipe_writes} pipe writes"
+        for _, load in history.all(records.OtherLoad):
+            if load.cores >= NOTABLE_CORES:
+                line += f"; SHARED the machine with programs that used {load.cores:.1f} cores"
         if self.stalls:
             longest_s = max(stall.at - stall.since for stall in self.stalls)
             line += f"; STARVED of CPU {len(self.stalls)} times, for up to {longest_s:.1f} s"

@@ -72,6 +72,13 @@ class Crashed(Record):
 
 
 @dataclass
+class OtherLoad(Record):
+    """How many cores other programs used during the run, on average. That excuses nothing."""
+
+    cores: float
+
+
+@dataclass
 class RunEnded(Record):
     """The services have recorded their final views, and will now drain."""
 
