@@ -53,6 +53,7 @@ from crdtpubsub.delivery.responses.requests import PendingRequest, Requests
 from crdtpubsub.delivery.responses.ticket import Ticket
 from crdtpubsub.delivery.routing.jobs import Jobs, Pick
 from crdtpubsub.delivery.routing.late_routing import LateRouting
+from crdtpubsub.delivery.routing.returned import ReturnedMessages
 from crdtpubsub.delivery.routing.target import Target
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.messaging.outcome import Outcome
@@ -92,6 +93,7 @@ class Dispatcher:
             engine, sender, admission, questions=self.questions, driver=driver, order=self
         )
         self.jobs = Jobs(engine, sender, admission, driver)
+        self.returned = ReturnedMessages(engine, sender, self.jobs, self._push_changes_to_all)
         self.barriers = TokenBarriers(engine, sender)
         self.late_routing = LateRouting(engine, sender, self.jobs, self.barriers)
         self.removals = Removals(engine, sender, admission, driver)
@@ -104,6 +106,10 @@ class Dispatcher:
         """Queue the pending membership changes of a scope for these nodes, or for all."""
         self.engine.writer(self._sender.clock()).pushes.push_pending(scope, to)
         self.perform()
+
+    def _push_changes_to_all(self, scope: str) -> None:
+        if self._scopes[scope].gossip.unpushed:
+            self._push_changes(scope, None)
 
     def _push_changes_to_receivers(self, message: Outgoing) -> None:
         if message.owner is not None:
@@ -151,8 +157,7 @@ class Dispatcher:
 
     def request_acks(self) -> None:
         for scope in self.engine.scopes():
-            if self._scopes[scope].gossip.unpushed:
-                self._push_changes(scope, None)
+            self._push_changes_to_all(scope)
         self._sender.request_acks()
 
     def _cache_target(self, message: Outgoing, route: Route) -> Target:
@@ -489,8 +494,11 @@ class Dispatcher:
         self.review()
         self.admission.advance()
         self.admission.refuse_all(node_id)
+        self.returned.take_from_ended(node_id)
+        self.engine.returns.give_up(node_id)
 
     def recover(self) -> None:
+        self.returned.settle()
         self.questions.recover()
         self.requests.recover()
         self.removals.recover()

@@ -37,11 +37,12 @@ class Driver(Protocol):
         payloads: Sequence[bytes],
         headers: Sequence[dict[str, str]],
         age_ms: int,
-    ) -> None:
+    ) -> int:
         """Queue a run of unconfirmed messages for their clients; a job for only one of them.
 
         `segment` is `(envelope, start, end, clients)`. Its messages are those from `start` to `end`
-        in `payloads` and `headers`, which cover the whole batch.
+        in `payloads` and `headers`, which cover the whole batch. If they are for one client,
+        return how many of them, at the end of the run, found no open queue.
         """
 
     def offer(

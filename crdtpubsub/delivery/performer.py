@@ -59,7 +59,7 @@ class Performer:
         effects = engine.take()
         learned = False  # something is known that unrouted messages or the replay log may wait for
         peers_changed = False
-        acknowledged = False
+        released = False  # messages may have left their buffers
         for effect in effects:
             match effect:
                 case ef.Send():
@@ -68,7 +68,7 @@ class Performer:
                     sender.on_acknowledged(
                         effect.endpoint, effect.link, effect.seq, effect.resend_from
                     )
-                    acknowledged = True
+                    released = True
                     driver.on_progress(effect)
                 case ef.Deliver():
                     self.receiver.deliver(effect)
@@ -112,6 +112,7 @@ class Performer:
                     dispatcher.before_release(effect.node_id)
                     said_goodbye = effect.node_id in engine.cluster.former.left
                     sender.give_up(effect.node_id, guesses=effect.guesses, left=said_goodbye)
+                    released = True
                 case ef.ReplayMissed():
                     sender.lose_replay(NodeId(effect.name), effect.forgotten)
                 case ef.BlockLinks():
@@ -134,6 +135,9 @@ class Performer:
                     peers_changed = True
                 case ef.Surveyed():
                     driver.on_surveyed(effect)
+                case ef.Returned():
+                    dispatcher.returned.on_returned(effect)
+                    released = True
                 case ef.Invited():
                     self.receiver.on_invited(effect)
                 case ef.Settled():
@@ -145,9 +149,11 @@ class Performer:
                 case _:
                     assert self._pipes is not None
                     self._pipes.perform(effect)
+        if released:
+            dispatcher.returned.settle()
         if peers_changed:
             dispatcher.review()
-        elif acknowledged and dispatcher.removals.pending:
+        elif released and dispatcher.removals.pending:
             dispatcher.removals.advance()
         if learned:
             dispatcher.late_routing.schedule()
@@ -161,8 +167,12 @@ class Performer:
     def send_acks(self) -> None:
         """The caller holds the lock."""
         while self.unsent_acks:
-            endpoint, record = self.unsent_acks.popitem()
-            self._sender.put_urgent(endpoint, self._sender.encoder.record(record))
+            endpoint, ack = self.unsent_acks.popitem()
+            link = self._sender.links.get(endpoint)
+            if link is not None and link.outbox.node_id is not None:
+                # The returns are added only now, since the engine acknowledges before it delivers.
+                record = self._engine.returns.with_returns(link.outbox.node_id, ack)
+                self._sender.put_urgent(endpoint, self._sender.encoder.record(record))
 
     def drain(self, transport: FrameSink, on_error: Callable[[str, Exception], object]) -> bool:
         """Send the queued frames. The caller does not hold the lock.

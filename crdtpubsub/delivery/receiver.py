@@ -97,7 +97,7 @@ class Receiver:
         if not engine.accept_in_order(origin, seq, first_number, count, size_bytes, now):
             return False
         peer = origin.sender
-        self._deliver(peer, columns, engine.arrivals.route(envelopes, count, peer))
+        self._deliver(peer, columns, engine.arrivals.route(envelopes, count, peer), first_number)
         return True
 
     def deliver(self, effect: Deliver) -> None:
@@ -105,6 +105,7 @@ class Receiver:
             effect.sender,
             effect.batch.columns,
             effect.segments,
+            effect.first_number,
             waited_ms=effect.waited_ms,
             age_ms=effect.waited_ms + effect.unread_ms,
             legacy_counter=effect.legacy_counter,
@@ -115,6 +116,8 @@ class Receiver:
         peer: NodeId,
         columns: Columns,
         segments: Sequence[Segment],
+        first_number: int,
+        *,
         waited_ms: int = 0,
         age_ms: int = 0,
         legacy_counter: int = 0,
@@ -137,7 +140,10 @@ class Receiver:
             envelope, start, end, clients = segment
             kind = envelope.kind
             if kind == MESSAGE:
-                driver.deliver(peer, segment, payloads, headers, age_ms)
+                untaken = driver.deliver(peer, segment, payloads, headers, age_ms)
+                if untaken and envelope.client:
+                    first_untaken = first_number + end - untaken
+                    self._engine.return_messages(peer, envelope, first_untaken, untaken)
                 continue
             if kind == ANSWER:
                 self._on_answers(peer, columns, start, end)

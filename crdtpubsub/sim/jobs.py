@@ -24,6 +24,7 @@ situations that a simulation has reached. The checks read these attributes of ea
     asked       (caller, row) for each request that a client got
     replies     (the length of `delivered` at that time, payload) for each reply that arrived
     losses      the receiving node of each message that this process has reported as lost
+    returned    the warnings of messages that had no client, as publisher or as receiver
     guessed     (peer, scope) for each peer that ended about when this process learned its members
                 there. Until then it got every broadcast, and their loss is not reported
     resumes     False for release 0.1, which neither acknowledges nor resends messages
@@ -353,13 +354,16 @@ class Work:
 
     def _check_losses(self, got: dict[bytes, _Got]) -> None:
         """Check that each unconfirmed message that its receipt accepted arrives or is reported."""
-        # By payload: the nodes and groups where the message arrived, but found no client.
+        # By payload: the nodes and groups where the message found no client, and that is all right.
         found_nobody = defaultdict[bytes, list[tuple[NodeId, str]]](list)
         for process in self._world.processes:
             unwanted = [(to, payload) for to, payload, clients in process.routed if not clients]
             if len(unwanted) > process.engine.counters["publications_nobody"]:
                 self._world.checks.fail(f"node {process.index} drops messages without counting")
+            has_logged = any(report.kind == "not_returned" for report in process.returned)
             for to, payload in unwanted:
+                if to.client and not has_logged:
+                    continue  # it was returned, so its publisher must have moved or reported it
                 found_nobody[payload].append((process.node, to.group))
         for payload, call in self._calls.items():
             # The nodes and groups for which the fate of this message is known.

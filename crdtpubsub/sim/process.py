@@ -226,6 +226,8 @@ class Process(NoClients):
         self.losses: list[NodeId] = []  # the receiver of each publication reported as lost
         self.guessed: set[tuple[NodeId, str]] = set()  # ended peers, and the scopes of a guess
         self.full: set[str] = set()  # clients whose queues have no room
+        self.closed: set[str] = set()  # clients that take no messages, although they may be listed
+        self.returned: list[Report] = []  # the warnings of returned messages, at either end
         self.tickets: list[Ticket] = []  # of all confirmed messages
         self.gaps: dict[NodeId, int] = {}  # by publisher: how many publications never arrived
         self.gaps_at: list[int] = []  # the length of `delivered` at each call of `on_gap`
@@ -692,17 +694,22 @@ class Process(NoClients):
         payloads: Sequence[bytes],
         headers: Sequence[dict[str, str]],
         age_ms: int,
-    ) -> None:
+    ) -> int:
         """Deliver a run of unconfirmed messages from a batch to their local clients."""
         del sender, headers
         envelope, start, end, clients = segment
+        clients = self._open_among(clients)
         self.routed += [(envelope, payload, clients) for payload in payloads[start:end]]
         if not clients:
-            return
+            return end - start
         for payload in payloads[start:end]:
             self.ages[payload] = self.world.now, age_ms
             self.on_delivery(payload)
             self._note_delivery(envelope.channel, envelope.group, clients, payload)
+        return 0
+
+    def _open_among(self, clients: tuple[str, ...]) -> tuple[str, ...]:
+        return tuple([client for client in clients if client not in self.closed])
 
     def offer(
         self, sender: NodeId, row: Row, clients: tuple[str, ...], age_ms: int
@@ -710,6 +717,7 @@ class Process(NoClients):
         """Deliver to the clients that have room; return how many accepted, and how many refused."""
         envelope, payload, _headers, _number, _value = row
         self.ages[payload] = self.world.now, age_ms
+        clients = self._open_among(clients)
         with_room = tuple([client for client in clients if client not in self.full])
         if with_room and envelope.kind == REQUEST:
             self.asked.append((sender, row))
@@ -737,7 +745,8 @@ class Process(NoClients):
 
     def deliver_to(self, message: Outgoing, client: str, group: str, age_ms: int = 0) -> bool:
         del age_ms
-        return bool(self._note_delivery(message.channel, group, (client,), message.payload))
+        clients = self._open_among((client,))
+        return bool(self._note_delivery(message.channel, group, clients, message.payload))
 
     def may_invite(self, scope: str, client: str, needs_messages: bool) -> bool:
         del scope, needs_messages
@@ -785,12 +794,14 @@ class Process(NoClients):
         """Do nothing: no simulated node asks for statistics."""
 
     def report(self, effect: Report | PeerChanged) -> None:
-        if isinstance(effect, Report) and effect.kind in ("lost_unsent", "lost_unknown"):
+        if isinstance(effect, Report) and effect.kind.startswith("lost_"):
             self.losses += [NodeId(effect.subject)] * effect.count
         match effect:
             case Report("gap", subject, publications):
                 node = NodeId(subject)
                 self.gaps[node] = self.gaps.get(node, 0) + publications
+            case Report("returned" | "not_returned"):
+                self.returned.append(effect)
             case Report() if effect.text:
                 self.notes.append(effect)
             case PeerChanged(node, _, state, _):

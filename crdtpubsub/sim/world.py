@@ -33,6 +33,7 @@ from crdtpubsub.wire.messages import (
     KNOWS_BATCH,
     KNOWS_CHANNEL_REVOKE,
     KNOWS_LASTING,
+    KNOWS_RENEWALS,
     KNOWS_VIEW,
 )
 from crdtpubsub.wire.payload import pack
@@ -48,6 +49,7 @@ RELEASES: Final = {
     "0_3": KNOWS_VIEW - 1,
     "0_5": KNOWS_CHANNEL_REVOKE - 1,
     "0_6": KNOWS_LASTING - 1,
+    "0_7": KNOWS_RENEWALS * 2 - 1,
 }
 """The capabilities of the earlier releases: one bit for each feature of the protocol.
 

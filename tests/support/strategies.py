@@ -71,6 +71,8 @@ from crdtpubsub.wire.messages import (
     Reply,
     Request,
     Resend,
+    Returns,
+    ReturnsAck,
     Rival,
     Seen,
     SegmentHashes,
@@ -256,6 +258,10 @@ messages_by_kind: dict[type[Record], st.SearchStrategy[Record]] = {
     NodeInfos: st.builds(NodeInfos, _infos),
     FrameAck: st.builds(FrameAck, u32s, u64s),
     Resend: st.builds(Resend, u32s, u64s, u64s),
+    Returns: st.builds(
+        Returns, u32s, u64s, st.none() | u64s, u64s, st.binary(max_size=8), st.none() | u64s
+    ),
+    ReturnsAck: st.builds(ReturnsAck, u64s),
     HiddenNodes: st.builds(HiddenNodes, _infos),
     View: st.builds(View, st.booleans(), _infos),
     PipeProbe: st.builds(PipeProbe, names, *2 * [st.integers(0, 2**64 - 1)]),

@@ -23,6 +23,7 @@ from typing import Final
 
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.delivery.buffers.entry import MESSAGES, Audience, QueueEntry, Unrouted
+from crdtpubsub.engine.messaging.returns import is_returnable
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.batch import BATCH_PREFIX
 from crdtpubsub.wire.decode import ONE_RECORD, Decoder
@@ -248,11 +249,8 @@ def batch_in(entry: QueueEntry) -> Batch | None:
 
 
 def count_jobs(entry: QueueEntry) -> int:
-    """Count an entry's unconfirmed messages for queue groups.
-
-    Messages with a key are left out: they are addressed to one member, like those of `send`.
-    """
+    """Count an entry's unconfirmed jobs and direct messages, which no other client gets."""
     batch = batch_in(entry) if entry.publications else None
     if batch is None:
         return 0
-    return sum(1 for envelope, *_ in batch.rows() if envelope.kind == MESSAGE and envelope.group)
+    return sum(1 for envelope, *_ in batch.rows() if is_returnable(envelope))

@@ -22,6 +22,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from crdtpubsub.crdt.intervals import Ranges
+from crdtpubsub.engine.messaging.queue_groups import GroupMember
 from crdtpubsub.names import NodeId
 
 # The kinds of entries.
@@ -119,6 +120,16 @@ class RemovalEntry(QueueEntry):
         # `Removals` sets this unless the owner certainly has no unacknowledged messages. If it is
         # False, a removal directly behind this one need not search the queue for messages.
         self.follows_messages = False
+
+
+class MovedJob(QueueEntry):
+    """A job that was returned. It goes to none of these workers again, so it cannot circle."""
+
+    __slots__ = ("returned_by",)
+
+    def __init__(self, plain: QueueEntry, returned_by: tuple[GroupMember, ...]) -> None:
+        super().__init__(*_copy_arguments(plain))
+        self.returned_by = returned_by
 
 
 def _copy_arguments(entry: QueueEntry) -> tuple[bytes, int, float, int, int, int]:

@@ -32,7 +32,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import islice
+from itertools import accumulate, islice
 from math import inf
 
 from crdtpubsub.delivery.buffers.batch import batch_in
@@ -110,6 +110,11 @@ class Held:
                 return index
             number += entry.messages
         return len(self.entries)
+
+    def numbered(self) -> list[tuple[int, QueueEntry]]:
+        """Return each entry with the number that its first message has, or would get."""
+        numbers = accumulate([x.messages for x in self.entries], initial=self._first_number())
+        return [*zip(numbers, self.entries, strict=False)]
 
     def unsent(self) -> list[QueueEntry]:
         """Return the entries that have no numbers yet, and so may still change."""

@@ -69,13 +69,15 @@ from crdtpubsub.wire.messages import (
     RelayedAck,
     Reply,
     Resend,
+    ReturnsAck,
     StatsReply,
     StatsRequest,
     Terms,
 )
 
 URGENT: Final = (
-    Probe, Ack, ProbeFor, RelayedAck, FrameAck, Resend, Answers, StatsRequest, StatsReply
+    Probe, Ack, ProbeFor, RelayedAck, FrameAck, Resend, ReturnsAck, Answers, StatsRequest,
+    StatsReply,
 )  # fmt: skip
 """Probes, acknowledgements and statistics depend on no other record, so they may skip the queue."""
 
@@ -588,6 +590,8 @@ class Outbox:
         if last_built_at is None:  # no frame in flight was acknowledged
             return
         self.in_flight_bytes -= released_bytes
+        if self.stream.has_returns:
+            self.outbound.take_returned(self.stream, entries)
         all_frames = resend_from is None and not self._unacked and not self._records
         self.stream.on_acknowledged(messages, all_frames=all_frames)
         if messages:
@@ -612,6 +616,8 @@ class Outbox:
             if stream.next_number + queue[0].messages > received_until:
                 break
             entry = self._remove_first()
+            if stream.has_returns:
+                self.outbound.take_returned(stream, (entry,))
             stream.pass_received(entry.messages)
             self._acknowledge(entry.publications)
         if self._resends > RESENDS_MAX and queue and queue[0].messages:

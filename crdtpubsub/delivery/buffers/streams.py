@@ -25,14 +25,16 @@ reply to a request, or a DISCARD, which tells the caller that no reply will come
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import field
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from crdtpubsub.delivery.buffers.batch import RESPONSES, batch_in, count_jobs, discard
 from crdtpubsub.delivery.buffers.entry import QueueEntry, publications_in
 from crdtpubsub.engine.effects import Report
 from crdtpubsub.names import NodeId
+from crdtpubsub.support.bitmap import Bitmap
 from crdtpubsub.support.dataclass import mutable_dataclass
 from crdtpubsub.wire.messages import GAP_STEP, REPLY, RESUMES, Row
 
@@ -62,6 +64,9 @@ class Stream:
     newest_link_number: int = 0
     gap_due: bool = False  # flag a gap on the next link
     in_use: bool = False  # it must not be evicted
+    returned: Bitmap = field(default_factory=Bitmap)  # numbers for which the node had no client
+    closed_at: int | None = None  # it has no client for the numbers from this one on
+    has_returns: bool = False  # one of those two is set; each acknowledgement reads this
     responses: list[Row] = field(default_factory=list)  # see `keep_responses`
     removals: list[QueueEntry] = field(default_factory=list)
     """The removals that remain after the messages around them were dropped. They are sent first on
@@ -103,6 +108,27 @@ class Stream:
         self.in_flight -= messages
         if all_frames:
             self.gaps_acknowledged = self.gaps
+
+    @property
+    def first_unacknowledged(self) -> int:
+        return self.next_number - self.in_flight
+
+    def on_returned(self, numbers: Bitmap, closed_at: int | None) -> None:
+        """The node repeats its returns until they are confirmed, so these replace the last."""
+        self.returned = numbers
+        self.closed_at = closed_at
+        self.has_returns = True
+
+    def forget_settled_returns(self) -> None:
+        self.returned.discard_below(self.first_unacknowledged)
+        self.has_returns = bool(self.returned) or self.closed_at is not None
+
+    def returned_among(self, number: int, entry: QueueEntry) -> list[int]:
+        """Return the offsets of the returned messages in an entry that begins with this number."""
+        open_count = entry.messages
+        if self.closed_at is not None:
+            open_count = min(max(self.closed_at - number, 0), open_count)
+        return [*self.returned.offsets(number, open_count), *range(open_count, entry.messages)]
 
     def on_answered(self, number: int) -> None:
         self.answered = max(self.answered, number)
@@ -160,6 +186,12 @@ class Stream:
                 self.responses.append(discard(number, read=True) if envelope.kind == REPLY else row)
 
 
+class ReturnedEntry(NamedTuple):
+    node_id: NodeId
+    entry: QueueEntry
+    offsets: list[int]  # of the returned messages in it
+
+
 class LossObserver(Protocol):
     """A caller that waits for messages to be acknowledged."""
 
@@ -186,6 +218,7 @@ class Outbound:
         self.acknowledged = 0
         self.unknown = 0  # given up after they were sent: they may have arrived
         self.unsent = 0  # given up before they were sent
+        self.returned: deque[ReturnedEntry] = deque()  # until `ReturnedMessages.settle`
         self._streams: dict[NodeId, Stream] = {}
 
     def stream(self, node_id: NodeId) -> Stream:
@@ -203,6 +236,21 @@ class Outbound:
             if unused != node_id:
                 del streams[unused]
         return stream
+
+    def take_returned(self, stream: Stream, entries: Iterable[QueueEntry]) -> None:
+        """Keep the returned messages of the next entries, which are about to be acknowledged."""
+        number = stream.first_unacknowledged
+        for entry in entries:
+            if offsets := stream.returned_among(number, entry):
+                self.returned.append(ReturnedEntry(stream.node_id, entry, offsets))
+            number += entry.messages
+
+    def count_as_acknowledged(
+        self, stream: Stream, entry: QueueEntry, rest: Sequence[QueueEntry]
+    ) -> None:
+        """Count a held entry that was sent, except for its messages in `rest`."""
+        stream.pass_received(entry.messages - sum([part.messages for part in rest]))
+        self.acknowledged += entry.publications - publications_in(rest)
 
     def lose(
         self,

@@ -28,7 +28,7 @@ from typing import Final
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.delivery.buffers.admission import Admission, Blockers
 from crdtpubsub.delivery.buffers.batch import NO_NUMBER, NO_VALUE, batch_in, entries_of, entry_of
-from crdtpubsub.delivery.buffers.entry import QueueEntry, Unrouted, stand_in
+from crdtpubsub.delivery.buffers.entry import MovedJob, QueueEntry, Unrouted, stand_in
 from crdtpubsub.delivery.buffers.sender import Sender
 from crdtpubsub.delivery.driver import Driver
 from crdtpubsub.delivery.outgoing import Outgoing
@@ -180,18 +180,25 @@ class Jobs:
                 message.channel, group, member
             )
 
-    def forward(self, row: Row, group: str, since: float, after: tuple[Delta, ...] = ()) -> bool:
+    def forward(
+        self,
+        row: Row,
+        group: str,
+        since: float,
+        after: tuple[Delta, ...] = (),
+        returned_by: tuple[GroupMember, ...] = (),
+    ) -> bool:
         """Route a queued message again; return False if no member can take it.
 
         It bypasses the buffer limits, since it needs no more memory than before.
         """
         sender = self._sender
         message = _message_of(row)
-        for member in self.eligible_members(row, group):
+        for member in _untried(self.eligible_members(row, group), returned_by):
             client, owner = member
             if sender.has_buffer(owner):
-                job = self.assign(row, group, member)
-                sender.add_unlimited(owner, entry_of(sender.encoder, job, since, after))
+                entry = entry_of(sender.encoder, self.assign(row, group, member), since, after)
+                sender.add_unlimited(owner, MovedJob(entry, returned_by) if returned_by else entry)
                 return True
             age_ms = int(1000 * (sender.clock() - since))
             if owner == self._engine.me and self._driver.deliver_to(message, client, group, age_ms):
@@ -253,7 +260,7 @@ class Jobs:
         sender.seal()
         held = sender.held[node_id]
         staying: dict[QueueEntry, list[QueueEntry]] = {}  # each affected entry, without its jobs
-        moving: list[tuple[Row, str, float, tuple[Delta, ...]]] = []
+        moving: list[tuple[Row, QueueEntry, tuple[Delta, ...]]] = []
         for entry in held.unsent():
             batch = batch_in(entry)
             if batch is None or not any(_pool_of(to) in pools for to in batch.envelopes):
@@ -262,7 +269,7 @@ class Jobs:
             for row in batch.rows():
                 to, _, _, _, _ = row
                 if _pool_of(to) in pools:
-                    moving.append((row, to.group, entry.since, batch.after))
+                    moving.append((row, entry, batch.after))
                 else:
                     rows.append(row)
             staying[entry] = entries_of(sender.encoder, rows, entry.since)
@@ -271,9 +278,10 @@ class Jobs:
         held.replace(staying)
         moved = 0
         try:
-            for row, group, since, after in moving:
+            for row, entry, after in moving:
+                to, _, _, _, _ = row
                 # If the loop ended with an `if`, an interrupt could skip `finally`: cpython#130279.
-                if not self.forward(row, group, since, after):
+                if not self.forward(row, to.group, entry.since, after, returned_by_of(entry)):
                     continue
                 moved += 1
         finally:
@@ -281,6 +289,29 @@ class Jobs:
                 since = min([entry.since for entry in staying])
                 sender.outbound.lose(held.stream, unsent=[stand_in(lost, since)])
             self._engine.counters["jobs_rerouted"] += moved
+
+
+def returned_by_of(entry: QueueEntry) -> tuple[GroupMember, ...]:
+    return entry.returned_by if isinstance(entry, MovedJob) else ()
+
+
+def _untried(
+    members: Iterator[GroupMember], returned_by: tuple[GroupMember, ...]
+) -> Iterator[GroupMember]:
+    """Yield the members that may get a job which these workers have returned.
+
+    A node returns a job only if none of its workers has taken it. So its other members come last,
+    and only once: one of them may have subscribed since.
+    """
+    nodes = [owner for _, owner in returned_by]
+    last_resorts = []
+    for member in members:
+        _, owner = member
+        if owner not in nodes:
+            yield member
+        elif nodes.count(owner) == 1 and member not in returned_by:
+            last_resorts.append(member)
+    yield from last_resorts
 
 
 def _message_of(row: Row) -> Outgoing:

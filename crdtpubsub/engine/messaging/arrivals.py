@@ -44,20 +44,16 @@ class Arrivals:
 
     def __init__(self, replication: Replication, writer: LocalWriter) -> None:
         self.unread_ms = 0  # how long the current frame waited for a pause of this node to end
+        self.next_number = 0  # of the next message in the current frame
         self._replication = replication
         self._cluster = replication.cluster
         self._scopes = replication.scopes
         self._counters = replication.cluster.counters
         self._invitations = Invitations(writer, replication.clients)
-        self._are_clients_closed = False
-        self._senders_of_dropped_jobs: set[NodeId] = set()
 
-    def on_clients_closed(self) -> None:
-        self._are_clients_closed = True
-
-    def may_acknowledge(self, sender: NodeId) -> bool:
-        """A job that arrives too late stays unacknowledged, so that its sender reports the loss."""
-        return sender not in self._senders_of_dropped_jobs
+    def on_removal(self) -> None:
+        """A removal has a number too."""
+        self.next_number += 1
 
     def receive(
         self, batch: Batch, sender: NodeId, now: float, *, late: bool, legacy_counter: int = 0
@@ -69,6 +65,8 @@ class Arrivals:
         """
         cluster = self._cluster
         first = batch.envelopes[0]
+        number = self.next_number
+        self.next_number += len(batch.payloads)
         if batch.after:  # the changes of a token, which the receivers must see before the message
             ahead = Deltas(first.scope, batch.after)
             self._replication.gossip_in(ahead, sender, now, gap_free=False)
@@ -99,8 +97,9 @@ class Arrivals:
             age = cluster.inbound.ages.get(sender)  # a record before the batch, if it has waited
             waited_ms = 0 if age is None else age.waited_ms
             segments = self.route(batch.envelopes, len(batch.payloads), sender)
-            deliver = Deliver(sender, batch, segments, waited_ms, self.unread_ms, legacy_counter)
-            cluster.out.append(deliver)
+            cluster.out.append(
+                Deliver(sender, batch, segments, waited_ms, self.unread_ms, legacy_counter, number)
+            )
 
     def route(self, envelopes: Sequence[Envelope], count: int, sender: NodeId) -> list[Segment]:
         """Split `count` messages where their envelope changes, and find the clients of each part.
@@ -125,8 +124,6 @@ class Arrivals:
                         # learn of a refusal, and so would not send these to another member.
                         departed = state.departed.clients_for(envelope, sender)
                         clients = tuple(dict.fromkeys(clients + departed))
-                    if self._are_clients_closed and _is_job(envelope):
-                        self._senders_of_dropped_jobs.add(sender)
                 if not clients:
                     counters["publications_nobody"] += end - start
             if kind not in _PUBLISHED:
@@ -138,11 +135,6 @@ class Arrivals:
         if publications:
             counters["publications_received"] += publications
         return segments
-
-
-def _is_job(envelope: Envelope) -> bool:
-    """A job names one member. So does a `send` to a `Member`, which therefore counts too."""
-    return envelope.kind == MESSAGE and bool(envelope.channel and envelope.client)
 
 
 def _ends_of_runs(envelopes: Sequence[Envelope]) -> list[int]:

@@ -45,7 +45,12 @@ _MESSAGES: Final = {
         "them, or they also count as lost."
     ),
     "jobs_rerouted": (
-        "Messages for a queue group that this node moved to another member before it had sent them."
+        "Messages for a queue group that this node moved to another member: before it had sent "
+        "them, or after a peer had returned them."
+    ),
+    "publications_returned": (
+        "Jobs and direct messages that a peer returned, because their client had closed or left, "
+        "and that no other worker could take. They are lost."
     ),
 }
 

@@ -27,8 +27,13 @@ LOSSES: Final[Mapping[str, str]] = {
     "and Config.outbox_bytes_max",
     "lost_unknown": "{count} message(s) for {who} may be lost: it ended or became unreachable "
     "before it acknowledged them; check that process, and use request for work that must complete",
-    "lost_jobs": "{count} job(s) for {who} may be lost, and go to no other worker; stop workers "
-    "with drain, and publish jobs with confirm= or as requests",
+    "lost_jobs": "{count} job(s) or direct message(s) for {who} may be lost, and go to no other "
+    "worker; stop workers with drain, and publish jobs with confirm= or as requests",
+    "returned": "{count} message(s) for {who} are lost: their receiver had closed or left, and no "
+    "other worker could take them; pass confirm= to handle that when you send",
+    "not_returned": "dropped {count} message(s) for {who}, whose receiver had closed or left; "
+    "their publisher may not know that, because it has ended, does not answer, or runs a release "
+    "before 0.8; stop workers with drain",
     "refused_lagging": "refused {count} message(s) for {who}, because it does not read and the "
     "send buffer is full; find out what blocks that process or the connection to it, or raise "
     "Config.outbox_bytes_max",
@@ -37,7 +42,10 @@ LOSSES: Final[Mapping[str, str]] = {
 }
 """The warning for each `Report.kind` that counts messages."""
 
-ALWAYS_LOGGED: Final = ("slow_consumer", "gap", "lost_jobs")
+RETURNS: Final = ("returned", "not_returned")
+"""The kinds whose subject is a text that names a channel or an address."""
+
+ALWAYS_LOGGED: Final = ("slow_consumer", "gap", "lost_jobs", *RETURNS)
 """The kinds that are always logged. The others count messages for a peer, and are not logged if
 that peer has said goodbye: its subscribers have ended too, so nobody misses the messages."""
 
@@ -74,19 +82,25 @@ class Losses:
 
     def add(self, kind: str, subject: str, count: int) -> None:
         losses = self._unlogged.setdefault(kind, {})
-        is_client = kind == "slow_consumer"  # the subject of the other kinds is a peer
         loss = losses.get(subject)
         if loss is None:
             if self._is_expected(kind, subject):
                 return
             if len(losses) >= SUBJECTS_MAX:
-                who = "another client" if is_client else "another node"
-                loss = losses.setdefault("", _LossCount(who))
-            elif is_client:
-                loss = losses[subject] = _LossCount(self._subjects.describe_client(subject))
-            else:
-                loss = losses[subject] = _LossCount(self._subjects.describe_peer(subject))
+                subject = ""
+            loss = losses.setdefault(subject, _LossCount(self._describe(kind, subject)))
         loss.count += count
+
+    def _describe(self, kind: str, subject: str) -> str:
+        if kind in RETURNS:
+            return subject or "other channels and clients"
+        if kind == "slow_consumer":
+            return self._subjects.describe_client(subject) if subject else "another client"
+        return self._subjects.describe_peer(subject) if subject else "another node"
+
+    def stop_delaying(self, kind: str) -> None:
+        for loss in self._unlogged.get(kind, {}).values():
+            loss.due_at = -inf
 
     def due(self, now: float, *, final: bool = False) -> list[tuple[str, str]]:
         """Return (kind, text) of the due warnings, or with `final` of all. Reset their counts."""

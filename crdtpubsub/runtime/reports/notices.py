@@ -290,7 +290,7 @@ class Gap:
 
 @dataclass(frozen=True, slots=True)
 class Lost:
-    """Outgoing messages were dropped before a peer acknowledged them.
+    """Outgoing messages were dropped before a peer acknowledged them, or the peer returned them.
 
     The peer ended, it was not connected for `Config.resume_s`, or the memory was needed. Resend
     important messages, or raise `Config.resume_s`, `Config.outbox_bytes_max` or
@@ -299,8 +299,10 @@ class Lost:
     Attributes:
         node: the node id of the receiver.
         publications: how many messages since the last notice about that node.
-        reason: `unsent` (the messages were still queued here; the number is exact) or `unknown`
-            (they were in flight and may have arrived; the number is an upper bound).
+        reason: `unsent` (the messages were still queued here; the number is exact), `unknown`
+            (they were in flight and may have arrived; the number is an upper bound), or `returned`
+            (their client had closed or left, and no other worker could take them; the number is
+            exact).
     """
 
     node: NodeId
@@ -443,6 +445,7 @@ TALLIED: Final[Mapping[str, NoticeFactory]] = {
     "claimed": Claimed,
     "foreign_claim": Claimed,
     "gap": lambda node, count, _: Gap(node, count),
+    "lost_returned": lambda node, count, _: Lost(node, count, "returned"),
     "lost_unknown": lambda node, count, _: Lost(node, count, "unknown"),
     "lost_unsent": lambda node, count, _: Lost(node, count, "unsent"),
     "refused_lagging": lambda node, count, _: Refused(node, count, "lagging"),

@@ -137,6 +137,16 @@ class Reporter:
         for kind, text in warnings:
             self.warn(kind, text)
 
+    def log_returned(self) -> None:
+        """Log the returned messages without the usual delay, so that no flush ends before that."""
+        if not self._losses:
+            return
+        with self._lock:
+            self._losses.stop_delaying("returned")
+            warnings = self._losses.due(monotonic())
+        for kind, text in warnings:
+            self.warn(kind, text)
+
     def log_last_losses(self) -> None:
         """Log the losses that are still delayed. `close` reports later losses in its own line."""
         with self._lock:

@@ -1,38 +1,187 @@
-"""A job that reaches a closing node is reported to its publisher."""
+"""Jobs and direct messages that arrive when their client, or its node, has closed."""
 
 import asyncio
-import threading
+from contextlib import contextmanager
 
 import pytest
 
+from crdtpubsub import DrainError, Lost
 from crdtpubsub.engine.replication.replication import Replication
 from crdtpubsub.runtime.io.thread import IOThread
+from crdtpubsub.runtime.operations.flush import FinalFlush
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, nodes, until
+from tests.support.internals import core_of, io_thread_busy
+from tests.support.nodes import PATIENT, WAIT_S, joined, nodes, until
 
 pytestmark = [pytest.mark.net, pytest.mark.tcp("the publisher must miss a leave")]
+
+
+@contextmanager
+def leaves_delayed():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Replication, "gossip_in", lambda *_, **__: None)
+        yield
+
+
+@pytest.fixture
+def closing(monkeypatch):
+    """Keep a node with closed clients listed until a message arrives. The set has those nodes."""
+    waiting = set()
+
+    def wait_for_a_message(thread):
+        if thread.core.mailboxes:
+            waiting.add(thread.core.status.id)
+            while not thread.core.engine.counters["publications_received"]:
+                thread.turn()
+
+    monkeypatch.setattr(IOThread, "_stop_and_await_leader_jobs", wait_for_a_message)
+    return waiting
+
+
+async def next_loss(events):
+    async with asyncio.timeout(WAIT_S):
+        async for event in events:
+            if isinstance(event, Lost):
+                return event
+    raise AssertionError("the node has closed")
+
+
+async def data_of(subscription, count):
+    return [(await subscription.get(timeout=WAIT_S)).data for _ in range(count)]
 
 
 @pytest.mark.parametrize("drains", [True, False])
 @pytest.mark.parametrize("key", [None, "ann"])
 @async_test
-async def test_job_for_a_closed_worker_is_not_acknowledged(drains, key, monkeypatch):
-    clients_closed = threading.Event()
-
-    def wait_for_the_job(thread):
-        clients_closed.set()
-        while not thread.core.engine.counters["publications_received"]:
-            thread.turn()
-
+async def test_job_for_a_closing_node_is_reported(drains, key, closing, caplog):
     async with nodes(2) as (publisher, worker), worker.subscribe("jobs", queue="workers"):
-        await publisher.wait_for("jobs", timeout=WAIT_S)
+        events = publisher.events()
         await publisher.met(1, timeout=WAIT_S)
-        with monkeypatch.context() as patch:
-            patch.setattr(Replication, "gossip_in", lambda *_, **__: None)  # the leave is late
-            patch.setattr(IOThread, "_stop_and_await_leader_jobs", wait_for_the_job)
+        with leaves_delayed():
             ending = asyncio.ensure_future(worker.drain(timeout=0) if drains else worker.close())
-            await until(clients_closed.is_set)
+            await until(lambda: closing)
             await publisher.publish("jobs", "late", key=key)
             await ending
-        await until(lambda: publisher.stats().counters["publications_unacknowledged"] == 1)
-        assert publisher.stats().counters["publications_acknowledged"] == 0
+        assert await next_loss(events) == Lost(worker.id, 1, "returned")
+    (warning,) = caplog.messages
+    assert "1 message(s) for channel 'jobs' are lost" in warning
+
+
+@async_test
+async def test_two_closing_nodes_with_jobs_for_each_other_do_not_wait(caplog):
+    async with nodes(2, config=PATIENT) as (one, two):
+        clients = [await joined(one, "a", "one"), await joined(two, "b", "two")]
+        for node in (one, two):
+            core_of(node).status.close_max_s = 10 * WAIT_S
+        with io_thread_busy(one), io_thread_busy(two):
+            await one.publish("two", "job", key="k")
+            await two.publish("one", "job", key="k")
+            closes = [asyncio.ensure_future(node.close()) for node in (one, two)]
+            await until(lambda: core_of(one).status.closing and core_of(two).status.closing)
+        await asyncio.wait_for(asyncio.gather(*closes), WAIT_S)
+    assert [client.pending for client in clients] == [0, 0]
+    assert sorted(
+        text.partition(": ")[2].partition(" are lost")[0] for text in caplog.messages
+    ) == [
+        "1 message(s) for channel 'one'",
+        "1 message(s) for channel 'two'",
+    ]
+
+
+@async_test
+async def test_close_keeps_its_link_to_the_worker_that_may_get_a_returned_job(caplog, monkeypatch):
+    ready = []
+    peers_ready = FinalFlush.peers_ready_for_goodbye
+
+    def record(flush):
+        ready.append(peers_ready(flush))
+        return ready[-1]
+
+    async with nodes(4, config=PATIENT) as (publisher, leaver, stayer, bystander):
+        leaving = await leaver.subscribe("jobs", queue="workers")
+        staying = await stayer.subscribe("jobs", queue="workers")
+        monkeypatch.setattr(FinalFlush, "peers_ready_for_goodbye", record)
+        with io_thread_busy(leaver):
+            for number in range(2):
+                await publisher.publish("jobs", number)
+            first = await data_of(staying, 1)
+            closing = asyncio.ensure_future(publisher.close())
+            await until(lambda: any(bystander.id in peers for peers in ready))
+            await until(lambda: core_of(publisher).sender.outbound.acknowledged == 1)
+            await leaving.close()
+        await closing
+        assert sorted(first + await data_of(staying, 1)) == [0, 1]
+    assert caplog.messages == []
+
+
+@async_test
+async def test_flush_raises_for_a_job_that_no_worker_has_taken():
+    async with nodes(2) as (publisher, worker):
+        jobs = await worker.subscribe("jobs", queue="workers")
+        with io_thread_busy(worker):
+            await publisher.publish("jobs", "late")
+            await jobs.close()
+            flush = asyncio.ensure_future(publisher.flush(timeout=WAIT_S))
+            await until(lambda: core_of(publisher).sender.outbound.backlogs)
+        with pytest.raises(DrainError):
+            await flush
+
+
+@async_test
+async def test_flush_ends_only_after_the_warning_of_a_send_to_a_closed_client(caplog):
+    async with nodes(2) as (here, there):
+        ann = there.client("ann")
+        await ann.close()
+        for number in range(3):
+            await here.send(ann.address, number)
+        await here.flush()
+        (warning,) = caplog.messages
+        assert f"3 message(s) for client 'ann' on node {there.id[:8]} are lost" in warning
+        assert here.stats().counters["publications_returned"] == 3
+
+
+@pytest.mark.parametrize("count", [1, 5])
+@async_test
+async def test_job_for_a_key_owner_without_a_queue_is_reported(count):
+    async with nodes(2) as (publisher, there):
+        events = publisher.events()
+        await there.client("tab", max_pending=0).join("room", wait="all")
+        with io_thread_busy(publisher):  # so that they travel as one batch
+            for number in range(count):
+                await publisher.publish("room", number, key="k")
+        assert await next_loss(events) == Lost(there.id, count, "returned")
+
+
+@pytest.mark.parametrize("queue", [None, "workers"])
+@async_test
+async def test_jobs_behind_an_overflow_that_closes_their_client_are_returned(queue):
+    async with nodes(2) as (publisher, worker):
+        events = publisher.events()
+        jobs = await worker.subscribe("jobs", queue=queue, max_pending=2, overflow="close")
+        with io_thread_busy(publisher):
+            for number in range(8):
+                await publisher.publish("jobs", number, key="k")
+        assert await next_loss(events) == Lost(worker.id, 5, "returned")
+        assert await data_of(jobs, 2) == [0, 1]
+        assert jobs.client.dropped == 1
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+@async_test
+async def test_message_for_one_client_that_is_lost_with_its_node_is_logged(
+    key, caplog, monkeypatch
+):
+    async with nodes(2) as (publisher, worker):
+        events = publisher.events()
+        ann = await joined(worker, "ann", "jobs")
+        # The goodbye overtakes the last acknowledgement.
+        monkeypatch.setattr(core_of(worker).engine.returns, "may_acknowledge", lambda _: False)
+        if key is None:
+            await publisher.send(ann.address, "unacknowledged")
+        else:
+            await publisher.publish("jobs", "unacknowledged", key=key)
+        await data_of(ann, 1)
+        await worker.close()
+        assert await next_loss(events) == Lost(worker.id, 1, "unknown")
+    (warning,) = caplog.messages
+    assert "1 job(s) or direct message(s) for" in warning

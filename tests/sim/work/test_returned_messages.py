@@ -1,0 +1,403 @@
+"""A message whose receiver has ended is read once, by that receiver or another, or is reported."""
+
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from crdtpubsub.delivery.outgoing import Outgoing
+from crdtpubsub.engine.messaging import returns
+from crdtpubsub.engine.messaging.outcome import Outcome
+from crdtpubsub.sim import Weather, World
+from crdtpubsub.sim.world import RELEASES
+from crdtpubsub.wire.messages import CAPABILITIES
+from tests.sim.helpers import first_seeds, slow
+from tests.sim.worlds.broker import BrokerWorld
+
+SCOPE = "default"
+DELAY_S = 0.02
+SLOW = Weather(delay_s=DELAY_S, jitter_s=0.002)
+PUBLISHER, LEAVER, STAYER = range(3)
+
+
+class Mesh(World):
+    outbox_bytes_max = 2**20
+
+
+class Brokered(BrokerWorld):
+    outbox_bytes_max = 2**20
+
+
+class EarlierPublisher(Mesh):
+    def _capabilities(self, node):
+        return CAPABILITIES if self.processes else RELEASES["0_7"]
+
+
+def crew(world_type=Mesh, *, seed=1, workers=(LEAVER, STAYER), group="g", weather=SLOW):
+    world = world_type(seed, max(workers) + 1, weather=weather)
+    for i in workers:
+        world.join(i, "jobs", "worker", group=group)
+    world.run_for(8.0)
+    return world
+
+
+def job(number, **options):
+    return Outgoing(SCOPE, "jobs", b"%d" % number, **options)
+
+
+def publish(world, *messages):
+    return world.slots[PUBLISHER].publish(*messages)
+
+
+def read(world, *nodes):
+    """Count how often each number was read."""
+    processes = [world.slots[i] for i in nodes] if nodes else world.processes
+    return Counter([int(payload) for x in processes for _, _, payload in x.delivered])
+
+
+def warnings(world, i):
+    counts = Counter()
+    for report in world.slots[i].returned:
+        counts[report.kind, report.subject] += report.count
+    return dict(counts)
+
+
+def assert_each_read_once(world, count):
+    assert read(world) == Counter(range(count))
+    assert world.slots[PUBLISHER].losses == []
+    assert [process.returned for process in world.processes] == [[]] * len(world.processes)
+
+
+def close_worker(world, i):
+    """Close the worker at once. It stays listed, as until its leave has arrived."""
+    world.slots[i].closed.add("worker")
+
+
+# ---------------------------------------------------------------- each kind with each ending
+
+
+def leave(world):
+    world.leave(LEAVER, "jobs", "worker")
+
+
+def close(world):
+    close_worker(world, LEAVER)
+    world.later(0.05, leave, world)
+
+
+def close_scope(world):
+    world.close_scope(LEAVER, SCOPE)
+
+
+def remove(world):
+    world.remove(STAYER, "jobs", world.slots[LEAVER].node, "worker")
+
+
+def close_node(world):
+    world.goodbye(LEAVER)
+
+
+def drain(world):
+    world.checks.leaving(world.slots[LEAVER], SCOPE, "jobs", "worker")
+    call = world.slots[LEAVER].drain(SCOPE)
+
+    def close_when_drained():
+        if call.is_done:
+            close_node(world)
+        else:
+            world.later(0.01, close_when_drained)
+
+    close_when_drained()
+
+
+def crash(world):
+    world.crash(LEAVER)
+
+
+KINDS = ["job", "keyed", "keyed job", "member", "address"]
+ENDINGS = [leave, close, close_scope, remove, close_node, drain, crash]
+
+
+def message_of(world, kind, number):
+    to_leaver = {"owner": world.slots[LEAVER].node, "client": "worker"}
+    if kind == "address":
+        return replace(job(number, **to_leaver), channel="")
+    if kind == "member":
+        return job(number, **to_leaver)
+    return job(number, key=b"%d" % number if "keyed" in kind else None)
+
+
+def send_during(world, ending, send):
+    """Send 100 messages, 2 ms apart, and let the receiver end halfway. Return the results."""
+    results = []
+    for number in range(100):
+        if number == 50:
+            ending(world)
+        results.append(send(number))
+        world.run_for(0.002)
+    world.run_for(12.0)
+    assert set(read(world).values()) == {1}
+    return results
+
+
+@pytest.mark.parametrize("world_type", [Mesh, *slow(Brokered)])
+@pytest.mark.parametrize("ending", ENDINGS)
+@pytest.mark.parametrize("kind", KINDS)
+def test_unconfirmed_message_is_read_once_or_reported(kind, ending, world_type):
+    world = crew(world_type, group="g" if "job" in kind else "")
+    receipts = send_during(world, ending, lambda n: publish(world, message_of(world, kind, n))[0])
+    world.run_for(70.0 if ending is crash else 0)  # a broker cannot tell that the node has ended
+    accepted = {number for number, receipt in enumerate(receipts) if receipt.members}
+    missing = accepted - read(world).keys()
+    reported = len(world.slots[PUBLISHER].losses)
+    if ending is crash:  # the unacknowledged ones may have been read
+        assert 0 < len(missing) <= reported
+        return
+    assert len(missing) == reported == sum(warnings(world, PUBLISHER).values())
+    assert warnings(world, LEAVER) == {}
+    if kind == "job":
+        assert_each_read_once(world, 100)
+    elif ending is not drain and kind != "address":
+        assert missing
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+@pytest.mark.parametrize("kind", KINDS)
+def test_confirmed_message_is_read_once_or_its_receipt_says_so(kind, ending):
+    world = crew(group="g" if "job" in kind else "")
+    confirm = world.slots[PUBLISHER].confirm
+    tickets = send_during(world, ending, lambda n: confirm(message_of(world, kind, n), 5.0))
+    for number, ticket in enumerate(tickets):
+        outcomes = set(ticket.owners.values())
+        assert ticket.ready
+        if Outcome.UNKNOWN not in outcomes:
+            assert (Outcome.DELIVERED in outcomes) == (number in read(world))
+    assert warnings(world, PUBLISHER) == warnings(world, LEAVER) == {}
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_request_is_read_once_or_its_caller_learns_of_the_refusal(ending):
+    world = crew(group="")
+    requests = send_during(world, ending, lambda n: world.slots[PUBLISHER].request(job(n), 5.0))
+    for number, request in enumerate(requests):
+        assert request.ready
+        if request.outcome is not None and request.outcome.refused:
+            assert number not in read(world)
+    assert warnings(world, PUBLISHER) == warnings(world, LEAVER) == {}
+
+
+@pytest.mark.parametrize("ending", ENDINGS[:4])
+def test_broadcast_that_a_subscriber_has_left_is_no_loss(ending):
+    world = crew(group="")
+    for number in range(100):
+        if number == 50:
+            ending(world)
+        publish(world, job(number))
+        world.run_for(0.002)
+    world.run_for(5.0)
+    assert read(world, STAYER) == Counter(range(100))
+    assert 0 < len(read(world, LEAVER)) < 100
+    assert world.slots[PUBLISHER].losses == []
+    assert warnings(world, PUBLISHER) == warnings(world, LEAVER) == {}
+
+
+# ---------------------------------------------------------------- a moved job
+
+
+def test_returned_job_moves_within_a_round_trip():
+    world = crew()
+    close_worker(world, LEAVER)
+    publish(world, job(0), job(1))
+    world.run_for(3 * DELAY_S + 0.01)
+    assert read(world, STAYER) == Counter([0, 1])
+
+
+def test_returned_job_moves_to_a_worker_of_the_publisher():
+    world = crew(workers=(PUBLISHER, LEAVER))
+    close_worker(world, LEAVER)
+    publish(world, *map(job, range(10)))
+    world.run_for(1.0)
+    assert_each_read_once(world, 10)
+
+
+def test_moved_job_keeps_its_headers_its_exclusion_its_token_and_its_age(monkeypatch):
+    world = crew(workers=(LEAVER, STAYER, 3))
+    publisher, stayer = world.slots[PUBLISHER], world.slots[STAYER]
+    world.join(PUBLISHER, "replies")
+    token = publisher.engine.seen_tokens.token(SCOPE)
+    batches = []
+    receive = stayer.engine.arrivals.receive
+
+    def record(batch, *args, **options):
+        batches.append(batch)
+        receive(batch, *args, **options)
+
+    monkeypatch.setattr(stayer.engine.arrivals, "receive", record)
+    close_worker(world, LEAVER)
+    options = {"headers": {"trace": "7"}, "exclude": (world.slots[3].node, "worker")}
+    publish(world, *[job(n, **options, after=token, max_age_ms=9000) for n in range(6)])
+    world.run_for(1.0)
+    assert read(world, STAYER) == Counter(range(6))
+    assert [(*x.headers, bool(x.after)) for x in batches] == [({"trace": "7"}, True)] * 6
+    assert {x.envelopes[0].max_age_ms for x in batches} == {9000}
+    ages_ms = sorted(age_ms for _, age_ms in stayer.ages.values())
+    assert ages_ms[3:] == [pytest.approx(2000 * DELAY_S, abs=8)] * 3
+
+
+def test_returned_job_that_has_expired_is_no_loss():
+    world = crew(workers=(LEAVER,))
+    close_worker(world, LEAVER)
+    publish(world, job(0, max_age_ms=30))
+    world.run_for(1.0)
+    assert world.slots[PUBLISHER].publications.expired == 1
+    assert_each_read_once(world, 0)
+
+
+def test_job_visits_each_node_at_most_twice_if_all_workers_stay_listed():
+    world = crew(workers=(1, 2, 3))
+    for i in (1, 2, 3):
+        for number in range(5):
+            world.join(i, "jobs", f"other-{number}", group="g")
+        world.slots[i].closed = {"worker", *[f"other-{number}" for number in range(5)]}
+    world.run_for(1.0)
+    publish(world, job(0))
+    world.run_for(5.0)
+    assert [len(world.slots[i].routed) for i in (1, 2, 3)] == [2, 2, 2]
+    assert warnings(world, PUBLISHER) == {("returned", "channel 'jobs'"): 1}
+
+
+def test_returned_job_reaches_a_later_worker_of_the_same_node():
+    world = crew(workers=(LEAVER,))
+    world.join(LEAVER, "jobs", "successor", group="g")
+    world.run_for(1.0)
+    world.slots[LEAVER].closed = {"worker", "successor"}
+    publish(world, job(0))
+    world.run_for(1.5 * DELAY_S)
+    world.slots[LEAVER].closed.clear()
+    world.run_for(1.0)
+    assert len(world.slots[LEAVER].routed) == 2
+    assert_each_read_once(world, 1)
+
+
+def test_flush_waits_for_a_moved_job():
+    world = crew()
+    close_worker(world, LEAVER)
+    publish(world, job(0), job(1))
+    backlog = world.slots[PUBLISHER].dispatcher.backlog(later=False)
+    world.slots[PUBLISHER].feed(lambda _: world.slots[PUBLISHER].dispatcher.request_acks())
+    while not backlog.is_settled():
+        world.run_for(0.001)
+    assert read(world, STAYER) == Counter([0, 1])
+    assert not backlog.missing()
+
+
+@pytest.mark.parametrize(("kind", "missing"), [("job", 1), ("keyed", 1), ("address", 0)])
+def test_flush_fails_over_a_lost_job(kind, missing):
+    world = crew(workers=(LEAVER,), group="g" if kind == "job" else "")
+    close_worker(world, LEAVER)
+    publish(world, message_of(world, kind, 0))
+    backlog = world.slots[PUBLISHER].dispatcher.backlog(later=False)
+    while not backlog.is_settled():
+        world.run_for(0.001)
+    assert backlog.missing().total() == missing
+    address = f"client 'worker' on node {world.slots[LEAVER].node[:8]}"
+    assert warnings(world, PUBLISHER) == {("returned", "channel 'jobs'" if missing else address): 1}
+
+
+# ---------------------------------------------------------------- bad links
+
+
+@pytest.mark.parametrize("seed", first_seeds(40, quick=3))
+def test_no_job_is_lost_or_repeated_on_bad_links(seed):
+    weather = Weather(delay_s=0.01, jitter_s=0.01, loss=0.1, duplicate=0.05, shuffle=0.05)
+    world = crew(Brokered if seed % 4 == 1 else Mesh, seed=seed, workers=(1, 2, 3), weather=weather)
+    rng, count = world.rng, 0
+    for _ in range(150):
+        burst = rng.choice((1, 1, 7))
+        publish(world, *map(job, range(count, count + burst)))
+        count += burst
+        if rng.random() < 0.2:
+            world.slots[rng.choice((1, 3))].closed ^= {"worker"}
+        if rng.random() < 0.04 and seed % 4 != 1:
+            world.reset(*rng.sample((PUBLISHER, rng.choice((1, 2, 3))), 2))
+        world.run_for(rng.choice((0.001, 0.02)))
+    world.run_for(20.0)
+    assert world.counters()["jobs_rerouted"] > 0
+    assert_each_read_once(world, count)
+    assert [process.engine.returns.by_publisher for process in world.slots] == [{}] * 4
+
+
+def test_returns_do_not_pile_up_while_messages_are_always_in_flight():
+    world = crew()
+    close_worker(world, LEAVER)
+    for number in range(500):
+        publish(world, job(number))
+        world.run_for(0.002)
+    (pending,) = world.slots[LEAVER].engine.returns.by_publisher.values()
+    assert len(pending.numbers) < 25  # of 250: those of one round trip
+
+
+# ---------------------------------------------------------------- the receiver logs the loss
+
+
+def test_receiver_logs_the_returns_of_a_publisher_that_has_ended():
+    world = crew(workers=(LEAVER,))
+    close_worker(world, LEAVER)
+    publish(world, job(0), job(1))
+    world.run_for(1.5 * DELAY_S)
+    world.crash(PUBLISHER)
+    world.run_for(10.0)
+    assert warnings(world, LEAVER) == {("not_returned", "channel 'jobs'"): 2}
+
+
+def test_receiver_is_silent_if_only_the_confirmation_was_lost():
+    world = crew()
+    close_worker(world, LEAVER)
+    publish(world, job(0), job(1))
+    world.run_for(1.5 * DELAY_S)
+    world.cut(PUBLISHER, LEAVER, one_way=True)
+    world.run_for(3 * DELAY_S)
+    world.heal()
+    assert world.slots[LEAVER].engine.returns.by_publisher
+    world.run_for(5.0)
+    world.crash(PUBLISHER)
+    world.run_for(10.0)
+    assert_each_read_once(world, 2)
+
+
+def test_receiver_logs_the_returns_beyond_its_budget(monkeypatch):
+    monkeypatch.setattr(returns, "SPAN_MAX", 2)
+    world = crew(workers=(LEAVER,))
+    close_worker(world, LEAVER)
+    publish(world, *map(job, range(10)))
+    world.run_for(1.0)
+    assert warnings(world, PUBLISHER) == {("returned", "channel 'jobs'"): 2}
+    assert warnings(world, LEAVER) == {("not_returned", "channel 'jobs'"): 8}
+
+
+@pytest.mark.parametrize("is_closing", [False, True])
+def test_receiver_logs_for_an_earlier_release_and_acknowledges_as_that_did(is_closing):
+    world = crew(EarlierPublisher, workers=(LEAVER,))
+    close_worker(world, LEAVER)
+    if is_closing:
+        world.slots[LEAVER].engine.returns.on_clients_closed()
+    publish(world, job(0))
+    world.run_for(0.5)
+    assert warnings(world, LEAVER) == {("not_returned", "channel 'jobs'"): 1}
+    assert world.slots[PUBLISHER].publications.acknowledged == (0 if is_closing else 1)
+
+
+@pytest.mark.parametrize("world_type", [Mesh, EarlierPublisher])
+@pytest.mark.parametrize("has_closed_node", [False, True])
+def test_message_for_a_consumer_of_django_that_has_gone_is_no_loss(world_type, has_closed_node):
+    world = crew(world_type, workers=(LEAVER,))
+    scope = "django.asgi.0123456789abcdef"
+    for i in (PUBLISHER, LEAVER):
+        world.open_scope(i, scope)
+    world.run_for(1.0)
+    close_worker(world, LEAVER)
+    publish(world, replace(message_of(world, "address", 0), scope=scope))
+    if has_closed_node:
+        world.goodbye(LEAVER)
+    world.run_for(5.0)
+    assert warnings(world, PUBLISHER) == warnings(world, LEAVER) == {}
