@@ -126,8 +126,9 @@ class ClosedError(CrdtPubSubError, RuntimeError):
 class DrainError(CrdtPubSubError, RuntimeError):
     """Peers had not acknowledged all messages when `drain` or `flush` ended.
 
-    Raised by `Node.drain` and `Node.flush` after the timeout, or if the connection to a peer broke
-    while messages were in flight. After `drain` the node is closed; after `flush` it keeps running.
+    Raised by `Node.drain` and `Node.flush` after the timeout, if the connection to a peer broke
+    while messages were in flight, or if a peer returned a job that no other worker could take.
+    After `drain` the node is closed; after `flush` it keeps running.
 
     The messages that `publications` counts may or may not have arrived; all others were
     acknowledged. Log the error, and after `drain` resend important messages from another node.

@@ -75,6 +75,7 @@ COUNTERS: Final = {
     "publications_unsent": "publications_unsent",
     "publications_unacknowledged": "publications_unacknowledged",
     "publications_refused": "publications_refused",
+    "publications_returned": "publications_returned",
     "publications_received": "publications_received",
     "publications_lost": "publications_lost",
     "peers_crashed": "peers_crashed",

@@ -47,6 +47,7 @@ groups:
         expr: >
           increase(crdtpubsub_publications_refused_total[5m])
           + increase(crdtpubsub_publications_unsent_total[5m])
+          + increase(crdtpubsub_publications_returned_total[5m])
           + increase(crdtpubsub_publications_lost_total[5m]) > 0
         annotations:
           summary: "Messages between nodes were refused or lost"

@@ -42,7 +42,13 @@ ANSWER_S: Final = 2.0
 """How long to wait for statistics. `_lag_ms` waits at least as long, to allow a round of gossip."""
 CLEAR: Final = "\x1b[H\x1b[2J"  # clears the terminal
 
-_DROPS: Final = ("mailbox_dropped", "expired", "publications_refused", "publications_unsent")
+_DROPS: Final = (
+    "mailbox_dropped",
+    "expired",
+    "publications_refused",
+    "publications_unsent",
+    "publications_returned",
+)
 RATES: Final = {
     "messages_in_per_s": ("publications_received", "confirmed_received"),
     "messages_out_per_s": ("publications_sent", "confirmed_delivered"),
