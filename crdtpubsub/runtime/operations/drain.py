@@ -28,6 +28,7 @@ from itertools import islice
 from crdtpubsub.concurrency.callers import Caller
 from crdtpubsub.crdt.delta import MemberRow
 from crdtpubsub.errors import ClosedError
+from crdtpubsub.runtime.clients.inbox import Inbox
 from crdtpubsub.runtime.clients.loops import ReadLoop, ReadLoops
 from crdtpubsub.runtime.core import Core
 from crdtpubsub.runtime.operations.flush import Flush, Missing
@@ -44,6 +45,7 @@ class Drain:
         self._loops = loops
         self._flush: Flush | None = None  # set by `begin`
         self._workers: set[str] = set()  # the clients that were in queue groups
+        self._last_metas: dict[tuple[str, Inbox], bytes] = {}  # of the memberships that it ended
         # Services that the accepted work may use, such as `Streams`. Each is a function that asks
         # the service to stop, without waiting. The service removes it when it has stopped.
         self.services: set[Callable[[], None]] = set()
@@ -104,8 +106,23 @@ class Drain:
         # Messages that are already on their way to these members must still reach them. So `depart`
         # keeps a copy of the members, by which this node routes the messages that still arrive.
         self._core.scopes[scope].departed.on_leaving(rows)
+        self._keep_metas(scope, rows)
         self._workers.update([client for _, client, _, (_version, group, _meta) in rows if group])
         return self._core.leave(scope, [(channel, client) for channel, client, _, _ in rows])
+
+    def _keep_metas(self, scope: str, rows: list[MemberRow]) -> None:
+        """Copy the current metadata. A member may have changed or left since `rows` were listed."""
+        members = self._core.engine.member_set(scope)
+        for channel, client, _, _ in rows:
+            mailbox = self._core.mailboxes.get(client)
+            seq = members.clients(members.me, channel).get(client)
+            if mailbox is not None and seq is not None:
+                _version, _group, meta = members.attributes(members.me, seq)
+                self._last_metas[channel, mailbox] = meta
+
+    def last_meta(self, channel: str, mailbox: Inbox) -> bytes | None:
+        """Return the packed metadata of a member that the drain has made leave, or else None."""
+        return self._last_metas.get((channel, mailbox))
 
     @property
     def has_workers(self) -> bool:
