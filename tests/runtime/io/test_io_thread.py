@@ -20,7 +20,14 @@ from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.runtime.clients.mailbox import Mailbox
 from crdtpubsub.runtime.io import thread as loop
 from crdtpubsub.runtime.runtime import Runtime
-from crdtpubsub.transport.base import Connected, FrameIn, TransportEvent, Writable
+from crdtpubsub.transport.base import (
+    BrokerState,
+    Connected,
+    Disconnected,
+    FrameIn,
+    TransportEvent,
+    Writable,
+)
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.decode import Decoder
 from crdtpubsub.wire.encode import Encoder, frame
@@ -240,3 +247,20 @@ def test_link_that_lags_and_drains_in_one_iteration_is_not_lagging() -> None:
     here.finish()
     lag = [event for event in handled if not isinstance(event, ev.Tick)]
     assert lag == [ev.LinkLagging(PEER_ENDPOINT), ev.LinkDrained(PEER_ENDPOINT)]
+
+
+@pytest.mark.parametrize("breaks_at", range(4))
+def test_frames_overtake_a_broken_link_but_not_the_return_of_the_broker(breaks_at: int) -> None:
+    """That return queues a gap, which must precede the messages that were held meanwhile."""
+    here = SteppedNode()
+    before = FrameIn(b"before")
+    is_back = BrokerState(connected=True)
+    after = FrameIn(b"after")
+    broken = Disconnected(PEER_ENDPOINT)
+    here.happened = [before, is_back, after]
+    here.happened.insert(breaks_at, broken)
+    here.loop._wait()
+    if breaks_at <= 1:
+        assert [*here.loop._events] == [before, broken, is_back, after]
+    else:
+        assert [*here.loop._events] == [before, is_back, after, broken]
