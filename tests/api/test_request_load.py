@@ -4,8 +4,17 @@ import asyncio
 
 import pytest
 
+from crdtpubsub.delivery.responses import requests
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, joined, message, nodes, nothing_before, until
+
+
+async def ask(here, workers):
+    """Begin a request. Return the name of the worker that gets it, the request and the call."""
+    call = asyncio.create_task(here.request("work", None, timeout=WAIT_S))
+    await until(lambda: any(worker.pending for worker in workers))
+    (worker,) = [worker for worker in workers if worker.pending]
+    return worker.id, await message(worker), call
 
 
 @async_test
@@ -13,21 +22,15 @@ async def test_request_goes_to_the_member_with_the_fewest_open():
     async with nodes(2) as (here, there):
         workers = [await joined(there, name, "work") for name in "abc"]
 
-        async def ask():
-            call = asyncio.create_task(here.request("work", None, timeout=WAIT_S))
-            await until(lambda: any(worker.pending for worker in workers))
-            (worker,) = [worker for worker in workers if worker.pending]
-            return worker.id, await message(worker), call
-
         async def answer(name, request, call):
             await request.reply(name)
             return (await call).data
 
-        slow = await ask()
-        chosen = [await answer(*await ask()) for _ in range(6)]
+        slow = await ask(here, workers)
+        chosen = [await answer(*await ask(here, workers)) for _ in range(6)]
         assert chosen == chosen[:2] * 3
         assert sorted([*chosen[:2], await answer(*slow)]) == [*"abc"]
-        assert sorted([await answer(*await ask()) for _ in range(3)]) == [*"abc"]
+        assert sorted([await answer(*await ask(here, workers)) for _ in range(3)]) == [*"abc"]
 
 
 @pytest.mark.parametrize("count", [1, 2], ids=["local", "remote"])
@@ -57,3 +60,27 @@ async def test_expired_request_times_out_and_goes_to_no_other_member():
             await nothing_before(worker, here)
         with pytest.raises(TimeoutError):
             await call
+
+
+@pytest.mark.parametrize("count", [1, 2], ids=["local", "remote"])
+@async_test
+async def test_member_is_avoided_after_a_cancelled_request_until_it_replies(count, monkeypatch):
+    monkeypatch.setattr(requests, "AVOID_FACTOR", 1e6)  # no trial during the test
+    async with nodes(count) as cluster:
+        here = cluster[0]
+        workers = [await joined(cluster[-1], name, "work") for name in "ab"]
+        await here.wait_for("work", 2, timeout=WAIT_S)
+
+        async def served_by():
+            name, request, call = await ask(here, workers)
+            await request.reply(None)
+            await call
+            return name
+
+        hung, request, call = await ask(here, workers)
+        call.cancel()  # as `asyncio.timeout` does
+        await asyncio.wait([call])
+        assert hung not in [await served_by() for _ in range(4)]
+        await request.reply("late")
+        await until(lambda: here.stats().counters["replies_late"])
+        assert sorted([await served_by() for _ in range(4)]) == [*"aabb"]

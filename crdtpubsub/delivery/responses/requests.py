@@ -15,6 +15,9 @@ request its final outcome, also at the deadline, or when the recipient's node ca
     on_reply     stores the reply in the `PendingRequest`, and has `Questions` settle that
     on_outcome   sets `ready`, and wakes the caller
 
+A request to a channel goes to the member with the lowest *load*, its number of open requests. A
+member that has let a request time out counts as fully loaded for a while: see `OverdueMembers`.
+
 A row is `(envelope, payload, headers, number, value)`. The number pairs a response with its
 request. The value of a request is its timeout in milliseconds, and that of a discard is whether the
 request was read. `engine.legacy` *serves* the peers of releases before 0.3, in older records.
@@ -24,6 +27,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection
+from dataclasses import dataclass
 from functools import partial
 from typing import Final, Protocol
 
@@ -41,6 +45,7 @@ from crdtpubsub.engine.messaging.outcome import Outcome, outcome_of
 from crdtpubsub.engine.messaging.queue_groups import NO_GROUP, GroupMember
 from crdtpubsub.errors import QueueFullError
 from crdtpubsub.names import NodeId
+from crdtpubsub.support.bounded import put_bounded
 from crdtpubsub.wire.limits import U32_MAX
 from crdtpubsub.wire.messages import DISCARD, INVITE, KNOWS_REVOKE, RENEW, REQUEST, Row
 
@@ -50,6 +55,15 @@ RECONNECT_S: Final = 2.0
 REPLY_RETRY_MIN_S: Final = 1.0
 """A reply is kept for at least this long, even if its request is about to expire."""
 
+AVOID_FACTOR: Final = 4
+AVOID_MAX_S: Final = 60.0
+"""An overdue member is avoided for this multiple of the time that its caller has waited in vain. So
+a caller with a tiny timeout hardly affects the others. Each trial doubles that, up to the limit."""
+
+OVERDUE_MAX: Final = 4096
+"""The most overdue members, and the most of their requests, that a node remembers."""
+
+_OVERDUE_LOAD: Final = 2**32  # more than any number of open requests
 _WITHIN_MAX_S: Final = U32_MAX // 1000  # the longest timeout that a request can carry
 _DELIVERED: Final = Outcome.DELIVERED  # looking up a member of an enum is slow in CPython 3.11
 
@@ -68,6 +82,7 @@ class PendingRequest(Question, Waiter):
     kind = REQUEST
     client = ""
     member: GroupMember  # `client` and `owner`
+    sent_at: float
     outcome: Outcome | None = None  # of the delivery
     reply: Row | None = None
     discarded = False  # the recipient's node has reported that there will be no reply
@@ -104,6 +119,77 @@ class _LegacyReply(Question):
         pass
 
 
+@dataclass(slots=True)
+class _Backoff:
+    length_s: float
+    ends_at: float
+
+
+class OverdueMembers:
+    """The members that have let a request time out, and have not replied since.
+
+    Such a member's handler may hang while its node is healthy. During its *backoff*, it is asked
+    only if all others are overdue too, or refuse. Afterwards it gets one request, a *trial*, which
+    begins the next backoff. Any reply ends that, also a late one. With a timeout of 1 s:
+
+        0 s    a request to A
+        1 s    it times out; the backoff is 4 s
+        5 s    a trial; the backoff is 8 s, so concurrent callers ask the others
+        6 s    the trial times out, and the 8 s begin again
+
+    A cancelled request counts as timed out, because `asyncio.timeout` cancels.
+    """
+
+    def __init__(self, open_requests: dict[GroupMember, int], clock: Callable[[], float]) -> None:
+        self.backoffs: dict[GroupMember, _Backoff] = {}
+        self._open_requests = open_requests
+        self._clock = clock
+        # The member of each request that has timed out. A reply names only its node and number.
+        self._members_by_request: dict[tuple[NodeId, int], GroupMember] = {}
+        self._prune_at = 0.0
+
+    def load_of(self, member: GroupMember) -> int:
+        load = self._open_requests.get(member, 0)
+        backoff = self.backoffs.get(member)
+        if backoff is not None and self._clock() < backoff.ends_at:
+            return load + _OVERDUE_LOAD
+        return load
+
+    def on_asked(self, member: GroupMember) -> None:
+        now = self._clock()
+        backoff = self.backoffs.get(member)
+        if backoff is not None and now >= backoff.ends_at:  # a trial
+            backoff.length_s = min(2 * backoff.length_s, AVOID_MAX_S)
+            backoff.ends_at = now + backoff.length_s
+        if now >= self._prune_at:
+            self._prune(now)
+
+    def on_timeout(self, pending: PendingRequest) -> None:
+        now = self._clock()
+        member = pending.member
+        length_s = min(AVOID_FACTOR * (now - pending.sent_at), AVOID_MAX_S)
+        if (earlier := self.backoffs.get(member)) is not None:
+            length_s = max(length_s, earlier.length_s)
+        put_bounded(self.backoffs, member, _Backoff(length_s, now + length_s), OVERDUE_MAX)
+        put_bounded(self._members_by_request, (pending.owner, pending.number), member, OVERDUE_MAX)
+
+    def on_reply(self, member: GroupMember) -> None:
+        self.backoffs.pop(member, None)
+
+    def on_late_reply(self, owner: NodeId, number: int) -> None:
+        if (member := self._members_by_request.pop((owner, number), None)) is not None:
+            self.on_reply(member)
+
+    def _prune(self, now: float) -> None:
+        """Forget the members that have had no trial for long. They have probably left."""
+        self._prune_at = now + AVOID_MAX_S
+        self.backoffs = {
+            member: backoff
+            for member, backoff in self.backoffs.items()
+            if now < backoff.ends_at + AVOID_MAX_S
+        }
+
+
 class Order(Protocol):
     """The part of `Dispatcher` that queues the changes and messages that a call must follow."""
 
@@ -137,6 +223,7 @@ class Requests:
         self.revocations = Revocations(engine, sender, admission, next_number=questions.next_number)
         self._load: dict[GroupMember, int] = {}  # the number of open requests to each member
         self._load_of = self._load.get
+        self._overdue = OverdueMembers(self._load, sender.clock)
 
     def ask(
         self,
@@ -167,10 +254,11 @@ class Requests:
         channel = message.channel
         unreachable = 0
         full_error = None
+        overdue = self._overdue
+        # A shortcut: while no member is overdue, looking up a load runs no Python code.
+        load_of = overdue.load_of if overdue.backoffs else self._load_of
         # With `NO_GROUP`, all members of the channel are eligible, whatever their queue groups.
-        for member in router.eligible_members(
-            channel, NO_GROUP, message.key, excluded, self._load_of
-        ):
+        for member in router.eligible_members(channel, NO_GROUP, message.key, excluded, load_of):
             _, owner = member
             if not self._can_ask(owner):
                 if self._engine.is_visible(owner):
@@ -183,6 +271,8 @@ class Requests:
                 continue
             if message.key is None:
                 router.round_robin.advance_past(channel, NO_GROUP, member)
+                if overdue.backoffs:
+                    overdue.on_asked(member)
             return None
         if full_error is not None:
             raise full_error
@@ -234,7 +324,8 @@ class Requests:
         if pending.kind == REQUEST:
             engine.counters["requests"] += 1
         number = questions.next_number()
-        deadline = self._sender.clock() + timeout_s
+        pending.sent_at = self._sender.clock()
+        deadline = pending.sent_at + timeout_s
         envelope = message.envelope(pending.kind, client, group)
         row = envelope, message.payload, message.headers, number, value
         self._load[member] = self._load.get(member, 0) + 1
@@ -301,6 +392,10 @@ class Requests:
             pending.gone = not self._engine.is_visible(pending.owner)
             if pending.invitation is not None and outcome in _ANSWERS:
                 self.revocations.forget(pending.invitation)  # only unanswered ones are revoked
+            if _makes_member_overdue(pending, outcome):
+                self._overdue.on_timeout(pending)
+        if self._overdue.backoffs and (pending.reply is not None or pending.read):
+            self._overdue.on_reply(pending.member)
         self._driver.wake(pending)
         if pending.kind == INVITE:  # its caller is a generator in `waits/`, which progress resumes
             self._driver.on_progress(Answered(pending.message.scope, pending.owner))
@@ -335,6 +430,8 @@ class Requests:
         pending = self._questions.open.get((sender, number))
         if not isinstance(pending, PendingRequest) or pending.kind != REQUEST:
             self._engine.counters["replies_late"] += 1
+            if envelope.kind != DISCARD or read:  # otherwise only the member's node has acted
+                self._overdue.on_late_reply(sender, number)
             return False
         if envelope.kind == DISCARD:
             pending.read = bool(read)
@@ -378,3 +475,13 @@ class Requests:
                 notify()
                 return False
         return True
+
+
+def _makes_member_overdue(pending: PendingRequest, outcome: Outcome) -> bool:
+    """Return whether a request without a reply shows that `ask` has chosen its member badly."""
+    message = pending.message
+    was_chosen = message.owner is None and message.key is None
+    if not was_chosen or outcome.refused or pending.gone:
+        return False
+    # A request that expires in the queue of a hung member is discarded unread, before its timeout.
+    return not pending.read

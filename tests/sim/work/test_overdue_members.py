@@ -1,0 +1,181 @@
+"""Requests avoid a member whose handler hangs while its node is healthy."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from crdtpubsub.delivery.buffers.batch import discard
+from crdtpubsub.delivery.outgoing import Outgoing
+from crdtpubsub.delivery.responses import requests
+from crdtpubsub.names import DEFAULT_SCOPE
+from tests.sim.confirmed import ReleaseWorld
+
+STEP_S = 0.1
+
+
+class Service:
+    """Node 0 asks the workers, one on each node in `homes`. Those in `hung` do not reply."""
+
+    def __init__(self, release="current", **homes):
+        self.homes = homes or {"ann": 1, "bob": 2}
+        self.world = ReleaseWorld(release, 1, 3)
+        for name, index in self.homes.items():
+            self.world.join(index, "work", name)
+        self.world.run_until_quiet()
+        self.caller = self.world.slots[0]
+        self.hung = {"ann"}
+        self.backlog = []
+
+    def ask(self, timeout_s=1.0, **options):
+        return self.caller.request(Outgoing(DEFAULT_SCOPE, "work", b"?", **options), timeout_s)
+
+    def step(self):
+        self.world.run_for(STEP_S / 2)
+        for process in self.world.running():
+            self.backlog += [(process, caller, row) for caller, row in process.asked]
+            process.asked.clear()
+        backlog, self.backlog = self.backlog, []
+        for process, caller, row in backlog:
+            if row[0].client in self.hung:
+                self.backlog.append((process, caller, row))
+            else:
+                process.reply(caller, row, b"!")
+        self.world.run_for(STEP_S / 2)
+
+    def call(self, timeout_s=1.0, **options):
+        """Wait for the end of one request, and return who was asked."""
+        pending = self.ask(timeout_s, **options)
+        while not pending.ready:
+            self.step()
+        return pending.client
+
+    def shares(self, count=6):
+        return Counter([self.call() for _ in range(count)])
+
+    def ask_ann(self, timeout_s=1.0):
+        return self.caller.request(
+            Outgoing(DEFAULT_SCOPE, "work", b"?"), timeout_s, [self.member("bob")]
+        )
+
+    def let_ann_time_out(self, timeout_s=1.0):
+        pending = self.ask_ann(timeout_s)
+        while not pending.ready:
+            self.step()
+        assert (pending.client, pending.reply) == ("ann", None)
+
+    def member(self, name):
+        return name, self.world.slots[self.homes[name]].node
+
+
+@pytest.mark.parametrize("release", ["current", "earlier"])
+@pytest.mark.parametrize(
+    "homes", [(1, 2), (1, 1), (0, 1), (0, 0)], ids=["apart", "together", "local", "all local"]
+)
+def test_member_is_avoided_after_a_timeout_until_its_late_reply(homes, release):
+    service = Service(release, ann=homes[0], bob=homes[1])
+    service.let_ann_time_out()
+    assert service.shares() == {"bob": 6}
+    service.hung.clear()
+    service.step()
+    assert service.shares() == {"ann": 3, "bob": 3}
+
+
+def test_concurrent_callers_send_one_trial_after_each_backoff_which_doubles_up_to_its_limit(
+    monkeypatch,
+):
+    monkeypatch.setattr(requests, "AVOID_MAX_S", 12.0)
+    service = Service()
+    service.let_ann_time_out(0.5)
+    began_at = service.caller.clock()
+    trials = []
+    while len(trials) < 5:
+        burst = [service.ask(0.5) for _ in range(4)]
+        trials += [x.sent_at for x in burst if x.client == "ann"]
+        service.step()
+    pauses = [later - earlier for earlier, later in zip([began_at, *trials], trials, strict=False)]
+    assert pauses == pytest.approx([2, 0.5 + 4, 0.5 + 8, 0.5 + 12, 0.5 + 12], abs=2.5 * STEP_S)
+
+
+def test_many_timeouts_at_once_do_not_lengthen_the_backoff_and_a_good_trial_ends_it():
+    service = Service()
+    for _ in range(20):
+        service.ask_ann()
+    service.let_ann_time_out()
+    service.backlog.clear()  # no late replies
+    service.hung.clear()
+    service.world.run_for(3.0)
+    assert service.shares() == {"bob": 6}
+    service.world.run_for(0.6)
+    assert service.shares() == {"ann": 3, "bob": 3}
+
+
+@pytest.mark.parametrize("names", [["ann"], ["ann", "bob", "cy"]])
+def test_members_that_all_hang_share_the_requests_evenly(names):
+    service = Service(**{name: number for number, name in enumerate(names)})
+    service.hung = {*names}
+    assert service.shares(12) == dict.fromkeys(names, 12 // len(names))
+    burst = Counter([service.ask().client for _ in range(12)])
+    assert burst == dict.fromkeys(names, 12 // len(names))
+
+
+def test_overdue_member_is_asked_if_the_others_are_excluded():
+    service = Service()
+    service.let_ann_time_out()
+    assert service.ask_ann().client == "ann"
+
+
+def test_tiny_timeout_causes_a_tiny_backoff():
+    service = Service()
+    service.let_ann_time_out(0.01)
+    service.backlog.clear()
+    service.hung.clear()
+    assert service.shares() == {"ann": 3, "bob": 3}
+
+
+def test_keys_and_addresses_neither_avoid_a_member_nor_cause_that():
+    service = Service()
+    ann = service.member("ann")
+    router = service.caller.engine.router(DEFAULT_SCOPE)
+    keys = [b"%d" % number for number in range(50)]
+    key = next(key for key in keys if router.key_owner("work", "", key, ()) == ann)
+    direct = [{"key": key}, {"client": "ann", "owner": ann[1]}]
+    assert [service.call(**options) for options in direct] == ["ann", "ann"]
+    assert service.shares(2) == {"ann": 1, "bob": 1}
+    assert service.shares() == {"bob": 6}
+    assert [service.ask(**options).client for options in direct] == ["ann", "ann"]
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+@pytest.mark.parametrize("read", [False, True])
+def test_discard_shows_that_the_handler_runs_only_if_it_has_read_the_request(read, is_late):
+    service = Service()
+    pending = service.ask_ann()
+    service.world.run_for(1.1 if is_late else 0.9)
+    worker = service.world.slots[1]
+    worker.asked.clear()
+    notice = discard(pending.number, read=read)
+    reply = worker.dispatcher.requests.reply
+    worker.feed(lambda _: reply(DEFAULT_SCOPE, service.caller.node, notice, 0.0, []))
+    service.hung.clear()
+    service.step()
+    assert service.shares() == ({"ann": 3, "bob": 3} if read else {"bob": 6})
+
+
+def test_members_that_have_left_are_forgotten(monkeypatch):
+    monkeypatch.setattr(requests, "OVERDUE_MAX", 3)
+    monkeypatch.setattr(requests, "AVOID_MAX_S", 5.0)
+    service = Service(bob=2, **dict.fromkeys("vwxyz", 1))
+    service.hung = {*"vwxyz"}
+    for _ in range(6):
+        service.ask()
+    service.step()
+    service.world.run_for(1.0)
+    overdue = service.caller.dispatcher.requests._overdue
+    assert len(overdue.backoffs) == len(overdue._members_by_request) == 3
+    for name in "vwxyz":
+        service.world.leave(1, "work", name)
+    service.world.run_for(10.0)
+    assert service.call() == "bob"
+    assert not overdue.backoffs
