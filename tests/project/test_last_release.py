@@ -20,13 +20,13 @@ from tests.project.public_tests import keep_public_tests
 from tests.support.releases import RELEASES, ROOT, extract, unpack_release
 
 PASSED_MIN: Final = {
-    "tests/api": 520,
-    "tests/coordination": 33,
-    "tests/integrations": 15,
-    "tests/integrations/asgi": 60,
-    "tests/integrations/django": 45,
-    "tests/integrations/socketio": 10,
-    "tests/streams": 25,
+    "tests/api": 530,
+    "tests/coordination": 34,
+    "tests/integrations": 21,
+    "tests/integrations/asgi": 115,
+    "tests/integrations/django": 55,
+    "tests/integrations/socketio": 11,
+    "tests/streams": 35,
 }
 """About three quarters of the tests that pass in each directory, without its subdirectories."""
 
