@@ -78,7 +78,7 @@ def _close_all(**_signal_args: object) -> None:  # Celery's signal passes keywor
     detect_fork()
     nodes = list(_running)
     for node in nodes:  # stop all first, so that they close in parallel
-        node.stop()
+        node.on_process_exit()
     for node in nodes:
         node.close()
     wait_for_log_threads()

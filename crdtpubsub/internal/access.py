@@ -37,8 +37,15 @@ def blocking_version(node: Node) -> SyncNode:
 
 
 def open_client(scope: ScopeBase, *args: Any, outlives_drain: bool, **options: Any) -> Client:
-    """Like `client`, with the option `outlives_drain` of `subscribe`."""
-    return scope._open_client(*args, outlives_drain=outlives_drain, **options)
+    """Like `client`, with the option `outlives_drain` of `subscribe`.
+
+    Messages that it leaves unread cause no warning: they were for a connection that has ended.
+    """
+    client = scope._open_client(*args, outlives_drain=outlives_drain, **options)
+    _, mailbox = inside_client(client)
+    if isinstance(mailbox, Mailbox):
+        mailbox.stop_reporting_unread()
+    return client
 
 
 def counters_of(scope: ScopeBase) -> Counter[str]:

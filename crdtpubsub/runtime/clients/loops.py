@@ -39,15 +39,18 @@ class ReadLoop:
         # run.
         self.yield_at = 0.0
 
+    def is_running(self) -> bool:
+        return self.reader is not None and self.reader.is_running()
+
     def is_busy(self) -> bool:
         """Return whether `drain` must wait for this loop. Requires the node's lock.
 
         That is so while the loop has a current item, or queued ones. But `drain` never waits for a
         client that was created with `outlives_drain=True`.
         """
-        if self.reader is None or self.calls_drain or self.mailbox.outlives_drain:
+        if self.calls_drain or self.mailbox.outlives_drain:
             return False
-        return self.reader.is_running() and (not self.waiting or len(self.mailbox) > 0)
+        return self.is_running() and (not self.waiting or len(self.mailbox) > 0)
 
 
 class ReadLoops:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
 from math import inf
@@ -65,6 +65,7 @@ class Message:
     __slots__ = (
         "_data",
         "_headers",
+        "_is_job",  # set only if this is a job or a direct message
         "_own_headers",
         "_since",
         "_until",
@@ -76,6 +77,7 @@ class Message:
 
     _object_hook: ObjectHook | None = None
     _own_headers: Mapping[str, str]
+    _is_job: bool
 
     def __init__(
         self, channel: str, payload: bytes, sender: NodeId, headers: Mapping[str, str]
@@ -245,6 +247,7 @@ class Run:
     __slots__ = (
         "_channel",
         "_headers",
+        "_is_job",
         "_payloads",
         "_sender",
         "_since",
@@ -268,6 +271,7 @@ class Run:
         self._headers = headers
         self._since = monotonic()  # as in `Message`; shared by all messages
         self._until = inf
+        self._is_job = False
         self.built: list[Message] = []  # empty until `messages` has created them
         self.count = len(payloads)
         self.size_bytes = sum(map(len, payloads)) + sum(map(_size_bytes, headers))
@@ -312,6 +316,7 @@ class Run:
         rest = Run(self._channel, self._sender, self._payloads[count:], self._headers[count:])
         rest._since = self._since
         rest._until = self._until
+        rest._is_job = self._is_job
         return rest
 
     def _set_age(self, waited_ms: int, max_age_ms: int) -> None:
@@ -346,8 +351,30 @@ class Run:
         if self._until != inf:
             for message in built:
                 message._until = self._until  # noqa: SLF001
+        if self._is_job:
+            mark_as_jobs(built)
         self.built = built
         return built
+
+    def mark_as_jobs(self) -> None:
+        """Mark the messages that exist, or that are created later."""
+        self._is_job = True
+        mark_as_jobs(self.built)
+
+    def jobs(self) -> list[Message]:
+        if self.built or self._is_job:
+            return [*filter(is_job, self.messages(prefetch=False))]
+        return []
+
+
+def mark_as_jobs(messages: Iterable[Message]) -> None:
+    """Mark messages that no other client gets, so that they are reported if they stay unread."""
+    for message in messages:
+        message._is_job = True  # noqa: SLF001
+
+
+def is_job(item: object) -> bool:
+    return getattr(item, "_is_job", False)
 
 
 def _build_messages(

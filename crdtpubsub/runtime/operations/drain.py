@@ -44,7 +44,7 @@ class Drain:
         self._replies = replies
         self._loops = loops
         self._flush: Flush | None = None  # set by `begin`
-        self._workers: set[str] = set()  # the clients that were in queue groups
+        self.has_workers = False  # members of queue groups have left, and peers may have jobs
         self._last_metas: dict[tuple[str, Inbox], bytes] = {}  # of the memberships that it ended
         # Services that the accepted work may use, such as `Streams`. Each is a function that asks
         # the service to stop, without waiting. The service removes it when it has stopped.
@@ -107,7 +107,8 @@ class Drain:
         # keeps a copy of the members, by which this node routes the messages that still arrive.
         self._core.scopes[scope].departed.on_leaving(rows)
         self._keep_metas(scope, rows)
-        self._workers.update([client for _, client, _, (_version, group, _meta) in rows if group])
+        if any(group for _, _, _, (_version, group, _meta) in rows):
+            self.has_workers = True
         return self._core.leave(scope, [(channel, client) for channel, client, _, _ in rows])
 
     def _keep_metas(self, scope: str, rows: list[MemberRow]) -> None:
@@ -123,11 +124,6 @@ class Drain:
     def last_meta(self, channel: str, mailbox: Inbox) -> bytes | None:
         """Return the packed metadata of a member that the drain has made leave, or else None."""
         return self._last_metas.get((channel, mailbox))
-
-    @property
-    def has_workers(self) -> bool:
-        """Whether members of queue groups have left, for which peers may still have jobs."""
-        return bool(self._workers)
 
     def seal_if_idle(self) -> bool:
         """Once accepted work is finished, stop the services, and then refuse new messages.
@@ -211,40 +207,5 @@ class Drain:
                 extra=log_fields("drain_timeout", core.status.name),
             )
         assert self._flush is not None
-        self._warn_of_unread_jobs()
         self.missing = self._flush.end()
         core.status.on_drained(deadline, waited_in_vain=bool(self.missing))
-
-    def _warn_of_unread_jobs(self) -> None:
-        """Warn of the jobs that remain in the mailbox of a worker that no loop reads.
-
-        That happens if the worker reads with `get`. Unread requests do not count, because their
-        callers can ask another member.
-        """
-        core = self._core
-
-        def query() -> dict[str, int]:
-            # `warn_of_busy_loops` has reported the clients that a loop still reads.
-            busy = {loop.mailbox.client for loop in self._busy_loops()}
-            unread_requests = self._replies.unread()
-            unread_jobs = {}
-            for client in sorted(self._workers - busy):
-                mailbox = core.clients.mailbox_of(client)
-                if mailbox is None or mailbox.closed:
-                    continue
-                count = len(mailbox) - unread_requests[mailbox]
-                if count > 0:
-                    unread_jobs[client] = count
-            self._workers.clear()
-            return unread_jobs
-
-        if unread := core.read(query):
-            log.warning(
-                "%s: drain left %d accepted job(s) unread, for example for client %.300r, because "
-                "it waits only for `async for`, `for` and `handle`; they stay readable, but the "
-                "node can no longer publish",
-                core.status.name,
-                sum(unread.values()),
-                next(iter(unread)),
-                extra=log_fields("drain_unread_jobs", core.status.name),
-            )

@@ -34,6 +34,8 @@ LOSSES: Final[Mapping[str, str]] = {
     "not_returned": "dropped {count} message(s) for {who}, whose receiver had closed or left; "
     "their publisher may not know that, because it has ended, does not answer, or runs a release "
     "before 0.8; stop workers with drain",
+    "unread_jobs": "{count} job(s) or direct message(s) for {who} were still unread when their "
+    "client ended, and go to no other worker; after close, read to the end",
     "refused_lagging": "refused {count} message(s) for {who}, because it does not read and the "
     "send buffer is full; find out what blocks that process or the connection to it, or raise "
     "Config.outbox_bytes_max",
@@ -42,10 +44,10 @@ LOSSES: Final[Mapping[str, str]] = {
 }
 """The warning for each `Report.kind` that counts messages."""
 
-RETURNS: Final = ("returned", "not_returned")
+BY_RECEIVER: Final = ("returned", "not_returned", "unread_jobs")
 """The kinds whose subject is a text that names a channel or an address."""
 
-ALWAYS_LOGGED: Final = ("slow_consumer", "gap", "lost_jobs", *RETURNS)
+ALWAYS_LOGGED: Final = ("slow_consumer", "gap", "lost_jobs", *BY_RECEIVER)
 """The kinds that are always logged. The others count messages for a peer, and are not logged if
 that peer has said goodbye: its subscribers have ended too, so nobody misses the messages."""
 
@@ -92,7 +94,7 @@ class Losses:
         loss.count += count
 
     def _describe(self, kind: str, subject: str) -> str:
-        if kind in RETURNS:
+        if kind in BY_RECEIVER:
             return subject or "other channels and clients"
         if kind == "slow_consumer":
             return self._subjects.describe_client(subject) if subject else "another client"

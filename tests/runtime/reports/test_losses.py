@@ -10,7 +10,7 @@ import pytest
 
 from crdtpubsub import Lost
 from crdtpubsub.runtime.reports import throttle
-from crdtpubsub.runtime.reports.losses import LOSSES, RETURNS, SETTLE_S, Losses
+from crdtpubsub.runtime.reports.losses import BY_RECEIVER, LOSSES, SETTLE_S, Losses
 from crdtpubsub.runtime.reports.notices import TALLIED
 from crdtpubsub.runtime.reports.throttle import REPEAT_S, SUBJECTS_MAX
 from tests.runtime.helpers import Subjects
@@ -29,7 +29,10 @@ def counts(warnings: list[str]) -> list[int]:
 
 @pytest.mark.parametrize("kind", LOSSES)
 def test_steady_loss_is_one_line_a_minute(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert kind in TALLIED or kind in ("lost_jobs", *RETURNS)  # `Lost` has these under other kinds
+    assert kind in TALLIED or kind in (
+        "lost_jobs",
+        *BY_RECEIVER,
+    )  # `Lost` has these under other kinds
     losses, warnings, now = Losses(Subjects()), [], 0
     monkeypatch.setattr(throttle, "monotonic", lambda: now)
     for now in range(int(2.5 * REPEAT_S)):
@@ -54,7 +57,7 @@ def test_goodbye_that_arrives_after_the_loss_cancels_the_senders_warning(kind: s
     losses.add(kind, "peer", 1)
     assert losses.due(0) == []
     subjects.left = True
-    assert due_counts(losses.due(SETTLE_S)) == [1] * (kind in ("gap", "lost_jobs", *RETURNS))
+    assert due_counts(losses.due(SETTLE_S)) == [1] * (kind in ("gap", "lost_jobs", *BY_RECEIVER))
     assert not losses
 
 
