@@ -100,9 +100,11 @@ class Losses:
             return self._subjects.describe_client(subject) if subject else "another client"
         return self._subjects.describe_peer(subject) if subject else "another node"
 
-    def stop_delaying(self, kind: str) -> None:
+    def stop_delaying(self, kind: str) -> bool:
+        """Return whether any warning of this kind was delayed."""
         for loss in self._unlogged.get(kind, {}).values():
             loss.due_at = -inf
+        return kind in self._unlogged
 
     def due(self, now: float, *, final: bool = False) -> list[tuple[str, str]]:
         """Return (kind, text) of the due warnings, or with `final` of all. Reset their counts."""

@@ -142,8 +142,8 @@ class Reporter:
         if not self._losses:
             return
         with self._lock:
-            self._losses.stop_delaying("returned")
-            warnings = self._losses.due(monotonic())
+            has_returned = self._losses.stop_delaying("returned")
+            warnings = self._losses.due(monotonic()) if has_returned else []
         for kind, text in warnings:
             self.warn(kind, text)
 

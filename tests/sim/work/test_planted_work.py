@@ -21,6 +21,7 @@ from crdtpubsub.delivery.routing.jobs import Jobs
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.engine.messaging.queue_groups import Grade, GroupMember, RoundRobin, rotated
+from crdtpubsub.engine.messaging.returns import PendingReturns
 from crdtpubsub.engine.messaging.routes import Router
 from crdtpubsub.engine.replication import scopes
 from crdtpubsub.engine.replication.departed_members import DepartedMembers
@@ -189,6 +190,20 @@ def held_message_called_unsent(patch):
     patch.setattr(Receipt, "check", lambda self: plain(replace(self, held=())))
 
 
+def acknowledgement_without_returns(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(PendingReturns, "with_returns", lambda _self, _publisher, ack: ack)
+    patch.setattr(PendingReturns, "give_up", lambda *_: None)
+
+
+def return_names_the_previous_message(patch: pytest.MonkeyPatch) -> None:
+    plain = PendingReturns.add
+
+    def add(self, publisher, to, first, count):
+        return plain(self, publisher, to, max(first - 1, 0), count + 1)
+
+    patch.setattr(PendingReturns, "add", add)
+
+
 PLANTS: Final[tuple[tuple[Plant, str], ...]] = (
     (batch_sorted_by_kind, "out of order"),
     (withdrawn_message_still_sent, "and delivered|twice|was handled"),
@@ -207,6 +222,8 @@ PLANTS: Final[tuple[tuple[Plant, str], ...]] = (
     (keyed_message_dropped, "lost without a report"),
     (replies_lead_their_batch, "out of order"),
     (refused_turn_still_sent, "refused after waiting in line"),
+    (acknowledgement_without_returns, "lost without a report"),
+    (return_names_the_previous_message, "twice"),
 )
 
 
