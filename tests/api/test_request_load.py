@@ -9,9 +9,9 @@ from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, joined, message, nodes, nothing_before, until
 
 
-async def ask(here, workers):
+async def ask(here, workers, timeout=WAIT_S):
     """Begin a request. Return the name of the worker that gets it, the request and the call."""
-    call = asyncio.create_task(here.request("work", None, timeout=WAIT_S))
+    call = asyncio.create_task(here.request("work", None, timeout=timeout))
     await until(lambda: any(worker.pending for worker in workers))
     (worker,) = [worker for worker in workers if worker.pending]
     return worker.id, await message(worker), call
@@ -62,9 +62,18 @@ async def test_expired_request_times_out_and_goes_to_no_other_member():
             await call
 
 
-@pytest.mark.parametrize("count", [1, 2], ids=["local", "remote"])
+@pytest.mark.parametrize(
+    ("count", "end"),
+    [
+        (1, "cancel"),
+        (2, "cancel"),
+        (1, "timeout"),
+        pytest.param(2, "timeout", marks=pytest.mark.slow),
+        pytest.param(2, "timeout without a reply", marks=pytest.mark.slow),
+    ],
+)
 @async_test
-async def test_member_is_avoided_after_a_cancelled_request_until_it_replies(count, monkeypatch):
+async def test_member_is_avoided_until_it_has_finished_its_request(count, end, monkeypatch):
     monkeypatch.setattr(requests, "AVOID_FACTOR", 1e6)  # no trial during the test
     async with nodes(count) as cluster:
         here = cluster[0]
@@ -77,10 +86,18 @@ async def test_member_is_avoided_after_a_cancelled_request_until_it_replies(coun
             await call
             return name
 
-        hung, request, call = await ask(here, workers)
-        call.cancel()  # as `asyncio.timeout` does
-        await asyncio.wait([call])
+        if end == "cancel":
+            hung, request, call = await ask(here, workers)
+            call.cancel()  # as `asyncio.timeout` does
+            await asyncio.wait([call])
+        else:
+            hung, request, call = await ask(here, workers, timeout=0.05 if count == 1 else 1.0)
+            with pytest.raises(TimeoutError):
+                await call
+            await until(lambda: not request.wants_reply)
         assert hung not in [await served_by() for _ in range(4)]
-        await request.reply("late")
+        if end != "timeout without a reply":
+            await request.reply("late")
+        request = None  # the worker has finished it
         await until(lambda: here.stats().counters["replies_late"])
         assert sorted([await served_by() for _ in range(4)]) == [*"aabb"]

@@ -247,13 +247,14 @@ async def test_request_timeout_names_the_member_and_drops_a_late_reply() -> None
         await until(lambda: not question.wants_reply)
         assert await question.reply(2) is False
         assert there.stats().counters["replies_for_nobody"] == 1
+        await until(lambda: here.stats().counters.get("replies_late") == 1)  # only a notice
 
         asking = asyncio.create_task(here.request("work", 1, timeout=WAIT_S))
         question = await message(ann)
         asking.cancel()
         await asyncio.wait([asking])
         assert question.reply(2)  # this node has not been notified
-        await until(lambda: here.stats().counters.get("replies_late") == 1)
+        await until(lambda: here.stats().counters.get("replies_late") == 2)
         assert not open_questions(here)
 
 
