@@ -118,6 +118,8 @@ class Joining:
         check_open(mailbox)
         meta = self.runtime.queries.meta_of(self.scope, check_channel(channel), mailbox.client)
         if meta is None:
+            meta = self.runtime.drain.last_meta(channel, mailbox)
+        if meta is None:
             raise _not_a_member(mailbox, channel)
         return meta
 
@@ -126,10 +128,15 @@ class Joining:
         check_open(mailbox)
         packed = b"" if meta is None else self.pack_meta(meta)
         if not self.runtime.memberships.update(check_channel(channel), mailbox, packed):
+            if self._has_left_by_drain(channel, mailbox):
+                return
             # The client is no member, or an invisible one. The next call raises the matching error.
             # It returns only if the client has joined since the update failed.
             self._listed_meta_of(channel, mailbox)
             raise _not_a_member(mailbox, channel)
+
+    def _has_left_by_drain(self, channel: str, mailbox: Inbox) -> bool:
+        return self.runtime.drain.last_meta(channel, mailbox) is not None
 
     def _listed_meta_of(self, channel: str, mailbox: Inbox) -> bytes:
         """Like `meta_of`, but also raise `ConfigError` for an invisible member."""
@@ -148,8 +155,10 @@ class Joining:
         # Raise inside another call of the node, as in a signal handler. The update would be
         # postponed there, so this loop could not tell whether the swap has succeeded.
         self.runtime.status.check_can_wait()
+        check_open(mailbox)
+        check_channel(channel)
         done = False
-        while not done:
+        while not (done or self._has_left_by_drain(channel, mailbox)):
             old = self._listed_meta_of(channel, mailbox)
             known = unpack(old) if old else {}
             if not isinstance(known, dict):
