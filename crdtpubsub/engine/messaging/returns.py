@@ -19,7 +19,7 @@ from typing import Final
 from crdtpubsub.engine.effects import Report
 from crdtpubsub.engine.membership.capabilities import Capabilities
 from crdtpubsub.engine.membership.cluster import Cluster
-from crdtpubsub.names import DJANGO_SCOPE, NodeId
+from crdtpubsub.names import DJANGO_CONSUMER, DJANGO_SCOPE, NodeId
 from crdtpubsub.support.bitmap import Bitmap
 from crdtpubsub.support.dataclass import mutable_dataclass
 from crdtpubsub.wire.limits import RETURNS_BYTES_MAX
@@ -32,9 +32,12 @@ SPAN_MAX: Final = 8 * RETURNS_BYTES_MAX
 def is_returnable(to: Envelope) -> bool:
     """Return whether this is a job or a `send` without `confirm=`, whose loss must be reported.
 
-    Django sends to consumers that have just disconnected as a matter of course.
+    Django sends to consumers that have just disconnected as a matter of course. A message to
+    an `Address` travels in the default scope, so only the client's id shows that it is Django's.
     """
-    return to.kind == MESSAGE and bool(to.client) and not DJANGO_SCOPE.fullmatch(to.scope)
+    if to.kind != MESSAGE or not to.client:
+        return False
+    return not (DJANGO_SCOPE.fullmatch(to.scope) or DJANGO_CONSUMER.search(to.client))
 
 
 def describe_receiver(to: Envelope, owner: NodeId) -> str:
