@@ -43,6 +43,7 @@ from crdtpubsub.internal import (
     describe_hidden,
     hidden_strangers,
     known_members,
+    may_be_running,
     may_miss_members,
     may_return,
     names_of,
@@ -218,6 +219,13 @@ def _unconfirmed(node: Node | Scope, removal: Removal, receipt: Receipt) -> list
 
 
 def _only_lacks_browsers(node: Node | Scope, receipt: Receipt) -> bool:
-    """Return whether the only failure is a worker of 0.5 whose last browser has just left."""
-    failures = {*receipt.owners.values()} - {Outcome.DELIVERED}
+    """Return whether each worker that has not confirmed has no browsers any more.
+
+    It has ended meanwhile, or it runs 0.5 and its last browser has just left.
+    """
+    owners = receipt.owners
+    unconfirmed = [owner for owner in owners if owners[owner] is not Outcome.DELIVERED]
+    failures = {owners[x] for x in unconfirmed if may_be_running(node, x) or may_return(node, x)}
+    if not failures:
+        return bool(unconfirmed)
     return failures == {Outcome.REFUSED_NOBODY} and not may_miss_members(node, REMOVALS)

@@ -1,0 +1,45 @@
+"""Messages for browsers that have just gone are no loss."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from crdtpubsub.asgi import Channels, TestClient
+from tests.integrations.asgi.direct import by_token
+from tests.integrations.silence import silent_nodes
+from tests.support.coroutines import async_test
+
+pytestmark = pytest.mark.net
+
+
+async def publish_and_remove(sockets: Channels) -> None:
+    for number in range(20):
+        await sockets.publish("room", {"number": number})
+        await asyncio.sleep(0)
+    await sockets.remove("room", "ann")
+    await sockets.disconnect("ann")
+    await sockets.close_topic("room")
+
+
+@pytest.mark.parametrize("ending", ["browser", "topic", "worker", "drain"])
+@async_test
+async def test_messages_and_removals_for_a_browser_that_ends_cause_no_report(ending, caplog):
+    async with silent_nodes(3, caplog) as made:
+        sender, worker, other = (Channels(by_token, node=node) for node in made)
+        async with TestClient(other, token="bob") as bob, TestClient(worker, token="ann") as ann:
+            await bob.join("lobby")
+            await ann.join("room")
+            await sender.publish("room", {"number": -1})
+            assert await ann.receive("room") == {"number": -1}
+            end = {
+                "browser": ann.close,
+                "topic": lambda: ann.leave("room"),
+                "worker": made[1].close,
+                "drain": made[1].drain,
+            }[ending]
+            await asyncio.gather(publish_and_remove(sender), end())
+            await publish_and_remove(sender)
+            await sender.publish("lobby", {"number": 0})
+            assert await bob.receive("lobby") == {"number": 0}
