@@ -95,9 +95,10 @@ def new_node_claims_a_complete_view(patch):
 
 
 def new_node_answers_roll_calls(patch):
-    wrap(
-        patch, Roster, "__init__", lambda plain, *args: plain(*args[:-1], Config(resume_s=SETTLE_S))
-    )
+    def init(plain, *args, **options):
+        plain(*args[:-1], Config(resume_s=SETTLE_S), **options)
+
+    wrap(patch, Roster, "__init__", init)
 
 
 def no_replay_in_a_cold_start(patch):
