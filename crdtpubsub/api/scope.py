@@ -62,6 +62,7 @@ class Scope(ScopeBase):
 
         Right after the scope was opened, its messages may still wait for the peers to name their
         queue groups. The call first waits for that, for up to 4 s, and reports the rest as `Lost`.
+        It waits as long for the acknowledgements of jobs, which may have to move to other workers.
 
         Raises:
             ForkedError: the node runs in the parent of this process.

@@ -34,6 +34,9 @@ from crdtpubsub.waits.steps import CONTINUE, Steps
 
 ROUNDS_PER_GIL_YIELD: Final = 16
 
+POLL_S: Final = 0.02
+"""How often a closing scope checks for acknowledgements, which ring no bell."""
+
 
 def seconds_left(until: float) -> float:
     """Return the timeout for the next part of a call: positive, and rounded for error messages."""
@@ -174,7 +177,9 @@ async def wait_until_unneeded(runtime: Runtime, scope: str) -> None:
     with contextlib.suppress(ClosedError, WouldBlockError):
         while (left_s := runtime.scopes.needed_until(began_at) - monotonic()) > 0:
             with contextlib.suppress(TimeoutError):
-                await wait_until(runtime.bell, lambda: not is_needed(), timeout_s=left_s)
+                await wait_until(
+                    runtime.bell, lambda: not is_needed(), timeout_s=left_s, again_s=POLL_S
+                )
                 return
 
 

@@ -494,7 +494,7 @@ class Dispatcher:
         self.review()
         self.admission.advance()
         self.admission.refuse_all(node_id)
-        self.returned.take_from_ended(node_id)
+        self.returned.take_before_release(node_id)
         self.engine.returns.give_up(node_id)
 
     def recover(self) -> None:

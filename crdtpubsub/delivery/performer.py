@@ -166,12 +166,14 @@ class Performer:
 
     def send_acks(self) -> None:
         """The caller holds the lock."""
+        returns = self._engine.returns
         while self.unsent_acks:
             endpoint, ack = self.unsent_acks.popitem()
             link = self._sender.links.get(endpoint)
-            if link is not None and link.outbox.node_id is not None:
-                # The returns are added only now, since the engine acknowledges before it delivers.
-                record = self._engine.returns.with_returns(link.outbox.node_id, ack)
+            node_id = None if link is None else link.outbox.node_id
+            # The returns count only now, because the engine acknowledges before it delivers.
+            if node_id is not None and returns.may_acknowledge(node_id):
+                record = returns.with_returns(node_id, ack)
                 self._sender.put_urgent(endpoint, self._sender.encoder.record(record))
 
     def drain(self, transport: FrameSink, on_error: Callable[[str, Exception], object]) -> bool:

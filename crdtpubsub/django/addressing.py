@@ -21,13 +21,14 @@ channel "jobs" is in the group "chat", these channels exist:
 from __future__ import annotations
 
 import os
+import re
 from typing import Final
 
 from django.conf import ENVIRONMENT_VARIABLE, settings
 from django.utils.crypto import salted_hmac
 
 from crdtpubsub import Address, NodeId
-from crdtpubsub.names import DJANGO_SCOPE, is_node_id, quote
+from crdtpubsub.names import is_node_id, quote
 
 GROUP: Final = "group."
 """The consumers of a group are members of this channel, and get what is published."""
@@ -53,6 +54,8 @@ SUFFIX_DIGITS: Final = 4
 """The length of the suffix to the node id that distinguishes two layers of one process."""
 _NODE_DIGITS: Final = 32
 
+_SCOPE: Final = re.compile(r"django\.(?P<prefix>.*)\.[0-9a-f]{16}")
+
 
 def scope_name(prefix: str, secret_key: str | bytes | None) -> str:
     """Return the scope of a layer, which differs for each `prefix` and `secret_key`.
@@ -68,7 +71,7 @@ def scope_name(prefix: str, secret_key: str | bytes | None) -> str:
 
 def prefix_of(scope: str) -> str | None:
     """Return the prefix in a result of `scope_name`; None for any other name."""
-    match = DJANGO_SCOPE.fullmatch(scope)
+    match = _SCOPE.fullmatch(scope)
     return match["prefix"] if match else None
 
 

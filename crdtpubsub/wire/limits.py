@@ -46,10 +46,10 @@ STATS_ROWS_MAX: Final = 32
 """The most counters or gauges, and the most peers or channels, in a `StatsReply`."""
 
 PAGE_ROWS_MAX: Final = 4096
-
-# RETURNS: the size of its bitmap, which has one bit for each message.
-RETURNS_BYTES_MAX: Final = 64 * 1024
 """The most members in a `Page`."""
+
+RETURNS_BYTES_MAX: Final = 64 * 1024
+"""The size of the bitmap in `Returns`, which has one bit for each message."""
 
 STARTED_MS_MAX: Final = 2**43
 """A Unix time in the year 2248. A later start time might not be printable as a date."""

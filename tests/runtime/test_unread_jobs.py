@@ -5,14 +5,16 @@ import gc
 import re
 import subprocess
 import sys
+import threading
 from contextlib import asynccontextmanager
 
 import pytest
 
+from crdtpubsub import SyncNode
 from crdtpubsub.internal import open_client
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of, io_thread_busy
-from tests.support.nodes import WAIT_S, nodes, until
+from tests.support.nodes import WAIT_S, in_a_child, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -135,6 +137,26 @@ async def test_client_of_an_integration_is_silent(caplog):
     async with nodes(1) as (node,):
         await node.send(open_client(node, outlives_drain=False).address, "for a closed socket")
     assert caplog.messages == []
+
+
+def test_close_in_a_forked_child_does_not_wait_for_the_lock_of_the_parent():
+    is_held, has_forked = threading.Event(), threading.Event()
+
+    def hold_lock():
+        with core_of(node).lock:
+            is_held.set()
+            has_forked.wait()
+
+    with SyncNode("tcp://127.0.0.1:*") as node, node.subscribe("jobs") as jobs:
+        holder = threading.Thread(target=hold_lock)
+        holder.start()
+        is_held.wait()
+        try:
+            (raised,) = in_a_child([jobs.close])
+        finally:
+            has_forked.set()
+            holder.join()
+    assert "ForkedError" in raised
 
 
 @pytest.mark.slow

@@ -22,7 +22,6 @@ from math import inf
 from typing import Final, NamedTuple
 
 from crdtpubsub.crdt.intervals import Ranges
-from crdtpubsub.engine.messaging.queue_groups import GroupMember
 from crdtpubsub.names import NodeId
 
 # The kinds of entries.
@@ -123,11 +122,11 @@ class RemovalEntry(QueueEntry):
 
 
 class MovedJob(QueueEntry):
-    """A job that was returned. It goes to none of these workers again, so it cannot circle."""
+    """A job that was returned. It remembers by which nodes, so that it cannot circle."""
 
     __slots__ = ("returned_by",)
 
-    def __init__(self, plain: QueueEntry, returned_by: tuple[GroupMember, ...]) -> None:
+    def __init__(self, plain: QueueEntry, returned_by: tuple[NodeId, ...]) -> None:
         super().__init__(*_copy_arguments(plain))
         self.returned_by = returned_by
 

@@ -197,6 +197,8 @@ class LossObserver(Protocol):
 
     def on_loss(self, stream: Stream, entries: Iterable[QueueEntry]) -> None: ...
 
+    def on_job_moved(self, to: NodeId, since: float) -> None: ...
+
 
 class Outbound:
     """This node's stream for each peer, and the total outcomes of their publications.

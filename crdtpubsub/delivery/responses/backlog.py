@@ -83,6 +83,11 @@ class Backlog:
         if count := sum([self._count_covered(stream, entry) for entry in entries]):
             self._lost[stream.node_id] += count
 
+    def on_job_moved(self, to: NodeId, since: float) -> None:
+        """Wait for that node even if it is hidden: no receipt has said that the job is held."""
+        if since <= self._until:
+            self._down.discard(to)
+
     def _count_covered(self, stream: Stream, entry: QueueEntry) -> int:
         if entry.since > self._until:
             return 0

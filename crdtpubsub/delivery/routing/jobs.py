@@ -186,7 +186,7 @@ class Jobs:
         group: str,
         since: float,
         after: tuple[Delta, ...] = (),
-        returned_by: tuple[GroupMember, ...] = (),
+        returned_by: tuple[NodeId, ...] = (),
     ) -> bool:
         """Route a queued message again; return False if no member can take it.
 
@@ -194,17 +194,44 @@ class Jobs:
         """
         sender = self._sender
         message = _message_of(row)
-        for member in _untried(self.eligible_members(row, group), returned_by):
+        for member in self._takers(row, group, returned_by):
             client, owner = member
             if sender.has_buffer(owner):
                 entry = entry_of(sender.encoder, self.assign(row, group, member), since, after)
-                sender.add_unlimited(owner, MovedJob(entry, returned_by) if returned_by else entry)
+                if returned_by:
+                    entry = MovedJob(entry, returned_by)
+                    for backlog in sender.outbound.backlogs:
+                        backlog.on_job_moved(owner, since)
+                sender.add_unlimited(owner, entry)
                 return True
             age_ms = int(1000 * (sender.clock() - since))
             if owner == self._engine.me and self._driver.deliver_to(message, client, group, age_ms):
                 self._use_turn(message, group, member)
                 return True
         return False
+
+    def _takers(
+        self, row: Row, group: str, returned_by: tuple[NodeId, ...]
+    ) -> Iterator[GroupMember]:
+        """Yield the members that may get a job which these nodes have returned, the best first.
+
+        Such a node gets it once more, if no other can, since a worker may have subscribed there
+        meanwhile. Its closed workers may also still be listed, so the hidden members follow.
+        """
+        seen = []
+        for member in self.eligible_members(row, group):
+            _, owner = member
+            seen.append(member)
+            if owner not in returned_by:
+                yield member
+        if not returned_by:
+            return
+        yield from [(client, owner) for client, owner in seen if returned_by.count(owner) == 1]
+        to, _, _, _, _ = row
+        excluded = {*seen, *_excluded_members(to.exclude)}
+        router = self._scopes[to.scope].router
+        hidden = router.eligible_members(to.channel, group, to.key, excluded)
+        yield from [(client, owner) for client, owner in hidden if owner not in returned_by]
 
     # ---------------------------------------------------------------- held jobs
 
@@ -244,8 +271,15 @@ class Jobs:
                 self._reroute_unsent(node_id, {*available})
                 for pool in available:
                     del pools[pool]
+                self._watch_returned(node_id)
         if self.held:
             self._engine.set_alarm(self._sender.clock() + CHECK_INTERVAL_S)
+
+    def _watch_returned(self, node_id: NodeId) -> None:
+        """A returned job stays held if only the nodes that have returned it are available."""
+        for entry in self._sender.held[node_id].entries:
+            if isinstance(entry, MovedJob):
+                self._watch_pools(node_id, entry)
 
     def _is_available(self, pool: _Pool) -> bool:
         scope, channel, group, exclude = pool
@@ -291,27 +325,8 @@ class Jobs:
             self._engine.counters["jobs_rerouted"] += moved
 
 
-def returned_by_of(entry: QueueEntry) -> tuple[GroupMember, ...]:
+def returned_by_of(entry: QueueEntry) -> tuple[NodeId, ...]:
     return entry.returned_by if isinstance(entry, MovedJob) else ()
-
-
-def _untried(
-    members: Iterator[GroupMember], returned_by: tuple[GroupMember, ...]
-) -> Iterator[GroupMember]:
-    """Yield the members that may get a job which these workers have returned.
-
-    A node returns a job only if none of its workers has taken it. So its other members come last,
-    and only once: one of them may have subscribed since.
-    """
-    nodes = [owner for _, owner in returned_by]
-    last_resorts = []
-    for member in members:
-        _, owner = member
-        if owner not in nodes:
-            yield member
-        elif nodes.count(owner) == 1 and member not in returned_by:
-            last_resorts.append(member)
-    yield from last_resorts
 
 
 def _message_of(row: Row) -> Outgoing:

@@ -2,7 +2,7 @@
 
 The rule: a returned message is handled when it leaves its send buffer, which happens once. So no
 job is moved twice for one return, and a flush finds it in one buffer or the other. A message leaves
-when its frame is acknowledged, or when its node has ended.
+when its frame is acknowledged, or when its buffer is dropped, as after its node's goodbye.
 
 `engine/messaging/returns.py` is the receiver's side.
 """
@@ -10,8 +10,9 @@ when its frame is acknowledged, or when its node has ended.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 
+from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.delivery.buffers.batch import batch_in, entries_of
 from crdtpubsub.delivery.buffers.entry import QueueEntry, Unrouted, stand_in
 from crdtpubsub.delivery.buffers.sender import Sender
@@ -21,7 +22,7 @@ from crdtpubsub.engine.effects import Report, Returned
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.messaging.returns import describe_receiver, is_returnable
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import Envelope, ReturnsAck
+from crdtpubsub.wire.messages import KNOWS_RETURNS, Envelope, ReturnsAck, Row
 
 
 class ReturnedMessages:
@@ -45,7 +46,7 @@ class ReturnedMessages:
         if effect.numbers:
             self._to_confirm[effect.node_id] = None
 
-    def take_from_ended(self, node_id: NodeId) -> None:
+    def take_before_release(self, node_id: NodeId) -> None:
         """Take the messages whose fate is known out of a send buffer that is about to be dropped.
 
         A closing node's last record may arrive after the link has broken, and then acknowledges no
@@ -97,26 +98,36 @@ class ReturnedMessages:
         batch = batch_in(entry)
         if batch is None:
             return
-        rows = [*batch.rows()]
+        all_rows = [*batch.rows()]
+        rows = [all_rows[offset] for offset in offsets]
+        lost = Counter([to for to, _, _, _, _ in rows if is_returnable(to)])
         age_ms = 1000 * (self._sender.clock() - entry.since)
-        lost: Counter[Envelope] = Counter()
-        for offset in offsets:
-            row = rows[offset]
-            to = row[0]
-            if not is_returnable(to):
-                continue
-            if 0 < to.max_age_ms < age_ms:
-                self._outbound.expired += 1
-                continue
-            if self._may_move(to):
-                self._push_changes(to.scope)
-                tried = (*returned_by_of(entry), (to.client, node_id))
-                if self._jobs.forward(row, to.group, entry.since, batch.after, tried):
-                    self._engine.counters["jobs_rerouted"] += 1
+        returned_by = (*returned_by_of(entry), node_id)
+        try:  # after an interrupt, the remaining messages are reported as lost
+            for row in rows:
+                to, _, _, _, _ = row
+                if to not in lost:
                     continue
-            lost[to] += 1
-        for to, count in lost.items():
-            self._report(node_id, to, count, entry.since)
+                if 0 < to.max_age_ms < age_ms:
+                    self._outbound.expired += 1
+                elif not self._move(row, entry.since, batch.after, returned_by):
+                    continue
+                lost[to] -= 1
+        finally:
+            for to, count in (+lost).items():
+                self._report(node_id, to, count, entry.since)
+
+    def _move(
+        self, row: Row, since: float, after: tuple[Delta, ...], returned_by: tuple[NodeId, ...]
+    ) -> bool:
+        to, _, _, _, _ = row
+        if not self._may_move(to):
+            return False
+        self._push_changes(to.scope)
+        has_moved = self._jobs.forward(row, to.group, since, after, returned_by)
+        if has_moved:
+            self._engine.counters["jobs_rerouted"] += 1
+        return has_moved
 
     def _may_move(self, to: Envelope) -> bool:
         """A job with a key stays with the owner of that key, whose earlier jobs it must follow."""
@@ -135,13 +146,20 @@ class ReturnedMessages:
 
     def possible_takers(self, node_ids: Iterable[NodeId]) -> set[NodeId]:
         """Return the nodes to which the unacknowledged jobs for these nodes could move."""
-        envelopes: set[Envelope] = set()
-        for node_id in node_ids:
-            for entry in self._sender.entries_for(node_id):
-                if entry.publications and (batch := batch_in(entry)) is not None:
-                    envelopes.update(batch.envelopes)
         takers: set[NodeId] = set()
-        for to in filter(self._may_move, filter(is_returnable, envelopes)):
+        for to in set(self._movable_jobs(node_ids)):
             workers_by_group = dict(self._scopes[to.scope].router.route(to.channel).groups)
             takers.update([owner for _, owner in workers_by_group.get(to.group, ())])
         return takers
+
+    def has_movable_jobs(self, scope: str) -> bool:
+        """Return whether a live peer may yet return a job of this scope."""
+        engine = self._engine
+        linked = [node_id for node_id in self._sender.bound if engine.knows(node_id, KNOWS_RETURNS)]
+        return any(to.scope == scope for to in self._movable_jobs(linked))
+
+    def _movable_jobs(self, node_ids: Iterable[NodeId]) -> Iterator[Envelope]:
+        for node_id in node_ids:
+            for entry in self._sender.entries_for(node_id):
+                if entry.publications and (batch := batch_in(entry)) is not None:
+                    yield from filter(self._may_move, filter(is_returnable, {*batch.envelopes}))

@@ -19,7 +19,7 @@ from typing import Final
 from crdtpubsub.engine.effects import Report
 from crdtpubsub.engine.membership.capabilities import Capabilities
 from crdtpubsub.engine.membership.cluster import Cluster
-from crdtpubsub.names import DJANGO_CONSUMER, DJANGO_SCOPE, NodeId
+from crdtpubsub.names import DJANGO_CONSUMER, NodeId
 from crdtpubsub.support.bitmap import Bitmap
 from crdtpubsub.support.dataclass import mutable_dataclass
 from crdtpubsub.wire.limits import RETURNS_BYTES_MAX
@@ -32,12 +32,11 @@ SPAN_MAX: Final = 8 * RETURNS_BYTES_MAX
 def is_returnable(to: Envelope) -> bool:
     """Return whether this is a job or a `send` without `confirm=`, whose loss must be reported.
 
-    Django sends to consumers that have just disconnected as a matter of course. A message to
-    an `Address` travels in the default scope, so only the client's id shows that it is Django's.
+    Django sends to consumers that have just disconnected as a matter of course.
     """
     if to.kind != MESSAGE or not to.client:
         return False
-    return not (DJANGO_SCOPE.fullmatch(to.scope) or DJANGO_CONSUMER.search(to.client))
+    return bool(to.group) or not DJANGO_CONSUMER.search(to.client)
 
 
 def describe_receiver(to: Envelope, owner: NodeId) -> str:
@@ -61,10 +60,25 @@ class PendingReturns:
         self._cluster = cluster
         self._capabilities = capabilities
         self._are_clients_closed = False
+        self._numbers_at_close: dict[NodeId, int] = {}
         self._unacknowledged: set[NodeId] = set()
 
     def on_clients_closed(self) -> None:
+        if not self._are_clients_closed:
+            next_number = self._cluster.inbound.next_number
+            self._numbers_at_close = {node: next_number(node) for node in self.by_publisher}
         self._are_clients_closed = True
+
+    def unconfirmed_since_close(self) -> list[NodeId]:
+        """Return the publishers that have yet to confirm a return from before the close.
+
+        Later returns are not awaited, because they may never end. The goodbye covers them.
+        """
+        return [
+            publisher
+            for publisher, pending in self.by_publisher.items()
+            if pending.numbers.first < self._numbers_at_close.get(publisher, 0)
+        ]
 
     def is_understood_by(self, publisher: NodeId) -> bool:
         return bool(self._capabilities.shared_with(publisher) & KNOWS_RETURNS)
@@ -119,10 +133,9 @@ class PendingReturns:
         if (pending := self.by_publisher.pop(publisher, None)) is not None:
             self._report(pending.last, len(pending.numbers))
 
-    def give_up_unlinked(self) -> None:
-        for publisher in [*self.by_publisher]:
-            if self._cluster.link_of(publisher) is None:
-                self.give_up(publisher)
+    def give_up_at_close(self) -> None:
+        for publisher in self.unconfirmed_since_close():
+            self.give_up(publisher)
 
     def _report(self, to: Envelope, count: int) -> None:
         receiver = describe_receiver(to, self._cluster.me.node)

@@ -47,16 +47,19 @@ class Scopes:
         return Shard(self._core, scope)
 
     def is_needed(self, scope: str) -> bool:
-        """Return whether unrouted messages, removals or lasting channels delay a scope's close.
+        """Return whether jobs, removals or lasting channels delay a scope's close.
 
         Unrouted messages may be waiting for more workers to be discovered. This call ends that
-        wait, so that they go to the known workers.
+        wait, so that they go to the known workers. A job that is returned needs the open scope too.
         """
         core = self._core
 
         def command(_writer: object) -> bool:
             if core.dispatcher.late_routing.has_unrouted(scope):
                 core.dispatcher.late_routing.end_spreading(scope)
+                return True
+            if core.dispatcher.returned.has_movable_jobs(scope):
+                core.sender.request_acks()
                 return True
             awaits_holders = core.engine.replication.ask_about_lasting(scope)
             return awaits_holders or core.dispatcher.removals.has_pending(scope)

@@ -29,8 +29,8 @@ LOSSES: Final[Mapping[str, str]] = {
     "before it acknowledged them; check that process, and use request for work that must complete",
     "lost_jobs": "{count} job(s) or direct message(s) for {who} may be lost, and go to no other "
     "worker; stop workers with drain, and publish jobs with confirm= or as requests",
-    "returned": "{count} message(s) for {who} are lost: their receiver had closed or left, and no "
-    "other worker could take them; pass confirm= to handle that when you send",
+    "returned": "{count} message(s) for {who} are lost: their receiver had closed or left, or "
+    "has no queue, and no other worker could take them; pass confirm= to handle that when you send",
     "not_returned": "dropped {count} message(s) for {who}, whose receiver had closed or left; "
     "their publisher may not know that, because it has ended, does not answer, or runs a release "
     "before 0.8; stop workers with drain",

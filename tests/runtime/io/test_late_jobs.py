@@ -1,7 +1,7 @@
 """Jobs and direct messages that arrive when their client, or its node, has closed."""
 
 import asyncio
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 import pytest
 
@@ -111,6 +111,62 @@ async def test_close_keeps_its_link_to_the_worker_that_may_get_a_returned_job(ca
             await leaving.close()
         await closing
         assert sorted(first + await data_of(staying, 1)) == [0, 1]
+    assert caplog.messages == []
+
+
+@async_test
+async def test_closing_scope_waits_for_a_job_that_moves(caplog):
+    async with nodes(3) as (publisher, leaver, stayer):
+        scope = publisher.scope("work")
+        leaving = await leaver.scope("work").subscribe("jobs", queue="workers")
+        staying = await stayer.scope("work").subscribe("jobs", queue="workers")
+        await scope.wait_for("jobs", 2, timeout=WAIT_S)
+        await publisher.met(2, timeout=WAIT_S)
+        with io_thread_busy(leaver):
+            for number in range(2):
+                await scope.publish("jobs", number)
+            await leaving.close()
+            closing = asyncio.ensure_future(scope.close())
+            first = await data_of(staying, 1)
+        await closing
+        assert sorted(first + await data_of(staying, 1)) == [0, 1]
+    assert caplog.messages == []
+
+
+@async_test
+async def test_closing_worker_logs_the_returns_that_a_frozen_publisher_has_not_confirmed(caplog):
+    async with nodes(2, config=PATIENT) as (publisher, worker):
+        ann = worker.client("ann")
+        await ann.close()
+        frozen = ExitStack()
+        with io_thread_busy(worker):
+            await publisher.send(ann.address, "late")
+            await until(lambda: core_of(publisher).sender.outbound.publications)
+            frozen.enter_context(io_thread_busy(publisher))
+        with frozen:
+            await until(lambda: core_of(worker).engine.returns.by_publisher)
+            await worker.close()
+            (warning,) = caplog.messages
+    assert "n1: dropped 1 message(s) for client 'ann'" in warning
+
+
+@async_test
+async def test_jobs_behind_an_early_goodbye_move_without_a_warning(caplog):
+    async with nodes(4, config=PATIENT) as (publisher, leaver, stayer, slow):
+        leaving = await leaver.subscribe("jobs", queue="workers")
+        staying = await stayer.subscribe("jobs", queue="workers")
+        async with slow.subscribe("results"):
+            with io_thread_busy(slow):
+                await leaver.publish("results", "keeps its node from ending")
+                with io_thread_busy(publisher):
+                    for number in range(2):
+                        await publisher.publish("jobs", number)
+                    closing = asyncio.ensure_future(leaver.close())
+                    engine = core_of(leaver).engine
+                    await until(lambda: engine.link_of(publisher.id) is None)
+                assert sorted(await data_of(staying, 2)) == [0, 1]
+            await closing
+        assert leaving.client.pending == 0
     assert caplog.messages == []
 
 

@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from crdtpubsub.delivery.outgoing import Outgoing
+from crdtpubsub.delivery.routing.jobs import Jobs
 from crdtpubsub.engine.messaging import returns
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.sim import Weather, World
@@ -279,6 +280,57 @@ def test_returned_job_reaches_a_later_worker_of_the_same_node():
     assert_each_read_once(world, 1)
 
 
+def test_returned_job_reaches_a_worker_that_has_reopened_under_its_id():
+    world = crew(workers=(LEAVER,))
+    close_worker(world, LEAVER)
+    publish(world, job(0))
+    world.run_for(1.5 * DELAY_S)
+    world.slots[LEAVER].closed.clear()
+    world.run_for(1.0)
+    assert_each_read_once(world, 1)
+
+
+@pytest.mark.parametrize("comes_first", [STAYER, 3])
+def test_returned_job_is_held_for_a_hidden_worker_and_flush_waits_for_it(comes_first):
+    world = crew()
+    world.add_node()
+    world.run_for(5.0)
+    world.pause(STAYER)
+    world.run_until(lambda: world.states(PUBLISHER)[STAYER] == "down", within=20)
+    close_worker(world, LEAVER)
+    publish(world, job(0))
+    backlog = world.slots[PUBLISHER].dispatcher.backlog(later=False)
+    world.run_for(2.0)
+    assert not backlog.is_settled()
+    assert backlog.missing().total() == 1
+    if comes_first == STAYER:
+        world.resume(STAYER)
+    else:
+        world.join(comes_first, "jobs", "worker", group="g")
+    world.run_for(8.0)
+    assert backlog.is_settled()
+    assert read(world, comes_first) == Counter([0])
+    assert_each_read_once(world, 1)
+
+
+def test_interrupt_while_jobs_move_reports_the_rest(monkeypatch):
+    def interrupt(*_args):
+        monkeypatch.undo()
+        raise KeyboardInterrupt
+
+    world = crew()
+    publisher = world.slots[PUBLISHER]
+    close_worker(world, LEAVER)
+    with publisher.burst():
+        publish(world, *map(job, range(40)))
+    monkeypatch.setattr(Jobs, "forward", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        world.run_for(1.0)
+    publisher.feed(lambda _: publisher.dispatcher.recover())
+    world.run_for(5.0)
+    assert len(publisher.losses) == 40 - len(read(world)) > 0
+
+
 def test_flush_waits_for_a_moved_job():
     world = crew()
     close_worker(world, LEAVER)
@@ -368,20 +420,24 @@ def test_receiver_is_silent_if_only_the_confirmation_was_lost():
 def test_receiver_logs_the_returns_beyond_its_budget(monkeypatch):
     monkeypatch.setattr(returns, "SPAN_MAX", 2)
     world = crew(workers=(LEAVER,))
-    close_worker(world, LEAVER)
+    leave(world)
     publish(world, *map(job, range(10)))
     world.run_for(1.0)
     assert warnings(world, PUBLISHER) == {("returned", "channel 'jobs'"): 2}
     assert warnings(world, LEAVER) == {("not_returned", "channel 'jobs'"): 8}
 
 
+@pytest.mark.parametrize("flushes", [False, True])
 @pytest.mark.parametrize("is_closing", [False, True])
-def test_receiver_logs_for_an_earlier_release_and_acknowledges_as_that_did(is_closing):
+def test_receiver_logs_for_an_earlier_release_and_acknowledges_as_that_did(is_closing, flushes):
     world = crew(EarlierPublisher, workers=(LEAVER,))
     close_worker(world, LEAVER)
     if is_closing:
         world.slots[LEAVER].engine.returns.on_clients_closed()
-    publish(world, job(0))
+    with world.slots[PUBLISHER].burst():
+        publish(world, job(0))
+        if flushes:  # the request for an acknowledgement then shares the frame
+            world.slots[PUBLISHER].dispatcher.request_acks()
     world.run_for(0.5)
     assert warnings(world, LEAVER) == {("not_returned", "channel 'jobs'"): 1}
     assert world.slots[PUBLISHER].publications.acknowledged == (0 if is_closing else 1)
@@ -391,12 +447,9 @@ def test_receiver_logs_for_an_earlier_release_and_acknowledges_as_that_did(is_cl
 @pytest.mark.parametrize("has_closed_node", [False, True])
 def test_message_for_a_consumer_of_django_that_has_gone_is_no_loss(world_type, has_closed_node):
     world = crew(world_type, workers=(LEAVER,))
-    scope = "django.asgi.0123456789abcdef"
-    for i in (PUBLISHER, LEAVER):
-        world.open_scope(i, scope)
-    world.run_for(1.0)
-    close_worker(world, LEAVER)
-    publish(world, replace(message_of(world, "address", 0), scope=scope))
+    consumer = f"specific.{world.slots[LEAVER].node}0a1b!5f3c"
+    world.slots[LEAVER].closed.add(consumer)
+    publish(world, replace(message_of(world, "address", 0), client=consumer))
     if has_closed_node:
         world.goodbye(LEAVER)
     world.run_for(5.0)
