@@ -5,15 +5,7 @@ import asyncio
 import pytest
 
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, joined, message, nodes, nothing_before, until
-
-
-async def ask(here, workers, timeout=WAIT_S):
-    """Begin a request. Return the name of the worker that gets it, the request and the call."""
-    call = asyncio.create_task(here.request("work", None, timeout=timeout))
-    await until(lambda: any(worker.pending for worker in workers))
-    (worker,) = [worker for worker in workers if worker.pending]
-    return worker.id, await message(worker), call
+from tests.support.nodes import WAIT_S, begin_request, joined, message, nodes, nothing_before, until
 
 
 @async_test
@@ -25,11 +17,13 @@ async def test_request_goes_to_the_member_with_the_fewest_open():
             await request.reply(name)
             return (await call).data
 
-        slow = await ask(here, workers)
-        chosen = [await answer(*await ask(here, workers)) for _ in range(6)]
+        slow = await begin_request(here, workers)
+        chosen = [await answer(*await begin_request(here, workers)) for _ in range(6)]
         assert chosen == chosen[:2] * 3
         assert sorted([*chosen[:2], await answer(*slow)]) == [*"abc"]
-        assert sorted([await answer(*await ask(here, workers)) for _ in range(3)]) == [*"abc"]
+        assert sorted([await answer(*await begin_request(here, workers)) for _ in range(3)]) == [
+            *"abc"
+        ]
 
 
 @pytest.mark.parametrize("count", [1, 2], ids=["local", "remote"])
@@ -41,7 +35,9 @@ async def test_retry_does_not_wait_behind_expired_requests(count):
         calls.append(here.request("work", "no limit", timeout=0.5))
         errors = await asyncio.gather(*calls, return_exceptions=True)
         assert all(isinstance(error, TimeoutError) for error in errors)
-        retry = asyncio.create_task(here.request("work", "retry", timeout=WAIT_S, max_age_s=WAIT_S))
+        retry = asyncio.create_tbegin_request(
+            here.request("work", "retry", timeout=WAIT_S, max_age_s=WAIT_S)
+        )
         assert (await message(worker)).data == "no limit"
         request = await message(worker)
         await request.reply(request.data)
@@ -52,7 +48,7 @@ async def test_retry_does_not_wait_behind_expired_requests(count):
 async def test_expired_request_times_out_and_goes_to_no_other_member():
     async with nodes(2) as (here, there):
         workers = [await joined(there, name, "work") for name in "ab"]
-        call = asyncio.create_task(here.request("work", 1, timeout=1.5, max_age_s=0.5))
+        call = asyncio.create_tbegin_request(here.request("work", 1, timeout=1.5, max_age_s=0.5))
         await until(lambda: any(worker.pending for worker in workers))
         await asyncio.sleep(0.55)  # its age
         for worker in workers * 2:

@@ -121,6 +121,14 @@ async def joined(node: Node, id: str, *channels: str) -> Client:
     return client
 
 
+async def begin_request(here, workers, timeout=WAIT_S):
+    """Begin a request. Return the name of the worker that gets it, the request and the call."""
+    call = asyncio.create_task(here.request("work", None, timeout=timeout))
+    await until(lambda: any(worker.pending for worker in workers))
+    (worker,) = [worker for worker in workers if worker.pending]
+    return worker.id, await message(worker), call
+
+
 async def nothing_before(client: Client, node: Node) -> None:
     """Check that no other message was on its way: the next one is sent now."""
     await node.send(client.address, "the next")

@@ -5,9 +5,8 @@ import asyncio
 import pytest
 
 from crdtpubsub.delivery.responses import requests
-from tests.api.test_request_load import ask
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, joined, nodes, until
+from tests.support.nodes import WAIT_S, begin_request, joined, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -31,17 +30,19 @@ async def test_member_is_avoided_until_it_has_finished_its_request(count, end, m
         await here.wait_for("work", 2, timeout=WAIT_S)
 
         async def served_by():
-            name, request, call = await ask(here, workers)
+            name, request, call = await begin_request(here, workers)
             await request.reply(None)
             await call
             return name
 
         if end == "cancel":
-            hung, request, call = await ask(here, workers)
+            hung, request, call = await begin_request(here, workers)
             call.cancel()  # as `asyncio.timeout` does
             await asyncio.wait([call])
         else:
-            hung, request, call = await ask(here, workers, timeout=0.05 if count == 1 else 1.0)
+            hung, request, call = await begin_request(
+                here, workers, timeout=0.05 if count == 1 else 1.0
+            )
             with pytest.raises(TimeoutError):
                 await call
             await until(lambda: not request.wants_reply)
