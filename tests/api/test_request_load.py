@@ -35,9 +35,7 @@ async def test_retry_does_not_wait_behind_expired_requests(count):
         calls.append(here.request("work", "no limit", timeout=0.5))
         errors = await asyncio.gather(*calls, return_exceptions=True)
         assert all(isinstance(error, TimeoutError) for error in errors)
-        retry = asyncio.create_tbegin_request(
-            here.request("work", "retry", timeout=WAIT_S, max_age_s=WAIT_S)
-        )
+        retry = asyncio.create_task(here.request("work", "retry", timeout=WAIT_S, max_age_s=WAIT_S))
         assert (await message(worker)).data == "no limit"
         request = await message(worker)
         await request.reply(request.data)
@@ -48,7 +46,7 @@ async def test_retry_does_not_wait_behind_expired_requests(count):
 async def test_expired_request_times_out_and_goes_to_no_other_member():
     async with nodes(2) as (here, there):
         workers = [await joined(there, name, "work") for name in "ab"]
-        call = asyncio.create_tbegin_request(here.request("work", 1, timeout=1.5, max_age_s=0.5))
+        call = asyncio.create_task(here.request("work", 1, timeout=1.5, max_age_s=0.5))
         await until(lambda: any(worker.pending for worker in workers))
         await asyncio.sleep(0.55)  # its age
         for worker in workers * 2:
