@@ -14,10 +14,10 @@ from tests.histories import records
 from tests.histories.history import History, Process
 from tests.histories.records import DRIVER, Fault
 from tests.histories.settings import (
+    CONNECTION_ROUND_TRIPS,
     OUTAGES_APART_S,
     OUTBOX_BYTES,
     PROPAGATION_S,
-    RECONNECT_ROUND_TRIPS,
     RECONNECT_S,
     RECOVERY_S,
     RESUME_S,
@@ -73,7 +73,8 @@ class Outages:
         ]
         """Waits for a CPU. They excuse lateness, but never silence."""
         faults = [fault for fault in history.faults if fault not in endings]
-        self.connect_s = RECONNECT_ROUND_TRIPS * self.round_trip_s
+        self.connect_s = CONNECTION_ROUND_TRIPS * self.round_trip_s
+        """How long a connection to a peer or the broker takes. It is 0 unless the run is distant."""
         faults = [_until_reconnected(fault, self.connect_s) for fault in faults]
         self.all = [_cut_unless_alone(x, faults + self.stalls, self.connect_s) for x in faults]
         """Everything that kept running nodes from communicating."""

@@ -10,11 +10,11 @@ from typing import Final
 from tests.chaos.schedule import Rules, Step, between
 from tests.histories.settings import (
     BROKERS,
+    CONNECTION_ROUND_TRIPS,
     DISTANT_ROUND_TRIP_S,
     FORMING_ROUND_TRIPS,
     HOSTS,
     OUTAGES_APART_S,
-    RECONNECT_ROUND_TRIPS,
     RECOVERY_S,
     RESUME_S,
     SCRIPTS,
@@ -88,7 +88,7 @@ def make_plan(
         planner.add_script(at_s)
     first_at_s = 4.0 + FORMING_ROUND_TRIPS * round_trip_s
     if not faults and transport != "local":
-        first_at_s = planner.add_opening(first_at_s, RECONNECT_ROUND_TRIPS * round_trip_s)
+        first_at_s = planner.add_opening(first_at_s, CONNECTION_ROUND_TRIPS * round_trip_s)
     at_s = first_at_s
     long_share = rng.choice([0, 0.2, 0.4])
     while at_s < seconds - 3:

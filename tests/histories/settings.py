@@ -11,7 +11,7 @@ BROKERS: Final = ("redis", "nats", "sentinel", "cluster")
 """The transports without direct links between the nodes."""
 DISTANT_ROUND_TRIP_S: Final = 0.15
 """In a distant run: between two hosts of a mesh, or between each host and the broker."""
-RECONNECT_ROUND_TRIPS: Final = 12
+CONNECTION_ROUND_TRIPS: Final = 12
 """A connection to a peer or the broker takes about this many. "Reconnecting counts as part of the
 outage", so in a distant run a short outage or a restart of the broker ends that much later."""
 FORMING_ROUND_TRIPS: Final = 20
@@ -69,7 +69,7 @@ SHARDED_ROOMS: Final = ("sharded.room0", "sharded.room1")
 
 def kill_detection_s(round_trip_s: float) -> float:
     """Return `KILL_DETECTION_S`, plus the time that a distant node gets to reconnect."""
-    return KILL_DETECTION_S + RECONNECT_ROUND_TRIPS * round_trip_s
+    return KILL_DETECTION_S + CONNECTION_ROUND_TRIPS * round_trip_s
 
 
 def scope_name(channel: str) -> str:

@@ -643,6 +643,18 @@ def test_list_may_be_partial_if_the_seed_ends_within_a_distant_handshake(
 
 
 @pytest.mark.parametrize(
+    ("round_trip_s", "after_s", "is_allowed"),
+    [(0.15, 1.7, True), (0.15, 2.9, False), (0.0, 0.9, True), (0.0, 1.7, False)],
+)
+def test_first_message_may_be_lost_if_the_seed_ends_within_a_handshake_for_long(
+    round_trip_s: float, after_s: float, is_allowed: bool
+) -> None:
+    builder = seed_ends_after_a_start(round_trip_s, after_s)
+    builder.send("script0", ALL, 30.1, lost_at=["h2"])
+    assert ("silent_loss" not in broken_rules(builder)) == is_allowed
+
+
+@pytest.mark.parametrize(
     ("round_trip_s", "after_s", "is_fault"),
     [(0.15, 2.7, True), (0.15, 2.9, False), (0.0, 0.9, True), (0.0, 1.1, False)],
 )

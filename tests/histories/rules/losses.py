@@ -17,6 +17,8 @@ from tests.histories.settings import RECONNECT_S, RESUME_S, SETTLE_S
 
 SKIP_AFTER_S: Final = 0.45
 """`subscribe` skips a peer that has not answered in half a second and a round trip."""
+FIRST_CALLS_S: Final = 0.45
+"""A call that begins this soon after the start of its node is one of its first."""
 PEER_TIMEOUT_S: Final = 3.95
 """A node that has just started waits this long for its first connections."""
 
@@ -281,7 +283,11 @@ def _is_undiscoverable(miss: Miss, outages: Outages) -> bool:
         return bool(near(outages.seed_absences, opened.since, opened.at, 0))
     if any(fault.process == miss.subscriber.name for fault in faults):
         return False  # a node signals a gap after its own pause
-    return outages.outlasts_resume(miss.publisher, miss.subscriber, miss.publisher.started.at)
+    started_at = miss.publisher.started.at
+    return any(
+        outages.outlasts_resume(miss.publisher, miss.subscriber, moment)
+        for moment in (started_at, started_at + outages.connect_s)
+    )
 
 
 def _slow_subscribes(history: History) -> list[records.Fault]:
@@ -294,7 +300,7 @@ def _slow_subscribes(history: History) -> list[records.Fault]:
 def _slow_subscribes_of(process: Process, round_trip_s: float) -> list[records.Fault]:
     def skips_after_s(opened: records.Subscribed) -> float:
         # In a distant run, each node's first calls take seconds. That must excuse no loss.
-        is_first_call = opened.since < process.started.at + SKIP_AFTER_S
+        is_first_call = opened.since < process.started.at + FIRST_CALLS_S
         return PEER_TIMEOUT_S if round_trip_s and is_first_call else SKIP_AFTER_S + round_trip_s
 
     return [
