@@ -16,7 +16,17 @@ from tests.histories import records
 from tests.histories.history import Call, Delivery, History, Membership, Process
 from tests.histories.judge import judge
 from tests.histories.records import DRIVER, Record, Records
-from tests.histories.settings import ALL, JOBS, KEYS, NEWS, RESUME_S, TASKS, UPLINK, is_sharded
+from tests.histories.settings import (
+    ALL,
+    JOBS,
+    KEYS,
+    NEWS,
+    RESUME_S,
+    SHIFTS,
+    TASKS,
+    UPLINK,
+    is_sharded,
+)
 
 T = TypeVar("T")
 Damage = Callable[[History], None]
@@ -240,6 +250,19 @@ def report_job_too_late(history: History) -> None:
     job = _last_delivery(history, JOBS, before_s=7)
     _drop_silently(history, job)
     lost = records.Event("Lost", job.subscription.process.node_id, at=job.at + 3 * RESUME_S)
+    _add(history, job.call.process, lost)
+
+
+@noticed_by("silent_job_loss", without_faults=True)
+def drop_returned_job(history: History) -> None:
+    _drop_silently(history, _last_moved_job(history))
+
+
+@noticed_by("needless_job_loss", without_faults=True)
+def report_returned_job_instead_of_moving_it(history: History) -> None:
+    job = _last_moved_job(history)
+    _drop(history, job)
+    lost = records.Event("Lost", job.call.chosen_workers[0].node_id, at=job.at)
     _add(history, job.call.process, lost)
 
 
@@ -526,6 +549,15 @@ def _last_delivery(history: History, *channels: str, before_s: float = 0) -> Del
         if delivery.call.target in channels
         and delivery.call.process in history.survivors
         and delivery.at < history.ended_at - before_s
+    )
+
+
+def _last_moved_job(history: History) -> Delivery:
+    return _last(
+        job
+        for job in _plain_deliveries(history)
+        if job.call.target in SHIFTS and job.call.has_moved
+        if job.call.process in history.survivors and job.at < history.ended_at - 7
     )
 
 

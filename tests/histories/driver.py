@@ -267,6 +267,7 @@ class _Driver:
             process=name,
             host=host,
             seed=plan.seed,
+            bug=plan.bug,
             round_trip_s=plan.round_trip_s,
             is_asyncio=Random(f"{plan.seed} {name}").random() < 0.5,
             secret=SECRET if plan.has_secret else None,

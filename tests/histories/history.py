@@ -113,6 +113,12 @@ class Call:
             )
         ]
 
+    @property
+    def has_moved(self) -> bool:
+        """Whether a worker that the receipt does not name has received the job."""
+        chosen = self.chosen_workers
+        return bool(chosen) and any(worker not in chosen for worker in self.receivers)
+
 
 @dataclass(eq=False)
 class Subscription:

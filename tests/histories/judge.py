@@ -56,6 +56,7 @@ class Verdict:
         line += f"; {len(history.faults)} faults, {len(history.processes)} processes, "
         line += f"{len(self.short_outages)} short outages alone, "
         line += f"{deliveries} deliveries, {entries} stream entries, "
+        line += f"{sum(call.has_moved for call in history.calls('job'))} moved jobs, "
         line += f"{len(list(history.all(records.Exited)))} exits"
         if pipe_writes := sum(each.pipe_writes for _, each in history.all(records.Closing)):
             line += f", {pipe_writes} pipe writes"

@@ -74,7 +74,7 @@ class Outages:
         """Waits for a CPU. They excuse lateness, but never silence."""
         faults = [fault for fault in history.faults if fault not in endings]
         self.connect_s = CONNECTION_ROUND_TRIPS * self.round_trip_s
-        """How long a connection to a peer or the broker takes. It is 0 unless the run is distant."""
+        """How long a connection to a peer or the broker takes: 0 unless the run is distant."""
         faults = [_until_reconnected(fault, self.connect_s) for fault in faults]
         self.all = [_cut_unless_alone(x, faults + self.stalls, self.connect_s) for x in faults]
         """Everything that kept running nodes from communicating."""

@@ -59,6 +59,8 @@ class Plan:
     seed_hosts: tuple[str, ...]
     steps: tuple[Step, ...]
     round_trip_s: float
+    bug: str = ""
+    """The name of one of `PLANTED`, which all processes then have."""
 
     @property
     def has_secret(self) -> bool:

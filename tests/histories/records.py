@@ -176,11 +176,13 @@ class Subscribed(Record):
     """Whether its queue is meant to overflow."""
     is_guest: bool = False
     """Whether it is a plain client, which other nodes add to channels and remove from them."""
+    is_temporary: bool = False
+    """Whether it is a worker that unsubscribes without a drain, and reads its queue to the end."""
 
 
 @dataclass
 class JoinedGroup(Record):
-    """The client of a subscription has joined a queue group, without waiting for the peers."""
+    """The client of a subscription joins a queue group, without waiting for the peers."""
 
     subscription: int
     channel: str

@@ -66,6 +66,11 @@ SHARDED_DUTY: Final = "sharded.duty"
 SHARDED_CROWD: Final = "sharded.crowd"
 SHARDED_ROOMS: Final = ("sharded.room0", "sharded.room1")
 
+SHIFTS: Final = ("shift", "sharded.shift")
+"""A queue group in each of these scopes, whose temporary workers keep unsubscribing."""
+STEADY_HOSTS: Final = HOSTS[:2]
+"""Their inboxes stay in the groups of `SHIFTS`. The other hosts have the temporary workers."""
+
 
 def kill_detection_s(round_trip_s: float) -> float:
     """Return `KILL_DETECTION_S`, plus the time that a distant node gets to reconnect."""

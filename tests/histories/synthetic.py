@@ -18,6 +18,8 @@ from tests.histories.settings import (
     NEWS,
     RPC,
     SCOPES,
+    SHIFTS,
+    STEADY_HOSTS,
     TASKS,
     UPLINK,
     meeting,
@@ -27,6 +29,7 @@ from tests.histories.settings import (
 END_S: Final = 100.0
 INBOX, SHARDED_INBOX, SLOW_READER = 0, 1, 2
 """The numbers of the subscriptions."""
+SHIFT: Final = SHIFTS[0]
 GUESTS: Final = dict(zip(SCOPES, count(3)))
 
 
@@ -56,6 +59,8 @@ class Builder:
                 records.FinalView({}, list(HOSTS), leads=host == "h0", at=END_S - 1),
                 records.Closing(at=END_S + 1),
             )
+        for host in STEADY_HOSTS:
+            self.add(host, records.JoinedGroup(INBOX, SHIFT, at=0.2))
         self.add(DRIVER, records.RunEnded(at=END_S))
 
     def build(self) -> Records:
@@ -114,9 +119,20 @@ class Builder:
         owners = dict.fromkeys(to, "queued") if process in HOSTS else {}
         called = {"target": channel, "size_bytes": size_bytes, "key": key}
         number = self.call(process, operation, at, called, owners=owners)
-        inbox = INBOX if channel in (ALL, JOBS, KEYS) else SHARDED_INBOX
+        inbox = INBOX if channel in (ALL, JOBS, KEYS, SHIFT) else SHARDED_INBOX
         for receiver in sorted({*to} - {*lost_at}):
             self.add(receiver, records.Received(inbox, process, number, at=at + delay_s))
+        return number
+
+    def work_shift(self, process: str, since: float, until: float) -> int:
+        """Add a temporary worker, and return the number of its subscription."""
+        number = next(self._numbers)
+        self.add(
+            process,
+            records.Subscribed(number, since, [], is_temporary=True, at=since),
+            records.JoinedGroup(number, SHIFT, at=since),
+            records.Unsubscribing(number, at=until),
+        )
         return number
 
     def warn(self, process: str, text: str, at: float) -> None:
@@ -171,6 +187,7 @@ def healthy_history() -> Records:
     builder.call("h1", "members", 44.1, members=[f"{host}.inbox" for host in HOSTS])
     builder.send("h1", KEYS, 45.0, to=["h2"], key=7)
     builder.send("h3", KEYS, 46.0, to=["h2"], key=7)
+    _add_moved_job(builder, at=47.0)
     _add_request(builder, at=50.0)
     _add_stream(builder, at=60.0)
     return builder.build()
@@ -183,6 +200,12 @@ def _add_meeting(builder: Builder, channel: str, at: float) -> None:
     builder.leave("h1", channel, "h2", at + 0.2, count=1)
     builder.exit("h2", channel, at + 0.21)
     builder.send_to_guests("h1", channel, at + 0.3, ["h3"])
+
+
+def _add_moved_job(builder: Builder, at: float) -> None:
+    builder.work_shift("h2", at - 1, at)
+    number = builder.send("h3", SHIFT, at, to=["h2"], lost_at=["h2"])
+    builder.add("h0", records.Received(INBOX, "h3", number, at=at + 0.02))
 
 
 def _add_request(builder: Builder, at: float) -> None:

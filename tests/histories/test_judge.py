@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from crdtpubsub.runtime.reports.losses import LOSSES
 from tests.chaos.history import as_line
 from tests.histories import records
 from tests.histories.__main__ import main
@@ -29,7 +30,7 @@ from tests.histories.settings import (
     TASKS,
     meeting,
 )
-from tests.histories.synthetic import GUESTS, INBOX, Builder, healthy_history
+from tests.histories.synthetic import GUESTS, INBOX, SHIFT, Builder, healthy_history
 
 SILENT = {"silent_job_loss"}
 NEEDLESS = {"needless_job_loss"}
@@ -227,6 +228,7 @@ def test_job_for_a_dead_worker_needs_a_report(reported_at, publisher_killed_at, 
     assert broken_job_rules(builder) == expected
 
 
+@pytest.mark.parametrize("channel", [KEYS, TASKS["h2"], JOBS])
 @pytest.mark.parametrize(
     ("drains_after_s", "is_reported", "expected"),
     [
@@ -239,13 +241,91 @@ def test_job_for_a_dead_worker_needs_a_report(reported_at, publisher_killed_at, 
         (-5, True, NEEDLESS),
     ],
 )
-def test_drain_excuses_only_a_reported_job_just_after_it(drains_after_s, is_reported, expected):
+def test_drain_excuses_only_a_reported_job_just_after_it_that_cannot_move(
+    drains_after_s, is_reported, expected, channel
+):
     builder = Builder()
-    lose_jobs(builder, 12)
+    builder.send("h1", channel, 12, to=["h2"], lost_at=["h2"], key=7 if channel == KEYS else None)
+    if channel == JOBS:  # it has other workers
+        expected = expected or NEEDLESS
     builder.drain("h2", 12 + drains_after_s)
     if is_reported:
         builder.add("h1", records.Event("Lost", "h2", at=13))
     assert broken_job_rules(builder) == expected
+
+
+def lose_returned_job(is_reported: bool = False) -> Builder:
+    """The temporary worker of `h2` unsubscribes at 30 s, just as `h3` sends it a job."""
+    builder = Builder()
+    builder.work_shift("h2", 20, 30)
+    builder.send("h3", SHIFT, 30, to=["h2"], lost_at=["h2"])
+    if is_reported:
+        builder.add("h3", records.Event("Lost", "h2", at=30.1))
+    return builder
+
+
+@pytest.mark.parametrize(
+    ("drained", "is_reported", "expected"),
+    [
+        ([], False, SILENT),
+        ([], True, NEEDLESS),
+        (["h0"], True, NEEDLESS),
+        (["h0", "h1"], False, SILENT),
+        (["h0", "h1"], True, set()),
+    ],
+)
+def test_job_for_a_worker_that_unsubscribes_is_lost_only_without_another_and_with_a_report(
+    drained, is_reported, expected
+):
+    builder = lose_returned_job(is_reported)
+    for host in drained:
+        builder.drain(host, 25)
+    assert broken_job_rules(builder) == expected
+
+
+@pytest.mark.parametrize(("jobs", "expected"), [(1, set()), (2, SILENT)])
+def test_moved_job_leaves_a_report_about_its_first_worker_to_the_jobs_that_need_it(jobs, expected):
+    builder = lose_returned_job()
+    for host in ("h0", "h1"):
+        builder.drain(host, 25)
+    builder.work_shift("h4", 20, 30)
+    builder.add("h3", records.Event("Lost", "h4", at=30.1))
+    builder.drain("h2", 30.5)
+    for _ in range(jobs):
+        builder.send("h3", KEYS, 30.6, to=["h2"], lost_at=["h2"], key=7)
+    builder.add("h3", records.Event("Lost", "h2", at=30.7))
+    assert broken_job_rules(builder) == expected
+
+
+@pytest.mark.parametrize(
+    ("killed", "pause_s", "killed_at", "expected"),
+    [
+        ("h0", 0, 31, set()),
+        ("h3", 0, 31, set()),
+        ("h4", 0, 31, SILENT),
+        ("h0", 0, 40, SILENT),
+        ("h3", 0, 40, SILENT),
+        ("h0", 9, 40, set()),
+        ("h0", 9, 60, SILENT),
+    ],
+)
+def test_returned_job_may_die_only_with_its_publisher_or_its_next_worker(
+    killed, pause_s, killed_at, expected
+):
+    builder = lose_returned_job()
+    if pause_s:
+        builder.pause("h2", 30, 30 + pause_s)
+    builder.kill(killed, killed_at)
+    assert broken_job_rules(builder) == expected
+
+
+@pytest.mark.parametrize(("drains", "is_allowed"), [(True, True), (False, False)])
+def test_warning_of_a_returned_message_needs_a_service_that_closes(drains, is_allowed):
+    builder = Builder()
+    if drains:
+        builder.drain("h2", 30)
+    builder.warn("h1", LOSSES["returned"].format(count=1, who="channel 'keys'"), 31)
+    assert ("needless_warning" not in broken_rules(builder)) == is_allowed
 
 
 @pytest.mark.parametrize("disconnected", ["h1", "h2"])
@@ -286,6 +366,9 @@ def test_events_must_count_the_lost_jobs_in_time(reports, expected):
         (0, "closed, and dropped messages: 3 for h3, 2 for h2", "", SILENT),
         (2, "closed, and dropped messages: 2 for h2", "", SILENT),
         (0, "a warning about something else", "", SILENT),
+        (0, LOSSES["lost_jobs"].format(count=3, who="h2"), "", set()),
+        (0, LOSSES["returned"].format(count=3, who="channel 'jobs'"), "", set()),
+        (0, LOSSES["returned"].format(count=2, who="channel 'jobs'"), "", SILENT),
         (0, "", "messages not acknowledged after 5.0 s: 3 by h2; the node is closed", set()),
         (0, "", "messages not acknowledged after 5.0 s: 2 by h2; the node is closed", SILENT),
     ],

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from tests.histories.damage import check_judge
 from tests.histories.driver import run_plan
 from tests.histories.judge import judge
 from tests.histories.plan import TRANSPORTS, Plan, make_plan
+from tests.histories.planted import PLANTED
 
 pytestmark = [pytest.mark.net, pytest.mark.nightly, pytest.mark.timeout(300)]
 
@@ -38,6 +40,15 @@ def test_run_obeys_all_rules(transport: str, seed: int, tmp_path: Path) -> None:
 @pytest.mark.usefixtures("private_network")
 def test_distant_run_obeys_all_rules(transport: str, seed: int, tmp_path: Path) -> None:
     check_run(make_plan(transport, seed, is_distant=True), tmp_path)
+
+
+@pytest.mark.parametrize("bug", PLANTED)
+def test_planted_bug_is_noticed(bug: str, tmp_path: Path) -> None:
+    plan = make_plan("mesh", seed=1, seconds=5, faults=["reset"])
+    run_plan(replace(plan, bug=bug), tmp_path)
+    verdict, (_, rule) = judge(records.load(tmp_path)), PLANTED[bug]
+    print(verdict.summary())
+    assert rule in verdict.violations
 
 
 def test_damage_to_a_real_history_is_noticed(tmp_path: Path) -> None:

@@ -49,7 +49,7 @@ def test_jobs_on_their_way_move_to_the_other_worker(crew, kind, ending):
     assert_silent_and_complete(account)
 
 
-@cells(("job", "keyed", "member"), ("drain",), "seeds keyed drain")
+@cells(("job", "keyed"), ("drain",), "seeds keyed drain")
 def test_draining_worker_gets_what_is_on_its_way(crew, kind, ending):
     assert_silent_and_complete(crew.run(kind, ending))
 
@@ -71,6 +71,11 @@ def test_message_that_cannot_move_is_reported_with_the_exact_count(crew, kind, e
 
 @cells(("keyed", "member"), ("leave",), "redis member leave")
 def test_message_for_a_member_that_has_left_is_reported_with_the_exact_count(crew, kind, ending):
+    assert_reported_exactly(crew.run(kind, ending, until=has_returns))
+
+
+@cells(("member", "address"), ("drain",))
+def test_send_to_a_drained_worker_is_reported_with_the_exact_count(crew, kind, ending):
     assert_reported_exactly(crew.run(kind, ending, until=has_returns))
 
 

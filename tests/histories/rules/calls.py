@@ -115,7 +115,7 @@ def false_flush(history: History, outages: Outages) -> Violations:
                 for peer in history.processes.values()
                 if _blocks(fault, publisher, peer) and _must_await(flush, peer, fault)
                 for call in earlier
-                if _was_pending(call, peer, flush)
+                if _was_pending(call, peer, flush) and not _may_have_moved_later(call, flush, fault)
             ]
             if pending and flush.ended_at < fault.at - INJECTION_S:
                 yield flush.at, f"{flush}, but {pending[0]}"
@@ -147,6 +147,12 @@ def _must_await(flush: Call, peer: Process, fault: records.Fault) -> bool:
     lacks_broker = is_global(fault) or [node.host, UPLINK] in fault.ways
     is_in_time = flush.ended_at < node.started.at + RESUME_S
     return lacks_broker and fault.since + INJECTION_S < node.started.since and is_in_time
+
+
+def _may_have_moved_later(call: Call, flush: Call, fault: records.Fault) -> bool:
+    """A hidden worker, which the flush has skipped, may return a job afterwards."""
+    is_awaited = all(_must_await(flush, worker, fault) for worker in call.chosen_workers)
+    return call.has_moved and not is_awaited
 
 
 def _was_pending(call: Call, peer: Process, flush: Call) -> bool:

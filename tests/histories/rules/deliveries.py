@@ -9,7 +9,7 @@ from typing import Final
 from tests.histories.history import MESSAGE_OPERATIONS, Call, Delivery, History
 from tests.histories.outages import Outages, near
 from tests.histories.rules import Violations
-from tests.histories.settings import ALL, FORMING_ROUND_TRIPS, NEWS, SETTLE_S, is_sharded
+from tests.histories.settings import ALL, FORMING_ROUND_TRIPS, NEWS, SETTLE_S, SHIFTS, is_sharded
 
 NOT_SENT: Final = re.compile(
     "nothing was sent|no member accepted|not carried out|no member was ask"
@@ -85,9 +85,11 @@ def _may_be_rerouted(delivery: Delivery, outages: Outages) -> bool:
     call, worker = delivery.call, delivery.subscription.process
     if call.operation not in ("job", "request") or call.receiver is not None:
         return False
+    if delivery.subscription.opened.is_temporary:  # its node may have returned the job before
+        return True
     if call.chosen_workers == [worker] and not call.wait_s:
         return False
-    if call.chosen_workers and worker not in call.chosen_workers:
+    if call.has_moved or call.target in SHIFTS:
         return True
     # The receipt does not name the first choice. A fault must have affected another worker.
     faults = near(outages.all + outages.endings, call.at, delivery.at)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from copy import copy
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
 from crdtpubsub import Config
-from tests.histories.history import Call, History, Process
+from tests.histories.history import Call, History, Process, Subscription
 from tests.histories.outages import Outages, is_short, near
 from tests.histories.rules import Violations
 from tests.histories.rules.logs import REPEAT_S
@@ -17,6 +18,8 @@ from tests.histories.rules.losses import was_hidden_at_start
 from tests.histories.settings import KEYS, PROPAGATION_S, RECONNECT_S, SETTLE_S
 
 TOKEN_WAIT_S: Final = Config().publish_wait_max_s
+MOVES_MAX: Final = 2
+"""How many moves of a job the judge allows time for. Each may meet an outage."""
 
 
 @dataclass
@@ -27,12 +30,24 @@ class LostJob:
     workers: list[Process]
     """The workers that should have received it."""
     alternatives: list[Process]
-    """Further workers to which the publisher may have sent it."""
+    """Further workers to which the publisher may have sent or moved it."""
+    members: list[Subscription]
+    """Those of its queue group, from shortly before the call."""
+    sendings: list[Call] = field(init=False)
+    """The call. If a worker may have returned the job, copies with the times of its moves."""
     is_reported: bool = False
+
+    def __post_init__(self) -> None:
+        self.sendings = [self.call]
 
     @property
     def possible_workers(self) -> list[Process]:
         return self.workers + self.alternatives
+
+    @property
+    def ways(self) -> list[tuple[Call, Process]]:
+        """Each possible time of sending, with each possible worker."""
+        return [(call, worker) for call in self.sendings for worker in self.possible_workers]
 
     def __str__(self) -> str:
         return f"{' or '.join(map(str, self.workers))} lacks {self.call}"
@@ -55,7 +70,9 @@ def needless_job_loss(history: History, outages: Outages) -> Violations:
     """Enforces "Messages survive pauses, broken connections and partitions of up to `resume_s` (60
     s), as long as they fit in the buffers", for jobs whose loss was reported.
 
-    guide/work-queues.md: "To stop a worker without losing jobs, call `drain`."
+    "A job or a `send` whose receiver has closed or left comes back. The publisher gives a job to
+    another worker." guide/work-queues.md: "That loses no job while the publisher and another worker
+    run."
     """
     for job in _lost_jobs(history, outages):
         if job.is_reported and not _has_cause(job, outages):
@@ -69,7 +86,7 @@ def _lost_jobs(history: History, outages: Outages) -> list[LostJob]:
     for job in jobs:
         outcomes = [job.call.outcomes.get(worker, "") for worker in job.workers]
         is_refused = any(outcome.startswith("refused") for outcome in outcomes)
-        job.is_reported = is_refused or reports.claim(job.call, job.possible_workers)
+        job.is_reported = is_refused or reports.claim(job.sendings[0], job.possible_workers)
     return jobs
 
 
@@ -79,9 +96,10 @@ def _undelivered_jobs(history: History, outages: Outages) -> Iterator[LostJob]:
         if call.deliveries or not is_receipt_binding or _had_no_owner(call, outages):
             continue
         job = _with_workers(call, history, outages)
+        _add_moves(job, outages)
         if job.workers and not any(
-            _was_unsent_at_kill(call, worker, outages) or _may_have_died_with(worker, call, outages)
-            for worker in job.possible_workers
+            _was_unsent_at_kill(sent, worker, outages) or _may_have_died_with(worker, sent, outages)
+            for sent, worker in job.ways
         ):
             yield job
 
@@ -90,12 +108,18 @@ def _with_workers(call: Call, history: History, outages: Outages) -> LostJob:
     """`publish`: "The receipt of a delayed job may name another node than the one that gets the
     job." If a receipt names no worker, the job was due at those that the publisher had to know.
     """
-    joined_at = {
-        subscription.process: subscription.groups[call.target]
-        for subscription in history.subscriptions()
-        if call.target in subscription.groups and subscription.left_at > call.at - SETTLE_S
-    }
-    candidates = [worker for worker in joined_at if _is_found_next(worker, call)]
+    members = [
+        each
+        for each in history.subscriptions()
+        if call.target in each.groups and each.left_at > call.at - SETTLE_S
+    ]
+    joined_at = {x.process: x.groups[call.target] for x in members if not x.opened.is_temporary}
+    temporary = [
+        each.process
+        for each in members
+        if each.opened.is_temporary and each.opened.at < call.ended_at + RECONNECT_S
+    ]
+    candidates = [worker for worker in (*joined_at, *temporary) if _is_found_next(worker, call)]
     workers = call.chosen_workers
     if not workers:
         joined = [worker for worker, at in joined_at.items() if at < call.at + RECONNECT_S]
@@ -103,12 +127,47 @@ def _with_workers(call: Call, history: History, outages: Outages) -> LostJob:
         workers = [
             worker
             for worker in candidates
-            if _join_is_known(worker, joined_at[worker], call, outages)
+            if worker in joined_at
+            and _join_is_known(worker, joined_at[worker], call, outages)
             and not _may_be_replaced_unseen(worker, call, outages)
         ]
+        candidates += temporary
     workers = list(dict.fromkeys(workers))
     alternatives = [worker for worker in dict.fromkeys(candidates) if worker not in workers]
-    return LostJob(call, workers, alternatives)
+    return LostJob(call, workers, alternatives, members)
+
+
+def _add_moves(job: LostJob, outages: Outages) -> None:
+    """If a worker may have returned the job, add the possible times and targets of its moves."""
+    call = job.call
+    moved_by = call.ended_at
+    for _ in range(MOVES_MAX):
+        read_by = partial(outages.read_by, call.process, at=moved_by)
+        returned_by = [read_by(x) for x in job.possible_workers if _has_left(x, read_by(x), job)]
+        if not returned_by:
+            return
+        moved_by = max(returned_by)
+        job.sendings = [_sent(call, call.at, moved_by), _sent(call, moved_by, moved_by)]
+        if call.called.key is not None:
+            return
+        joined = [x.process for x in job.members if x.groups[call.target] < moved_by]
+        job.alternatives += [x for x in dict.fromkeys(joined) if x not in job.possible_workers]
+
+
+def _has_left(worker: Process, by: float, job: LostJob) -> bool:
+    """Whether the node has closed, or has had a temporary worker that unsubscribed."""
+    return worker.closing_at < by or _has_unsubscribed(worker, by, job)
+
+
+def _has_unsubscribed(worker: Process, by: float, job: LostJob) -> bool:
+    own = [each for each in job.members if each.process is worker]
+    return any(each.left_at < min(by, worker.gone_at) for each in own)
+
+
+def _sent(call: Call, at: float, ended_at: float) -> Call:
+    sent = copy(call)
+    sent.at, sent.ended_at = at, ended_at
+    return sent
 
 
 # ---------------------------------------------------------------- losses that need no report
@@ -143,11 +202,10 @@ def _may_have_died_with(worker: Process, call: Call, outages: Outages) -> bool:
 
 def _was_killed_before_reporting(job: LostJob, outages: Outages) -> bool:
     """Whether the publisher was killed while it still held the job for a worker that had ended."""
-    call = job.call
     return any(
         _has_ended_first(worker, call, outages)
         and call.process.killed_at < report_deadline(call, worker, outages)
-        for worker in job.possible_workers
+        for call, worker in job.ways
     )
 
 
@@ -178,45 +236,79 @@ def _may_be_replaced_unseen(worker: Process, call: Call, outages: Outages) -> bo
         return False
     is_new = not publisher.has_discovered(worker, call.at - PROPAGATION_S)
     has_left = worker.closing_at < call.ended_at + PROPAGATION_S
-    return is_new or has_left or _may_have_missed_drain(worker, call, outages)
+    return is_new or has_left or _has_drained_in_fault(worker, call, outages)
 
 
 # ---------------------------------------------------------------- losses that need a report
 
 
 def _has_cause(job: LostJob, outages: Outages) -> bool:
-    call, publisher = job.call, job.call.process
-    return any(
+    publisher = job.call.process
+    return _had_nowhere_to_move(job, outages) or any(
         outages.outlasts_resume(publisher, worker, call.at)
         or (worker is not publisher and outages.may_overflow(publisher, worker, call.at))
         or _has_ended_first(worker, call, outages)
         or _exited_while_disconnected(call, worker, outages)
         or (not call.chosen_workers and _may_be_unknown(worker, call, outages))
+        for call, worker in job.ways
+    )
+
+
+def _had_nowhere_to_move(job: LostJob, outages: Outages) -> bool:
+    """guarantees.md: "If there is none, or the message was for one client or had a key, it reports
+    `Lost`". A worker that drains returns only a job that was sent after it had begun to.
+    """
+    call = job.call
+    may_be_returned = any(
+        _has_unsubscribed(worker, job.sendings[0].ended_at, job)
+        or _has_just_begun_to_drain(worker, call, outages)
         for worker in job.possible_workers
+    )
+    if not may_be_returned:
+        return False
+    return call.called.key is not None or not any(_can_take(job, x, outages) for x in job.members)
+
+
+def _has_just_begun_to_drain(worker: Process, call: Call, outages: Outages) -> bool:
+    closing_at = worker.closing_at
+    return closing_at < call.ended_at and call.at < outages.read_by(
+        worker, call.process, closing_at
+    )
+
+
+def _can_take(job: LostJob, member: Subscription, outages: Outages) -> bool:
+    """Whether the publisher had to list this member, from the call until the job's last move."""
+    call, worker, moved_by = job.call, member.process, job.sendings[0].ended_at
+    publisher = call.process
+    faults = [fault for fault in outages.between(publisher, worker) if not is_short(fault)]
+    return (
+        not member.opened.is_temporary
+        and member.left_at > moved_by
+        and (worker is publisher or publisher.has_discovered(worker, call.at - PROPAGATION_S))
+        and _join_is_known(worker, member.groups[call.target], call, outages)
+        and not near(faults, call.at, moved_by, RECONNECT_S)
     )
 
 
 def _has_ended_first(worker: Process, call: Call, outages: Outages) -> bool:
     """failures.md: "The worker's node dies while the job is on its way"."""
     was_killed = worker.killed_at < outages.read_by(call.process, worker, call.ended_at)
-    return was_killed or _may_have_missed_drain(worker, call, outages)
+    return was_killed or _has_drained_in_fault(worker, call, outages)
 
 
-def _may_have_missed_drain(worker: Process, call: Call, outages: Outages) -> bool:
+def _has_drained_in_fault(worker: Process, call: Call, outages: Outages) -> bool:
     """Whether the worker may have drained without waiting for the job.
 
-    failures.md allows that if "The worker has just left when the job arrives", if it drains "while
-    the publisher pauses for more than 2 s, or is cut off for more than 1.5 s", and for "a publisher
-    that reconnects later". A short outage of either node is no such case.
+    failures.md allows that if its node drains "while it has no connection to the publisher". A
+    short outage of either node is no such case.
     """
     publisher, closing_at = call.process, worker.closing_at
     if closing_at > outages.read_by(publisher, worker, call.ended_at):
         return False
     faults = outages.between(publisher, worker) + outages.of_discovery(publisher, worker)
     faults = [fault for fault in faults if not is_short(fault)]
-    if near(faults + outages.stalls, min(call.at, closing_at), worker.last_record_at, RECONNECT_S):
-        return True
-    return closing_at < call.ended_at and call.at < outages.read_by(worker, publisher, closing_at)
+    since = min(call.at, closing_at)
+    return bool(near(faults + outages.stalls, since, worker.last_record_at, RECONNECT_S))
 
 
 def _exited_while_disconnected(call: Call, worker: Process, outages: Outages) -> bool:

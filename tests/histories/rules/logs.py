@@ -40,7 +40,7 @@ def needless_warning(history: History, outages: Outages) -> Violations:
         process = history.processes.get(name)
         if process and sent_much(process, log.at - REPEAT_S, log.at):
             continue
-        if _is_about_late_request(log, history):
+        if _is_about_late_request(log, history) or _is_about_closing_receiver(log, history):
             continue
         if "was deleted, and is restored" in log.text and deleted_at < log.at:
             continue
@@ -55,6 +55,14 @@ def _is_about_late_request(log: records.Logged, history: History) -> bool:
     return "has read a request after its caller's timeout" in log.text and any(
         call.at + call.called.wait_s <= min(call.ended_at, log.at)
         for call in history.calls("request")
+    )
+
+
+def _is_about_closing_receiver(log: records.Logged, history: History) -> bool:
+    """A keyed job or a `send` may reach a service that has just closed, and then cannot move."""
+    return "their receiver had closed or left" in log.text and any(
+        process.is_service and log.at - REPEAT_S < process.closing_at < log.at
+        for process in history.processes.values()
     )
 
 

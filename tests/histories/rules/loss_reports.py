@@ -3,23 +3,49 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from tests.histories.history import Call, History, Process
 from tests.histories.outages import Outages
 from tests.histories.settings import RECONNECT_S, RESUME_S, kill_detection_s
 
-COUNT_FOR_PEER: Final = re.compile(r"(\d+) (?:job\(s\) for|message\(s\) for|for|by) ([^\s,;]+)")
+COUNT_FOR_PEER: Final = re.compile(
+    r"(\d+) (?:(?:job\(s\) or direct )?message\(s\) for|for|by) ([^\s,;]+)"
+)
 """A number of messages and their receiver, in a warning or a `DrainError`."""
-COUNT_FOR_CLUSTER: Final = re.compile(r"cluster missed (\d+) message")
+COUNTS_FOR_ANY_PEER: Final = (
+    re.compile(r"cluster missed (\d+) message"),
+    re.compile(r"(\d+) message\(s\) for channel \S+ are lost"),
+)
 
 
-@dataclass
+@dataclass(eq=False)
 class Report:
     at: float
-    unclaimed: int
+    count: int
     is_refusal: bool = False
+    claims: list[list[Report]] = field(default_factory=list)
+    """For each message that it counts: all the reports that could count that message."""
+
+
+def _claim_one_of(reports: list[Report], tried: set[Report]) -> bool:
+    """Use a report that has room, or make room by moving an earlier claim to another report.
+
+    A job that has moved may be in a report about any worker, so this is a bipartite matching.
+    """
+    for report in reports:
+        if len(report.claims) < report.count:
+            report.claims.append(reports)
+            return True
+    for report in reports:
+        if report not in tried:
+            tried.add(report)
+            for index, earlier in enumerate(report.claims):
+                if _claim_one_of(earlier, tried):
+                    report.claims[index] = reports
+                    return True
+    return False
 
 
 class LossReports:
@@ -29,16 +55,16 @@ class LossReports:
         self._reports: dict[tuple[Process, Process], list[Report]] = {}
 
     def claim(self, call: Call, receivers: list[Process]) -> bool:
-        """Subtract one message from the first timely report. Return whether there was one."""
+        """Count one message in a timely report. Return whether there was one with room."""
+        timely = []
         for receiver in receivers:
             deadline = report_deadline(call, receiver, self._outages)
             for report in self._about(call.process, receiver):
                 # `Refused` is about messages that "were not queued".
                 is_contradicted = report.is_refusal and receiver in call.outcomes
-                if report.unclaimed and call.at < report.at <= deadline and not is_contradicted:
-                    report.unclaimed -= 1
-                    return True
-        return False
+                if call.at < report.at <= deadline and not is_contradicted:
+                    timely.append(report)
+        return _claim_one_of(timely, tried=set())
 
     def _about(self, publisher: Process, receiver: Process) -> list[Report]:
         if (publisher, receiver) not in self._reports:
@@ -47,7 +73,7 @@ class LossReports:
                 for event in publisher.events("Lost", "Refused", about=receiver)
             ]
             # A closing node reports the same messages in events and in a warning.
-            in_events = sum(each.unclaimed for each in reports if each.at > publisher.closing_at)
+            in_events = sum(each.count for each in reports if each.at > publisher.closing_at)
             for at, count in self._largest_count_at_exit(publisher, receiver):
                 reports.append(Report(at, max(0, count - in_events)))
             self._reports[publisher, receiver] = reports
@@ -66,7 +92,7 @@ class LossReports:
     def _count_in(self, text: str, publisher: Process, receiver: Process) -> int:
         """A publisher knows only an address or id of a node that has never answered it."""
         is_nameless = not publisher.events("PeerUp", about=receiver)
-        counts = [int(count) for count in COUNT_FOR_CLUSTER.findall(text)]
+        counts = [int(count) for each in COUNTS_FOR_ANY_PEER for count in each.findall(text)]
         for count, name in COUNT_FOR_PEER.findall(text):
             if name == receiver.name or (is_nameless and name not in self._history.processes):
                 counts.append(int(count))

@@ -33,5 +33,10 @@ async def obey(actor):
 
 if __name__ == "__main__":
     options = json.loads(sys.argv[1])
+    if bug := options.pop("bug"):
+        from tests.histories.planted import PLANTED  # it imports internal modules
+
+        plant, _rule = PLANTED[bug]
+        plant()
     style = AsyncioStyle() if options.pop("is_asyncio") else BlockingStyle()
     style.run(obey(Actor(style, **options)))

@@ -31,7 +31,9 @@ class Receiver:
         """Open one queue in each scope, which shows the order across all kinds of messages."""
         actor = self._actor
         inboxes = [([ALL, RPC], [JOBS, KEYS]), ([NEWS], [settings.TASKS[actor.host]])]
-        for channels, groups in inboxes:
+        for (channels, groups), shift in zip(inboxes, settings.SHIFTS, strict=True):
+            if actor.host in settings.STEADY_HOSTS:
+                groups.append(shift)
             member = {"id": actor.name if NEWS in channels else f"{actor.name}.inbox"}
             number, inbox = await self._subscribe(self._open, channels, meta=actor.host, **member)
             for channel in groups:

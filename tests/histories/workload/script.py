@@ -8,6 +8,7 @@ from tests.histories.workload.crowd import meet
 from tests.histories.workload.meetings import hold_script_meeting
 from tests.histories.workload.membership import list_sharded_members
 from tests.histories.workload.sending import Sender
+from tests.histories.workload.shifts import send_jobs
 from tests.histories.workload.tokens import change_duty
 
 
@@ -27,6 +28,7 @@ async def run_script(actor, node_ids):
         case "jobs":
             for _ in range(3):
                 await sender.send("job", JOBS)
+            await send_jobs(actor, sender, rng.choice(settings.SHIFTS))
             await sender.send("broadcast", ALL)
         case "sharded jobs":
             for channel in rng.sample(list(settings.TASKS.values()), 4):

@@ -6,7 +6,7 @@ import time
 from contextlib import AsyncExitStack
 
 from tests.histories import settings
-from tests.histories.workload import crowd, meetings, membership, streaming, tokens
+from tests.histories.workload import crowd, meetings, membership, shifts, streaming, tokens
 from tests.histories.workload.receiving import Receiver
 from tests.histories.workload.sending import Sender
 
@@ -36,6 +36,8 @@ class Service:
         for activity in (
             receiver.visit_rooms(settings.ROOMS),
             receiver.visit_rooms(settings.ROOMS + settings.SHARDED_ROOMS),
+            *[shifts.work_shifts(actor, channel) for channel in settings.SHIFTS],
+            shifts.keep_sending_jobs(actor, self._sender),
             crowd.keep_changing(actor),
             crowd.make_waves(actor),
             crowd.keep_waiting(actor),

@@ -1,0 +1,41 @@
+"""Bugs in the return of jobs, which the processes of a run can plant in themselves."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+from unittest.mock import patch
+
+from crdtpubsub.delivery.routing.jobs import Jobs
+from crdtpubsub.delivery.routing.returned import ReturnedMessages
+from crdtpubsub.engine.messaging.returns import PendingReturns
+
+
+def _never_returned() -> None:
+    patch.object(PendingReturns, "add", lambda *_: False).start()
+
+
+def _never_moved() -> None:
+    patch.object(ReturnedMessages, "_may_move", lambda *_: False).start()
+
+
+def _forward_returned_jobs(times: int) -> None:
+    forward = Jobs.forward
+
+    def faulty(self, row, group, since, after=(), returned_by=()):
+        if not returned_by:
+            return forward(self, row, group, since, after)
+        for _ in range(times):
+            forward(self, row, group, since, after, returned_by)
+        return True
+
+    patch.object(Jobs, "forward", faulty).start()
+
+
+PLANTED: Final[dict[str, tuple[Callable[[], None], str]]] = {
+    "the receiver acknowledges without returning": (_never_returned, "silent_job_loss"),
+    "the publisher drops a returned job": (lambda: _forward_returned_jobs(0), "silent_job_loss"),
+    "the publisher repeats a returned job": (lambda: _forward_returned_jobs(2), "duplicate"),
+    "the publisher reports a job that could move": (_never_moved, "needless_job_loss"),
+}
+"""By name: the function that plants the bug, and the rule that must notice it."""
