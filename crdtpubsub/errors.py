@@ -20,6 +20,7 @@ __all__ = [
     "PayloadTooLargeError",
     "QueueFullError",
     "RemoteError",
+    "StorageError",
     "UnreachableError",
     "WireError",
     "WouldBlockError",
@@ -113,6 +114,27 @@ class BindError(CrdtPubSubError, OSError):
         super().__init__(f"cannot listen on {endpoint}: {reason}{advice and f'; {advice}'}")
         self.endpoint = endpoint
         self.reason = reason
+
+
+class StorageError(CrdtPubSubError, OSError):
+    """The file in `state_dir` is damaged, is of a later version, or cannot be written.
+
+    Raised by `Node.start`; the node is then closed, and the file is unchanged. `add_channel` with
+    `outlives_node` and `del_channel` raise it if they cannot save their change, as on a full disk.
+    The change is then made in memory, and the message says whether other nodes have it. The node
+    keeps trying to save it. `met` raises it if it cannot load the channels of a scope.
+
+    Attributes:
+        path: the file.
+        reason: a description of the cause.
+        advice: the remedy.
+    """
+
+    def __init__(self, *, path: str, reason: str, advice: str) -> None:
+        super().__init__(f"cannot use {path}: {reason}; {advice}")
+        self.path = path
+        self.reason = reason
+        self.advice = advice
 
 
 class ClosedError(CrdtPubSubError, RuntimeError):

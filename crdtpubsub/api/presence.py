@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container
+from math import inf
 
 from crdtpubsub.api.types import Peer, peers_of
 from crdtpubsub.arguments.validation import check_timeout
@@ -10,6 +11,7 @@ from crdtpubsub.calls.suspending import run_steps
 from crdtpubsub.errors import ConfigError, short_repr
 from crdtpubsub.names import NodeId
 from crdtpubsub.runtime.runtime import Runtime
+from crdtpubsub.system import monotonic
 from crdtpubsub.waits.digests import CatchUp, Convergence
 
 
@@ -26,6 +28,7 @@ async def wait_until_met(runtime: Runtime, count: int, timeout: float | None) ->
     if type(count) is not int or count < 0:
         raise ConfigError(f"count must be a non-negative integer, got {short_repr(count)}")
     catch_up = CatchUp(runtime.dispatcher)
+    until = inf if timeout is None else monotonic() + timeout
     # This wait raises nothing at its timeout. It leaves the number of linked peers in `links`, and
     # the peers whose members are still missing in `differing`.
     await run_steps(runtime, catch_up.met(count, timeout))
@@ -38,6 +41,9 @@ async def wait_until_met(runtime: Runtime, count: int, timeout: float | None) ->
     if catch_up.differing:
         names = _names(runtime, catch_up.differing)
         raise TimeoutError(f"the members of {names} have not arrived within {timeout:g} s")
+    if (keeper := runtime.keeper) is not None:
+        for kept in keeper.open_scopes():
+            await keeper.wait_until_loaded(kept, until)
     return tuple(peer for peer in peers_of(runtime) if peer.linked)
 
 

@@ -37,7 +37,17 @@ SECRET_FILE: Final = f"{PREFIX}SECRET_FILE"
 ISOLATED: Final = f"{PREFIX}TEST_ISOLATED"
 """Set by `private_cluster`, which empties the variables of addresses on purpose."""
 
-_KNOWN: Final = ("BIND", "SEEDS", "ADVERTISE", "NAME", "CLUSTER", "SECRET", "SECRET_FILE", "BROKER")
+_KNOWN: Final = (
+    "BIND",
+    "SEEDS",
+    "ADVERTISE",
+    "NAME",
+    "CLUSTER",
+    "SECRET",
+    "SECRET_FILE",
+    "BROKER",
+    "STATE_DIR",
+)
 
 _OTHER_NAMES: Final = {
     "ADDRESS": "ADVERTISE", "HOST": "BIND", "KEY": "SECRET", "LISTEN": "BIND", "NODES": "SEEDS",
@@ -72,10 +82,11 @@ class NodeOptions(TypedDict, total=False):
     config: Config | None
     codec: Codec | None
     broker: str | None
+    state_dir: str | os.PathLike[str] | None
 
 
-def unless_emptied(address: str | None) -> str | None:
-    """Return `address`, or None if it is empty and `private_cluster` is active.
+def unless_emptied(address: T | None) -> T | None:
+    """Return an address or a path, or None if it is empty and `private_cluster` is active.
 
     That context empties the address variables. A program under test may read one itself, and pass
     the empty text to `Node`.
@@ -84,7 +95,9 @@ def unless_emptied(address: str | None) -> str | None:
     return None if is_emptied else address
 
 
-def warn_of_ignored(*, name: str | None, cluster: str, has_secret: bool) -> None:
+def warn_of_ignored(
+    *, name: str | None, cluster: str, has_secret: bool, has_state_dir: bool
+) -> None:
     """For a plain `Node()` without an address, warn of the `CRDTPUBSUB_*` that it ignores.
 
     A variable is not reported if the node got that argument directly.
@@ -96,6 +109,8 @@ def warn_of_ignored(*, name: str | None, cluster: str, has_secret: bool) -> None
         unset.append("NAME")
     if cluster == "default" and os.environ.get(f"{PREFIX}CLUSTER") != "default":
         unset.append("CLUSTER")
+    if not has_state_dir:
+        unset.append("STATE_DIR")
     if not has_secret:
         unset += ["SECRET", "SECRET_FILE"]
     if ignored := [PREFIX + each for each in unset if os.environ.get(PREFIX + each)]:
@@ -168,6 +183,7 @@ _READERS: Final[Mapping[str, Callable[[str], object]]] = {
     "seeds": lambda text: read_seeds(split_seeds(text)),
     "advertise": partial(_read_unquoted, read_advertise),
     "broker": unquote,
+    "state_dir": unquote,
     "name": partial(_read_unquoted, check_label),
     "cluster": _cluster,
 }

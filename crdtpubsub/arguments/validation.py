@@ -5,9 +5,11 @@ from __future__ import annotations
 import contextlib
 import inspect
 import json
+import os
 import re
 from collections.abc import Callable, Collection, Sequence
 from math import inf, isnan
+from pathlib import Path
 from sys import maxsize
 
 from crdtpubsub.codec import Codec
@@ -25,6 +27,19 @@ from crdtpubsub.transport.endpoints import (
     is_loopback_or_path,
     read_endpoint,
 )
+
+
+def read_state_dir(path: object) -> Path | None:
+    """Return the absolute path, so that a later change of the working directory has no effect."""
+    if path is None:
+        return None
+    text = os.fspath(path) if isinstance(path, os.PathLike) else path
+    if not isinstance(text, str) or not text.strip() or "\0" in text:
+        raise ConfigError(
+            f"{spelled('state_dir')} must be the path of a directory or None, "
+            f"got {short_repr(path)}"
+        )
+    return Path(os.path.expanduser(text)).absolute()  # noqa: PTH111  (it never raises)
 
 
 def read_seeds(seeds: object) -> tuple[str, ...]:

@@ -27,7 +27,6 @@ from crdtpubsub.runtime.operations.memberships import Round
 from crdtpubsub.runtime.runtime import CLOSE_WAIT_MAX_S, Runtime
 from crdtpubsub.system import monotonic
 from crdtpubsub.waits.changes import seen_unless_silent
-from crdtpubsub.waits.lasting import LastingCall
 from crdtpubsub.waits.members import MEMBERS, MemberWait
 from crdtpubsub.waits.removal import MemberName, RemovalCall
 from crdtpubsub.waits.steps import CONTINUE, Steps
@@ -128,19 +127,6 @@ async def remove(
             f"members of {removal.channel!r} may not have been removed: no answer from {names}"
         )
     return removal.count
-
-
-async def add_lasting_channel(runtime: Runtime, scope: str, channel: str) -> None:
-    runtime.status.check()
-    call = LastingCall(runtime.dispatcher, scope, channel)
-    try:
-        await run_steps(runtime, call.add_and_wait())
-    except WouldBlockError:
-        if not call.writes:
-            runtime.memberships.add_channel_without_waiting(call)
-    except ClosedError:
-        if not call.writes:  # otherwise the closing node waits for the peers, or warns
-            raise
 
 
 async def wait_for_feed(

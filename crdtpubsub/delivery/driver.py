@@ -76,6 +76,9 @@ class Driver(Protocol):
     def on_changed(self, effect: ef.Changed) -> None:
         """Report changes of members to watchers."""
 
+    def on_lasting_changed(self, effect: ef.LastingChanged) -> None:
+        """Have the change saved, if the node has a state directory."""
+
     def on_exited(self, effect: ef.Exited) -> None:
         """Notify a client that others have removed it from a channel."""
 

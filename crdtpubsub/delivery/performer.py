@@ -74,6 +74,8 @@ class Performer:
                     self.receiver.deliver(effect)
                 case ef.Changed():
                     driver.on_changed(effect)
+                case ef.LastingChanged():
+                    driver.on_lasting_changed(effect)
                 case ef.Exited():
                     driver.on_exited(effect)
                 case ef.Greet():

@@ -26,6 +26,7 @@ from crdtpubsub.concurrency.forks import after_fork_in_child, detect_fork
 from crdtpubsub.concurrency.native import Lock, get_ident, sleep
 from crdtpubsub.runtime.reports.logs import log, log_fields, pause_handlers, resume_handlers
 from crdtpubsub.runtime.runtime import Runtime
+from crdtpubsub.runtime.storage.database import pause_transactions, resume_transactions
 from crdtpubsub.transport.security import zap_handlers
 
 PAUSE_MAX_S: Final = 2.0
@@ -154,12 +155,14 @@ class UwsgiSupport:
         for handler in zap_handlers():  # the threads that authenticate connections with a secret
             self._gates.append(_pause_thread(handler.call_soon))
         pause_handlers()  # the threads that run log handlers
+        pause_transactions()  # the threads that save lasting channels
         _wait_for_idle_threads()
 
     def _resume(self) -> None:
         if get_ident() in self._threads_in_os_fork:
             return
         resume_handlers()
+        resume_transactions()
         while self._gates:
             self._gates.pop().release()
 

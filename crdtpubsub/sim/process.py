@@ -772,6 +772,9 @@ class Process(NoClients):
         self.changes.append(effect)
         self._callers.wake_all()
 
+    def on_lasting_changed(self, effect: object) -> None:
+        pass  # a real node saves the change
+
     def on_exited(self, effect: Exited) -> None:
         self.exits.append(effect)
         self.exits_at.append(len(self.delivered))

@@ -47,7 +47,7 @@ class Absence:
         unknown = [row for row in self._store.rows() if row.entry.owner not in known]
         if self._was_absent:
             doubtful = unknown
-        elif request.open_ms >= LEARNING_MS:
+        elif request.open_ms >= min(LEARNING_MS, 1000 * forget_after_s):
             doubtful = [row for row in unknown if row.age_ms >= 1000 * forget_after_s]
         else:
             doubtful = []

@@ -18,7 +18,7 @@ from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.peers import KnownPeer
 from crdtpubsub.engine.replication.queries import Queries, Query
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import KNOWS_LASTING, NO_LASTING
+from crdtpubsub.wire.messages import KNOWS_CLOSING, KNOWS_LASTING, NO_LASTING, Closing
 
 
 class Asked(NamedTuple):
@@ -38,6 +38,7 @@ class Confirmations:
         self._confirmed: dict[NodeId, int] = {}  # the peer has all changes up to this number
         self._shared = 0  # the last change that any peer has confirmed
         self._last_question: Asked | None = None
+        self._closing: set[NodeId] = set()  # these holders will soon have no copy
 
     def is_unsharded(self, scopes: Container[str]) -> bool:
         return self._store.scope in scopes and self._sharded_name not in scopes
@@ -58,6 +59,11 @@ class Confirmations:
         """Call this before the write, which an interrupt may end halfway."""
         self._own_changes += 1
 
+    @property
+    def are_changes_shared(self) -> bool:
+        """Whether some peer has confirmed the last change of this node."""
+        return self._shared >= self._own_changes
+
     def on_first_channels(self, peer: NodeId) -> None:
         """Count the source of this node's channels as a copy, for a close that cannot ask."""
         self._confirmed.setdefault(peer, 0)
@@ -66,7 +72,11 @@ class Confirmations:
         self._confirmed[peer] = self._own_changes
         self._shared = self._own_changes
 
+    def on_closing(self, peer: NodeId) -> None:
+        self._closing.add(peer)
+
     def forget(self, peer: NodeId) -> None:
+        self._closing.discard(peer)
         self._confirmed.pop(peer, None)
 
     # ---------------------------------------------------------------- asking
@@ -108,24 +118,32 @@ class Confirmations:
         if self._last_question is None:
             if self._store.root() == NO_LASTING or not self.live_holders():
                 return False
+            if self._store.unsaved is None:
+                # This precedes the question. So of two nodes that close together, the one that
+                # answers knows that it cannot count on the other.
+                peers = self._cluster.peers
+                holders = [x for x in self.live_holders() if peers[x].knows(KNOWS_CLOSING)]
+                self._cluster.send(holders, Closing(self._store.wire_scope))
             self._last_question = self._ask(queries, self._store.all_writes(), None, first=1)
         lacking = self.update_lacking(self._last_question)
-        running = [peer.node for peer in lacking if self._cluster.may_run(peer.node)]
+        running = [peer.node for peer in lacking if self._may_stay(peer.node)]
         if self._has_only_copy():
             return bool(running)
         return any(peer not in silent for peer in running)
 
+    def _may_stay(self, peer: NodeId) -> bool:
+        return self._cluster.may_run(peer) and peer not in self._closing
+
     def _has_only_copy(self) -> bool:
-        """Return whether closing loses something. The end of the whole cluster does not count."""
-        cluster = self._cluster
+        """Return whether closing loses something. A state directory is another copy."""
+        if self._store.unsaved is not None:
+            return False
         members = self._store.members
-        holders = [x for x, peer in cluster.peers.items() if self.may_hold(peer)]
-        running = [*filter(cluster.may_run, holders)]
-        if self._shared < self._own_changes and (running or members.size(members.me)):
+        holders = [x for x, peer in self._cluster.peers.items() if self.may_hold(peer)]
+        staying = [*filter(self._may_stay, holders)]
+        if staying and not self.are_changes_shared:
             return True
-        has_successor = any(map(cluster.is_visible, running))
-        is_copied = any(map(self._has_copy, running))
-        return members.count_channels() > 0 and has_successor and not is_copied
+        return members.count_channels() > 0 and not any(map(self._has_copy, staying))
 
     def _has_copy(self, peer: NodeId) -> bool:
         asked = self._last_question
@@ -139,8 +157,9 @@ class Confirmations:
             self._last_question.query.close()
         if self._store.root() != NO_LASTING and self._has_only_copy():
             text = (
-                f"closed scope {self._store.scope!r} before any other node confirmed its lasting "
-                "channels, so they or their deletions may be lost; outlives_node=True needs "
-                "another running node of this version that has the scope open without sharding"
+                f"closed scope {self._store.scope!r} with the last copy of its lasting channels, "
+                "so they or their deletions may be lost; pass state_dir= or set "
+                "CRDTPUBSUB_STATE_DIR, or keep another node running that has the scope open "
+                "without sharding"
             )
             self._cluster.report("lasting_lost", text, subject=self._store.scope)

@@ -6,17 +6,19 @@ in the digests and summaries of the scope's members, so they are compared whenev
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 
 from crdtpubsub.crdt import token as tokens
 from crdtpubsub.crdt.delta import Delta
-from crdtpubsub.crdt.intervals import difference, from_seqs, intersection
+from crdtpubsub.crdt.intervals import difference, from_seqs, intersection, top
 from crdtpubsub.crdt.token import Writes
+from crdtpubsub.engine.effects import LastingChanged
 from crdtpubsub.engine.lasting.absence import Absence
 from crdtpubsub.engine.lasting.confirmations import Confirmations
 from crdtpubsub.engine.lasting.repairs import LastingRepairs
 from crdtpubsub.engine.lasting.store import LastingStore
+from crdtpubsub.engine.lasting.unsaved import StoredDelta
 from crdtpubsub.engine.membership.allowance import cost
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.peers import KnownPeer
@@ -34,6 +36,7 @@ class LastingChannels:
         self.repairs = LastingRepairs(self.store, cluster)
         self.confirmations = Confirmations(self.store, cluster)
         self._absence = Absence(self.store, cluster)
+        self.is_closed = False
 
     def _shares(self, peer: NodeId) -> bool:
         is_unsharded = self.confirmations.is_unsharded(self._cluster.me.scopes)
@@ -58,6 +61,22 @@ class LastingChannels:
         targets = [x for x in self.confirmations.live_holders() if not peers[x].lagging]
         self._cluster.send(targets, msg.Deltas(self.store.wire_scope, deltas))
         return writes
+
+    def merge_stored(
+        self, stored: Iterable[StoredDelta], ran_s: float, slice_adds: int
+    ) -> Iterator[bool]:
+        """Merge the channels of the state directory. Yield True after each slice of them."""
+        for whole, age_s, kept_s in stored:
+            for delta in _slices(whole, slice_adds):
+                self.store.merge(delta, kept_s, is_saved=True)
+                yield True
+            self.store.adopt_age(whole.owner, age_s)
+        self.store.on_loaded(ran_s)
+
+    def close(self) -> None:
+        self.confirmations.close()
+        self.is_closed = True
+        self._cluster.out.append(LastingChanged(self.store.scope, ()))
 
     # ---------------------------------------------------------------- roots
 
@@ -90,7 +109,8 @@ class LastingChannels:
         if not self._shares(sender):
             self._cluster.count("scope_not_open")
             return
-        if not isinstance(record, msg.Deltas) and not self._cluster.check_allowance(sender, now):
+        is_request = not isinstance(record, msg.Deltas | msg.Closing)
+        if is_request and not self._cluster.check_allowance(sender, now):
             return
         match record:
             case msg.Deltas():
@@ -109,6 +129,8 @@ class LastingChannels:
             case msg.Creators():
                 store.recall_own_deletions(record.rows)
                 self.repairs.on_rows(sender, record)
+            case msg.Closing():
+                self.confirmations.on_closing(sender)
             case msg.Pull():
                 self.repairs.on_pulled(sender)
                 self._answer(sender, store.gossip.answer(record))
@@ -165,3 +187,22 @@ class LastingChannels:
     def recover(self) -> None:
         self.store.recover()
         self.repairs.restart()
+
+
+def _slices(delta: Delta, adds_max: int) -> Iterator[Delta]:
+    """Split a delta by its seqs, the lowest first."""
+    adds = [
+        (seq, channel, client)
+        for channel, clients in delta.entries.items()
+        for client, seq in clients.items()
+    ]
+    adds.sort()
+    first_seq = 1
+    for start in range(0, max(len(adds), 1), adds_max):
+        end = start + adds_max
+        end_seq = adds[end][0] if end < len(adds) else top(delta.ranges)
+        entries: dict[str, dict[str, int]] = {}
+        for seq, channel, client in adds[start:end]:
+            entries.setdefault(channel, {})[client] = seq
+        yield Delta(delta.owner, intersection(delta.ranges, (first_seq, end_seq)), entries)
+        first_seq = end_seq

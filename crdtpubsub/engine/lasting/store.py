@@ -16,9 +16,11 @@ from typing import Final
 
 from crdtpubsub.crdt.admission import admissible
 from crdtpubsub.crdt.delta import Delta
-from crdtpubsub.crdt.intervals import EMPTY, Ranges, count, difference, from_seqs
+from crdtpubsub.crdt.intervals import EMPTY, Ranges, count, difference, from_seqs, union
 from crdtpubsub.crdt.memberset import MemberSet, SeqsClaimed
 from crdtpubsub.crdt.token import Writes
+from crdtpubsub.engine.effects import LastingChanged
+from crdtpubsub.engine.lasting.unsaved import StoredDelta, Unsaved
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.replication.antientropy import AntiEntropy
 from crdtpubsub.errors import QueueFullError
@@ -63,11 +65,16 @@ class LastingStore:
         self._opened_at = cluster.clock.monotonic
         self._creators: dict[NodeId, _Times] = {}
         self._sorted_creators: list[NodeId] | None = None
+        self.unsaved: Unsaved | None = None  # None without a state directory
 
     # ---------------------------------------------------------------- reading
 
     def channels(self) -> set[str]:
         return self.members.names(self._creators)
+
+    @property
+    def has_creators(self) -> bool:
+        return bool(self._creators)
 
     def has_creator(self, creator: NodeId) -> bool:
         return creator in self._creators
@@ -106,16 +113,20 @@ class LastingStore:
 
     def check_room(self, channel: str) -> None:
         """Raise `QueueFullError` if `add` would exceed a limit."""
-        if self.members.count_channels() >= CHANNELS_MAX and not self.members.by_owner(channel):
+        exists = bool(self.members.by_owner(channel))
+        if self.members.count_channels() >= CHANNELS_MAX and not exists:
             raise QueueFullError(
                 f"scope {self.scope!r} can have {CHANNELS_MAX:,} channels with outlives_node=True; "
                 f"delete one to add {channel!r}, or use another scope"
             )
-        if len(self._creators) >= CREATORS_MAX and not self.has_creator(self.members.me):
+        # Adding a channel again takes it from its old creator, which is the way out of the limit.
+        creators_max = CREATORS_MAX * (OVERSHOOT_MAX if exists else 1)
+        if len(self._creators) >= creators_max and not self.has_creator(self.members.me):
             raise QueueFullError(
                 f"scope {self.scope!r} can have channels with outlives_node=True from "
                 f"{CREATORS_MAX:,} processes, each of which counts until Config.forget_after_s "
-                f"after its last one is deleted; add {channel!r} from a process that has some"
+                f"after its last one is deleted or added again; to add {channel!r}, first add the "
+                "existing lasting channels again from one process"
             )
 
     def add(self, channel: str) -> tuple[Writes, ...]:
@@ -126,31 +137,34 @@ class LastingStore:
         # other order, an interrupt between the two would delete the channel.
         seq = members.add(channel, str(members.next_seq))
         self._on_changed(members.me)
+        self._note(members.me, (seq, seq + 1), [channel])
         added = Writes(members.me, top=1, written=(seq, seq + 1), removed=EMPTY, updates=())
-        return (added, *self._remove(older))
+        return (added, *self._remove(channel, older))
 
     def delete(self, channel: str) -> tuple[Writes, ...]:
-        return self._remove(self._adds_of(channel))
+        return self._remove(channel, self._adds_of(channel))
 
     def _adds_of(self, channel: str) -> list[tuple[NodeId, Ranges]]:
         by_creator = sorted(self.members.by_owner(channel).items())
         return [(creator, from_seqs(adds.values())) for creator, adds in by_creator]
 
-    def _remove(self, adds: list[tuple[NodeId, Ranges]]) -> tuple[Writes, ...]:
+    def _remove(self, channel: str, adds: list[tuple[NodeId, Ranges]]) -> tuple[Writes, ...]:
         writes = []
         for creator, seqs in adds:
             self.members.remove(creator, seqs)
             self._on_changed(creator)
+            self._note(creator, seqs, [channel])
             # Without `written`, a peer that has never heard of the creator would confirm.
             writes.append(Writes(creator, top=1, written=seqs, removed=seqs, updates=()))
         return tuple(writes)
 
     # ---------------------------------------------------------------- merging
 
-    def merge(self, delta: Delta, kept_s: float | None = None) -> None:
-        """Merge a peer's delta. `kept_s` is the time left to a creator that is empty there."""
+    def merge(self, delta: Delta, kept_s: float | None = None, *, is_saved: bool = False) -> None:
+        """Merge another replica's delta. `kept_s` is the time left to a creator that is empty."""
         creator = delta.owner
-        if not admissible(self.members.seen(creator), delta.ranges):
+        seen_before = self.members.seen(creator)
+        if not admissible(seen_before, delta.ranges):
             return
         if self._is_far_over_limit(delta):
             text = f"scope {self.scope!r} has too many lasting channels; the rest is missing here"
@@ -165,6 +179,14 @@ class LastingStore:
             return
         if change.touched or not self.has_creator(creator):
             self._on_changed(creator, kept_s)
+        if change.touched:
+            channels = [channel for channel, _, _, _ in (*change.joined, *change.removed)]
+            self._cluster.out.append(LastingChanged(self.scope, channels))
+            if self.unsaved is not None and not is_saved:
+                new_seqs = difference(self.members.seen(creator), seen_before)
+                removed = from_seqs([seq for _, _, seq, _ in change.removed])
+                are_named = count(new_seqs) == len(change.joined)
+                self.unsaved.add(creator, union(new_seqs, removed), channels if are_named else None)
 
     def _is_far_over_limit(self, delta: Delta) -> bool:
         has_too_many_creators = len(self._creators) >= OVERSHOOT_MAX * CREATORS_MAX
@@ -178,8 +200,11 @@ class LastingStore:
         creator = row.entry.owner
         if not row.entry.count and (row.kept_ms or self.has_creator(creator)):
             self.merge(Delta(creator, row.entry.ranges, {}), row.kept_ms / 1000)
+        self.adopt_age(creator, row.age_ms / 1000)
+
+    def adopt_age(self, creator: NodeId, age_s: float) -> None:
         if (times := self._creators.get(creator)) is not None:
-            times.created_at = min(times.created_at, self._clock.monotonic - row.age_ms / 1000)
+            times.created_at = min(times.created_at, self._clock.monotonic - age_s)
 
     def recall_own_deletions(self, rows: tuple[CreatorRow, ...]) -> None:
         """List this node as a creator again if a peer still has channels that it knows are gone."""
@@ -187,6 +212,39 @@ class LastingStore:
         is_forgotten = bool(self.members.seen(me)) and not self.has_creator(me)
         if is_forgotten and any(row.entry.owner == me and row.entry.count for row in rows):
             self._on_changed(me)
+
+    # ---------------------------------------------------------------- the state directory
+
+    def use_directory(self) -> Unsaved:
+        self.unsaved = Unsaved()
+        return self.unsaved
+
+    def _note(self, creator: NodeId, seqs: Ranges, channels: list[str]) -> None:
+        if self.unsaved is not None:
+            self.unsaved.add(creator, seqs, channels)
+        self._cluster.out.append(LastingChanged(self.scope, channels))
+
+    def on_loaded(self, ran_s: float) -> None:
+        """The directory is a replica too, which has been open for `ran_s` before this process."""
+        assert self.unsaved is not None
+        self._opened_at -= ran_s
+        self.unsaved.on_loaded()
+
+    def begin_write(self) -> list[StoredDelta]:
+        assert self.unsaved is not None
+        now = self._clock.monotonic
+        stored = []
+        for creator, seqs in self.unsaved.begin_write().items():
+            delta = self.members.delta(creator, seqs)
+            if delta.ranges and (times := self._creators.get(creator)) is not None:
+                kept_s = None if self.members.size(creator) else times.forget_at - now
+                stored.append(StoredDelta(delta, now - times.created_at, kept_s))
+        return stored
+
+    def save_all_again(self) -> None:
+        if self.unsaved is not None:
+            for creator in self._creators:
+                self.unsaved.add(creator, self.members.seen(creator), None)
 
     # ---------------------------------------------------------------- keeping creators
 
@@ -205,6 +263,8 @@ class LastingStore:
         now = self._clock.monotonic
         expired = [creator for creator, times in self._creators.items() if now >= times.forget_at]
         for creator in expired:
+            if self.unsaved is not None and self.unsaved.has_creator(creator):
+                continue  # the directory would restore the channels
             self._sorted_creators = None
             del self._creators[creator]
             if creator != self.members.me:
@@ -217,3 +277,5 @@ class LastingStore:
             times = self._creators.get(creator)
             if self.members.size(creator) or (times is not None and times.forget_at == inf):
                 self._on_changed(creator)
+        self.save_all_again()
+        self._cluster.out.append(LastingChanged(self.scope, ()))

@@ -1,0 +1,1 @@
+"""The state directory: a replica of the lasting channels on disk."""
