@@ -27,6 +27,7 @@ from crdtpubsub.wire.messages import (
     Ask,
     Batch,
     Chunk,
+    Closing,
     Copies,
     CopiesRequest,
     Copy,
@@ -262,6 +263,7 @@ messages_by_kind: dict[type[Record], st.SearchStrategy[Record]] = {
         Returns, u32s, u64s, st.none() | u64s, u64s, st.binary(max_size=8), st.none() | u64s
     ),
     ReturnsAck: st.builds(ReturnsAck, u64s),
+    Closing: st.builds(Closing, names, u64s),
     HiddenNodes: st.builds(HiddenNodes, _infos),
     View: st.builds(View, st.booleans(), _infos),
     PipeProbe: st.builds(PipeProbe, names, *2 * [st.integers(0, 2**64 - 1)]),

@@ -39,6 +39,7 @@ class Confirmations:
         self._shared = 0  # the last change that any peer has confirmed
         self._last_question: Asked | None = None
         self._closing: set[NodeId] = set()  # these holders will soon have no copy
+        self._saved_root = NO_LASTING  # of the channels that such a holder has saved on disk
 
     def is_unsharded(self, scopes: Container[str]) -> bool:
         return self._store.scope in scopes and self._sharded_name not in scopes
@@ -72,7 +73,9 @@ class Confirmations:
         self._confirmed[peer] = self._own_changes
         self._shared = self._own_changes
 
-    def on_closing(self, peer: NodeId) -> None:
+    def on_closing(self, peer: NodeId, saved_root: int) -> None:
+        if saved_root != NO_LASTING:
+            self._saved_root = saved_root
         self._closing.add(peer)
 
     def forget(self, peer: NodeId) -> None:
@@ -118,12 +121,7 @@ class Confirmations:
         if self._last_question is None:
             if self._store.root() == NO_LASTING or not self.live_holders():
                 return False
-            if self._store.unsaved is None:
-                # This precedes the question. So of two nodes that close together, the one that
-                # answers knows that it cannot count on the other.
-                peers = self._cluster.peers
-                holders = [x for x in self.live_holders() if peers[x].knows(KNOWS_CLOSING)]
-                self._cluster.send(holders, Closing(self._store.wire_scope))
+            self._announce_close()
             self._last_question = self._ask(queries, self._store.all_writes(), None, first=1)
         lacking = self.update_lacking(self._last_question)
         running = [peer.node for peer in lacking if self._may_stay(peer.node)]
@@ -131,12 +129,20 @@ class Confirmations:
             return bool(running)
         return any(peer not in silent for peer in running)
 
+    def _announce_close(self) -> None:
+        """Of two nodes that close together, one then knows that it cannot count on the other."""
+        store = self._store
+        peers = self._cluster.peers
+        holders = [x for x in self.live_holders() if peers[x].knows(KNOWS_CLOSING)]
+        saved_root = NO_LASTING if store.unsaved is None else store.root()
+        self._cluster.send(holders, Closing(store.wire_scope, saved_root))
+
     def _may_stay(self, peer: NodeId) -> bool:
         return self._cluster.may_run(peer) and peer not in self._closing
 
     def _has_only_copy(self) -> bool:
         """Return whether closing loses something. A state directory is another copy."""
-        if self._store.unsaved is not None:
+        if self._store.unsaved is not None or self._store.root() == self._saved_root:
             return False
         members = self._store.members
         holders = [x for x, peer in self._cluster.peers.items() if self.may_hold(peer)]

@@ -130,7 +130,7 @@ class LastingChannels:
                 store.recall_own_deletions(record.rows)
                 self.repairs.on_rows(sender, record)
             case msg.Closing():
-                self.confirmations.on_closing(sender)
+                self.confirmations.on_closing(sender, record.saved_root)
             case msg.Pull():
                 self.repairs.on_pulled(sender)
                 self._answer(sender, store.gossip.answer(record))

@@ -232,7 +232,7 @@ class Keeper:
         kept.attempts += 1
         was_closed = kept.lasting.is_closed
         try:
-            if not kept.unsaved.is_loaded:
+            if not (kept.unsaved.is_loaded or self._is_ending):
                 self._load(kept)
             self._save(kept)
             kept.failure = None
@@ -258,10 +258,13 @@ class Keeper:
             core.engine.cluster.clock.monotonic = monotonic()
             return next(steps, False)
 
+        if not self._has_started:  # the I/O thread performs the effects in its first iteration
+            while core.read(step):
+                pass
+            return
         while core.run_locked(step):
             pass
-        if self._has_started:  # the watchers of channels
-            core.wakeups.run_deferred()
+        core.wakeups.run_deferred()  # wakes the watchers of channels
 
     def _save(self, kept: Kept) -> None:
         core = self._core

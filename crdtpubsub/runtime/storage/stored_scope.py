@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from crdtpubsub.crdt.intervals import count
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.engine.lasting.unsaved import StoredDelta
 from crdtpubsub.names import NodeId
@@ -26,11 +27,13 @@ if TYPE_CHECKING:
 
 ROW_BYTES: Final = 40
 """What a row takes besides its delta."""
+DELETION_BYTES: Final = 300
+"""A deletion counts as this much growth: about the most that the deleted add takes."""
 SLACK_BYTES: Final = 32 * 1024
 """A scope is compacted when it has doubled, and grown by this much. So the average write costs the
 same however many channels exist."""
 
-_MILLISECONDS_MAX: Final = 2**61  # SQLite's integers have 64 bits, and two of these are added
+_INTEGER_MAX: Final = 2**61  # SQLite's integers have 64 bits, and two of these are added
 
 
 class _ScopeRow(NamedTuple):
@@ -110,9 +113,10 @@ class StoredScope:
         self._id = scope.id
         with self._database.decoding():
             deltas, is_current = self._merge(rows, scope.ran_ms)
-        self.needs_compaction = not is_current or _has_doubled(scope.bytes, scope.compacted_bytes)
-        has_run_lately = self._now_ms() - scope.noted_at_ms < self._forget_after_ms
-        return Loaded(deltas, scope.ran_ms / 1000 if has_run_lately else 0.0)
+            has_doubled = _has_doubled(scope.bytes, scope.compacted_bytes)
+            self.needs_compaction = has_doubled or not is_current
+            has_run_lately = self._now_ms() - scope.noted_at_ms < self._forget_after_ms
+            return Loaded(deltas, scope.ran_ms / 1000 if has_run_lately else 0.0)
 
     def _merge(self, rows: Iterable[_DeltaRow], ran_ms: int) -> tuple[list[StoredDelta], bool]:
         """Return the state without the forgotten creators, and whether the rows' times all hold."""
@@ -161,7 +165,8 @@ class StoredScope:
             since_noted_ms = max(now_ms - scope.noted_at_ms, 0)
             ran_ms = scope.ran_ms + min(since_noted_ms, _milliseconds(began_at - self.noted_at))
             scope = scope._replace(ran_ms=ran_ms, noted_at_ms=now_ms)
-            scope = scope._replace(bytes=scope.bytes + self._insert(connection, scope, deltas))
+            grown_bytes = self._insert(connection, scope, deltas) + _deleted_bytes(deltas)
+            scope = scope._replace(bytes=min(scope.bytes + grown_bytes, _INTEGER_MAX))
             _update(connection, scope)
             return scope
 
@@ -220,9 +225,14 @@ def _update(connection: Connection, scope: _ScopeRow) -> None:
     )
 
 
+def _deleted_bytes(deltas: Iterable[StoredDelta]) -> int:
+    deletions = [count(delta.ranges) - len([*delta.seqs()]) for delta, _, _ in deltas]
+    return DELETION_BYTES * sum(deletions)
+
+
 def _has_doubled(size_bytes: int, compacted_bytes: int) -> bool:
     return size_bytes > 2 * compacted_bytes + SLACK_BYTES
 
 
 def _milliseconds(seconds: float) -> int:
-    return round(min(max(1000 * seconds, 0), _MILLISECONDS_MAX))
+    return round(min(max(1000 * seconds, 0), _INTEGER_MAX))
