@@ -17,11 +17,12 @@ from weakref import WeakValueDictionary
 from crdtpubsub.concurrency.forks import after_fork_in_child, detect_fork
 from crdtpubsub.concurrency.native import RLock
 from crdtpubsub.crdt.delta import Delta
+from crdtpubsub.crdt.digest import deltas_for, digest_of
 from crdtpubsub.crdt.intervals import from_seqs, top, union
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.errors import ConfigError, WouldBlockError, short_repr
 from crdtpubsub.names import DECLARATION, NodeId, check_channel, check_client
-from crdtpubsub.wire.stored import decode_deltas, encode_deltas
+from crdtpubsub.wire.stored import decode_deltas, decode_digest, encode_deltas, encode_digest
 
 _T = TypeVar("_T")
 
@@ -34,7 +35,7 @@ class ChannelMap:
 
     Each write returns a *delta* as bytes, which you pass to `merge` of the other maps. Deltas merge
     in any order and any number of times, and maps agree once no earlier delta is missing. An add
-    wins over a concurrent deletion.
+    wins over a concurrent deletion. `digest` and `delta_for` repair lost deltas.
 
     Each instance writes under a new id, also a loaded, copied, unpickled or forked one. From its
     first add on, that id takes 44 bytes in every saved state, for ever.
@@ -122,6 +123,32 @@ class ChannelMap:
         loaded = cls()
         loaded.merge(data)
         return loaded
+
+    def digest(self) -> bytes:
+        """Return a short summary of this map, for `delta_for` of another map.
+
+        Equal maps return equal bytes.
+
+        Raises:
+            PayloadTooLargeError: the digest exceeds 1 GiB.
+        """
+        return encode_digest(self._locked(lambda: digest_of(self._members)))
+
+    def delta_for(self, digest: bytes | bytearray | memoryview) -> bytes:
+        """Return a delta with all that this map has, and that the map with `digest` lacks.
+
+        `a.merge(b.delta_for(a.digest()))` leaves `a` as `a.merge(b)` would. The delta may repeat
+        deletions that `a` has. Any map can merge it, at any later time.
+
+        Raises:
+            PayloadError: the digest is damaged, or has an unknown version.
+            PayloadTooLargeError: the digest or the delta exceeds 1 GiB.
+            ConfigError: `digest` has another type.
+        """
+        if not isinstance(digest, bytes | bytearray | memoryview):
+            raise ConfigError(f"digest must be the bytes from digest(), got {short_repr(digest)}")
+        digests = decode_digest(digest)
+        return encode_deltas(self._locked(lambda: deltas_for(self._members, digests)))
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, ChannelMap):

@@ -258,7 +258,7 @@ class PayloadError(CrdtPubSubError, ValueError):
     `Message.data` and `Member.meta` also raise it for received bytes that are not msgpack. Those
     remain readable as `Message.payload` and `Member.packed_meta`.
 
-    `ChannelMap.merge` and `from_bytes` raise it for damaged bytes, and change nothing.
+    `ChannelMap.merge`, `from_bytes` and `delta_for` raise it for damaged bytes, and change nothing.
     """
 
 
@@ -266,8 +266,8 @@ class PayloadTooLargeError(CrdtPubSubError, ValueError):
     """A payload or a member's metadata exceeds its size limit.
 
     Raised by `publish`, `join` and `update`. Nothing was changed or sent, and the node stays
-    usable. Split the data, or send a reference to it. A `ChannelMap` raises it for a state or a
-    delta of more than 1 GiB.
+    usable. Split the data, or send a reference to it. A `ChannelMap` raises it for a state, a
+    delta or a digest of more than 1 GiB.
 
     Attributes:
         size_bytes: the packed length. Data that has more bytes, characters or items than

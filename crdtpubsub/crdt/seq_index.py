@@ -24,7 +24,7 @@ from typing import Any, Final
 from crdtpubsub.crdt.delta import PLAIN, VERSION, Extra
 from crdtpubsub.crdt.intervals import Ranges, pairs
 
-PAGE_SEQS: Final = 256
+PAGE_SEQS: Final = 256  # like `mix`, a part of the format of a `ChannelMap`'s digest
 _SLOT_BITS: Final = 8
 _SLOT_MASK: Final = PAGE_SEQS - 1
 _DENSE_ABOVE: Final = 24  # seqs in a page; a dict of this many tuples is about as large as the list
@@ -195,6 +195,10 @@ class SeqIndex:
         """Return `(channel, client)` of `seq`, or None if the seq is not live."""
         page = self._pages.get(seq >> _SLOT_BITS)
         return None if page is None else page.get(seq & _SLOT_MASK)
+
+    def pages(self) -> list[tuple[int, int, int]]:
+        """Return `(page number, count of live seqs, checksum)` of each page, in order."""
+        return sorted([(number, page.count, page.sum) for number, page in self._pages.items()])
 
     def sample(self, share: float) -> int:
         """Return a seq in one of the pages, chosen by a random `share` from 0 to below 1.

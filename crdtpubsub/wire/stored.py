@@ -1,85 +1,95 @@
 """The bytes of a `ChannelMap`. A delta and a whole state have one format: a `Delta` for each owner.
 
-The rule: users store these bytes, so every later release must read them. A change needs a new
-`VERSION`. docs/dev/stored-format.md has the layout, and tests/crdt/golden has samples.
+A digest has a second format with the same envelope: an `OwnerDigest` for each owner.
 
-The format has no nesting, so decoding needs memory only in proportion to the input.
+The rule: users store these bytes, so every later release must read them. A change needs a new
+version. docs/dev/stored-format.md has the layouts, and tests/crdt/golden has samples.
+
+The formats have no nesting, so decoding needs memory only in proportion to the input.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from itertools import accumulate, pairwise
 from struct import Struct
 from typing import Final
 from zlib import crc32
 
 from crdtpubsub.crdt.delta import Delta
+from crdtpubsub.crdt.digest import OwnerDigest
+from crdtpubsub.crdt.intervals import Ranges
 from crdtpubsub.errors import PayloadError, PayloadTooLargeError
-from crdtpubsub.names import DECLARATION, is_name
+from crdtpubsub.names import DECLARATION, NodeId, is_name
 from crdtpubsub.wire import fields
 from crdtpubsub.wire.errors import FrameError, bad, refuse
 
 VERSION: Final = 1
+DIGEST_VERSION: Final = 1
 STORED_BYTES_MAX: Final = 2**30
 
 _MAGIC: Final = b"CMAP"
+_DIGEST_MAGIC: Final = b"CDIG"
+_CONTENTS: Final = {_MAGIC: "a delta or state", _DIGEST_MAGIC: "a digest"}
 _HEADER: Final = Struct(">B4s")  # the version and the magic
-_OWNER: Final = Struct(">16sIII")  # its id, and the sizes of its ranges, seqs and names in bytes
+_OWNER: Final = Struct(">16sIII")  # its id, and the sizes of its three fields in bytes
 _CHECKSUM: Final = Struct(">I")
+
+_Section = tuple[NodeId, bytes, bytes, bytes]
+"""An owner and its three fields. In both formats, the first field has its ranges."""
 
 
 def encode_deltas(deltas: Iterable[Delta]) -> bytes:
     """Encode deltas of different owners. Each must have ranges, and no extras."""
-    parts = [_HEADER.pack(VERSION, _MAGIC)]
-    size_bytes = _HEADER.size + _CHECKSUM.size
-    for delta in sorted(deltas, key=lambda delta: delta.owner):
-        ranges = fields.write_u64s(delta.ranges)
-        seqs = fields.write_u64s(tuple(delta.seqs()))
-        # A name has no control characters, so those can separate names.
-        lines = ["\t".join([channel, *clients]) for channel, clients in delta.entries.items()]
-        names = "\n".join(lines).encode()
-        sizes = (len(ranges), len(seqs), len(names))
-        size_bytes += _OWNER.size + sum(sizes)
-        _check_size(size_bytes)
-        parts += (_OWNER.pack(bytes.fromhex(delta.owner), *sizes), ranges, seqs, names)
-    body = b"".join(parts)
-    return body + _CHECKSUM.pack(crc32(body))
+    by_owner = sorted(deltas, key=lambda delta: delta.owner)
+    return _write_sections(VERSION, _MAGIC, map(_write_delta, by_owner))
 
 
 def decode_deltas(buffer: bytes | bytearray | memoryview) -> list[Delta]:
     """Validate all of `buffer`; raise `PayloadError` or `PayloadTooLargeError` if that fails."""
-    _check_size(memoryview(buffer).nbytes)
-    data = bytes(buffer)
     try:
-        _check_envelope(data)
-        return _read_owners(data)
+        return [_read_delta(*section) for section in _read_sections(buffer, VERSION, _MAGIC)]
     except FrameError as error:
         raise PayloadError(f"data is no valid delta or state of a ChannelMap: {error}") from None
 
 
-def _check_size(size_bytes: int) -> None:
-    if size_bytes > STORED_BYTES_MAX:
-        raise PayloadTooLargeError(
-            what="the data of a ChannelMap", size_bytes=size_bytes, limit_bytes=STORED_BYTES_MAX
-        )
+def encode_digest(digests: Iterable[OwnerDigest]) -> bytes:
+    """Encode the digests of different owners. Each must have seen ranges."""
+    by_owner = sorted(digests, key=lambda digest: digest.owner)
+    return _write_sections(DIGEST_VERSION, _DIGEST_MAGIC, map(_write_digest, by_owner))
 
 
-def _check_envelope(data: bytes) -> None:
-    if len(data) < _HEADER.size + _CHECKSUM.size:
-        refuse(f"it has only {len(data)} bytes")
-    version, magic = _HEADER.unpack_from(data)
-    if magic != _MAGIC:
-        refuse(f"it begins with {data[: _HEADER.size]!r}, not with a version and {_MAGIC!r}")
-    if version != VERSION:
-        refuse(f"it has format version {version}, and this release reads only version {VERSION}")
-    (checksum,) = _CHECKSUM.unpack(data[-_CHECKSUM.size :])
-    if checksum != crc32(memoryview(data)[: -_CHECKSUM.size]):
-        refuse("the checksum is wrong, so bytes were changed, cut off or appended")
+def decode_digest(buffer: bytes | bytearray | memoryview) -> list[OwnerDigest]:
+    """Validate all of `buffer`; raise `PayloadError` or `PayloadTooLargeError` if that fails."""
+    try:
+        sections = _read_sections(buffer, DIGEST_VERSION, _DIGEST_MAGIC)
+        return [_read_digest(*section) for section in sections]
+    except FrameError as error:
+        raise PayloadError(f"digest is no valid digest of a ChannelMap: {error}") from None
 
 
-def _read_owners(data: bytes) -> list[Delta]:
-    deltas: list[Delta] = []
+# ---------------------------------------------------------------- what both formats share
+
+
+def _write_sections(version: int, magic: bytes, sections: Iterable[_Section]) -> bytes:
+    parts = [_HEADER.pack(version, magic)]
+    size_bytes = _HEADER.size + _CHECKSUM.size
+    for owner, *packed in sections:
+        sizes = [len(field) for field in packed]
+        size_bytes += _OWNER.size + sum(sizes)
+        _check_size(size_bytes)
+        parts += (_OWNER.pack(bytes.fromhex(owner), *sizes), *packed)
+    body = b"".join(parts)
+    return body + _CHECKSUM.pack(crc32(body))
+
+
+def _read_sections(
+    buffer: bytes | bytearray | memoryview, version: int, magic: bytes
+) -> Iterator[_Section]:
+    _check_size(memoryview(buffer).nbytes)
+    data = bytes(buffer)
+    _check_envelope(data, version, magic)
+    previous_owner = b""
     at = _HEADER.size
     end = len(data) - _CHECKSUM.size
     while at < end:
@@ -90,23 +100,81 @@ def _read_owners(data: bytes) -> list[Delta]:
         at = offsets[-1]
         if at > end:
             refuse("a section is longer than the data")
-        ranges, seqs, names = [data[start:stop] for start, stop in pairwise(offsets)]
-        delta = _read_owner(owner, ranges, seqs, names)
-        if deltas and delta.owner <= deltas[-1].owner:
+        first, second, third = [data[start:stop] for start, stop in pairwise(offsets)]
+        node = fields.node_id(owner)
+        if owner <= previous_owner:
             refuse("the ids are not sorted, or not unique")
-        deltas.append(delta)
-    return deltas
+        previous_owner = owner
+        yield node, first, second, third
 
 
-def _read_owner(owner: bytes, packed_ranges: bytes, packed_seqs: bytes, names: bytes) -> Delta:
-    ranges = fields.ranges(packed_ranges)
+def _check_size(size_bytes: int) -> None:
+    if size_bytes > STORED_BYTES_MAX:
+        raise PayloadTooLargeError(
+            what="the data of a ChannelMap", size_bytes=size_bytes, limit_bytes=STORED_BYTES_MAX
+        )
+
+
+def _check_envelope(data: bytes, known_version: int, expected_magic: bytes) -> None:
+    if len(data) < _HEADER.size + _CHECKSUM.size:
+        refuse(f"it has only {len(data)} bytes")
+    version, magic = _HEADER.unpack_from(data)
+    if magic not in _CONTENTS:
+        start = data[: _HEADER.size]
+        refuse(f"it begins with {start!r}, not with a version and {expected_magic!r}")
+    if magic != expected_magic:
+        refuse(f"it is {_CONTENTS[magic]}")
+    if version != known_version:
+        refuse(
+            f"it has format version {version}, and this release reads only version {known_version}"
+        )
+    (checksum,) = _CHECKSUM.unpack(data[-_CHECKSUM.size :])
+    if checksum != crc32(memoryview(data)[: -_CHECKSUM.size]):
+        refuse("the checksum is wrong, so bytes were changed, cut off or appended")
+
+
+def _read_ranges(packed: bytes) -> Ranges:
+    ranges = fields.ranges(packed)
     if not ranges:
         refuse("a section has no ranges")
+    return ranges
+
+
+# ---------------------------------------------------------------- the section of a digest
+
+
+def _write_digest(digest: OwnerDigest) -> _Section:
+    seen, ends, sums = map(fields.write_u64s, (digest.seen, digest.ends, digest.sums))
+    return digest.owner, seen, ends, sums
+
+
+def _read_digest(owner: NodeId, ranges: bytes, packed_ends: bytes, sums: bytes) -> OwnerDigest:
+    if len(packed_ends) != len(sums):
+        refuse("the checksums do not match the segments")
+    ends = fields.u64s(packed_ends)
+    if any(end <= start for start, end in pairwise((0, *ends))):
+        refuse("the segments are not sorted, or one is empty")
+    return OwnerDigest(owner, _read_ranges(ranges), ends, fields.u64s(sums))
+
+
+# ---------------------------------------------------------------- the section of a delta
+
+
+def _write_delta(delta: Delta) -> _Section:
+    ranges = fields.write_u64s(delta.ranges)
+    seqs = fields.write_u64s(tuple(delta.seqs()))
+    # A name has no control characters, so those can separate names.
+    lines = ["\t".join([channel, *clients]) for channel, clients in delta.entries.items()]
+    return delta.owner, ranges, seqs, "\n".join(lines).encode()
+
+
+def _read_delta(owner: NodeId, packed_ranges: bytes, packed_seqs: bytes, names: bytes) -> Delta:
+    ranges = _read_ranges(packed_ranges)
     seqs = fields.u64s(packed_seqs)
     if len(set(seqs)) != len(seqs):
         refuse("a sequence number is listed twice")
     fields.check_inside(sorted(seqs), ranges)
-    return Delta(fields.node_id(owner), ranges, _read_entries(names, seqs))
+    return Delta(owner, ranges, _read_entries(names, seqs))
 
 
 def _read_entries(names: bytes, seqs: tuple[int, ...]) -> fields.Entries:

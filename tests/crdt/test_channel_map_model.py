@@ -101,6 +101,15 @@ class MapsAgainstTombstones(RuleBasedStateMachine):
         self.models[at] |= self.models[source]
 
     @rule(at=replicas, source=replicas)
+    def merge_delta_for_digest(self, at, source):
+        expected = copy.copy(self.maps[at])
+        is_new = expected.merge(self.maps[source])
+        delta = self.maps[source].delta_for(self.maps[at].digest())
+        assert self.maps[at].merge(delta) == is_new
+        assert self.maps[at] == expected
+        self.models[at] |= self.models[source]
+
+    @rule(at=replicas, source=replicas)
     def save_and_load(self, at, source):
         data = self.maps[source].to_bytes()
         self.states.append((data, self.models[source]))

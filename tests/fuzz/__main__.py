@@ -13,7 +13,7 @@ import traceback
 from collections import Counter
 from collections.abc import Callable
 
-from tests.fuzz import corpus, decoder, handler, stored
+from tests.fuzz import corpus, decoder, digest, handler, stored
 
 Run = Callable[[int, int, int, int], Counter[str]]
 
@@ -24,17 +24,19 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--decoder", type=int, default=0, help="inputs for the decoder")
     parser.add_argument("--handler", type=int, default=0, help="inputs for the whole node")
     parser.add_argument("--stored", type=int, default=0, help="inputs for ChannelMap.merge")
+    parser.add_argument("--digest", type=int, default=0, help="inputs for ChannelMap.delta_for")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--block", type=int, default=0, help="the first block")
     parser.add_argument("--examples", type=int, default=corpus.EXAMPLES, help="of each record kind")
     asked = parser.parse_args(arguments)
-    if asked.decoder + asked.handler + asked.stored < 1:
-        parser.error("say how many inputs: --decoder N, --handler N, --stored N, or several")
+    if asked.decoder + asked.handler + asked.stored + asked.digest < 1:
+        parser.error("say how many inputs: --decoder N, --handler N, --stored N or --digest N")
     held = True
     for name, run, size, inputs in (
         ("decoder", decoder.run, decoder.BLOCK, asked.decoder),
         ("handler", handler.run, handler.BLOCK, asked.handler),
         ("stored", stored.run, stored.BLOCK, asked.stored),
+        ("digest", digest.run, digest.BLOCK, asked.digest),
     ):
         held = _blocks(name, run, size, inputs, asked) and held
     return 0 if held else 1

@@ -31,6 +31,14 @@ def valid_inputs(rng: Random, examples: int) -> list[bytes]:
     return inputs
 
 
+def spoiled(rng: Random, valid: list[bytes]) -> bytes:
+    body = bytearray(rng.choice(valid)[:-4])
+    for _ in range(rng.choice([1, 1, 2, 3])):
+        if body:
+            rng.choice(SPOILS)(body, rng.randrange(len(body)), rng, valid)
+    return with_checksum(bytes(body))  # or no input would get past the checksum
+
+
 def run(seed: int, block: int, inputs: int, examples: int = EXAMPLES) -> Counter[str]:
     """Run one block of inputs, and count the outcomes."""
     rng = Random(f"stored {seed} {block}")
@@ -39,11 +47,7 @@ def run(seed: int, block: int, inputs: int, examples: int = EXAMPLES) -> Counter
     for _ in range(inputs):
         before = rng.choice(valid)
         rooms = ChannelMap.from_bytes(before)
-        body = bytearray(rng.choice(valid)[:-4])
-        for _ in range(rng.choice([1, 1, 2, 3])):
-            if body:
-                rng.choice(SPOILS)(body, rng.randrange(len(body)), rng, valid)
-        data = with_checksum(bytes(body))  # or no input would get past the checksum
+        data = spoiled(rng, valid)
         try:
             rooms.merge(data)
         except PayloadError:

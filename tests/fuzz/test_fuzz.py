@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from crdtpubsub.crdt import digest
+from crdtpubsub.crdt.intervals import intersection
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.engine.replication.commits import Commits
 from crdtpubsub.engine.replication.replication import Replication
@@ -33,6 +35,16 @@ def test_channel_map_merges_or_rejects_random_input(capsys: pytest.CaptureFixtur
 def test_missing_check_of_stored_bytes_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fields, "check_inside", lambda *_: None)
     assert main(["--stored", "10000", *CORPUS]) == 1
+
+
+def test_channel_map_answers_or_rejects_random_digests(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["--digest", str(STORED_INPUTS), *CORPUS]) == 0
+    assert "accepted" in capsys.readouterr().out
+
+
+def test_answer_that_deletes_unseen_adds_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(digest, "intersection", lambda ranges, _: intersection(ranges, (1, 256)))
+    assert main(["--digest", "10000", *CORPUS]) == 1
 
 
 def test_node_survives_hostile_messages(
