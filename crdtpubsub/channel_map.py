@@ -9,11 +9,12 @@ A *dot* is `(owner, seq)`: the id of the map that made an add, and the number of
 from __future__ import annotations
 
 import os
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from typing import Final, Self, TypeVar
 from weakref import WeakValueDictionary
 
+from crdtpubsub.arguments.validation import check_handler
 from crdtpubsub.concurrency.forks import after_fork_in_child, detect_fork
 from crdtpubsub.concurrency.native import RLock
 from crdtpubsub.crdt.delta import Delta
@@ -98,16 +99,45 @@ class ChannelMap:
         names.discard(DECLARATION)
         return tuple(sorted(names))
 
-    def merge(self, data: bytes | bytearray | memoryview | ChannelMap) -> bool:
+    def has_client(self, channel: str, client: str) -> bool:
+        """Return whether `client` is in `channel`."""
+        check_channel(channel)
+        check_client(client)
+        return bool(self._locked(lambda: self._members.dots(channel, client)))
+
+    def count(self, channel: str) -> int:
+        """Return the number of clients of `channel`, without sorting them."""
+        check_channel(channel)
+        return self._locked(lambda: self._count(channel))
+
+    def merge(
+        self,
+        data: bytes | bytearray | memoryview | ChannelMap,
+        *,
+        on_change: Callable[[str], object] | None = None,
+    ) -> bool:
         """Merge a delta, a whole state or another map, and return whether any of it was new.
+
+        Args:
+            data: the result of a write, of `delta_for` or of `to_bytes`, or a map.
+            on_change: called after the merge, in sorted order, once with each channel that has
+                appeared, has vanished or has other clients. It may use the map. If it raises, the
+                exception propagates and ends those calls; the merge is complete.
 
         Raises:
             PayloadError: the bytes are damaged, or have an unknown version. Nothing was changed.
             PayloadTooLargeError: the bytes exceed 1 GiB. Nothing was changed.
-            ConfigError: `data` has another type.
+            ConfigError: `data` has another type, or `on_change` is not a plain function.
         """
+        if on_change is not None:
+            check_handler(on_change, "on_change")
         deltas = self._deltas_of(data)
-        return self._locked(lambda: self._apply(deltas))
+        if on_change is None:
+            return self._locked(lambda: self._apply(deltas))
+        is_new, changed = self._locked(lambda: self._apply_and_compare(deltas))
+        for channel in sorted(changed):
+            on_change(channel)
+        return is_new
 
     def to_bytes(self) -> bytes:
         """Return the whole state, for `from_bytes` or `merge`. Equal maps return equal bytes.
@@ -214,6 +244,12 @@ class ChannelMap:
 
     # ---------------------------------------------------------------- under the lock
 
+    def _count(self, channel: str) -> int:
+        tables = list(self._members.by_owner(channel).values())
+        # Several ids may have added one client. The table of a single id needs no copy.
+        names = tables[0] if len(tables) == 1 else set[str]().union(*tables)
+        return len(names) - 1 if DECLARATION in names else len(names)
+
     def _addition(self, channel: str, client: str) -> dict[NodeId, Delta]:
         """Build the deltas that replace the element's dots with a new one."""
         if top(self._members.seen(self._id)) != self._next_seq:
@@ -248,6 +284,34 @@ class ChannelMap:
             is_new |= self._members.merge(delta).touched
             self._unmerged.popleft()
         return is_new
+
+    def _apply_and_compare(self, deltas: Sequence[Delta]) -> tuple[bool, list[str]]:
+        """Apply `deltas`; also return the channels whose listing or clients have changed.
+
+        A new or deleted dot need not be a change, as after a repeated add. So this compares names,
+        but only those that the deltas can add or delete: a large channel costs no more.
+        """
+        affected: defaultdict[str, set[str]] = defaultdict(set)
+        for delta in deltas:
+            covered = self._members.delta(delta.owner, delta.ranges)
+            for channel, clients in (*delta.entries.items(), *covered.entries.items()):
+                affected[channel].update(clients)
+        before = {channel: self._view(channel, names) for channel, names in affected.items()}
+        is_new = self._apply(deltas)
+        return is_new, [
+            channel
+            for channel, names in affected.items()
+            if self._view(channel, names) != before[channel]
+        ]
+
+    def _view(self, channel: str, names: set[str]) -> set[str] | None:
+        """Return those of `names` that are clients of `channel`, or None if it is not listed."""
+        tables = self._members.by_owner(channel).values()
+        if not tables:
+            return None
+        present = set[str]().union(*[clients.keys() & names for clients in tables])
+        present.discard(DECLARATION)
+        return present
 
     def _finish_merge(self) -> None:
         """Complete a merge that a KeyboardInterrupt has ended, or whose thread a fork has lost.

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import enum
 import pickle
 import subprocess
 import sys
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import count, permutations
@@ -36,6 +38,89 @@ def test_only_add_channel_keeps_an_empty_channel():
         rooms.del_client(channel, "ann")
     assert rooms.channels() == ("kept",)
     assert rooms.clients("kept") == rooms.clients("other") == ()
+
+
+def test_client_of_several_ids_counts_once_and_a_kept_channel_adds_none():
+    rooms = merged(*[ChannelMap().add_client("x", name) for name in ("ann", "ann", "bob")])
+    rooms.add_channel("x")
+    rooms.add_channel("kept")
+    assert [rooms.count(channel) for channel in ("x", "kept", "unknown")] == [2, 0, 0]
+    assert rooms.has_client("x", "ann") is True
+    assert rooms.has_client("x", "cat") is rooms.has_client("unknown", "ann") is False
+
+
+def test_empty_map_is_true():
+    assert ChannelMap()
+
+
+def changes(rooms, data):
+    changed = []
+    rooms.merge(data, on_change=changed.append)
+    return changed
+
+
+def test_on_change_reports_only_another_listing_or_other_clients():
+    writer, rooms = ChannelMap(), ChannelMap()
+    assert changes(rooms, writer.add_client("x", "ann")) == ["x"]
+    assert changes(rooms, writer) == []
+    assert changes(rooms, writer.add_client("x", "ann")) == []
+    assert changes(rooms, writer.add_channel("x")) == []
+    assert changes(rooms, writer.del_client("x", "ann")) == ["x"]
+    assert changes(rooms, writer.del_channel("x")) == ["x"]
+    assert changes(rooms, writer.add_channel("x")) == ["x"]
+    writer.add_client("brief", "ann")
+    writer.del_channel("brief")
+    assert changes(rooms, writer) == []
+    rooms.add_client("x", "ann")
+    assert changes(rooms, writer.add_client("x", "ann")) == []
+    assert changes(rooms, writer.del_channel("x")) == []  # the add of `rooms` stays
+
+
+def test_on_change_runs_once_for_a_channel_after_the_whole_merge_and_may_write():
+    writers = [ChannelMap() for _ in range(2)]
+    for number in range(40):  # enough for a bulk merge
+        writers[number // 20].add_client("zyx"[number % 3], str(number))
+    rooms = ChannelMap()
+    counts = []
+
+    def on_change(channel):
+        counts.append((channel, rooms.count(channel)))
+        rooms.del_channel(channel)
+
+    assert rooms.merge(merged(*writers), on_change=on_change) is True
+    assert counts == [("x", 13), ("y", 13), ("z", 14)]
+    assert rooms.channels() == ()
+
+
+def test_exception_of_on_change_propagates_after_the_merge():
+    other = merged(ChannelMap().add_channel("x"), ChannelMap().add_channel("y"))
+    rooms = ChannelMap()
+    with pytest.raises(KeyError, match="x"):
+        rooms.merge(other, on_change={}.pop)
+    assert rooms == other
+
+
+@pytest.mark.parametrize("on_change", [5, "f", False, asyncio.sleep])
+def test_on_change_that_is_no_plain_function_is_rejected_before_the_merge(on_change):
+    rooms = ChannelMap()
+    with pytest.raises(ConfigError, match="on_change must be a function"):
+        rooms.merge(ChannelMap().add_channel("x"), on_change=on_change)
+    assert rooms == ChannelMap()
+
+
+def test_small_calls_do_not_copy_a_large_channel():
+    clients = {str(seq): seq for seq in range(1, 10_001)}
+    rooms = merged(encode_deltas([Delta("a" * 32, (1, 10_001), {"x": clients})]))
+    delta = ChannelMap().add_client("x", "ann")
+    tracemalloc.start()
+    try:
+        assert rooms.count("x") == 10_000
+        assert changes(rooms, delta) == ["x"]
+        assert rooms.has_client("x", "ann")
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 20_000  # a list of the clients would take 80,000
 
 
 def test_repeated_add_wins_over_a_concurrent_deletion_in_every_order():
@@ -171,8 +256,8 @@ def test_repr_is_sorted_and_abbreviated():
 @pytest.mark.parametrize("name", ["", "a\tb", "a\nb", "é" * 128, "\ud800", b"x", None, []])
 def test_invalid_name_is_rejected(name):
     rooms = ChannelMap()
-    calls = [rooms.add_channel, rooms.del_channel, rooms.clients]
-    for write in (rooms.add_client, rooms.del_client):
+    calls = [rooms.add_channel, rooms.del_channel, rooms.clients, rooms.count]
+    for write in (rooms.add_client, rooms.del_client, rooms.has_client):
         calls += [partial(write, "x"), partial(write, client="ann")]
     for call in calls:
         with pytest.raises(InvalidNameError):

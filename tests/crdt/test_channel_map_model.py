@@ -42,6 +42,15 @@ def shown(real):
     return pairs | set(real.channels())
 
 
+def merge_and_check_changes(real, data):
+    before = shown(real)
+    changed = []
+    is_new = real.merge(data, on_change=changed.append)
+    differences = before ^ shown(real)
+    assert changed == sorted({item if item in CHANNELS else item[0] for item in differences})
+    return is_new
+
+
 class MapsAgainstTombstones(RuleBasedStateMachine):
     def __init__(self):
         super().__init__()
@@ -88,7 +97,8 @@ class MapsAgainstTombstones(RuleBasedStateMachine):
         sent = self.deltas + self.states
         data, model = sent[number % len(sent)]
         before = self.maps[at].to_bytes()
-        assert self.maps[at].merge(data) == (self.maps[at].to_bytes() != before)
+        is_new = merge_and_check_changes(self.maps[at], data)
+        assert is_new == (self.maps[at].to_bytes() != before)
         assert not self.maps[at].merge(data)
         self.models[at] |= model
 
@@ -96,7 +106,7 @@ class MapsAgainstTombstones(RuleBasedStateMachine):
     def merge_map(self, at, source):
         reverse = copy.copy(self.maps[source])
         reverse.merge(self.maps[at])
-        self.maps[at].merge(self.maps[source])
+        merge_and_check_changes(self.maps[at], self.maps[source])
         assert self.maps[at] == reverse
         self.models[at] |= self.models[source]
 
@@ -105,7 +115,7 @@ class MapsAgainstTombstones(RuleBasedStateMachine):
         expected = copy.copy(self.maps[at])
         is_new = expected.merge(self.maps[source])
         delta = self.maps[source].delta_for(self.maps[at].digest())
-        assert self.maps[at].merge(delta) == is_new
+        assert merge_and_check_changes(self.maps[at], delta) == is_new
         assert self.maps[at] == expected
         self.models[at] |= self.models[source]
 
@@ -121,6 +131,10 @@ class MapsAgainstTombstones(RuleBasedStateMachine):
     def maps_show_what_their_models_show(self):
         for real, model in zip(self.maps, self.models, strict=True):
             real._members.check()
+            for channel in CHANNELS:
+                clients = real.clients(channel)
+                assert real.count(channel) == len(clients)
+                assert tuple(name for name in "uv" if real.has_client(channel, name)) == clients
             if model.earlier_writes <= model.writes:
                 assert shown(real) == shown_by(model.live)
             else:  # a map may infer a missing deletion from a later add

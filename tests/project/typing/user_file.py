@@ -522,5 +522,8 @@ def channel_maps(rooms: ChannelMap) -> None:
     assert_type(rooms.merge(rooms.del_channel("room")), bool)
     assert_type(rooms.channels(), tuple[str, ...])
     assert_type(rooms.clients("room"), tuple[str, ...])
+    assert_type(rooms.has_client("room", "ann"), bool)
+    assert_type(rooms.count("room"), int)
+    assert_type(rooms.merge(rooms, on_change=rooms.clients), bool)
     assert_type(rooms.delta_for(rooms.digest()), bytes)
     assert_type(ChannelMap.from_bytes(rooms.to_bytes()), ChannelMap)
