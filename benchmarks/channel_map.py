@@ -5,10 +5,16 @@ clients. The target of `merge` has the first half of the memberships already. `s
 tenth as many single deltas of one map, in random order. `ids` loads a state that a tenth as many
 maps have written. Each figure is the best of the repeats, with the garbage collector on.
 `ratios` divides the times of the last size by those of the first.
+
+`id_bytes` is the memory of an id whose clients were all deleted: what `tracemalloc` counts for the
+map of `ids` after that, divided by the number of ids. `loaded_id_bytes` is the same for a copy of
+that map, which never had the clients.
 """
 
 from __future__ import annotations
 
+import gc
+import tracemalloc
 from collections.abc import Callable, Iterable
 from random import Random
 from time import process_time
@@ -49,6 +55,22 @@ def cpu_ms(action: Callable[..., object], *arguments: object) -> float:
     return round(1000 * (process_time() - start_s), 3)
 
 
+def emptied(state: bytes) -> ChannelMap:
+    result = ChannelMap.from_bytes(state)
+    for channel in result.channels():
+        result.del_channel(channel)
+    return result
+
+
+def memory_bytes(load: Callable[[bytes], ChannelMap], state: bytes) -> int:
+    tracemalloc.start()
+    _result = load(state)  # freed after the measurement
+    gc.collect()  # also empties the interpreter's free lists
+    size_bytes, _ = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    return size_bytes
+
+
 def measure(memberships: int, repeat: int) -> dict[str, float]:
     half, whole = half_and_whole_state(memberships)
     writer = ChannelMap()
@@ -63,7 +85,13 @@ def measure(memberships: int, repeat: int) -> dict[str, float]:
         "ids_ms": lambda: cpu_ms(ChannelMap.from_bytes, many_ids),
     }
     best = {name: min(cases[name]() for _ in range(repeat)) for name in steps(cases)}
-    emit("channel_map", f"{memberships} memberships", state_bytes=len(whole), **best)
+    ids = memberships // 10
+    sizes = {
+        "state_bytes": len(whole),
+        "id_bytes": memory_bytes(emptied, many_ids) // ids,
+        "loaded_id_bytes": memory_bytes(ChannelMap.from_bytes, emptied(many_ids).to_bytes()) // ids,
+    }
+    emit("channel_map", f"{memberships} memberships", **sizes, **best)
     return best
 
 
