@@ -9,7 +9,7 @@ import pytest
 
 from crdtpubsub import ChannelMap, PayloadError, PayloadTooLargeError
 from crdtpubsub.wire import stored
-from tests.fuzz.stored import with_checksum
+from tests.fuzz.stored import every_damage, with_checksum
 
 GOLDEN = Path(__file__).parent / "golden"
 
@@ -57,14 +57,8 @@ def assert_rejected(data, match):
 
 
 def test_every_flipped_bit_and_every_truncation_is_rejected():
-    data = golden("state")
-    assert_rejected(data + data, "checksum")
-    for at in range(len(data)):
-        assert_rejected(data[:at], "has only|checksum")
-        for bit in range(8):
-            damaged = bytearray(data)
-            damaged[at] ^= 1 << bit
-            assert_rejected(damaged, "checksum" if at > 4 else "version")
+    for damaged, cause in every_damage(golden("state")):
+        assert_rejected(damaged, cause)
 
 
 def test_error_names_an_unknown_version():

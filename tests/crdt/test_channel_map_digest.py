@@ -20,7 +20,7 @@ from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.crdt.intervals import difference, from_seqs
 from crdtpubsub.wire import stored
 from crdtpubsub.wire.stored import decode_deltas, decode_digest, encode_deltas
-from tests.fuzz.stored import with_checksum
+from tests.fuzz.stored import every_damage, with_checksum
 
 GOLDEN = Path(__file__).parent / "golden"
 EMPTY = ChannelMap().to_bytes()
@@ -177,14 +177,8 @@ def assert_rejected(digest, match):
 
 
 def test_every_flipped_bit_and_every_truncation_is_rejected():
-    data = golden_digest()
-    assert_rejected(data + data, "checksum")
-    for at in range(len(data)):
-        assert_rejected(data[:at], "has only|checksum")
-        for bit in range(8):
-            damaged = bytearray(data)
-            damaged[at] ^= 1 << bit
-            assert_rejected(damaged, "checksum" if at > 4 else "version")
+    for damaged, cause in every_damage(golden_digest()):
+        assert_rejected(damaged, cause)
 
 
 def test_error_names_a_later_version_and_other_kinds_of_bytes():

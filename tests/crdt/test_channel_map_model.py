@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from dataclasses import dataclass
+from random import Random
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -150,3 +151,19 @@ class MapsAgainstTombstones(RuleBasedStateMachine):
 
 
 TestMapsAgainstTombstones = MapsAgainstTombstones.TestCase
+
+
+def test_on_change_agrees_with_the_lists_while_deltas_are_lost_and_reordered():
+    """Short histories seldom merge a deletion of something that the map lists. This one does."""
+    rng = Random(1)
+    maps = [ChannelMap() for _ in range(3)]
+    deltas = []
+    for _ in range(1000):
+        writer, reader = rng.sample(maps, 2)
+        channel = rng.choice(CHANNELS)
+        if rng.random() < 0.5:
+            deltas.append(rng.choice([writer.add_channel, writer.del_channel])(channel))
+        else:
+            write = rng.choice([writer.add_client, writer.del_client])
+            deltas.append(write(channel, rng.choice("uv")))
+        merge_and_check_changes(reader, rng.choice([*deltas[-4:], writer]))

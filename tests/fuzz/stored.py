@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterator
 from random import Random
 from zlib import crc32
 
@@ -15,6 +16,17 @@ BLOCK = 10_000
 
 def with_checksum(body: bytes) -> bytes:
     return body + crc32(body).to_bytes(4)
+
+
+def every_damage(data: bytes) -> Iterator[tuple[bytes, str]]:
+    """Yield `data` doubled, cut and with each bit flipped, and a pattern for the error."""
+    yield data + data, "checksum"
+    for at in range(len(data)):
+        yield data[:at], "has only|checksum"
+        for bit in range(8):
+            damaged = bytearray(data)
+            damaged[at] ^= 1 << bit
+            yield bytes(damaged), "checksum" if at > 4 else "version"
 
 
 def valid_inputs(rng: Random, examples: int) -> list[bytes]:
