@@ -259,7 +259,7 @@ def limits_page() -> Iterator[str]:
                     f"{lasting.CHANNELS_MAX:,}, from {lasting.CREATORS_MAX:,} processes. A process "
                     "counts until `forget_after_s` after its last one was deleted or added again"
                 ),
-                "`QueueFullError`",
+                "`QueueFullError`, except for an existing channel",
             ),
         ],
         "Queues": [
