@@ -71,4 +71,5 @@ async def test_closing_node_waits_until_its_successor_has_the_channels(caplog):
             await until(old.peers)
             await old.close()
             assert new.channels() == expected
-    assert "lasting_lost" not in caplog.text
+            assert "lasting_lost" not in caplog.text
+    assert caplog.text.count("lasting_lost") == 1

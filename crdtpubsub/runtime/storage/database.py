@@ -84,7 +84,7 @@ class Database:
         try:
             import sqlite3  # noqa: PLC0415
         except ImportError:
-            raise self.error("this Python has no sqlite3", "use another build") from None
+            raise self.unusable("this Python has no sqlite3", "use another build") from None
         until = monotonic() + LOCKED_MAX_S
         while True:
             try:
@@ -96,11 +96,11 @@ class Database:
                 # The name of an extended code, such as SQLITE_CORRUPT_INDEX, has a third part.
                 code = "_".join(getattr(error, "sqlite_errorname", "SQLITE_ERROR").split("_")[:2])
                 if code != "SQLITE_BUSY" or monotonic() >= until:
-                    raise self.error(str(error), _REMEDIES.get(code, _UNWRITABLE)) from error
+                    raise self.unusable(str(error), _REMEDIES.get(code, _UNWRITABLE)) from error
             except StorageError:
                 raise
             except OSError as error:
-                raise self.error(error.strerror or str(error), _UNWRITABLE) from error
+                raise self.unusable(error.strerror or str(error), _UNWRITABLE) from error
             sleep(random.uniform(0, RETRY_MAX_S))
 
     @contextmanager
@@ -109,9 +109,9 @@ class Database:
         try:
             yield
         except (PayloadError, TypeError) as error:
-            raise self.error(f"a row is damaged ({error})", DAMAGED) from error
+            raise self.unusable(f"a row is damaged ({error})", DAMAGED) from error
 
-    def error(self, reason: str, remedy: str) -> StorageError:
+    def unusable(self, reason: str, remedy: str) -> StorageError:
         return StorageError(path=str(self.path), reason=reason, advice=remedy)
 
     def _create_file(self) -> None:
@@ -140,9 +140,9 @@ class Database:
             return
         if application_id == APPLICATION_ID:
             reason = f"it has format version {version}, and this release reads only {VERSION}"
-            raise self.error(reason, "upgrade crdtpubsub, or use another directory")
+            raise self.unusable(reason, "upgrade crdtpubsub, or use another directory")
         if application_id or connection.execute("SELECT 1 FROM sqlite_master").fetchone():
-            raise self.error("it is the database of another program", "use another directory")
+            raise self.unusable("it is the database of another program", "use another directory")
         for statement in SCHEMA:
             connection.execute(statement)
 

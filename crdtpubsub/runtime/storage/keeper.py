@@ -158,9 +158,9 @@ class Keeper:
                 return True
             if kept.failure is not None and kept.failure[0] > earlier_attempts:
                 error = kept.failure[1]
-                raise self._database.error(error.reason, error.advice)
+                raise self._database.unusable(error.reason, error.advice)
             if self._has_ended:
-                raise self._database.error("the node has closed", "check that disk")
+                raise self._database.unusable("the node has closed", "check that disk")
             return False
 
         kept.is_awaited = True

@@ -61,7 +61,7 @@ def check_file(database: Database) -> None:
     def check(connection: Connection) -> None:
         (verdict,) = connection.execute("PRAGMA quick_check(1)").fetchone()
         if verdict != "ok":
-            raise database.error(" ".join(verdict.split()), DAMAGED)
+            raise database.unusable(" ".join(verdict.split()), DAMAGED)
         with database.decoding():
             for (data,) in connection.execute("SELECT data FROM deltas"):
                 decode_deltas(data)
