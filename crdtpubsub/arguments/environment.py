@@ -21,6 +21,7 @@ from crdtpubsub.arguments.secret_reader import (
 from crdtpubsub.arguments.validation import read_advertise, read_bind, read_seeds, split_seeds
 from crdtpubsub.codec import Codec
 from crdtpubsub.config import Config
+from crdtpubsub.discovery.local import RUNTIME_DIR
 from crdtpubsub.errors import ConfigError, short_repr
 from crdtpubsub.names import check_label, is_name
 from crdtpubsub.runtime.reports.logs import log, log_fields
@@ -93,6 +94,21 @@ def unless_emptied(address: T | None) -> T | None:
     """
     is_emptied = isinstance(address, str) and not address and ISOLATED in os.environ
     return None if is_emptied else address
+
+
+def unless_isolated(directory: Path | None) -> Path | None:
+    """Return a state directory, or its stand-in if `private_cluster` is active.
+
+    A temporary directory is the test's own, and stays.
+    """
+    if directory is None or ISOLATED not in os.environ or RUNTIME_DIR not in os.environ:
+        return directory
+    import tempfile  # noqa: PLC0415  (only tests pay for the import)
+
+    real = Path(os.path.realpath(directory))
+    if real.is_relative_to(os.path.realpath(tempfile.gettempdir())):
+        return directory
+    return Path(os.environ[RUNTIME_DIR], "state", *real.parts[1:])
 
 
 def warn_of_ignored(
@@ -178,12 +194,21 @@ def _cluster(text: str) -> str:
     return text if is_name(text) else _read_unquoted(check_label, text)
 
 
+def _state_dir(text: str) -> str:
+    """Read a path as a shell would: systemd and Docker pass variables and comments verbatim."""
+    without_comment, _, _ = text.partition(" # ")
+    path = os.path.expandvars(unquote(without_comment))
+    if path.startswith("$") or "${" in path:
+        raise ValueError(f"{short_repr(path)} names a variable that is not set")
+    return path
+
+
 _READERS: Final[Mapping[str, Callable[[str], object]]] = {
     "bind": partial(_read_unquoted, read_bind),
     "seeds": lambda text: read_seeds(split_seeds(text)),
     "advertise": partial(_read_unquoted, read_advertise),
     "broker": unquote,
-    "state_dir": unquote,
+    "state_dir": _state_dir,
     "name": partial(_read_unquoted, check_label),
     "cluster": _cluster,
 }

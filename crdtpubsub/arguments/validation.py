@@ -34,12 +34,24 @@ def read_state_dir(path: object) -> Path | None:
     if path is None:
         return None
     text = os.fspath(path) if isinstance(path, os.PathLike) else path
-    if not isinstance(text, str) or not text.strip() or "\0" in text:
+    if not isinstance(text, str) or not text.strip() or not _is_path(text):
         raise ConfigError(
             f"{spelled('state_dir')} must be the path of a directory or None, "
             f"got {short_repr(path)}"
         )
-    return Path(os.path.expanduser(text)).absolute()  # noqa: PTH111  (it never raises)
+    try:
+        return Path(text).expanduser().absolute()
+    except RuntimeError:
+        raise ConfigError(
+            f"{spelled('state_dir')} begins with an unknown home directory: {short_repr(text)}"
+        ) from None
+
+
+def _is_path(text: str) -> bool:
+    try:
+        return b"\0" not in os.fsencode(text)
+    except UnicodeEncodeError:
+        return False
 
 
 def read_seeds(seeds: object) -> tuple[str, ...]:

@@ -46,14 +46,24 @@ async def _change_and_save(
     kept = keeper.find(scope)
     if kept is None:  # the scope is sharded or closed
         return await change()
-    with suppress(WouldBlockError):
-        await keeper.wait_until_loaded(kept)  # a change affects only the adds that the node knows
+    try:
+        if not kept.is_current:  # a change affects only the adds that the node knows
+            with suppress(WouldBlockError):
+                call = LastingCall(runtime.dispatcher, scope, channel)
+                await run_steps(runtime, call.meet_holders())
+                await keeper.wait_until_loaded(kept)
+    except StorageError as error:
+        raise _with_outcome(error, "Nothing was changed") from None
     result = await change()
     try:
         with suppress(WouldBlockError):
             await keeper.wait_until_saved(kept, channel)
     except StorageError as error:
         others = "other nodes have it too" if kept.is_shared else "no other node has confirmed it"
-        advice = f"{error.advice}. The change of {channel!r} is made in memory, and {others}"
-        raise StorageError(path=error.path, reason=error.reason, advice=advice) from None
+        outcome = f"The change of {channel!r} is made in memory, and {others}"
+        raise _with_outcome(error, outcome) from None
     return result
+
+
+def _with_outcome(error: StorageError, outcome: str) -> StorageError:
+    return StorageError(path=error.path, reason=error.reason, advice=f"{error.advice}. {outcome}")

@@ -32,7 +32,16 @@ from crdtpubsub.support.requirements import require_version
 
 require_version("crdtpubsub.django.ChannelLayer", "channels", "4.0")
 
-_NODE_OPTIONS: Final = ("advertise", "bind", "broker", "cluster", "insecure", "secret", "seeds")
+_NODE_OPTIONS: Final = (
+    "advertise",
+    "bind",
+    "broker",
+    "cluster",
+    "insecure",
+    "secret",
+    "seeds",
+    "state_dir",
+)
 _OTHER_KEYS: Final = ", ".join(["node", "secret_key", *_NODE_OPTIONS])
 _HINTS: Final = {
     "hosts": "one host needs no server; for several hosts, set seeds and secret, or set broker to "
@@ -92,8 +101,8 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
                 one scope are not separated by `prefix` or `SECRET_KEY`. None: `Node.shared`.
             secret_key: replaces `SECRET_KEY` in separating projects. A program without Django
                 settings passes the key of the project that it wants to reach.
-            node_options: `seeds`, `bind`, `advertise`, `broker`, `secret`, `insecure` and
-                `cluster`, as for `crdtpubsub.Node`. The variables `CRDTPUBSUB_*` do the same.
+            node_options: `seeds`, `bind`, `advertise`, `broker`, `secret`, `insecure`, `cluster`
+                and `state_dir`, as for `crdtpubsub.Node`. The variables `CRDTPUBSUB_*` do the same.
 
         Raises:
             ConfigError: `node` is not valid, or is combined with `node_options`.

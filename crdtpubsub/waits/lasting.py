@@ -32,14 +32,17 @@ class LastingCall:
 
     def add_and_wait(self) -> Steps:
         self.check_add()
+        yield from self.meet_holders()
+        self.add()
+        yield from self.confirm(WAIT_MAX_S)
+
+    def meet_holders(self) -> Steps:
         until = self._dispatcher.clock() + WAIT_MAX_S
         discovery = MemberWait(self._dispatcher, HOLDERS, self._scope)
         yield from discovery.steps(WAIT_MAX_S)
         if discovery.blocking:
             self._engine.on_removal_timed_out(self._scope)
         yield from self.learn(until)
-        self.add()
-        yield from self.confirm(WAIT_MAX_S)
 
     def learn(self, until: float) -> Steps:
         repairs = self._scopes[self._scope].lasting.repairs

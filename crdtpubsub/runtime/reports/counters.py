@@ -377,7 +377,7 @@ _WARNINGS: Final = {
         "Removals that may have missed members, because a node did not report its members."
     ),
     "lasting_unconfirmed": "Times that a peer did not confirm the change of a lasting channel.",
-    "lasting_lost": "Scopes that closed before any other node confirmed their lasting channels.",
+    "lasting_lost": "Scopes that closed with the last copy of their lasting channels.",
     "lasting_restored": (
         "Times that this node passed on lasting channels that may have been deleted in its absence."
     ),

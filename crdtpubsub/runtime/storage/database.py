@@ -7,10 +7,10 @@ of a process in memory, so a child would inherit those of an open connection, an
 from __future__ import annotations
 
 import os
-import random
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
+from random import SystemRandom
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from crdtpubsub import system
@@ -67,8 +67,12 @@ _REMEDIES: Final = {
 }
 _UNWRITABLE: Final = "give this user a directory that it can write, on a disk with free space"
 
-_locks: dict[Path, RLock] = {}
+_locks: dict[str, RLock] = {}
 """For each file, the lock that a thread holds while it has a connection."""
+_busy_at_fork: set[str] = set()
+"""The files whose transaction has outlasted the wait of the current fork."""
+_locked_by_parent: set[str] = set()
+"""In a child, those files. Its SQLite takes them for locked, for ever."""
 
 
 class Database:
@@ -85,10 +89,13 @@ class Database:
             import sqlite3  # noqa: PLC0415
         except ImportError:
             raise self.unusable("this Python has no sqlite3", "use another build") from None
+        real_path = os.path.realpath(self.path)
+        if real_path in _locked_by_parent:
+            raise self.unusable("this process was forked during a write", "restart the process")
         until = monotonic() + LOCKED_MAX_S
         while True:
             try:
-                with _locks.setdefault(self.path.resolve(), RLock()):
+                with _locks.setdefault(real_path, RLock()):
                     self._create_file()
                     with closing(sqlite3.connect(self.path, 0, isolation_level=None)) as connection:
                         return self._run_transaction(connection, work)
@@ -101,7 +108,7 @@ class Database:
                 raise
             except OSError as error:
                 raise self.unusable(error.strerror or str(error), _UNWRITABLE) from error
-            sleep(random.uniform(0, RETRY_MAX_S))
+            sleep(SystemRandom().uniform(0, RETRY_MAX_S))
 
     @contextmanager
     def decoding(self) -> Iterator[None]:
@@ -118,7 +125,10 @@ class Database:
         """SQLite would let other users read it. Its journal gets the same permissions."""
         if self.path.exists():
             return
-        self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        try:
+            self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        except FileExistsError:
+            raise self.unusable(f"{self.path.parent} is no directory", _UNWRITABLE) from None
         with suppress(FileExistsError):  # another process was first
             os.close(os.open(self.path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
 
@@ -149,15 +159,22 @@ class Database:
 
 def pause_transactions() -> None:
     until = monotonic() + FORK_MAX_S
-    for lock in [*_locks.values()]:
-        lock.acquire(timeout=max(until - monotonic(), 0))
+    for path, lock in [*_locks.items()]:
+        if not lock.acquire(timeout=max(until - monotonic(), 0)):
+            _busy_at_fork.add(path)
 
 
 def resume_transactions() -> None:
+    _busy_at_fork.clear()
     for lock in [*_locks.values()]:
         with suppress(RuntimeError):  # the wait timed out
             lock.release()
 
 
+def _forget_transactions() -> None:
+    _locks.clear()
+    _locked_by_parent.update(_busy_at_fork)
+
+
 system.register_at_fork(before=pause_transactions, after_in_parent=resume_transactions)
-after_fork_in_child(_locks.clear)
+after_fork_in_child(_forget_transactions)

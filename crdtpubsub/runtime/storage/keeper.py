@@ -3,7 +3,8 @@
 The rule: only this thread touches the disk, and never under the node's lock. So a stalled disk
 delays only the callers that wait for it. For each open scope, the thread
 
-    loads      merges the directory's channels, when the scope opens
+    loads      merges the directory's channels: when the scope opens, and again when the node has
+               met its peers. A process that ended in between has left its changes only there
     saves      appends the unsaved changes: at once for a caller, and otherwise in batches
     compacts   after a load or a save that has found the rows too many
 """
@@ -42,6 +43,9 @@ NOTE_S: Final = 60.0
 CLOSE_MAX_S: Final = 4.0
 """How long a closing node waits for its last write."""
 
+MEETING_MAX_S: Final = 10.0
+"""How long the last load waits for the peers' channels."""
+
 STOP_CHECK_S: Final = 0.05
 
 
@@ -53,8 +57,11 @@ class Kept:
         self.unsaved = unsaved
         self.stored = stored
         self.is_awaited = False
+        self.opened_at = monotonic()
         self.due_at = inf  # of the next load or save
         self.attempts = 0  # that have begun
+        self.loaded_in = 0  # the last attempt that has loaded
+        self.is_current = False  # the last load is done: later changes come from the peers
         self.failure: tuple[int, StorageError] | None = None  # the last, and its attempt
 
     @property
@@ -139,7 +146,17 @@ class Keeper:
         return found[0] if found else None
 
     async def wait_until_loaded(self, kept: Kept, until: float = inf) -> None:
-        await self._wait(kept, lambda: kept.unsaved.is_loaded, until)
+        """Wait until the node has all that the directory had at the call."""
+        earlier_attempts = kept.attempts
+
+        def is_loaded() -> bool:
+            if kept.is_current or kept.loaded_in > earlier_attempts:
+                return True
+            if self._is_ending or kept.lasting.is_closed:
+                raise ClosedError(f"scope {kept.lasting.store.scope!r} was closed meanwhile")
+            return False
+
+        await self._wait(kept, is_loaded, until)
 
     async def wait_until_saved(self, kept: Kept, channel: str) -> None:
         """Wait until all that the node knows of a channel is on disk."""
@@ -216,14 +233,23 @@ class Keeper:
                 due_at = -inf
             elif kept.failure is not None:
                 due_at = now + RETRY_S
-            elif kept.has_urgent_work:
+            elif kept.has_urgent_work or (not kept.is_current and self._has_met_peers(kept)):
                 due_at = now
             elif kept.unsaved:
                 due_at = now + BATCH_S
             elif kept.lasting.store.has_creators:
                 due_at = kept.stored.noted_at + note_s
             kept.due_at = min(kept.due_at, due_at)
-        return min([kept.due_at for kept in self._kept], default=inf)
+        looks_again_at = inf if all(kept.is_current for kept in self._kept) else now + BATCH_S
+        return min([looks_again_at, *[kept.due_at for kept in self._kept]])
+
+    def _has_met_peers(self, kept: Kept) -> bool:
+        """Requires the lock."""
+        lasting = kept.lasting
+        if lasting.is_closed or monotonic() >= kept.opened_at + MEETING_MAX_S:
+            return True
+        awaited = self._core.engine.unknown(lasting.store.scope).awaited
+        return not awaited and not lasting.repairs.unsynced()
 
     def _attempt(self, kept: Kept) -> None:
         core = self._core
@@ -232,8 +258,11 @@ class Keeper:
         kept.attempts += 1
         was_closed = kept.lasting.is_closed
         try:
-            if not (kept.unsaved.is_loaded or self._is_ending):
+            if not (kept.is_current or self._is_ending or was_closed):
+                has_met_peers = core.read(partial(self._has_met_peers, kept))
                 self._load(kept)
+                kept.loaded_in = kept.attempts
+                kept.is_current = has_met_peers
             self._save(kept)
             kept.failure = None
             self._progress.ring()

@@ -37,7 +37,7 @@ _INTEGER_MAX: Final = 2**61  # SQLite's integers have 64 bits, and two of these 
 
 
 class _ScopeRow(NamedTuple):
-    id: int
+    id: int  # random, so that it shows whether the file was replaced
     ran_ms: int
     noted_at_ms: int  # the wall time at which `ran_ms` was last advanced
     bytes: int
@@ -58,16 +58,17 @@ class Loaded(NamedTuple):
 def check_file(database: Database) -> None:
     """Raise `StorageError` unless the file is whole and can be written."""
 
-    def check(connection: Connection) -> None:
+    def read_deltas(connection: Connection) -> list[tuple[bytes]]:
         (verdict,) = connection.execute("PRAGMA quick_check(1)").fetchone()
         if verdict != "ok":
             raise database.unusable(" ".join(verdict.split()), DAMAGED)
-        with database.decoding():
-            for (data,) in connection.execute("SELECT data FROM deltas"):
-                decode_deltas(data)
-        connection.execute(f"PRAGMA user_version = {VERSION}")
+        return connection.execute("SELECT data FROM deltas").fetchall()
 
-    database.run(check)
+    rows = database.run(read_deltas)
+    with database.decoding():
+        for (data,) in rows:
+            decode_deltas(data)
+    database.run(lambda connection: connection.execute(f"PRAGMA user_version = {VERSION}").rowcount)
 
 
 class StoredScope:
@@ -90,7 +91,8 @@ class StoredScope:
         self._forget_after_ms = _milliseconds(forget_after_s)
         self._clock = clock
         self._wall_clock = wall_clock
-        self._id: int | None = None  # random, so that it shows whether the file was replaced
+        self._last_seen: _ScopeRow | None = None
+        self._last_loaded: _ScopeRow | None = None
 
     def _now_ms(self) -> int:
         return int(1000 * self._wall_clock())
@@ -103,16 +105,21 @@ class StoredScope:
     # ---------------------------------------------------------------- reading
 
     def load(self) -> Loaded:
-        def read(connection: Connection) -> tuple[_ScopeRow | None, list[_DeltaRow]]:
+        """Return the stored channels, or nothing if the rows are as at the last load."""
+
+        def read(connection: Connection) -> tuple[_ScopeRow | None, dict[int, _DeltaRow]]:
             scope = self._find(connection)
-            return scope, [] if scope is None else _rows_of(connection, scope)
+            if scope is None or _has_same_rows(scope, self._last_loaded):
+                return None, {}
+            return scope, _rows_of(connection, scope)
 
         scope, rows = self._database.run(read)
         if scope is None:
             return Loaded([], 0.0)
-        self._id = scope.id
         with self._database.decoding():
-            deltas, is_current = self._merge(rows, scope.ran_ms)
+            deltas, is_current = self._merge(rows.values(), scope.ran_ms)
+            self._last_loaded = scope
+            self._last_seen = self._last_seen or scope
             has_doubled = _has_doubled(scope.bytes, scope.compacted_bytes)
             self.needs_compaction = has_doubled or not is_current
             has_run_lately = self._now_ms() - scope.noted_at_ms < self._forget_after_ms
@@ -152,30 +159,31 @@ class StoredScope:
     # ---------------------------------------------------------------- writing
 
     def save(self, deltas: Sequence[StoredDelta]) -> bool:
-        """Append deltas, and advance the running time. Return False if the earlier rows are gone.
+        """Append deltas, and advance the running time. Return False if earlier rows are gone.
 
-        That happens if somebody has deleted or replaced the file.
+        That happens if somebody has deleted the file, or restored a backup.
         """
         began_at = self._clock()
 
-        def write(connection: Connection) -> _ScopeRow:
+        def write(connection: Connection) -> tuple[_ScopeRow, _ScopeRow]:
             now_ms = self._now_ms()
-            scope = self._find(connection) or self._create(connection, now_ms)
+            scope = found = self._find(connection) or self._create(connection, now_ms)
             # Other processes may have counted a part of this one's time already.
             since_noted_ms = max(now_ms - scope.noted_at_ms, 0)
             ran_ms = scope.ran_ms + min(since_noted_ms, _milliseconds(began_at - self.noted_at))
             scope = scope._replace(ran_ms=ran_ms, noted_at_ms=now_ms)
-            grown_bytes = self._insert(connection, scope, deltas) + _deleted_bytes(deltas)
+            rows = self._encode(deltas, ran_ms)
+            _insert(connection, scope, [(None, row) for row in rows])
+            grown_bytes = _size_bytes(rows) + _deleted_bytes(deltas)
             scope = scope._replace(bytes=min(scope.bytes + grown_bytes, _INTEGER_MAX))
             _update(connection, scope)
-            return scope
+            return found, scope
 
-        scope = self._database.run(write)
+        found, scope = self._database.run(write)
         self.noted_at = began_at
         self.needs_compaction |= _has_doubled(scope.bytes, scope.compacted_bytes)
-        has_earlier_rows = self._id in (None, scope.id)
-        self._id = scope.id
-        return has_earlier_rows
+        last, self._last_seen = self._last_seen, scope
+        return last is None or (found.id == last.id and found.ran_ms >= last.ran_ms)
 
     def _create(self, connection: Connection, now_ms: int) -> _ScopeRow:
         scope = _ScopeRow(secrets.randbits(63), 0, now_ms, 0, 0)
@@ -183,38 +191,79 @@ class StoredScope:
         connection.execute("INSERT INTO scopes VALUES (?, ?, ?, ?, ?, ?, ?)", values)
         return scope
 
-    def _insert(
-        self, connection: Connection, scope: _ScopeRow, deltas: Iterable[StoredDelta]
-    ) -> int:
-        """Return the size of the new rows in bytes."""
+    def _encode(self, deltas: Iterable[StoredDelta], ran_ms: int) -> list[_DeltaRow]:
         now_ms = self._now_ms()
-        size_bytes = 0
-        for delta, age_s, kept_s in deltas:
-            forget_at_ms = None if kept_s is None else scope.ran_ms + _milliseconds(kept_s)
-            row = _DeltaRow(now_ms - _milliseconds(age_s), forget_at_ms, encode_deltas([delta]))
-            connection.execute("INSERT INTO deltas VALUES (NULL, ?, ?, ?, ?)", (scope.id, *row))
-            size_bytes += ROW_BYTES + len(row.data)
-        return size_bytes
+        return [
+            _DeltaRow(
+                created_at_ms=now_ms - _milliseconds(age_s),
+                forget_at_ms=None if kept_s is None else ran_ms + _milliseconds(kept_s),
+                data=encode_deltas([delta]),
+            )
+            for delta, age_s, kept_s in deltas
+        ]
 
     def compact(self) -> None:
-        """Replace the rows by their merge, which has one row for each creator."""
+        """Replace the rows by their merge, which has one row for each creator.
 
-        def rewrite(connection: Connection) -> None:
-            if (scope := self._find(connection)) is None:
-                return
-            with self._database.decoding():
-                deltas, _ = self._merge(_rows_of(connection, scope), scope.ran_ms)
-            connection.execute("DELETE FROM deltas WHERE scope = ?", (scope.id,))
-            size_bytes = self._insert(connection, scope, deltas)
-            _update(connection, scope._replace(bytes=size_bytes, compacted_bytes=size_bytes))
-
+        Merging can take seconds, so it precedes the transaction. That replaces the rows only if
+        they are still there, and keeps those that were appended meanwhile.
+        """
         self.needs_compaction = False  # first: after a failure, only further growth causes a retry
-        self._database.run(rewrite)
+        last = self._last_seen
+
+        def read(connection: Connection) -> tuple[_ScopeRow | None, dict[int, _DeltaRow]]:
+            scope = self._find(connection)
+            if scope is None or (last is not None and _was_compacted(scope, last)):
+                return None, {}
+            return scope, _rows_of(connection, scope)
+
+        old_scope, old_rows = self._database.run(read)
+        if old_scope is None:
+            return
+        with self._database.decoding():
+            deltas, _ = self._merge(old_rows.values(), old_scope.ran_ms)
+        merged = self._encode(deltas, old_scope.ran_ms)
+
+        def replace(connection: Connection) -> None:
+            scope = self._find(connection)
+            if scope is None or not old_rows.items() <= _rows_of(connection, scope).items():
+                return
+            query = "DELETE FROM deltas WHERE scope = ? AND id <= ?"
+            connection.execute(query, (scope.id, max(old_rows, default=0)))
+            _insert(connection, scope, zip(old_rows, merged, strict=False))  # before the later rows
+            size_bytes = _size_bytes(merged)
+            appended_bytes = max(scope.bytes - old_scope.bytes, 0)
+            scope = scope._replace(bytes=size_bytes + appended_bytes, compacted_bytes=size_bytes)
+            _update(connection, scope)
+
+        self._database.run(replace)
 
 
-def _rows_of(connection: Connection, scope: _ScopeRow) -> list[_DeltaRow]:
-    query = "SELECT created_at_ms, forget_at_ms, data FROM deltas WHERE scope = ? ORDER BY id"
-    return [_DeltaRow(*row) for row in connection.execute(query, (scope.id,))]
+def _rows_of(connection: Connection, scope: _ScopeRow) -> dict[int, _DeltaRow]:
+    query = "SELECT id, created_at_ms, forget_at_ms, data FROM deltas WHERE scope = ? ORDER BY id"
+    return {row_id: _DeltaRow(*row) for row_id, *row in connection.execute(query, (scope.id,))}
+
+
+def _insert(
+    connection: Connection, scope: _ScopeRow, rows: Iterable[tuple[int | None, _DeltaRow]]
+) -> None:
+    """Insert rows with their ids. None appends."""
+    values = [(row_id, scope.id, *row) for row_id, row in rows]
+    connection.executemany("INSERT INTO deltas VALUES (?, ?, ?, ?, ?)", values)
+
+
+def _size_bytes(rows: Iterable[_DeltaRow]) -> int:
+    return sum(ROW_BYTES + len(row.data) for row in rows)
+
+
+def _was_compacted(scope: _ScopeRow, earlier: _ScopeRow) -> bool:
+    return scope.compacted_bytes != earlier.compacted_bytes or scope.bytes < earlier.bytes
+
+
+def _has_same_rows(scope: _ScopeRow, earlier: _ScopeRow | None) -> bool:
+    if earlier is None or _was_compacted(scope, earlier):
+        return False
+    return (scope.id, scope.bytes) == (earlier.id, earlier.bytes)
 
 
 def _update(connection: Connection, scope: _ScopeRow) -> None:

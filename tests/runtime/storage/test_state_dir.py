@@ -7,6 +7,7 @@ import sqlite3
 import stat
 import subprocess
 import sys
+import tempfile
 import threading
 from contextlib import closing, contextmanager
 
@@ -80,6 +81,29 @@ async def test_met_and_del_channel_wait_for_the_channels_of_another_scope(tmp_pa
         await node.scope("games").met(0)
         assert node.scope("games").channels() == ("chess",)
         await node.scope("sharded", sharded=True).del_channel("go")
+
+
+@pytest.mark.parametrize("covered_by", ["met", "del_channel", "no call"])
+def test_changes_of_a_process_that_ends_while_this_one_starts(covered_by, tmp_path, monkeypatch):
+    def start_during_a_reload(self):
+        monkeypatch.setattr(keeper.Keeper, "start", start)
+        start(self)
+        with SyncNode(LOOPBACK, state_dir=tmp_path) as old:
+            old.del_channel("chess")
+            old.add_channel("go", outlives_node=True)
+
+    save(tmp_path, "chess")
+    start = keeper.Keeper.start
+    monkeypatch.setattr(keeper.Keeper, "start", start_during_a_reload)
+    with SyncNode(LOOPBACK, state_dir=tmp_path) as new:
+        if covered_by == "met":
+            new.met(0)
+            assert new.channels() == ("go",)
+        elif covered_by == "del_channel":
+            new.del_channel("go")
+            assert (new.channels(), on_disk(tmp_path)) == ((), [])
+        else:
+            asyncio.run(until(lambda: new.channels() == ("go",)))
 
 
 @async_test
@@ -170,6 +194,18 @@ def test_only_the_disk_thread_opens_the_file(tmp_path, monkeypatch):
     assert threads == {"crdtpubsub-n-disk"}
 
 
+def test_restored_backup_is_brought_up_to_date(tmp_path):
+    with SyncNode(LOOPBACK, state_dir=tmp_path) as node:
+        node.add_channel("deleted", outlives_node=True)
+        shutil.copy(tmp_path / FILE_NAME, tmp_path / "backup")
+        node.del_channel("deleted")
+        for number in range(20):
+            node.add_channel(f"room-{number:02}", outlives_node=True)
+        (tmp_path / "backup").replace(tmp_path / FILE_NAME)
+        node.add_channel("last", outlives_node=True)
+        assert on_disk(tmp_path) == [*node.channels()]
+
+
 def test_file_that_was_deleted_is_written_again_whole(tmp_path):
     with SyncNode(LOOPBACK, state_dir=tmp_path / "state") as node:
         node.add_channel("chess", outlives_node=True)
@@ -249,7 +285,7 @@ def test_start_names_an_unusable_file_and_leaves_it_alone(kind, tmp_path):
 
 def test_start_names_a_directory_that_is_a_file(tmp_path):
     (tmp_path / "state").touch()
-    with pytest.raises(StorageError, match="a directory that it can write"):
+    with pytest.raises(StorageError, match="state is no directory"):
         SyncNode(LOOPBACK, state_dir=tmp_path / "state").start()
 
 
@@ -326,7 +362,31 @@ def test_children_that_fork_during_writes_can_use_the_directory(tmp_path):
     assert on_disk(tmp_path) == [*names, "parent"]
 
 
-@pytest.mark.parametrize("spelling", ["{}", ' "{}/" ', "\ufeff{}\r", "~/state", "state"])
+@pytest.mark.skipif(WINDOWS, reason="needs fork")
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_child_that_was_forked_during_a_stalled_write_says_so(tmp_path, monkeypatch):
+    def stall(_connection):
+        has_begun.set()
+        may_end.wait(WAIT_S)
+
+    def start():
+        with pytest.raises(StorageError, match="forked during a write"):
+            save(tmp_path)
+
+    monkeypatch.setattr(database, "FORK_MAX_S", 0.01)
+    has_begun, may_end = threading.Event(), threading.Event()
+    writer = threading.Thread(target=Database(tmp_path).run, args=[stall])
+    writer.start()
+    assert has_begun.wait(WAIT_S)
+    pid = forked(start)
+    may_end.set()
+    writer.join()
+    assert os.waitpid(pid, 0)[1] == 0
+
+
+@pytest.mark.parametrize(
+    "spelling", ["{}", ' "{}/" ', "\ufeff{}\r", "~/state", "state", "${{HOME}}/state", "{} # rooms"]
+)
 def test_variable_is_read_as_people_write_it(spelling, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for name in ("HOME", "USERPROFILE"):
@@ -339,7 +399,13 @@ def test_variable_is_read_as_people_write_it(spelling, tmp_path, monkeypatch):
     assert on_disk(tmp_path / "state") == ["chess"]
 
 
-@pytest.mark.parametrize("path", ["", " ", "a\0b", 7, b"state", True])
+def test_variable_that_names_an_unset_variable_is_rejected(monkeypatch):
+    monkeypatch.setenv("CRDTPUBSUB_STATE_DIR", "$UNSET_DIRECTORY/state")
+    with pytest.raises(ConfigError, match=r"CRDTPUBSUB_STATE_DIR: .* a variable that is not set"):
+        Node.from_env()
+
+
+@pytest.mark.parametrize("path", ["", " ", "a\0b", "\ud800", 7, b"state", True])
 def test_value_that_is_no_path_is_rejected(path, monkeypatch):
     monkeypatch.delenv("CRDTPUBSUB_TEST_ISOLATED", raising=False)
     with pytest.raises(ConfigError, match="state_dir must be the path of a directory"):
@@ -353,6 +419,18 @@ def test_private_cluster_keeps_a_test_away_from_the_real_directory(tmp_path, mon
         with SyncNode(state_dir=os.environ["CRDTPUBSUB_STATE_DIR"]):
             pass
     assert not (tmp_path / "real").exists()
+
+
+def test_private_cluster_replaces_a_directory_that_is_not_temporary(tmp_path, monkeypatch):
+    real = tmp_path / "real"
+    save(real, "production")
+    (tmp_path / "t").mkdir()
+    monkeypatch.setattr(tempfile, "gettempdir", lambda: str(tmp_path / "t"))
+    with private_cluster():
+        save(real, "test")
+        with SyncNode(LOOPBACK, state_dir=real) as node:
+            assert node.channels() == ("test",)
+    assert on_disk(real) == ["production"]
 
 
 # ---------------------------------------------------------------- without a directory

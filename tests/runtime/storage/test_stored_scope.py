@@ -178,6 +178,23 @@ def test_write_has_one_small_row_however_many_channels_exist(site):
 
 
 @pytest.mark.slow
+def test_compaction_keeps_what_another_process_does_meanwhile(site, monkeypatch):
+    def merge_and_change(*arguments):
+        other.delete("chess")
+        other.add("new")
+        if other_compacts:
+            other.stored.compact()
+        return merge(*arguments)
+
+    for other_compacts in (False, True):  # noqa: B007
+        Process(site).add("chess", "go")
+        first, other = Process(site), Process(site)
+        merge = first.stored._merge
+        monkeypatch.setattr(first.stored, "_merge", merge_and_change)
+        first.stored.compact()
+        assert sorted(Process(site).channels()) == ["go", "new"]
+
+
 def test_file_stays_in_proportion_to_the_channels(site):
     process = Process(site)
     names = [f"room-{number}" for number in range(20_000)]
