@@ -297,6 +297,10 @@ class GraceReader(WatchReader):
         """
         return self._due_at <= self._read_at and self.feed.registered
 
+    def has_converted_all(self, before: float) -> bool:
+        """Return whether the changes and delayed leaves before that time are reported."""
+        return super().has_converted_all(before) and not self._overdue
+
     def _begin(self) -> SlicedWork[Snapshot | Change | None] | None:
         if self._changes:
             return self._then_schedule(self._apply())

@@ -9,6 +9,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
+from crdtpubsub.api.channel_watch import ChannelWatch
 from crdtpubsub.api.client import Client
 from crdtpubsub.api.requests import INVITE_S
 from crdtpubsub.api.scope import Scope
@@ -64,7 +65,15 @@ class ShardedScope(Scope):
     def channels(self, prefix: str = "") -> tuple[str, ...]:
         """Raise: this node does not know the channels of others."""
         check_prefix(prefix)
-        raise ConfigError(
+        raise self._no_list_error(prefix)
+
+    def watch_channels(self, prefix: str = "") -> ChannelWatch:
+        """Raise, as `channels` does."""
+        check_prefix(prefix)
+        raise self._no_list_error(prefix)
+
+    def _no_list_error(self, prefix: str) -> ConfigError:
+        return ConfigError(
             f"scope {self._scope_name!r} is sharded, so it has no list of all channels: use "
             f"local_channels({prefix!r}), or a node that has opened the scope without sharded=True"
         )

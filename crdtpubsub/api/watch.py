@@ -1,4 +1,4 @@
-"""The iterators of `Node.watch` and `Node.events`, and the items of a watch.
+"""The iterators of `Node.watch` and `Node.events`, and what all kinds of watches share.
 
 A change reaches the application in three steps:
 
@@ -14,27 +14,31 @@ after an overflow or an interrupt. `bool(feed)` says whether the feed has unread
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Generator, Iterable
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from math import inf
-from typing import Final, Self
+from typing import Any, Final, Generic, Self, TypeVar
 
 from crdtpubsub.api.types import Member, member_maker
+from crdtpubsub.arguments.validation import check_timeout
 from crdtpubsub.calls.suspending import wait_for_feed
 from crdtpubsub.concurrency.conditions import pause
 from crdtpubsub.concurrency.native import RLock
 from crdtpubsub.crdt.delta import UNLISTED, MemberRow
 from crdtpubsub.crdt.owner import Listing
-from crdtpubsub.errors import WouldBlockError
+from crdtpubsub.errors import ClosedError, WouldBlockError
 from crdtpubsub.names import NodeId
-from crdtpubsub.runtime.clients.watchers import Cause, Changed, WatchFeed
+from crdtpubsub.runtime.clients.watchers import BaseFeed, C, Cause, Changed, S, WatchFeed
 from crdtpubsub.runtime.reports.notices import Notice
 from crdtpubsub.runtime.runtime import Runtime
 from crdtpubsub.support.dataclass import loads_old_pickles
 from crdtpubsub.system import monotonic
+
+Item = TypeVar("Item")
 
 SLICE: Final = 1000
 """How many `Member` objects are built before other tasks may run. That takes a millisecond."""
@@ -81,24 +85,22 @@ class Change:
     superseded: tuple[Member, ...] = ()
 
 
-class WatchReader:
-    """Converts a feed into snapshots and changes, a slice at a time, without an event loop.
+class FeedReader(ABC, Generic[C, S, Item]):
+    """Converts a feed into the items of a watch, a slice at a time, without an event loop.
 
     Several threads can read at once: each item goes to one of them. With `interval_s`, the feed is
-    read at most once in that time, and consecutive changes with the same cause are merged.
+    read at most once in that time.
     """
 
-    def __init__(self, runtime: Runtime, feed: WatchFeed, interval_s: float) -> None:
+    def __init__(self, runtime: Runtime, feed: BaseFeed[C, S], interval_s: float = 0.0) -> None:
         self.feed = feed
         self.runtime = runtime
-        self._make_member = member_maker(runtime.codec)
         self._interval_s = interval_s
-        # For the subclass `GraceReader`: all changes before this time were taken from the feed.
-        self._read_at = -inf
+        self._read_at = -inf  # all changes before this time were taken from the feed
         self._next_at = 0.0  # earliest time for the next read of the feed
-        self._changes: deque[Changed] = deque()  # taken from the feed, and not converted yet
+        self._changes: deque[C] = deque()  # taken from the feed, and not converted yet
         # The generator that builds the current item. It yields after each slice.
-        self._work: Generator[None, None, Snapshot | Change | None] | None = None
+        self._work: Generator[None, None, Item | None] | None = None
         self._working = RLock()  # an RLock knows its owner, which reveals a reentrant call
 
     @property
@@ -132,7 +134,11 @@ class WatchReader:
         """
         return self.ready or self.wake_at < wake_at
 
-    def advance(self) -> Snapshot | Change | None:
+    def has_converted_all(self, before: float) -> bool:
+        """Return whether the changes before that time can give no further item."""
+        return self._read_at >= before and self._work is None and not self._changes
+
+    def advance(self) -> Item | None:
         """Do one slice of work, and return an item if the slice completes one."""
         self.runtime.status.check_process()  # first: the lock may stay held after a fork
         # Raise inside another call of the node, as in a signal handler. That call may be halfway
@@ -151,7 +157,7 @@ class WatchReader:
                 next(self._work)
             except StopIteration as done:
                 self._work = None
-                item: Snapshot | Change | None = done.value
+                item: Item | None = done.value
                 return item
             except BaseException:
                 # An interrupt has destroyed a half-built item. Drop the later changes too, and
@@ -171,10 +177,10 @@ class WatchReader:
         self.runtime.queries.unregister_feed(self.feed)
         self.feed.close()  # wakes the callers
 
-    def _begin(self) -> Generator[None, None, Snapshot | Change | None] | None:
+    def _begin(self) -> Generator[None, None, Item | None] | None:
         """Return the generator for the next item, or None if there is nothing to do yet."""
         if self._changes:
-            return self._merged() if self._interval_s else self._change(self._changes.popleft())
+            return self._convert()
         if self.feed.closed and self.feed:  # nothing is added any more, so this needs no lock
             self._changes.extend(self.feed.take())
             return self._begin()
@@ -182,11 +188,32 @@ class WatchReader:
             return None
         now = monotonic()
         # This moves the unread changes of a registered feed to `_changes`, and returns None.
-        listings = self.runtime.queries.read_feed(self.feed, self._changes)
+        snapshot = self.runtime.queries.read_feed(self.feed, self._changes)
         self._read_at, self._next_at = now, now + self._interval_s
-        if listings is not None:  # the feed was unregistered: these are all members, by owner
-            return self._snapshot(listings)
+        if snapshot is not None:  # the feed was unregistered
+            return self._snapshot(snapshot)
         return self._begin() if self._changes else None
+
+    @abstractmethod
+    def _snapshot(self, snapshot: S, /) -> Generator[None, None, Item | None]:
+        """Build the item for a snapshot of the feed."""
+
+    @abstractmethod
+    def _convert(self) -> Generator[None, None, Item | None]:
+        """Build an item from one or more of the leading `_changes`, and remove those."""
+
+
+class WatchReader(FeedReader[Changed, list[tuple[NodeId, Listing]], Snapshot | Change]):
+    """Builds snapshots and changes of members. An interval merges changes with the same cause."""
+
+    feed: WatchFeed
+
+    def __init__(self, runtime: Runtime, feed: WatchFeed, interval_s: float) -> None:
+        super().__init__(runtime, feed, interval_s)
+        self._make_member = member_maker(runtime.codec)
+
+    def _convert(self) -> Generator[None, None, Change | None]:
+        return self._merged() if self._interval_s else self._change(self._changes.popleft())
 
     def _snapshot(self, listings: list[tuple[NodeId, Listing]]) -> Generator[None, None, Snapshot]:
         members: list[Member] = []
@@ -256,18 +283,15 @@ class WatchReader:
                 yield
 
 
-class Watch:
-    """An async iterator over members: one `Snapshot`, then every `Change`. Created by `Node.watch`.
+class BaseWatch(Generic[Item]):
+    """The base of `Watch` and `ChannelWatch`."""
 
-    It can be read in any thread and any event loop. Several tasks can read at the same time: each
-    item goes to one of them. A cancelled reader loses nothing. `async with` closes it at the end of
-    the block; closing is optional.
-    """
-
-    def __init__(self, reader: WatchReader, fetch_members: Callable[[], Awaitable[None]]) -> None:
-        """Use `Node.watch` instead."""
+    def __init__(
+        self, reader: FeedReader[Any, Any, Item], fetch: Callable[[float | None], Awaitable[None]]
+    ) -> None:
+        """Use `Node.watch` or `Node.watch_channels` instead."""
         self._reader = reader
-        self._fetch_members = fetch_members  # waits for the members of other nodes
+        self._fetch = fetch  # waits for what other nodes have, or raises at its timeout
 
     async def __aenter__(self) -> Self:
         return self
@@ -279,8 +303,8 @@ class Watch:
         """Return this iterator."""
         return self
 
-    async def __anext__(self) -> Snapshot | Change:
-        """Return the next `Snapshot` or `Change`.
+    async def __anext__(self) -> Item:
+        """Return the next item.
 
         Stop when the node is closed, or when this iterator is closed and its queue is read.
 
@@ -288,16 +312,45 @@ class Watch:
             ClosedError: the node was not started.
             ForkedError: the node runs in the parent of this process.
         """
+        if (item := await self._next_item(None)) is None:
+            raise StopAsyncIteration
+        return item
+
+    async def get(self, *, timeout: float | None = None) -> Item:
+        """Return the next item, as iterating does.
+
+        Args:
+            timeout: seconds to wait; None waits forever. On a new node, this includes the wait for
+                the other nodes that precedes the first item.
+
+        Raises:
+            TimeoutError: no item arrived in time. The watch continues.
+            ClosedError: the node does not run, or the watch is closed and its queue is read.
+            ForkedError: the node runs in the parent of this process.
+
+        A cancelled `get` loses nothing: the next call returns the item.
+        """
+        check_timeout(timeout)
+        if (item := await self._next_item(timeout)) is None:
+            raise ClosedError("the watch or its node is closed, and no item is left")
+        return item
+
+    async def _next_item(self, timeout_s: float | None) -> Item | None:
+        """Return None if nothing more will come."""
         reader = self._reader
+        until = inf if timeout_s is None else monotonic() + timeout_s
         if not (reader.feed.registered or reader.ended):  # a snapshot is next
-            await self._fetch_members()
+            await self._fetch(timeout_s)
         while (item := reader.advance()) is None:
             if reader.ended:
-                raise StopAsyncIteration
+                return None
+            # Changes that give no item may keep the reader ready forever.
+            if monotonic() >= until and (not reader.ready or reader.has_converted_all(until)):
+                raise TimeoutError(f"the watch had no change within {timeout_s:g} s")
             if reader.ready:
                 await pause()  # a long item: let others have their turn
             else:
-                at = reader.wake_at
+                at = min(reader.wake_at, until)
                 pause_s = None if at == inf else max(0.0, at - monotonic())
                 await wait_for_feed(reader.runtime, reader.feed, partial(reader.wakes, at), pause_s)
         return item
@@ -305,6 +358,15 @@ class Watch:
     def close(self) -> None:
         """Stop watching. Items that are already in the queue can still be read. Idempotent."""
         self._reader.close()
+
+
+class Watch(BaseWatch[Snapshot | Change]):
+    """An async iterator over members: one `Snapshot`, then every `Change`. Created by `Node.watch`.
+
+    It can be read in any thread and any event loop. Several tasks can read at the same time: each
+    item goes to one of them. A cancelled reader loses nothing. `async with` closes it at the end of
+    the block; closing is optional.
+    """
 
 
 def _key(member: Member) -> tuple[str, str]:

@@ -29,7 +29,7 @@ from crdtpubsub.system import monotonic
 from crdtpubsub.waits.changes import seen_unless_silent
 from crdtpubsub.waits.members import MEMBERS, MemberWait
 from crdtpubsub.waits.removal import MemberName, RemovalCall
-from crdtpubsub.waits.steps import CONTINUE, Steps
+from crdtpubsub.waits.steps import CONTINUE, Steps, deadline
 
 ROUNDS_PER_GIL_YIELD: Final = 16
 
@@ -66,6 +66,29 @@ async def run_steps(
                 await next_signal(bell, has_rung, pause_s)
     finally:
         steps.close()
+
+
+async def run_steps_within(
+    runtime: Runtime,
+    steps: Steps,
+    timeout_s: float | None,
+    is_enough: Callable[[], object] | None = None,
+) -> bool:
+    """Like `run_steps`, but cancel the operation and return False after `timeout_s`."""
+    until = deadline(monotonic, timeout_s)
+    has_timed_out = False
+
+    def limited_steps() -> Steps:
+        nonlocal has_timed_out
+        for resume_at in steps:
+            if monotonic() >= until:
+                has_timed_out = True
+                return
+            yield min(resume_at, until)
+
+    with contextlib.closing(steps):
+        await run_steps(runtime, limited_steps(), is_enough)
+    return not has_timed_out
 
 
 async def wait_for_nodes(

@@ -140,6 +140,8 @@ class OwnerChange:
     joined: list[MemberRow] = field(default_factory=list)
     removed: list[MemberRow] = field(default_factory=list)
     updated: list[MemberRow] = field(default_factory=list)
+    declared: list[str] = field(default_factory=list)
+    """The channels that a merge has declared, except those in `channels`."""
     undeclared: list[MemberRow] = field(default_factory=list)
     """The declarations that were removed. The lists above contain no declarations."""
     channels: list[str] = field(default_factory=list)

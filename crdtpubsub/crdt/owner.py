@@ -180,8 +180,15 @@ class Owner:
         if PATTERN in (old_meta, meta):
             self.patterns.touch(channel)  # here `channel` is a pattern, whose subscribers changed
 
-    def names(self) -> Collection[str]:
+    def has_name(self, channel: str) -> bool:
+        """Return whether `channel` has a declaration or a listed member."""
+        return len(self.channels.get(channel, ())) > len(self.unlisted.get(channel, ()))
+
+    def names(self, prefix: str = "") -> Collection[str]:
         """Return the channels with a declaration or a listed member. May be a live view."""
+        if prefix:
+            names = self.prefixes.find(prefix)
+            return [x for x in names if x not in self.unlisted or self.has_name(x)]
         if not self.unlisted:
             return self.channels.keys()
         only_unlisted = {

@@ -117,16 +117,25 @@ class MemberWait:
             yield min([at for at in (halfway, self.spreads_until, until) if now < at])
 
 
-def members_unless_silent(dispatcher: Dispatcher, scope: str, since: float) -> Steps:
+def members_unless_silent(
+    dispatcher: Dispatcher, scope: str, since: float, *, with_lasting: bool = False
+) -> Steps:
     """Wait for the members of a full scope, but for a silent node only as `subscribe` would.
 
     `subscribe` gives up on a node that is silent for a short time; `awaited_until` says when. That
     time counts from `since`, so that a series of calls waits for a silent node only once.
+    `with_lasting` also waits for the lasting channels.
     """
     wait = MemberWait(dispatcher, MEMBERS, scope)
     awaited_until = dispatcher.engine.replication.silent.awaited_until
     while True:
-        until = max([awaited_until(node, since) for node in wait.check()], default=-inf)
+        nodes = wait.check()
+        if with_lasting:
+            nodes = [
+                *nodes,
+                *dispatcher.engine.replication.scopes[scope].lasting.repairs.unsynced(),
+            ]
+        until = max([awaited_until(node, since) for node in nodes], default=-inf)
         if dispatcher.clock() >= until:
             return
         yield until

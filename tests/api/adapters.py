@@ -29,7 +29,7 @@ KINDS_AND_BROKERS: Final = (
 
 _TWINS: Final = {
     getattr(crdtpubsub, f"Sync{name}"): getattr(crdtpubsub, name)
-    for name in ("Node", "Scope", "Client", "Subscription", "Watch", "Events")
+    for name in ("Node", "Scope", "Client", "Subscription", "Watch", "ChannelWatch", "Events")
 }
 
 

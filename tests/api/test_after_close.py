@@ -52,6 +52,7 @@ SCOPE: Final[dict[str, tuple[Call, object]]] = {
     "token": (lambda o, _: o.token(), CLOSED),
     "wait_for": (lambda o, _: o.wait_for("room", 1, timeout=5), CLOSED),
     "watch": (lambda o, _: o.watch("room") is not None, True),
+    "watch_channels": (lambda o, _: o.watch_channels().get(timeout=5), CLOSED),
     "close": (lambda o, _: o.close(), None),
     "name": (lambda o, _: bool(o.name), True),
 }

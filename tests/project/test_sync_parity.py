@@ -10,11 +10,13 @@ from typing import Any, Final
 import pytest
 
 from crdtpubsub import (
+    ChannelWatch,
     Client,
     Events,
     Node,
     Scope,
     Subscription,
+    SyncChannelWatch,
     SyncClient,
     SyncEvents,
     SyncNode,
@@ -32,6 +34,7 @@ TWINS: Final[dict[type, type]] = {
     Subscription: SyncSubscription,
     Events: SyncEvents,
     Watch: SyncWatch,
+    ChannelWatch: SyncChannelWatch,
     Streams: SyncStreams,
     Writer: SyncWriter,
 }

@@ -13,6 +13,7 @@ from typing import Any, Final
 from crdtpubsub import (
     Address,
     ChannelMap,
+    ChannelWatch,
     Client,
     ClosedError,
     Config,
@@ -26,6 +27,7 @@ from crdtpubsub import (
     PayloadError,
     PayloadTooLargeError,
     Subscription,
+    SyncChannelWatch,
     SyncClient,
     SyncNode,
     SyncSubscription,
@@ -307,6 +309,10 @@ class World:
             return await _done(cls("tcp://127.0.0.1:*").start())
         if isinstance(self.home, cls):
             return self.home
+        if issubclass(cls, Watch | SyncWatch):
+            return self.home.watch("room")
+        if issubclass(cls, ChannelWatch | SyncChannelWatch):
+            return self.home.watch_channels()
         if issubclass(cls, Client | SyncClient):
             reader = self.mate
             if called.name == "handle":  # a valid call ends the reader
@@ -336,8 +342,8 @@ class World:
                 assert await node.join_many([("room", node.client())]) == 1
         if isinstance(made, Node | SyncNode):
             await _done(made.start())
-        if isinstance(made, Watch | SyncWatch):
-            await _done(anext(made) if isinstance(made, Watch) else next(made))
+        if isinstance(made, Watch | SyncWatch | ChannelWatch | SyncChannelWatch):
+            await _done(made.get())
             await self.well()
         if hasattr(made, "close"):
             await _done(made.close())

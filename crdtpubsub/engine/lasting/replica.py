@@ -76,7 +76,7 @@ class LastingChannels:
     def close(self) -> None:
         self.confirmations.close()
         self.is_closed = True
-        self._cluster.out.append(LastingChanged(self.store.scope, ()))
+        self._cluster.out.append(LastingChanged(self.store.scope, sorted(self.store.channels())))
 
     # ---------------------------------------------------------------- roots
 

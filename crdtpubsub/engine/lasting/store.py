@@ -69,8 +69,11 @@ class LastingStore:
 
     # ---------------------------------------------------------------- reading
 
-    def channels(self) -> set[str]:
-        return self.members.names(self._creators)
+    def channels(self, prefix: str = "") -> set[str]:
+        return self.members.names(self._creators, prefix)
+
+    def has_channel(self, channel: str) -> bool:
+        return self.members.has_name(channel, self.has_creator)
 
     @property
     def has_creators(self) -> bool:

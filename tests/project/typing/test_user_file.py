@@ -58,7 +58,7 @@ def test_every_public_name_is_used(name: str) -> None:
     if not inspect.isclass(value) or name == "Cause":  # an alias, a table, a list of words
         return
     where = used(TREE)
-    if name in {"Node", "Client", "Subscription", "Watch", "Events", "Scope"}:
+    if name in {"Node", "Client", "Subscription", "Watch", "ChannelWatch", "Events", "Scope"}:
         where = half("with_asyncio")
     elif name.startswith("Sync"):
         where = half("with_threads")

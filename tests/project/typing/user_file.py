@@ -17,7 +17,9 @@ from crdtpubsub import (
     BrokerChanged,
     Cause,
     Change,
+    ChannelChange,
     ChannelMap,
+    ChannelWatch,
     Claimed,
     Client,
     ClosedError,
@@ -61,6 +63,7 @@ from crdtpubsub import (
     Snapshot,
     Stats,
     Subscription,
+    SyncChannelWatch,
     SyncClient,
     SyncEvents,
     SyncNode,
@@ -360,7 +363,13 @@ async def with_asyncio() -> None:  # noqa: PLR0915 - every name once
         assert_type(watch, Watch)
         async for seen in watch:
             assert_type(watched(seen), tuple[Member, ...])
+        assert_type(await watch.get(timeout=1), Snapshot | Change)
         watch.close()
+        async with node.watch_channels("r") as rooms:
+            assert_type(rooms, ChannelWatch)
+            async for difference in rooms:
+                assert_type(difference.added + difference.removed, tuple[str, ...])
+            assert_type(await rooms.get(timeout=1), ChannelChange)
         events = node.events()
         assert_type(events, Events)
         async for notice in events:
@@ -464,7 +473,12 @@ def with_threads() -> None:  # noqa: PLR0915 - every name once
         assert_type(watch, SyncWatch)
         for seen in watch:
             assert_type(watched(seen), tuple[Member, ...])
+        assert_type(watch.get(timeout=1), Snapshot | Change)
         watch.close()
+        with node.watch_channels("r") as rooms:
+            assert_type(rooms, SyncChannelWatch)
+            assert_type(next(rooms), ChannelChange)
+            assert_type(rooms.get(timeout=1), ChannelChange)
         events = node.events()
         assert_type(events, SyncEvents)
         for notice in events:
