@@ -32,6 +32,7 @@ NEVER_IN_MAIN_THREAD: Final = {
     "FinalFlush",  # the I/O thread
     "Runtime._serve",  # the I/O thread
     "choose_listening_key",  # the I/O thread
+    "Keeper._run",  # the disk thread
     "LocalLayer._sweep",  # the maintenance thread
 }
 """Only the main thread gets signals."""

@@ -198,6 +198,7 @@ class Keeper:
             self._load(default)
             self._has_started = True
             self._progress.ring()
+            run(wait_until(self._core.lasting_bell, self._is_start_over, again_s=STOP_CHECK_S))
             while not self._is_ending:
                 for kept in self._wait_for_work():
                     self._attempt(kept)
@@ -210,6 +211,10 @@ class Keeper:
         finally:
             self._has_ended = True
             self._progress.ring()
+
+    def _is_start_over(self) -> bool:
+        """Until then, the I/O thread uses the engine without the lock, and has dialled nobody."""
+        return bool(self._core.status.endpoint) or self._is_ending
 
     def _wait_for_work(self) -> list[Kept]:
         core = self._core

@@ -62,6 +62,7 @@ from crdtpubsub import (
     SlowWatcher,
     Snapshot,
     Stats,
+    StorageError,
     Subscription,
     SyncChannelWatch,
     SyncClient,
@@ -114,6 +115,8 @@ def errors(error: CrdtPubSubError) -> Mapping[str, tuple[str, object]]:
             assert_type((error.kind, error.complaint), tuple[str, str])
         case BindError():
             assert_type((error.endpoint, error.reason), tuple[str, str])
+        case StorageError():
+            assert_type((error.path, error.reason, error.advice), tuple[str, str, str])
         case RemoteError():
             assert_type(error.text, str)
         case NoMembersError() | UnreachableError() | WouldBlockError():

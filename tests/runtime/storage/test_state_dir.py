@@ -149,6 +149,7 @@ async def test_stalled_disk_delays_only_the_calls_that_wait_for_it(tmp_path):
         Node(seeds=[node.endpoint]) as other,
         other.subscribe("news") as news,
     ):
+        await node.met(0)
         with stalled(tmp_path):
             adding = asyncio.ensure_future(node.add_channel("chess", outlives_node=True))
             await until(lambda: "chess" in other.channels())
@@ -166,6 +167,7 @@ async def test_stalled_disk_delays_only_the_calls_that_wait_for_it(tmp_path):
 async def test_close_gives_up_a_stalled_disk_and_says_so(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(keeper, "CLOSE_MAX_S", 0.05)
     async with Node(LOOPBACK, state_dir=tmp_path) as node:
+        await node.met(0)
         with stalled(tmp_path):
             adding = asyncio.ensure_future(node.add_channel("chess", outlives_node=True))
             await until(node.channels)

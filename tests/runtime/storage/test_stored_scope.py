@@ -177,7 +177,6 @@ def test_write_has_one_small_row_however_many_channels_exist(site):
     assert delta.entries.keys() == {"one more"}
 
 
-@pytest.mark.slow
 def test_compaction_keeps_what_another_process_does_meanwhile(site, monkeypatch):
     def merge_and_change(*arguments):
         other.delete("chess")
@@ -192,9 +191,10 @@ def test_compaction_keeps_what_another_process_does_meanwhile(site, monkeypatch)
         merge = first.stored._merge
         monkeypatch.setattr(first.stored, "_merge", merge_and_change)
         first.stored.compact()
-        assert sorted(Process(site).channels()) == ["go", "new"]
+        assert sorted(Process(site).channels) == ["go", "new"]
 
 
+@pytest.mark.slow
 def test_file_stays_in_proportion_to_the_channels(site):
     process = Process(site)
     names = [f"room-{number}" for number in range(20_000)]
