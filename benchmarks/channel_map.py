@@ -20,7 +20,7 @@ from random import Random
 from time import process_time
 
 from benchmarks.harness.command import Parser, run_command
-from benchmarks.harness.output import Lines, emit
+from benchmarks.harness.output import emit, ratios_as_figures
 from benchmarks.harness.progress import steps
 from crdtpubsub import ChannelMap
 
@@ -95,12 +95,7 @@ def measure(memberships: int, repeat: int) -> dict[str, float]:
     return best
 
 
-def for_table(lines: Lines) -> Lines:
-    """Show the `ratios` as figures."""
-    return [
-        {**line, **{key.replace("_ms", "_ratio"): x for key, x in line.get("ratios", {}).items()}}
-        for line in lines
-    ]
+for_table = ratios_as_figures
 
 
 def main() -> None:

@@ -66,6 +66,7 @@ BENCHMARKS: Final = {
         "--only ours --streams 2 --entries 20 --replay 10 --cycles 1 --kept 10", standard=False
     ),
     "channel_map": Benchmark("--repeat 1 --memberships 100 1000", standard=False),
+    "state_dir": Benchmark("--repeat 1 --channels 100 1000 --adds 10", standard=False),
     "large_site": Benchmark("--rooms 20 200 --sites watches-sharded", standard=False),
     "failure_traffic": Benchmark("--nodes 8", standard=False),
     "growth": Benchmark(

@@ -102,6 +102,14 @@ def emit(benchmark: str, case: str, **values: object) -> None:
     print_line({"benchmark": benchmark, "case": case, **values, "facts": facts()})
 
 
+def ratios_as_figures(lines: Lines) -> Lines:
+    """Turn the `ratios` of times into figures, which the table shows."""
+    return [
+        {**line, **{key.replace("_ms", "_ratio"): x for key, x in line.get("ratios", {}).items()}}
+        for line in lines
+    ]
+
+
 def print_line(line: Mapping[str, object]) -> None:
     """Print the line as JSON or, on a terminal, keep it for the table."""
     if sys.stdout.isatty():
