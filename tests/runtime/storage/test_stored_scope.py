@@ -37,7 +37,7 @@ class Site:
 class Process:
     """Does what `Keeper` does, in the test's thread."""
 
-    def __init__(self, site, cluster="default"):
+    def __init__(self, site, cluster="default", *, loads=True):
         self.site = site
         node = NodeId(f"{site.rng.getrandbits(128):032x}")
         self.engine = Engine(node, name="n", endpoint="", rng=site.rng, now=site.now)
@@ -46,9 +46,10 @@ class Process:
         self.store = self.lasting.store
         clocks = dict.fromkeys(("clock", "wall_clock"), lambda: site.now)
         self.stored = StoredScope(site.database, cluster, "default", FORGET_AFTER_S, **clocks)
-        loaded = self.stored.load()
-        list(self.lasting.merge_stored(loaded.deltas, loaded.ran_s, 3))
-        self.compact_if_due()
+        if loads:
+            loaded = self.stored.load()
+            list(self.lasting.merge_stored(loaded.deltas, loaded.ran_s, 3))
+            self.compact_if_due()
 
     def compact_if_due(self):
         if self.stored.needs_compaction:
@@ -259,12 +260,14 @@ def test_restarts_that_add_the_same_rooms_leave_few_creators(site, restarts):
         pytest.param(store_module.CREATORS_MAX, 5000, marks=pytest.mark.nightly),
     ],
 )
-@pytest.mark.timeout(3600)
+@pytest.mark.timeout(1800)
 def test_limit_of_creators_is_no_dead_end(site, limit, restarts, monkeypatch):
     monkeypatch.setattr(store_module, "CREATORS_MAX", limit)
     refusals = []
     for number in range(restarts):
-        process = Process(site)
+        # A load reads all earlier creators, so loading at each of 4,096 starts takes 20 minutes.
+        is_far_below_limit = number < limit - 50
+        process = Process(site, loads=number % 100 == 0 or not is_far_below_limit)
         try:
             process.add(f"room-{number}")
         except QueueFullError as error:
