@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import logging
 from dataclasses import asdict
 
 from crdtpubsub import LimitReached, Notice
@@ -25,6 +26,7 @@ def add_parser(subparsers: Subparsers) -> None:
 
 
 async def _run(args: argparse.Namespace) -> int:
+    logging.getLogger("crdtpubsub").setLevel(logging.WARNING)  # it is a service, with a log
     node = make_node(args, "node")
     notices = node.events()  # before the node starts, so that no event is missed
     async with node:

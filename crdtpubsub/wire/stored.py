@@ -53,6 +53,14 @@ def decode_deltas(buffer: bytes | bytearray | memoryview) -> list[Delta]:
         raise PayloadError(f"data is no valid delta or state of a ChannelMap: {error}") from None
 
 
+def check_deltas(data: bytes) -> None:
+    """Raise `PayloadError` unless the version and the checksum are right. This decodes nothing."""
+    try:
+        _check_envelope(data, VERSION, _MAGIC)
+    except FrameError as error:
+        raise PayloadError(str(error)) from None
+
+
 def encode_digest(digests: Iterable[OwnerDigest]) -> bytes:
     """Encode the digests of different owners. Each must have seen ranges."""
     by_owner = sorted(digests, key=lambda digest: digest.owner)

@@ -35,6 +35,18 @@ def test_node_has_the_stored_channels_after_a_restart(world, tmp_path):
     assert [record["channel"] for record in records(done)] == ["chess"]
 
 
+@pytest.mark.slow
+def test_node_without_a_directory_warns_of_the_last_copy(world):
+    with running(world, "node", "--json") as command:
+        assert command.record()["event"] == "Started"
+        with SyncNode() as node:
+            node.met(1, timeout=WITHIN_S)
+            node.add_channel("chess", outlives_node=True)
+        _, _, errors = command.end(signal.SIGTERM)
+    assert "lasting_lost" in errors
+    assert "CRDTPUBSUB_STATE_DIR" in errors
+
+
 @pytest.mark.parametrize(
     "command",
     [

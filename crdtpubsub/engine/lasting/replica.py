@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from crdtpubsub.crdt import token as tokens
 from crdtpubsub.crdt.delta import Delta
-from crdtpubsub.crdt.intervals import difference, from_seqs, intersection, top
+from crdtpubsub.crdt.intervals import difference, from_seqs, intersection
 from crdtpubsub.crdt.token import Writes
 from crdtpubsub.engine.effects import LastingChanged
 from crdtpubsub.engine.lasting.absence import Absence
@@ -67,7 +67,7 @@ class LastingChannels:
     ) -> Iterator[bool]:
         """Merge the channels of the state directory. Yield True after each slice of them."""
         for whole, age_s, kept_s in stored:
-            for delta in _slices(whole, slice_adds):
+            for delta in whole.slices(slice_adds):
                 self.store.merge(delta, kept_s, is_saved=True)
                 yield True
             self.store.adopt_age(whole.owner, age_s)
@@ -187,22 +187,3 @@ class LastingChannels:
     def recover(self) -> None:
         self.store.recover()
         self.repairs.restart()
-
-
-def _slices(delta: Delta, adds_max: int) -> Iterator[Delta]:
-    """Split a delta by its seqs, the lowest first."""
-    adds = [
-        (seq, channel, client)
-        for channel, clients in delta.entries.items()
-        for client, seq in clients.items()
-    ]
-    adds.sort()
-    first_seq = 1
-    for start in range(0, max(len(adds), 1), adds_max):
-        end = start + adds_max
-        end_seq = adds[end][0] if end < len(adds) else top(delta.ranges)
-        entries: dict[str, dict[str, int]] = {}
-        for seq, channel, client in adds[start:end]:
-            entries.setdefault(channel, {})[client] = seq
-        yield Delta(delta.owner, intersection(delta.ranges, (first_seq, end_seq)), entries)
-        first_seq = end_seq

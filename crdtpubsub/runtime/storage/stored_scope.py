@@ -20,7 +20,7 @@ from crdtpubsub.engine.lasting.unsaved import StoredDelta
 from crdtpubsub.names import NodeId
 from crdtpubsub.runtime.storage.database import DAMAGED, VERSION, Database
 from crdtpubsub.system import monotonic
-from crdtpubsub.wire.stored import decode_deltas, encode_deltas
+from crdtpubsub.wire.stored import check_deltas, decode_deltas, encode_deltas
 
 if TYPE_CHECKING:
     from sqlite3 import Connection
@@ -67,7 +67,7 @@ def check_file(database: Database) -> None:
     rows = database.run(read_deltas)
     with database.decoding():
         for (data,) in rows:
-            decode_deltas(data)
+            check_deltas(data)
     database.run(lambda connection: connection.execute(f"PRAGMA user_version = {VERSION}").rowcount)
 
 
