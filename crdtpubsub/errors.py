@@ -166,7 +166,8 @@ class DrainError(CrdtPubSubError, RuntimeError):
         details = ", ".join(f"{count} by {name}" for name, count in publications.values())
         state = "closed" if closed else "still running"
         super().__init__(
-            f"messages not acknowledged after {waited_s:.1f} s: {details}; the node is {state}"
+            f"messages not acknowledged after {waited_s:.1f} s, or returned because their receiver "
+            f"had gone: {details}; the node is {state}"
         )
         self.publications = dict(publications)
 

@@ -80,7 +80,7 @@ def _must_list(call: Call, inbox: Subscription, outages: Outages) -> bool:
     if near(hiding, call.at, call.ended_at, RECONNECT_S):
         return False
     # A node whose seed refuses connections waits for nobody, and is found a little later.
-    for absence in near(outages.seed_absences, call.at, call.at, RECONNECT_S):
+    for absence in near(outages.seed_absences, call.at, call.at, RECONNECT_S + outages.connect_s):
         starts = (reader.started, owner.started)
         if any(near([absence], x.since, x.at + outages.connect_s, 0) for x in starts):
             return False
