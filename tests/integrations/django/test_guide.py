@@ -87,7 +87,7 @@ async def test_settings_consumer_and_service_work_together(tmp_path: Path) -> No
 
 def test_systemd_recipe_keeps_the_directory_that_it_names() -> None:
     page = (ROOT / "docs/deployment/systemd.md").read_text("utf-8")
-    (text,) = re.findall(r"```ini\n(.*?)```", page, re.DOTALL)
+    (text,) = re.findall(r"```ini\n(RuntimeDirectory.*?)```", page, re.DOTALL)
     unit = ConfigParser()
     unit.read_string(f"[Service]\n{text}")
     service = unit["Service"]

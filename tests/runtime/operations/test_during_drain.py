@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from crdtpubsub import (
+    ChannelChange,
     Client,
     ConfigError,
     CrdtPubSubError,
@@ -57,6 +58,10 @@ async def answered(w, call):
 async def answer_of(asking, answer):
     assert await answer
     return (await asking).data
+
+
+async def watches_channels(w):
+    return w.is_sharded or await first_item(w.scope.watch_channels()) is ChannelChange
 
 
 async def first_item(watch):
@@ -112,6 +117,7 @@ SCOPE = {
     "local_channels": (lambda w: w.scope.local_channels(), ()),
     "channels": (lambda w: w.is_sharded or w.scope.channels() == ("results",), True),
     "watch": (lambda w: first_item(w.scope.watch("results")), Snapshot),
+    "watch_channels": (watches_channels, True),
     "publish": (lambda w: arrives(w, w.scope.publish("results", 1)), 1),
     "publish key": (lambda w: arrives(w, w.scope.publish("results", 2, key="k")), 2),
     "publish confirm": (lambda w: arrives(w, w.scope.publish("results", 3, confirm=WAIT_S)), 3),
