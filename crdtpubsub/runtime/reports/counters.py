@@ -434,6 +434,7 @@ _PRECAUTIONS: Final = {
     "noted_postponed_call_failed": (
         "Calls from a signal handler or a finalizer that had to run later, and then failed."
     ),
+    "noted_state_dir_failed": "Times that the lasting channels could not be loaded or saved.",
     "noted_receive_interrupted": (
         "Times that an exception interrupted the processing of a frame, so clients may have missed "
         "messages."

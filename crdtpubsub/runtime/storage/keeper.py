@@ -201,9 +201,9 @@ class Keeper:
             run(wait_until(self._core.lasting_bell, self._is_start_over, again_s=STOP_CHECK_S))
             while not self._is_ending:
                 for kept in self._wait_for_work():
-                    self._attempt(kept)
+                    self._load_and_save(kept)
             for kept in self._core.read(self._kept.copy):
-                self._attempt(kept)
+                self._load_and_save(kept)
         except Exception as error:
             if self._has_started:
                 raise
@@ -256,7 +256,7 @@ class Keeper:
         awaited = self._core.engine.unknown(lasting.store.scope).awaited
         return not awaited and not lasting.repairs.unsynced()
 
-    def _attempt(self, kept: Kept) -> None:
+    def _load_and_save(self, kept: Kept) -> None:
         core = self._core
         kept.is_awaited = False
         kept.due_at = inf

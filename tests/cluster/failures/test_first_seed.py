@@ -32,6 +32,7 @@ async def test_calls_whose_timeout_is_shorter_than_the_wait_succeed(seed_address
         await seed.synced(timeout=2.0)
         await seed.flush(timeout=0.1)
         assert core_of(seed).engine.unknown("default").awaited == [Reason.RETURNING_FROM_AFAR.value]
+        assert [(await worker.get()).data for _ in range(2)] == [1, 2]
         await worker.close()
         await seed.drain(timeout=0.5)
     assert caplog.messages == []

@@ -245,4 +245,7 @@ def test_publisher_that_was_paused_during_a_drain_warns_of_its_lost_job():
     # An I/O thread that was paused with the node's lock runs first, and learns of the drain.
     runs = (publish_after_a_drain() for _ in range(10))
     stderr = next(stderr for members, stderr in runs if members)
-    assert stderr.count("1 job(s) for") == 1, stderr
+    # The worker's last frames, which return the job, may be read before or after its link ends.
+    assert stderr.count("1 message(s) for channel 'jobs'") + stderr.count("1 job(s) for") == 1, (
+        stderr
+    )

@@ -171,7 +171,9 @@ def test_released_node_works_beside_lasting_channels(commit, workers, tmp_path_f
         assert old.ask("exit") == "removed"
         holder.converged(timeout=30)
         assert holder.channels() == ("go",)
-    assert "lasting_lost" not in caplog.text
+        assert "lasting_lost" not in caplog.text
+    assert "lasting_lost" in caplog.text
+    caplog.clear()
     with SyncNode(seeds=seeds) as script:
         script.add_channel("poker", outlives_node=True)
     assert "lasting_lost" in caplog.text, "the released node is no holder"

@@ -162,9 +162,12 @@ def receive_in_order(node, frame, size_bytes, now):
     driver = Mock(deliver=lambda _sender, segment, *_: segments.append(segment))
     if isinstance(arrival := Decoder(header.cluster).read(data), Frame):
         return None
-    if not Receiver(node, Mock(), Mock(), driver).receive(arrival, size_bytes, now):
+    receiver = Receiver(node, Mock(), Mock(), driver)
+    receiver._deliver = Mock(wraps=receiver._deliver)
+    if not receiver.receive(arrival, size_bytes, now):
         return None
-    return ef.Deliver(header.sender, frame.records[0], segments)
+    first_number = receiver._deliver.call_args.args[-1]
+    return ef.Deliver(header.sender, frame.records[0], segments, first_number=first_number)
 
 
 steps = st.tuples(
