@@ -97,7 +97,9 @@ class Database:
             try:
                 with _locks.setdefault(real_path, RLock()):
                     self._create_file()
-                    with closing(sqlite3.connect(self.path, 0, isolation_level=None)) as connection:
+                    with closing(
+                        sqlite3.connect(self.path, timeout=0, isolation_level=None)
+                    ) as connection:
                         return self._run_transaction(connection, work)
             except sqlite3.Error as error:
                 # The name of an extended code, such as SQLITE_CORRUPT_INDEX, has a third part.

@@ -42,7 +42,7 @@ def save(directory, *channels, scope=None, **options):
 @contextmanager
 def stalled(directory):
     """Hold the file's lock, as a paused process does."""
-    with closing(sqlite3.connect(directory / FILE_NAME, WAIT_S)) as connection:
+    with closing(sqlite3.connect(directory / FILE_NAME, timeout=WAIT_S)) as connection:
         connection.execute("BEGIN EXCLUSIVE")
         yield
 
