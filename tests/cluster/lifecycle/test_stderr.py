@@ -116,7 +116,8 @@ def test_healthy_cluster_is_silent(layout: str, ending: str, start: Start, stder
     stop(*services)
     lines = stderr.read_text().splitlines()
     if ending == "close":  # a worker that does not drain can lose the jobs on their way to it
-        lines = [line for line in lines if " job(s) for " not in line]
+        losses = (" job(s) for ", " message(s) for channel 'jobs' are lost: their receiver had")
+        lines = [line for line in lines if not any(loss in line for loss in losses)]
     assert lines == []
 
 
