@@ -24,13 +24,13 @@ import contextlib
 import os
 import selectors
 from math import inf
-from pathlib import Path
 from typing import Final
 
 import zmq
 
 from crdtpubsub._transport import fork as inherited
 from crdtpubsub._transport.base import HandshakeFailed, TransportEvent
+from crdtpubsub._transport.ipc import PathLock
 from crdtpubsub._transport.link import (
     ABORTED,
     DISCONNECTED,
@@ -40,6 +40,7 @@ from crdtpubsub._transport.link import (
     why_inbound,
 )
 from crdtpubsub._transport.options import free_files
+from crdtpubsub._transport.socket_file import SocketFile
 from crdtpubsub._util import system
 from crdtpubsub._util.concurrency.native import socket
 
@@ -56,9 +57,6 @@ FILES_LOW_CROWDED: Final = 64
 """With fewer free descriptors the listeners pause, because the application may use the rest before
 the next poll. The threshold for a crowded process is a sixteenth of its limit of open files, within
 these two bounds."""
-
-KEPT_SUFFIX: Final = ".kept"
-"""Suffix of a paused socket's file. Local discovery removes such files of killed processes."""
 
 _TTL_MAX: Final = 255
 
@@ -88,9 +86,10 @@ class Acceptor:
         self._open_max = open_max
         self._secret = secret
         self._open: set[int] = set()  # descriptors of accepted connections; ZeroMQ owns them
-        self._addresses: list[object] = []  # ports and paths that were bound
+        self._addresses: list[object] = []  # the ports and abstract names that were bound
         self._newest_listener_fd = 0
-        self._listeners: list[Port | SocketFile] = []
+        self._ports: list[Port] = []
+        self.files: dict[str, SocketFile] = {}  # by endpoint
         self.paused = False  # descriptors are scarce
         self._reserve: int | None = _open_reserve()
         self._poll_at = 0.0
@@ -99,51 +98,31 @@ class Acceptor:
         self._on_monitor([])
         selector.register(self._monitor.FD, selectors.EVENT_READ, self._on_monitor)
 
-    def bound(self, endpoint: str) -> None:
+    def bound(self, endpoint: str, lock: PathLock | None) -> None:
         """Register a newly bound endpoint, whose connections may be shut down."""
         self._on_monitor([])  # sets `_newest_listener_fd`
         scheme, _, rest = endpoint.partition("://")
         if scheme == "tcp":
             _, _, port = rest.rpartition(":")
             self._addresses.append(int(port))
-            self._listeners.append(Port(self._newest_listener_fd))
+            self._ports.append(Port(self._newest_listener_fd))
         elif rest.startswith("@"):
             # An abstract name of Linux has no file, so it cannot be paused. `getsockname` returns
             # it as bytes that begin with NUL.
             self._addresses.append(f"\0{rest[1:]}".encode())
         else:
-            self._addresses.append(rest)
-            self._listeners.append(SocketFile(rest))
+            self.files[endpoint] = SocketFile(rest, self._newest_listener_fd, lock)
 
-    def listen_again(self, path: str) -> None:
-        """Create the deleted socket file at `path`, and close its old listeners that are unused.
-
-        Closing a listener breaks the connections that it accepted, so an old listener must stay
-        while it has any. But ZeroMQ closes all listeners with the same name together. So each
-        listener spells the path with another number of slashes: `/tmp/a`, `/tmp//a`, `/tmp///a`.
-
-        Raises:
-            zmq.ZMQError: the file cannot be created.
-        """
-        self._on_monitor([])  # updates `_open`
-        head, slash, name = path.rpartition("/")
-        spare_bytes = system.IPC_PATH_BYTES_MAX - len(os.fsencode(path))
-        spellings = [f"{head}{slash * (1 + extra)}{name}" for extra in range(spare_bytes + 1)]
-        in_use = set(map(_local_name, self._open))
-        unused = [spelling for spelling in spellings if spelling not in in_use]
-        for spelling in unused:
-            if spelling in self._addresses:
-                self._addresses.remove(spelling)
-                self._inbound.unbind(f"ipc://{spelling}")
-        spelling = unused[0] if unused else path
-        self._inbound.bind(f"ipc://{spelling}")
-        if spelling not in self._addresses:
-            self._addresses.append(spelling)
+    def listen_again(self) -> None:
+        for file in self.files.values():
+            if file.is_restored:
+                self._on_monitor([])  # updates `_open`
+                file.listen_again(self._inbound, in_use=set(map(_local_name, self._open)))
 
     @property
     def poll_at(self) -> float:
         """When `poll` is next due, even if the transport is idle or paused."""
-        return self._poll_at if self._listeners else inf
+        return self._poll_at if self._ports or self.files else inf
 
     def poll(self, now: float) -> None:
         """If a check is due, pause or resume the listeners according to the free descriptors."""
@@ -164,22 +143,21 @@ class Acceptor:
             self.paused = is_scarce
             if is_scarce:
                 self._stats["files_short"] += 1
-            for listener in self._listeners:
-                if is_scarce:
-                    listener.pause()
-                else:
-                    listener.resume()
+            for port in self._ports:
+                port.set_paused(paused=is_scarce)
+        for file in self.files.values():
+            file.set_paused(paused=is_scarce)
         if not free:
             self._release_reserve()
 
     def close(self) -> None:
-        """Stop monitoring. Call this before closing the inbound socket."""
+        """Stop monitoring. Call this before closing the inbound socket, and `files` after it."""
         self._selector.unregister(self._monitor.FD)
         self._inbound.monitor(None, 0)
         self._monitor.close(linger=0)
         self._release_reserve()
-        for listener in self._listeners:
-            listener.close()
+        for port in self._ports:
+            port.close()
 
     def _on_monitor(self, out: list[TransportEvent], /) -> None:
         """Handle monitor events. Count all rejected connections, and report only the last."""
@@ -225,7 +203,7 @@ class Acceptor:
         if connection.family in (socket.AF_INET, socket.AF_INET6):
             _host, port, *_ = name
             return port in self._addresses and connection.type == socket.SOCK_STREAM
-        return name in self._addresses
+        return name in self._addresses or any(name in x.listeners for x in self.files.values())
 
 
 def _local_name(fd: int) -> object:
@@ -252,45 +230,9 @@ class Port:
     def __init__(self, fd: int) -> None:
         self._fd = fd  # ZeroMQ still owns it
 
-    def pause(self) -> None:
-        self._accept_from(_TTL_MAX)
-
-    def resume(self) -> None:
-        self._accept_from(0)
+    def set_paused(self, *, paused: bool) -> None:
+        with contextlib.suppress(OSError), inherited.borrowed(self._fd) as listening:
+            system.require_ttl(listening, _TTL_MAX if paused else 0)
 
     def close(self) -> None:
         inherited.stops_listening(self._fd)
-
-    def _accept_from(self, ttl_min: int) -> None:
-        with contextlib.suppress(OSError), inherited.borrowed(self._fd) as listening:
-            system.require_ttl(listening, ttl_min)
-
-
-class SocketFile:
-    """The path of an ipc endpoint. While paused, the path is a symbolic link to itself.
-
-    A peer that dials gets ELOOP and retries. Removing the file or closing the listener would give
-    it ENOENT or ECONNREFUSED, from which it would conclude that this node has ended.
-    """
-
-    def __init__(self, path: str) -> None:
-        self._path = Path(path)
-        self._kept = Path(path + KEPT_SUFFIX)  # a hard link that keeps the socket during a pause
-        self._symlink = Path(f"{path}.{os.getpid()}")  # is created here, and renamed to `path`
-
-    def pause(self) -> None:
-        """Replace the path atomically."""
-        with contextlib.suppress(OSError):
-            for leftover in (self._kept, self._symlink):  # of a process that was killed
-                leftover.unlink(missing_ok=True)
-            os.link(self._path, self._kept)
-            self._symlink.symlink_to(self._path.name)
-            self._symlink.rename(self._path)
-
-    def resume(self) -> None:
-        with contextlib.suppress(OSError):  # the file was deleted: the node will recreate it
-            self._kept.rename(self._path)
-
-    def close(self) -> None:
-        with contextlib.suppress(OSError):
-            self._kept.unlink(missing_ok=True)

@@ -179,20 +179,18 @@ class Transport(Protocol):
             BindError: the endpoint is in use or invalid. Nothing is left behind.
         """
 
-    def touch(self, endpoint: str) -> bool:
-        """Renew the timestamps of a bound endpoint's files. Return False if `restore` is needed.
-
-        It may wait for the disk. Any thread may call it, but not during `restore` or `close`.
-        """
-
     def restore(self, endpoint: str) -> bool:
-        """Recreate deleted files of a bound ipc endpoint. Return whether any were recreated.
+        """Renew the timestamps of a bound ipc endpoint's files, and recreate deleted ones.
 
-        Existing links are not touched. Other endpoints have no files.
+        Return whether any were recreated. Existing links are not touched. This may wait for the
+        disk. Any thread may call it, but not during `bind`, `listen_again` or `close`.
 
         Raises:
             BindError: the files cannot be created now. Existing links keep working.
         """
+
+    def listen_again(self) -> None:
+        """Accept connections at the socket files that `restore` has recreated, if any."""
 
     def connect(self, endpoint: str, at: str | None = None, *, is_seed: bool = False) -> None:
         """Dial `endpoint`, and keep reconnecting until `disconnect`. Idempotent.

@@ -18,8 +18,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-import zmq
-
 from crdtpubsub._util import system
 from crdtpubsub._util.concurrency.forks import after_fork_in_child
 from crdtpubsub._util.concurrency.native import sleep, socket
@@ -68,15 +66,6 @@ def touch_socket(path: Path) -> bool:
     with contextlib.suppress(OSError):
         os.utime(path, (now + ACCESS_AHEAD_S, now), follow_symlinks=False)
     return os.path.lexists(path)
-
-
-def wait_for_disk(endpoint: str) -> None:
-    """Create and remove a file beside a socket, which blocks while the disk stalls."""
-    # If this process is killed in between, local discovery removes the file as an orphaned lock.
-    probe = Path(f"{path_of(endpoint)}.probe.lock")
-    with contextlib.suppress(OSError):
-        os.close(system.open_private(probe))
-        probe.unlink()
 
 
 def is_backlog_full(address: object, code: int | None) -> bool:
@@ -131,10 +120,10 @@ class PathLock:
             os.utime(self._fd)
         return touch_socket(self._socket_path)
 
-    def restore(self, bind: Callable[[str], object]) -> PathLock | None:
+    def restore(self, bind: Callable[[], object]) -> PathLock | None:
         """Recreate deleted files. Return the lock to hold now, or None if nothing was missing.
 
-        `bind` creates the socket file at the path that it is given.
+        `bind` creates the socket file, or raises `OSError`.
 
         Raises:
             BindError: the files cannot be created. This lock is unchanged.
@@ -146,11 +135,12 @@ class PathLock:
         lock = self if current else PathLock(self.endpoint, self._given_path)
         try:
             if not self._socket_path.exists():
-                bind(self._given_path)
-        except zmq.ZMQError as error:
+                bind()
+        except OSError as error:
             if lock is not self:
                 lock.release(bound=False)
-            raise BindError(endpoint=self.endpoint, reason=error.strerror) from error
+            reason = error.strerror or str(error)
+            raise BindError(endpoint=self.endpoint, reason=reason) from error
         if lock is not self:
             self.close()
         lock.touch()

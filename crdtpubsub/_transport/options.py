@@ -63,9 +63,11 @@ _OPTIONS: Final = (
     (zmq.TCP_KEEPALIVE_CNT, 3),
 )
 
+LISTEN_BACKLOG: Final = 1024  # all peers reconnect at once after an outage
+
 INBOUND_OPTIONS: Final = (
     *_OPTIONS,
-    (zmq.BACKLOG, 1024),  # all peers reconnect at once after an outage
+    (zmq.BACKLOG, LISTEN_BACKLOG),
     (zmq.RCVHWM, RECEIVE_FRAMES_MAX),
     (zmq.SNDHWM, 1),  # the inbound socket never sends
     (zmq.MAXMSGSIZE, FRAME_BYTES_MAX),

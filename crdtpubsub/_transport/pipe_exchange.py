@@ -1,13 +1,12 @@
 """Hands this node's pipe to the other nodes of its host, and fetches theirs.
 
 A node listens at `X.pipe`, beside its socket `X.sock`, and sends each caller two descriptors.
-Only the thread that polls the selector uses this module.
+Only the thread that polls the selector uses this module, except for `restore`.
 """
 
 from __future__ import annotations
 
 import contextlib
-import os
 import selectors
 from collections.abc import Callable
 from functools import partial
@@ -39,6 +38,8 @@ class PipeExchange:
         self._selector = selector
         self._on_opened = on_opened
         self._listener: socket.socket | None = None
+        self._restored: socket.socket | None = None  # a listener that is not watched yet
+        self._retired: socket.socket | None = None  # see `SocketFile._retired_fds`
         self._fetching: dict[str, socket.socket] = {}
         self._retry_at: dict[str, float] = {}
         self.of_peers: dict[str, Pipe] = {}
@@ -50,6 +51,7 @@ class PipeExchange:
             _check_plenty_of_descriptors(fd)
             self.own = Pipe(fd, self._page_fd)
             undo.pop_all()
+        self.restore()
         self.listen()
 
     def close(self) -> None:
@@ -59,33 +61,51 @@ class PipeExchange:
         self.own.close()
         close(self._page_fd)
 
+    def close_unwatched(self) -> None:
+        """Call this after the last `restore`."""
+        for listener in (self._restored, self._retired):
+            if listener is not None:
+                listener.close()
+        self._restored = None
+        self._retired = None
+
     # ---------------------------------------------------------------- this node's pipe
 
-    def listen(self) -> None:
-        """Listen, also again if the file was deleted. While that fails, new peers use the links."""
-        if self._listener is not None and os.path.lexists(self._path):
+    def restore(self) -> None:
+        """Renew the file, or create a listener for `listen`. While that fails, peers use the links.
+
+        This may wait for the disk. Any thread may call it, but not during `listen`.
+        """
+        self.close_unwatched()
+        if self._listener is not None and touch_socket(self._path):
             return
-        self._stop_listening()
         with contextlib.suppress(OSError), contextlib.ExitStack() as undo:
             listener = undo.enter_context(_unix_socket())
             _check_plenty_of_descriptors(listener.fileno())
+            self._path.unlink(missing_ok=True)
             listener.bind(str(self._path))
             listener.listen()
             touch_socket(self._path)
-            self._selector.register(listener, selectors.EVENT_READ, self._on_caller)
-            self._listener = listener
+            self._restored = listener
             undo.pop_all()
+
+    def listen(self) -> None:
+        """Serve the listener that `restore` has created, if any."""
+        if self._restored is None:
+            return
+        with contextlib.suppress(OSError):
+            self._selector.register(self._restored, selectors.EVENT_READ, self._on_caller)
+            if self._listener is not None:
+                self._selector.unregister(self._listener)
+            self._retired = self._listener
+            self._listener = self._restored
+            self._restored = None
 
     def _close_listener(self) -> None:
         if self._listener is not None:
             self._selector.unregister(self._listener)
             self._listener.close()
             self._listener = None
-
-    def _stop_listening(self) -> None:
-        self._close_listener()
-        with contextlib.suppress(OSError):
-            self._path.unlink()
 
     def _on_caller(self, _events: object) -> None:
         assert self._listener is not None
@@ -94,7 +114,7 @@ class PipeExchange:
         except (BlockingIOError, ConnectionError):
             pass  # the caller has given up
         except OSError:  # without a free descriptor, this caller would end every poll
-            self._stop_listening()
+            self._close_listener()
 
     # ---------------------------------------------------------------- the pipes of peers
 

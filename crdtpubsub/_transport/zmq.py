@@ -127,7 +127,6 @@ class ZmqTransport:
         self._pending: list[TransportEvent] = []  # for the next `poll`
         # A new monitor signals only after it was read empty once; the next poll does that.
         self._new_links: list[DialledSocket] = []
-        self._locks: list[PathLock] = []
 
         self.selector = selector()
         self._refusal_checks = RefusalChecks(self.selector, self.stats)
@@ -191,7 +190,6 @@ class ZmqTransport:
             )
             raise BindError(endpoint=endpoint, reason=reason) from error
         if lock is not None:
-            self._locks.append(lock)
             lock.touch()
         actual = self._inbound.socket.getsockopt(zmq.LAST_ENDPOINT)
         assert isinstance(actual, bytes)
@@ -199,30 +197,24 @@ class ZmqTransport:
         bound = actual.rstrip(b"\0").decode()
         if bound.startswith("tcp://[::ffff:"):
             bound = bound.replace("[::ffff:", "").replace("]", "")
-        self._acceptor.bound(bound)
+        self._acceptor.bound(bound, lock)
         return bound
 
     @property
     def lacks_descriptors(self) -> bool:
         return self._acceptor.paused
 
-    def touch(self, endpoint: str) -> bool:
-        return all(lock.touch() for lock in self._locks if lock.endpoint == endpoint)
-
     def restore(self, endpoint: str) -> bool:
-        """Recreate the deleted files of a bound ipc endpoint; return whether there were any."""
-        self._check_usable()
-        index = next((n for n, lock in enumerate(self._locks) if lock.endpoint == endpoint), None)
-        # An acceptor that has paused its listeners has replaced the socket file on purpose.
-        if index is None or self._acceptor.paused:
+        file = self._acceptor.files.get(endpoint)
+        if file is None or not file.restore():
             return False
-        lock = self._locks[index].restore(self._acceptor.listen_again)
-        if lock is None:
-            return False
-        self._inbound.force_read()
-        self._locks[index] = lock
         self.stats["paths_restored"] += 1
         return True
+
+    def listen_again(self) -> None:
+        self._check_usable()
+        self._inbound.force_read()  # as in `bind`
+        self._acceptor.listen_again()
 
     def connect(self, endpoint: str, at: str | None = None, *, is_seed: bool = False) -> None:
         """Dial `endpoint`, or its resolved address `at`. A seed is redialled at short intervals."""
@@ -597,8 +589,8 @@ class ZmqTransport:
         self._context.term()  # ends the ZAP handler, and waits for lingering sockets
         if self._zap is not None:
             self._zap.join()
-        for lock in self._locks:
-            lock.release(bound=True)
+        for file in self._acceptor.files.values():
+            file.close()
         self.selector.close()
         self._sleep.close()
 

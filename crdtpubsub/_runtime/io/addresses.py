@@ -51,10 +51,9 @@ from crdtpubsub._transport.endpoints import (
     read_endpoint,
     with_port_of,
 )
-from crdtpubsub._transport.ipc import path_of, touch_socket, wait_for_disk
+from crdtpubsub._transport.ipc import path_of
 from crdtpubsub._transport.listening_key import choose_listening_key
 from crdtpubsub._transport.options import is_interface, is_port_taken
-from crdtpubsub._transport.pipe_exchange import pipe_path
 from crdtpubsub._transport.refusal import address_of
 from crdtpubsub._transport.zmq import ZmqTransport
 from crdtpubsub._util.concurrency.native import sleep, thread
@@ -84,8 +83,8 @@ SUGGESTED_PORTS = 32
 class _Scan(NamedTuple):
     neighbours: Neighbours
     other_environment: str | None  # that of another application in this cluster
-    lacks_files: bool
-    error: ConfigError | None  # why the rendezvous directory is unusable
+    has_restored: bool
+    error: BindError | ConfigError | None  # why this node's files could not be restored
 
 
 class Addresses:
@@ -221,6 +220,8 @@ class Addresses:
         """Call this before the transport closes: a scan uses its lock, and creates directories."""
         if self._scanner is not None:
             self._scanner.join()
+        if self.pipes is not None:
+            self.pipes.exchange.close_unwatched()
 
     def _warn_of_remote_seed(self, core: Core) -> None:
         if self.warning or self._advertise or not is_loopback_or_path(self._bound):
@@ -443,52 +444,46 @@ class Addresses:
     def _scan(self, transport: Transport) -> _Scan:
         """Runs in the thread of the `Scanner`, and assigns no field of this object."""
         local = self.seeds.local
+        has_restored = False
         error = None
-        if local is not None:
-            try:
-                local.prepare()
-            except ConfigError as unusable:
-                error = unusable
-        lacks_files = not transport.touch(self._bound)
-        if self.pipes is not None and not touch_socket(pipe_path(self._bound)):
-            lacks_files = True
+        try:
+            has_restored = self._restore_files(transport)
+        except (BindError, ConfigError) as failed:
+            error = failed
         neighbours = self.seeds.scan()
         other = None
         if local is not None and self._applications is not None:
             other = self._applications.find(neighbours.endpoints, local.environment_of, monotonic())
-        if lacks_files and error is None:
-            wait_for_disk(self._bound)
-        return _Scan(neighbours, other, lacks_files, error)
+        return _Scan(neighbours, other, has_restored, error)
+
+    def _restore_files(self, transport: Transport) -> bool:
+        """Renew this node's files, and recreate deleted ones. Return whether it has done that."""
+        local = self.seeds.local
+        if local is not None:
+            local.prepare()
+        if self.pipes is not None:
+            self.pipes.exchange.restore()
+        has_restored = transport.restore(self._bound)
+        if has_restored and local is not None:
+            local.announce(self._bound, self._environment)
+        return has_restored
 
     def _on_scanned(self, core: Core, scan: _Scan) -> None:
+        core.transport.listen_again()
+        if self.pipes is not None:
+            self.pipes.exchange.listen()
         if scan.other_environment:
             self._report_other_application(core, scan.other_environment)
         if scan.error is not None:
             _warn_of_lost_file(core, scan.error)
-        elif scan.lacks_files:
-            self._restore_deleted_files(core)
-        self.seeds.on_scanned(scan.neighbours)
-        self._poll_seeds(core, monotonic())
-
-    def _restore_deleted_files(self, core: Core) -> None:
-        if self.pipes is not None:
-            self.pipes.restore()
-        try:
-            if not core.transport.restore(self._bound):
-                return
-        except BindError as error:
-            _warn_of_lost_file(core, error)
-            return
-        if self.seeds.local is not None:
-            self.seeds.local.announce(self._bound, self._environment)
-            assert self._scanner is not None
-            self._scanner.start()  # a node that has started since the last scan has missed this one
-        if core.reporter.throttle.allows("restored"):
+        if scan.has_restored and core.reporter.throttle.allows("restored"):
             core.reporter.warn(
                 "socket_file_restored",
                 f"{self._bound} was deleted, and is restored; exclude its directory from cleaners, "
                 "or set RuntimeDirectoryPreserve=yes in the systemd unit",
             )
+        self.seeds.on_scanned(scan.neighbours)
+        self._poll_seeds(core, monotonic())
 
     def close(self) -> None:
         if self.seeds.local is not None:

@@ -28,9 +28,9 @@ class NodePipes:
         self.transport = transport
         self._pid = os.getpid()
         self._failed_merges = 0
-        self._exchange = PipeExchange(endpoint, transport.selector, self._on_opened)
-        self._own = self._exchange.own
-        self._of_peers = self._exchange.of_peers
+        self.exchange = PipeExchange(endpoint, transport.selector, self._on_opened)
+        self._own = self.exchange.own
+        self._of_peers = self.exchange.of_peers
         self.poller = PipePoller(core, self._own, transport.selector)
         self.loop_pollers = LoopPollers(core, self._own, self.poller)
         self._carrier = core.performer.use_pipes(self)
@@ -40,31 +40,28 @@ class NodePipes:
         self._core.lock.stop_catching_up()
         with self._core.lock:
             self.poller.stop()
-            self._exchange.close()
+            self.exchange.close()
         self.loop_pollers.stop()
-
-    def restore(self) -> None:
-        self._exchange.listen()
 
     def free_descriptors(self) -> bool:
         with self._core.lock:
-            return self._exchange.drop_all()
+            return self.exchange.drop_all()
 
     # ---------------------------------------------------------------- the pipes of peers
 
     def open(self, endpoint: str) -> None:
-        if self._exchange.may_fetch(endpoint, self._core.config.pipe_peers_max):
+        if self.exchange.may_fetch(endpoint, self._core.config.pipe_peers_max):
             self._core.wakeups.call_soon("pipes", partial(self._fetch, endpoint))
 
     def _fetch(self, endpoint: str) -> None:
-        if self._exchange.may_fetch(endpoint, self._core.config.pipe_peers_max):
-            self._exchange.fetch(endpoint)
+        if self.exchange.may_fetch(endpoint, self._core.config.pipe_peers_max):
+            self.exchange.fetch(endpoint)
 
     def _on_opened(self, endpoint: str) -> None:
         self._core.wakeups.call_soon("pipes", partial(self._core.handle, ev.PipeOpened(endpoint)))
 
     def close(self, endpoint: str) -> None:
-        drop = partial(self._exchange.drop, endpoint)
+        drop = partial(self.exchange.drop, endpoint)
         self._core.wakeups.call_soon("pipes", partial(self._core.run_locked, drop))
 
     def write(self, endpoint: str, entry: bytes, generation: int) -> bool:

@@ -4,11 +4,9 @@ The rule: the I/O thread neither writes nor reads a file, nor lists a directory.
 the access time, and so waits for the file system's journal while the disk stalls. Testing whether a
 bound socket exists is safe, because the kernel keeps its path in memory.
 
-A *scan* touches this node's files and searches the rendezvous directory. Like a name lookup, it has
-a short-lived thread. One scan runs at a time, and passes its result to the I/O thread.
-
-Only the I/O thread can restore a deleted socket, which belongs to ZeroMQ. It does so right after a
-scan has created a file in the same directory, which shows that the disk works.
+A *scan* renews or restores this node's files, and searches the rendezvous directory. Like a name
+lookup, it has a short-lived thread. One scan runs at a time, and passes its result to the I/O
+thread.
 """
 
 from __future__ import annotations

@@ -434,11 +434,11 @@ class BrokerTransport:
     def bind(self, endpoint: str) -> str:
         return self._listener().bind(endpoint)
 
-    def touch(self, endpoint: str) -> bool:
-        return self._listener().touch(endpoint)
-
     def restore(self, endpoint: str) -> bool:
         return self._listener().restore(endpoint)
+
+    def listen_again(self) -> None:
+        self._listener().listen_again()
 
 
 class _LentConnection:

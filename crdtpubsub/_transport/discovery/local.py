@@ -56,7 +56,7 @@ LOCK_SUFFIX: Final = ".lock"
 
 KEPT_SUFFIX: Final = ".kept"
 """A node that is short of descriptors pauses new connections, and keeps its socket under this name.
-If it dies meanwhile, that file remains. Must match `_transport/accept.py`."""
+If it dies meanwhile, that file remains. Must match `_transport/socket_file.py`."""
 
 PIPE_SUFFIX: Final = ".pipe"
 """Must match `_transport/pipe_exchange.py`."""
@@ -269,7 +269,8 @@ def _cluster_in(directory: Path, sockets: list[Path]) -> str:
 def _awaits_restore(directory: Path) -> bool:
     """Return whether `directory` has a deleted socket, or a held lock without its socket.
 
-    Either means that a running node may be about to restore its socket, which takes three steps:
+    Either means that a running node may be about to restore its socket. A node of an earlier
+    release does that in three steps:
 
         1. It locks a new lock file.      From here on, the held lock shows the node.
         2. It closes the deleted socket.  Until here, the deleted socket shows the node.

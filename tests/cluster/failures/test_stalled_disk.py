@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 
 from crdtpubsub import Node
+from crdtpubsub._runtime.io.addresses import Addresses
+from crdtpubsub._transport import accept
 from crdtpubsub._transport.discovery.local import RUNTIME_DIR, LocalEntry
 from crdtpubsub._util.system import monotonic
 from tests.cluster.cluster import ROOT
@@ -36,9 +38,12 @@ with SyncNode() as node, node.subscribe("peer"):
 
 AUDIT = """
 import os, sys, threading
+from pathlib import Path
+from unittest.mock import patch
 from crdtpubsub import Config, SyncNode
 from crdtpubsub._api.for_integrations.access import runtime_of
 from crdtpubsub._api.for_integrations.undelivered import causes_of_isolation
+from crdtpubsub._transport import accept
 from tests.support.internals import node_of
 from tests.support.waiting import wait_until
 
@@ -66,6 +71,15 @@ with SyncNode(name="a", broker=broker, config=Config(discovery_interval_s=0.01))
         else:
             wait_until(lambda: runtime.addresses.seeds.current)
             runtime.core.engine.describe_endpoint(other.endpoint)
+            watched.remove("MainThread")
+            path = Path(node.endpoint.removeprefix("ipc://"))
+            for file in path.parent.glob(f"{path.stem}.*"):
+                file.unlink()
+            wait_until(lambda: path.exists() and path.with_suffix(".pipe").exists())
+            with patch.object(accept, "free_files", lambda _most: [9]):
+                wait_until(path.is_symlink)
+            wait_until(path.is_socket)
+            watched.add("MainThread")
         causes_of_isolation(node_of(node))
     wait_until(lambda: not runtime.addresses.seeds.current)
     watched.clear()
@@ -156,9 +170,55 @@ async def test_dials_do_not_wait_for_the_disk(stalled):
                 await late.met(2, timeout=WAIT_S)
                 await exchange(late, a)
             pipes.close(b.endpoint)
-            await until(lambda: not pipes._exchange.of_peers)
+            await until(lambda: not pipes.exchange.of_peers)
             pipes.open(b.endpoint)
-            await until(lambda: pipes._exchange.of_peers)
+            await until(lambda: pipes.exchange.of_peers)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("during_stall", ["pause", "resume"])
+@async_test
+async def test_lack_of_descriptors_does_not_wait_for_the_disk(stalled, monkeypatch, during_stall):
+    async with local_nodes(1, PATIENT) as (a,), Node("tcp://127.0.0.1:*", seeds=[a.endpoint]) as b:
+        await until(lambda: [peer.linked for peer in (*a.peers(), *b.peers())] == [True, True])
+        pauses = during_stall == "pause"
+        free_fds = [*range(accept.FILES_LOW)] if pauses else [9]
+        monkeypatch.setattr(accept, "free_files", lambda _most: free_fds)
+        await until(lambda: socket_of(a).is_symlink() != pauses)
+        with stalled():
+            free_fds = [9] if pauses else [*range(accept.FILES_LOW)]
+            await until(lambda: core_of(a).transport.lacks_descriptors == pauses)
+            await exchange(a, b)
+            await exchange(b, a)
+        await until(lambda: socket_of(a).is_symlink() == pauses)
+
+
+@pytest.mark.slow
+@async_test
+async def test_stall_right_after_the_scan_of_deleted_files_delays_nothing(stalled, monkeypatch):
+    scanned = threading.Event()
+    has_stalled = threading.Event()
+    scan = Addresses._scan
+
+    def scan_and_wait(addresses, transport):
+        was_deleted = not Path(addresses.endpoint.removeprefix("ipc://")).exists()
+        result = scan(addresses, transport)
+        if was_deleted:
+            scanned.set()
+            has_stalled.wait(WAIT_S)
+        return result
+
+    monkeypatch.setattr(Addresses, "_scan", scan_and_wait)
+    async with local_nodes(1, replace(PATIENT, discovery_interval_s=1000)) as (a,):
+        socket_of(a).with_suffix(".pipe").unlink()
+        socket_of(a).unlink()
+        await until(scanned.is_set)
+        with stalled():
+            has_stalled.set()
+            await until(lambda: not runtime_of(a).addresses._scanner.is_busy)
+            async with Node("tcp://127.0.0.1:*", seeds=[a.endpoint]) as late:
+                await late.met(1, timeout=WAIT_S)
+                await exchange(late, a)
 
 
 @pytest.mark.slow

@@ -25,6 +25,7 @@ from crdtpubsub._transport.discovery.local import LocalEntry
 from tests.cluster.cluster import Cluster, Process, cpu_s, until
 from tests.cluster.scripts import FILES, start_with_few_files
 from tests.support.coroutines import async_test
+from tests.support.waiting import wait_until
 from tests.transport.helpers import poll_until
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
@@ -125,8 +126,13 @@ with SyncNode(*sys.argv[1:], name="poor") as node:
             except OSError:
                 return
 
+    def is_paused():
+        if node.endpoint.startswith("ipc://"):
+            return os.path.islink(node.endpoint.removeprefix("ipc://"))
+        return node.stats().counters["transport_files_short"]
+
     hoard()
-    while not node.stats().counters["transport_files_short"]:
+    while not is_paused():
         time.sleep(0.01)
         hoard()
     print(node.endpoint, flush=True)
@@ -179,13 +185,15 @@ def test_transport_without_free_files_keeps_its_links(
             poor.setattr(accept, "free_files", lambda _most: [9])
             while not a.stats["files_short"]:
                 a.poll(1.0)
+            if there.startswith("ipc://"):
+                wait_until((tmp_path / "sock").is_symlink)
             late.connect(there)
             assert late.poll(0.5) == late.poll(0.5) == []  # no refusal is reported either
             assert b.try_send(there, b"still linked")
             poll_until(a, FrameIn(b"still linked"))
             assert not a.restore(there)
-        while a._acceptor.paused:
-            a.poll(1.0)
+        while a._acceptor.paused or (tmp_path / "sock").is_symlink():
+            a.poll(0.1)
         poll_until(late, Connected(there))
     finally:
         for transport in (late, b, a):

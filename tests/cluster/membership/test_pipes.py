@@ -61,7 +61,7 @@ with SyncNode() as node:
 
 
 def exchange_of(node):
-    return runtime_of(node).addresses.pipes._exchange
+    return runtime_of(node).addresses.pipes.exchange
 
 
 def directory_of(node):
