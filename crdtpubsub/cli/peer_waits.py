@@ -7,24 +7,18 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from crdtpubsub import (
-    Node,
-)
+from crdtpubsub import Node
 from crdtpubsub._api.for_integrations import runtime_of, with_round_trips
 from crdtpubsub._runtime.operations.queries import START_TRIPS
 from crdtpubsub._util.concurrency.conditions import wait_until
 from crdtpubsub._util.system import monotonic
-from crdtpubsub.cli.cluster_options import (
-    TIMEOUT_S,
-)
+from crdtpubsub.cli.cluster_options import TIMEOUT_S
 from crdtpubsub.cli.output import notify
 from crdtpubsub.cli.peer_warnings import (
     RUN_DOCTOR,
     warn_if_alone,
 )
-from crdtpubsub.cli.session import (
-    Session,
-)
+from crdtpubsub.cli.session import Session
 
 POLL_S: Final = 0.005
 

@@ -9,13 +9,9 @@ from crdtpubsub import (
     Peer,
 )
 from crdtpubsub._api.for_integrations import runtime_of
-from crdtpubsub.cli.cluster_options import (
-    expects_peers,
-)
+from crdtpubsub.cli.cluster_options import expects_peers
 from crdtpubsub.cli.output import notify
-from crdtpubsub.cli.session import (
-    Session,
-)
+from crdtpubsub.cli.session import Session
 
 RUN_DOCTOR: Final = "run `crdtpubsub doctor` with the same options to find out why"
 

@@ -20,9 +20,7 @@ from crdtpubsub.cli.cluster_options import (
 )
 from crdtpubsub.cli.options import EXITS, Subparsers, verb_parser
 from crdtpubsub.cli.output import notify
-from crdtpubsub.cli.session import (
-    Session,
-)
+from crdtpubsub.cli.session import Session
 
 Verb = Callable[[Session], Coroutine[None, None, int]]
 
