@@ -15,7 +15,8 @@ descriptor is free while a connection waits, ZeroMQ's I/O thread spins (tcp), or
 The module learns of connections from a *monitor*, the socket on which ZeroMQ reports the events of
 another socket. It polls for free descriptors. ZeroMQ could report failed accepts instead, but at
 100,000 events a second they would delay the report of a successful one. One race remains: the
-application uses its last descriptors between two polls, just as a peer dials the ipc endpoint.
+application uses its last descriptors just as a peer dials an ipc endpoint that is not paused yet.
+That lasts until the next poll, or for as long as the disk stalls.
 """
 
 from __future__ import annotations

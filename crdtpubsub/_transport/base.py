@@ -179,18 +179,18 @@ class Transport(Protocol):
             BindError: the endpoint is in use or invalid. Nothing is left behind.
         """
 
-    def restore(self, endpoint: str) -> bool:
-        """Renew the timestamps of a bound ipc endpoint's files, and recreate deleted ones.
+    def renew(self, endpoint: str, *, may_create: bool = True) -> bool:
+        """Renew the timestamps of a bound ipc endpoint's files. Return whether any were recreated.
 
-        Return whether any were recreated. Existing links are not touched. This may wait for the
-        disk. Any thread may call it, but not during `bind`, `listen_again` or `close`.
+        Deleted files are recreated if `may_create`. Existing links are not touched. This may wait
+        for the disk. Any thread may call it, but not during `bind`, `listen_again` or `close`.
 
         Raises:
             BindError: the files cannot be created now. Existing links keep working.
         """
 
     def listen_again(self) -> None:
-        """Accept connections at the socket files that `restore` has recreated, if any."""
+        """Accept connections at the socket files that `renew` has recreated, if any."""
 
     def connect(self, endpoint: str, at: str | None = None, *, is_seed: bool = False) -> None:
         """Dial `endpoint`, and keep reconnecting until `disconnect`. Idempotent.

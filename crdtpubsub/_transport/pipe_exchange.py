@@ -1,7 +1,7 @@
 """Hands this node's pipe to the other nodes of its host, and fetches theirs.
 
 A node listens at `X.pipe`, beside its socket `X.sock`, and sends each caller two descriptors.
-Only the thread that polls the selector uses this module, except for `restore`.
+Only the thread that polls the selector uses this module, except for `renew`.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class PipeExchange:
             _check_plenty_of_descriptors(fd)
             self.own = Pipe(fd, self._page_fd)
             undo.pop_all()
-        self.restore()
+        self.renew(may_create=True)
         self.listen()
 
     def close(self) -> None:
@@ -62,7 +62,7 @@ class PipeExchange:
         close(self._page_fd)
 
     def close_unwatched(self) -> None:
-        """Call this after the last `restore`."""
+        """Call this after the last `renew`."""
         for listener in (self._restored, self._retired):
             if listener is not None:
                 listener.close()
@@ -71,13 +71,14 @@ class PipeExchange:
 
     # ---------------------------------------------------------------- this node's pipe
 
-    def restore(self) -> None:
+    def renew(self, *, may_create: bool) -> None:
         """Renew the file, or create a listener for `listen`. While that fails, peers use the links.
 
         This may wait for the disk. Any thread may call it, but not during `listen`.
         """
+        is_listening = self._listener is not None and self._restored is None
         self.close_unwatched()
-        if self._listener is not None and touch_socket(self._path):
+        if (is_listening and touch_socket(self._path)) or not may_create:
             return
         with contextlib.suppress(OSError), contextlib.ExitStack() as undo:
             listener = undo.enter_context(_unix_socket())
@@ -90,7 +91,7 @@ class PipeExchange:
             undo.pop_all()
 
     def listen(self) -> None:
-        """Serve the listener that `restore` has created, if any."""
+        """Serve the listener that `renew` has created, if any."""
         if self._restored is None:
             return
         with contextlib.suppress(OSError):

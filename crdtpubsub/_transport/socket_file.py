@@ -10,7 +10,7 @@ from typing import Final
 import zmq
 
 from crdtpubsub._transport import fork as inherited
-from crdtpubsub._transport.ipc import PathLock
+from crdtpubsub._transport.ipc import PathLock, touch_socket
 from crdtpubsub._transport.options import LISTEN_BACKLOG
 from crdtpubsub._util import system
 from crdtpubsub._util.concurrency.native import Lock, Thread, close, socket, thread
@@ -30,8 +30,8 @@ class SocketFile:
     accepted, so it stays while it has any. But ZeroMQ closes all listeners with the same name
     together. So each spells the path with another number of slashes: `/tmp/a`, `/tmp//a`.
 
-    Any thread may call `restore`, but not during `listen_again` or `close`. The other methods are
-    for the I/O thread, and only `close` waits for the disk.
+    Any thread may call `renew`, but not during `listen_again` or `close`. The other methods are
+    for the I/O thread. Only `close` waits for the disk, unless no thread can be started.
     """
 
     def __init__(self, path: str, listener_fd: int, lock: PathLock | None) -> None:
@@ -42,7 +42,7 @@ class SocketFile:
         self.listeners = {path: listener_fd}  # by spelling; ZeroMQ owns the descriptors
         self._restored: tuple[str, int] | None = None  # a listener that ZeroMQ does not have yet
         # Closing the last descriptor of a deleted socket frees its inode, which waits for the disk.
-        # These duplicates of old listeners leave that to `restore`.
+        # These duplicates of old listeners leave that to `renew`.
         self._retired_fds: list[int] = []
         self._kept = Path(path + KEPT_SUFFIX)  # a hard link that keeps the socket during a pause
         self._symlink = Path(f"{path}.{os.getpid()}")  # is created here, and renamed to `path`
@@ -84,20 +84,24 @@ class SocketFile:
                 leftover.unlink(missing_ok=True)
             os.link(self._path, self._kept)
             self._symlink.symlink_to(self._path.name)
+            touch_socket(self._symlink)  # a dial would update its access time
             self._symlink.rename(self._path)
 
     def _resume(self) -> None:
-        with self._changing, contextlib.suppress(OSError):  # deleted: `restore` will recreate it
+        with self._changing, contextlib.suppress(OSError):
             self._is_paused = False
-            self._kept.rename(self._path)
+            if self._kept.exists():
+                self._kept.rename(self._path)
+            elif self._path.is_symlink():  # the socket was deleted, and `renew` will recreate it
+                self._path.unlink()
 
     # ---------------------------------------------------------------- restoring
 
-    def restore(self) -> bool:
-        """See `Transport.restore`."""
+    def renew(self, *, may_create: bool) -> bool:
+        """See `Transport.renew`."""
         with self._changing:
             self._close_retired()
-            if self._lock is None or self._lock.touch() or self._is_paused:
+            if self._lock is None or self._lock.touch() or self._is_paused or not may_create:
                 return False
             lock = self._lock.restore(self._create_listener)
             if lock is None:
@@ -111,7 +115,6 @@ class SocketFile:
         spare_bytes = system.IPC_PATH_BYTES_MAX - len(os.fsencode(self._name))
         spellings = (f"{head}{slash * (1 + extra)}{name}" for extra in range(spare_bytes + 1))
         spelling = next((x for x in spellings if x not in self.listeners), self._name)
-        self._path.unlink(missing_ok=True)  # the symbolic link of a pause may be left
         with socket.socket(system.AF_UNIX, socket.SOCK_STREAM) as listener:
             inherited.listens(listener.fileno())
             listener.bind(spelling)
@@ -120,7 +123,7 @@ class SocketFile:
 
     @property
     def is_restored(self) -> bool:
-        """Whether `restore` has created a listener, for `listen_again`."""
+        """Whether `renew` has created a listener, for `listen_again`."""
         return self._restored is not None
 
     def listen_again(self, inbound: zmq.Socket[bytes], in_use: set[object]) -> None:

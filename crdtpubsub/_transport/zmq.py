@@ -204,9 +204,9 @@ class ZmqTransport:
     def lacks_descriptors(self) -> bool:
         return self._acceptor.paused
 
-    def restore(self, endpoint: str) -> bool:
+    def renew(self, endpoint: str, *, may_create: bool = True) -> bool:
         file = self._acceptor.files.get(endpoint)
-        if file is None or not file.restore():
+        if file is None or not file.renew(may_create=may_create):
             return False
         self.stats["paths_restored"] += 1
         return True

@@ -872,7 +872,7 @@ def test_deleted_path_is_restored_any_number_of_times(make: Make, tmp_path: Path
             peers[-1].connect(there)
             poll_until(peers[-1], Connected(there))
         path.unlink()
-        assert here.restore(there)
+        assert here.renew(there)
         here.listen_again()
         assert path.is_socket()
         for peer in peers:
@@ -884,5 +884,5 @@ def test_deleted_path_is_restored_any_number_of_times(make: Make, tmp_path: Path
         rows = Path("/proc/net/unix").read_text().splitlines()
         return [row for row in rows if " 00010000 " in row and f" {tmp_path}/" in row]
 
-    assert not here.restore(there)  # closes the listener that the last round has retired
+    assert not here.renew(there)  # closes the listener that the last round has retired
     wait_until(lambda: len(listeners()) == len(peers) + 1, why=lambda: "\n".join(listeners()))

@@ -444,28 +444,31 @@ class Addresses:
     def _scan(self, transport: Transport) -> _Scan:
         """Runs in the thread of the `Scanner`, and assigns no field of this object."""
         local = self.seeds.local
-        has_restored = False
-        error = None
-        try:
-            has_restored = self._restore_files(transport)
-        except (BindError, ConfigError) as failed:
-            error = failed
+        error: BindError | ConfigError | None = None
+        if local is not None:
+            try:
+                local.prepare()
+            except ConfigError as unusable:
+                error = unusable
+        # Search first: once this node has its file again, it must know which peers lack theirs.
         neighbours = self.seeds.scan()
         other = None
         if local is not None and self._applications is not None:
             other = self._applications.find(neighbours.endpoints, local.environment_of, monotonic())
+        has_restored = False
+        try:
+            has_restored = self._renew_files(transport, may_create=error is None)
+        except BindError as failed:
+            error = failed
         return _Scan(neighbours, other, has_restored, error)
 
-    def _restore_files(self, transport: Transport) -> bool:
-        """Renew this node's files, and recreate deleted ones. Return whether it has done that."""
-        local = self.seeds.local
-        if local is not None:
-            local.prepare()
+    def _renew_files(self, transport: Transport, *, may_create: bool) -> bool:
+        """Return whether deleted files were restored."""
         if self.pipes is not None:
-            self.pipes.exchange.restore()
-        has_restored = transport.restore(self._bound)
-        if has_restored and local is not None:
-            local.announce(self._bound, self._environment)
+            self.pipes.exchange.renew(may_create=may_create)
+        has_restored = transport.renew(self._bound, may_create=may_create)
+        if has_restored and self.seeds.local is not None:
+            self.seeds.local.announce(self._bound, self._environment)
         return has_restored
 
     def _on_scanned(self, core: Core, scan: _Scan) -> None:
@@ -476,14 +479,20 @@ class Addresses:
             self._report_other_application(core, scan.other_environment)
         if scan.error is not None:
             _warn_of_lost_file(core, scan.error)
-        if scan.has_restored and core.reporter.throttle.allows("restored"):
+        elif scan.has_restored:
+            self._on_restored(core)
+        self.seeds.on_scanned(scan.neighbours)
+        self._poll_seeds(core, monotonic())
+
+    def _on_restored(self, core: Core) -> None:
+        assert self._scanner is not None
+        self._scanner.start()  # a node that has started since the search has missed this one
+        if core.reporter.throttle.allows("restored"):
             core.reporter.warn(
                 "socket_file_restored",
                 f"{self._bound} was deleted, and is restored; exclude its directory from cleaners, "
                 "or set RuntimeDirectoryPreserve=yes in the systemd unit",
             )
-        self.seeds.on_scanned(scan.neighbours)
-        self._poll_seeds(core, monotonic())
 
     def close(self) -> None:
         if self.seeds.local is not None:

@@ -4,7 +4,7 @@ The rule: the I/O thread neither writes nor reads a file, nor lists a directory.
 the access time, and so waits for the file system's journal while the disk stalls. Testing whether a
 bound socket exists is safe, because the kernel keeps its path in memory.
 
-A *scan* renews or restores this node's files, and searches the rendezvous directory. Like a name
+A *scan* searches the rendezvous directory, and renews or restores this node's files. Like a name
 lookup, it has a short-lived thread. One scan runs at a time, and passes its result to the I/O
 thread.
 """

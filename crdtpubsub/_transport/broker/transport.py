@@ -434,8 +434,8 @@ class BrokerTransport:
     def bind(self, endpoint: str) -> str:
         return self._listener().bind(endpoint)
 
-    def restore(self, endpoint: str) -> bool:
-        return self._listener().restore(endpoint)
+    def renew(self, endpoint: str, *, may_create: bool = True) -> bool:
+        return self._listener().renew(endpoint, may_create=may_create)
 
     def listen_again(self) -> None:
         self._listener().listen_again()

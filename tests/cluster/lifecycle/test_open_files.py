@@ -191,7 +191,7 @@ def test_transport_without_free_files_keeps_its_links(
             assert late.poll(0.5) == late.poll(0.5) == []  # no refusal is reported either
             assert b.try_send(there, b"still linked")
             poll_until(a, FrameIn(b"still linked"))
-            assert not a.restore(there)
+            assert not a.renew(there)
         while a._acceptor.paused or (tmp_path / "sock").is_symlink():
             a.poll(0.1)
         poll_until(late, Connected(there))
@@ -199,6 +199,26 @@ def test_transport_without_free_files_keeps_its_links(
         for transport in (late, b, a):
             transport.close()
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("deleted", [["sock"], ["sock.kept"], ["sock", "sock.kept", "sock.lock"]])
+def test_socket_that_is_deleted_while_paused_is_restored(deleted, tmp_path, monkeypatch):
+    path = tmp_path / "sock"
+    with contextlib.closing(ZmqTransport()) as a, contextlib.closing(ZmqTransport()) as late:
+        there = a.bind(f"ipc://{path}")
+        with monkeypatch.context() as poor:
+            poor.setattr(accept, "free_files", lambda _most: [9])
+            while not path.is_symlink():
+                a.poll(0.1)
+            assert path.lstat().st_atime > time.time()  # so that a dial writes nothing
+            for name in deleted:
+                (tmp_path / name).unlink()
+        while not path.is_socket():
+            a.poll(0.1)
+            a.renew(there)
+            a.listen_again()
+        late.connect(there)
+        poll_until(late, Connected(there))
 
 
 def test_process_killed_without_free_files_leaves_nothing_behind() -> None:

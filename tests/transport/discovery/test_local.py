@@ -240,6 +240,49 @@ async def test_flush_waits_for_a_paused_node_whose_socket_is_deleted() -> None:
 
 
 @async_test
+async def test_peer_without_its_file_is_known_when_the_own_file_is_back(monkeypatch):
+    """Otherwise a refused dial would prove its end, and `flush` would not wait for it."""
+    peer = LocalEntry("default")
+    peer.prepare()
+    known = []
+    announce = LocalEntry.announce
+
+    def check_and_announce(entry, *arguments):
+        known.append(entry.runs_without_its_file(peer.endpoint))
+        announce(entry, *arguments)
+
+    with socket.socket(socket.AF_UNIX) as paused:
+        path = Path(peer.endpoint.removeprefix("ipc://"))
+        paused.bind(str(path))
+        paused.listen()
+        async with Node(config=Config(discovery_interval_s=1000)):
+            monkeypatch.setattr(LocalEntry, "announce", check_and_announce)
+            delete_at_once(path.parent.parent)
+            await until(lambda: known)
+    assert known == [True]
+
+
+@async_test
+async def test_files_are_renewed_but_not_created_in_a_directory_that_others_can_read():
+    async with Node(config=Config(discovery_interval_s=0.01)) as node:
+        path = Path(node.endpoint.removeprefix("ipc://"))
+        lock = Path(f"{path}.lock")
+
+        async def until_renewed(file):
+            for _scan in range(2):  # the first may have begun before
+                os.utime(file, (0, 0))
+                await until(lambda: file.stat().st_mtime)
+
+        path.parent.chmod(0o755)
+        await until_renewed(path)
+        path.unlink()
+        await until_renewed(lock)
+        assert not path.exists()
+        path.parent.chmod(0o700)
+        await until(path.exists)
+
+
+@async_test
 async def test_first_message_after_a_restart_of_the_runtime_directory_arrives(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
