@@ -148,7 +148,9 @@ nav:
       - reference/events.md
       - reference/config.md
       - reference/cli.md
+      - reference/top.md
       - reference/discovery.md
+      - reference/system-calls.md
       - reference/broker.md
       - reference/browsers.md
       - reference/limits.md
