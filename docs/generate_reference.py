@@ -44,7 +44,7 @@ TERMS: Final = {
     "scope": "../guide/membership.md#scopes",
     "leader election": "../guide/leader-election.md",
     "secret rotation": "../security.md#secret-rotation",
-    "page on monitoring": "../monitoring.md#the-cluster-at-a-glance",
+    "columns of top": "top.md",
     "confirm=": "../guide/messages.md#confirmed-messages",
     "on_gap": "../guide/messages.md#missed-messages",
     "LimitReached": "limits.md#reported-limits",

@@ -68,7 +68,7 @@ def add_parser(subparsers: Subparsers) -> None:
         subparsers, "top", _run,
         summary="show the traffic, drops and state of every node, live",
         description="Show a live table of all nodes until Ctrl-C, with the state, traffic and "
-        "dropped messages of each node. The manual's page on monitoring explains the columns. The "
+        "dropped messages of each node. The manual explains the columns of top. The "
         "screen also shows the busiest and the largest channels, and two figures about `top` "
         "itself. `frames/s` counts the packets that `top` receives. `lag` is the time that `top` "
         "needs to check that its member lists match those of the other nodes. If you pass --count "
