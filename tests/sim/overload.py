@@ -7,6 +7,9 @@ from random import Random
 from crdtpubsub.sim import Weather, World
 from crdtpubsub.sim.cpu import IDLE_CORES
 
+NEAR_DELAYS_S = (0.0003, 0.002, 0.02)
+DELAYS_S = (*NEAR_DELAYS_S, 0.15)
+
 
 def deaths(world: World) -> int:
     """Count how often any node marked a peer as down, including peers that returned."""
@@ -35,11 +38,11 @@ def storm(seed: int, nodes: int = 30) -> None:
     assert deaths(world) == 0
 
 
-def overloaded_world(seed: int, nodes: int | None = None, idle_within_s: float = 30.0) -> None:
+def overloaded_world(seed, nodes=None, idle_within_s=30.0, delays_s=DELAYS_S):
     """No node is ever hidden, and the traffic returns to idle although the limits stay."""
     rng = Random(seed)
     nodes = nodes or rng.choice((2, 3, 5, 8, 12, 20))
-    weather = Weather(delay_s=rng.choice((0.0003, 0.002, 0.02, 0.15)), jitter_s=0.002)
+    weather = Weather(delay_s=rng.choice(delays_s), jitter_s=0.002)
     world = World(seed, nodes=nodes, weather=weather, settle=rng.random() < 0.7)
     order = rng.sample(range(nodes), nodes)
     while order:  # each node has a limit of its own, shares one, or has none

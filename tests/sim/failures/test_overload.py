@@ -16,7 +16,7 @@ from crdtpubsub.sim import Violation, Weather, World
 from crdtpubsub.sim.cpu import IDLE_CORES
 from tests.conftest import scaled
 from tests.sim.helpers import QUICK, member_changes, slow
-from tests.sim.overload import deaths, overloaded_world, storm
+from tests.sim.overload import DELAYS_S, NEAR_DELAYS_S, deaths, overloaded_world, storm
 
 CHUNK = 20
 
@@ -100,9 +100,12 @@ def test_more_overloaded_worlds_hide_no_node(first: int) -> None:
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("seed", [3, 5])
-def test_helpers_let_starved_nodes_of_a_large_cluster_catch_up(seed: int) -> None:
-    overloaded_world(seed, nodes=80, idle_within_s=120.0)
+@pytest.mark.parametrize(
+    ("seed", "delays_s"), [(3, NEAR_DELAYS_S), (5, NEAR_DELAYS_S), (3, DELAYS_S)]
+)
+def test_helpers_let_starved_nodes_of_a_large_cluster_catch_up(seed, delays_s):
+    """These draw a cluster that has formed. Forming one takes minutes of such a CPU limit."""
+    overloaded_world(seed, nodes=80, idle_within_s=120.0, delays_s=delays_s)
 
 
 @pytest.mark.slow
