@@ -3,7 +3,7 @@
 Both processes run `bench_child.py`, and print their reports as lines of JSON:
 
     the receiver   {endpoint} first, then {received} repeatedly, and {at, received, disordered} last
-    the sender     {at, refused}, once it has published all messages
+    the sender     {connected} first, and {at, refused} once it has published all messages
 
 `at` is the time of the first publication for the sender, and of the last arrival for the receiver.
 Both read the same monotonic clock. `disordered` counts the messages that were out of sequence.
@@ -64,6 +64,7 @@ def run(args: argparse.Namespace) -> int:
         sender = stack.enter_context(
             _BenchProcess({**options, "size_bytes": args.size, "endpoint": endpoint})
         )
+        sender.read_report()  # notices a sender that fails before it has connected
         with Bar("messages", args.messages) as bar:
             result = receiver.read_report()
             while "at" not in result:  # only the last report has a time

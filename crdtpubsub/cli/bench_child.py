@@ -1,8 +1,8 @@
 """The sender or receiver process of `crdtpubsub bench`, which reports in JSON lines on stdout.
 
 The receiver reports its endpoint, its progress and its totals. The sender gets that endpoint, and
-reports its start time. `at` is the monotonic clock, which all processes of a host share. Both exit
-when stdin closes, so they never outlive the benchmark.
+reports its connection and its start time. `at` is the monotonic clock, which all processes of a
+host share. Both exit when stdin closes, so they never outlive the benchmark.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ async def _receive(cluster: str, messages: int) -> None:
         subscription = node.subscribe(CHANNEL, max_pending=messages + 1, max_pending_bytes=2**31)
         async with subscription as arriving:
             _report(endpoint=node.endpoint)
+            await node.met()  # no limit: a sender that starts slowly has lost no message
             received = disordered = 0
             at = monotonic()
             report_every = max(1, messages // PROGRESS_REPORTS)
@@ -55,6 +56,7 @@ async def _send(cluster: str, messages: int, size_bytes: int, endpoint: str) -> 
     config = Config(publish_stall_s=10.0, publish_wait_max_s=20.0)
     async with Node(seeds=[endpoint], cluster=cluster, config=config) as node:
         await node.wait_for(CHANNEL, 1, timeout=STALLED_S)
+        _report(connected=True)
         rest = bytes(size_bytes - NUMBER_BYTES)
         refused = 0
         at = monotonic()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import signal
 from pathlib import Path
@@ -9,10 +10,13 @@ from pathlib import Path
 import pytest
 
 from crdtpubsub._util import system
+from crdtpubsub.cli import bench_child
 from crdtpubsub.cli.__main__ import main
 from tests.cli.helpers import run_process, running, wait_gone
+from tests.support.coroutines import async_test
 from tests.support.nodes import wait_until
 from tests.support.systems import needs_linux, short_directory
+from tests.support.waiting import until
 
 net = pytest.mark.net
 
@@ -38,6 +42,24 @@ def test_cli_bench_prints_one_line() -> None:
     assert done.stdout.startswith("500 messages of 128 B from one process to another: ")
     assert done.stdout.endswith(", 0 lost\n")
     assert "msgs/sec" in done.stdout
+
+
+@net
+@async_test
+async def test_slow_start_of_the_sender_is_no_loss(monkeypatch):
+    reports = {}
+    monkeypatch.setattr(bench_child, "_report", reports.update)
+    async with asyncio.TaskGroup() as tasks:
+        with monkeypatch.context() as impatient:
+            impatient.setattr(bench_child, "STALLED_S", 0.01)
+            receiver = tasks.create_task(bench_child._receive("bench", 3))
+            await until(lambda: reports)
+            await asyncio.sleep(0.1)  # the start of the sender
+        sender = tasks.create_task(bench_child._send("bench", 3, 8, reports["endpoint"]))
+        await until(lambda: "disordered" in reports)
+        receiver.cancel()
+        sender.cancel()
+    assert reports["received"] == 3
 
 
 def children(pid: int) -> list[int]:
