@@ -13,14 +13,14 @@ LEVEL: Final = 1.1
 
 
 def number(value: float) -> str:
-    """Format a value: three significant digits below 100, k from 10,000, and M from a million."""
+    """Format a value: two significant digits below 100, k from 10,000, and M from a million."""
     if value >= 999_500:
         return f"{value / 1e6:.1f} M"
     if value >= 9_950:
         return f"{value / 1000:,.0f} k"
-    if value >= 100:
+    if value >= 10:
         return f"{value:,.0f}"
-    return f"{value:.3g}"
+    return f"{value:.2g}"
 
 
 def unit_s_of(key: str) -> float | None:

@@ -56,8 +56,8 @@ def test_combined_takes_medians_and_sums_losses() -> None:
 
 
 def test_number_formatting() -> None:
-    shown = [number(n) for n in (0.123456, 12.34, 999.6, 9_949, 986_543)]
-    assert shown == ["0.123", "12.3", "1,000", "9,949", "987 k"]
+    shown = [number(n) for n in (0.123456, 12.34, 99.7, 999.6, 9_949, 986_543)]
+    assert shown == ["0.12", "12", "100", "1,000", "9,949", "987 k"]
 
 
 def test_table_shows_losses_ratios_and_reasons() -> None:
