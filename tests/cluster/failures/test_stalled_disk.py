@@ -195,15 +195,16 @@ async def test_lack_of_descriptors_does_not_wait_for_the_disk(stalled, monkeypat
 
 @pytest.mark.slow
 @async_test
-async def test_stall_right_after_the_scan_of_deleted_files_delays_nothing(stalled, monkeypatch):
+async def test_stall_right_after_a_scan_has_restored_files_delays_nothing(
+    stalled, monkeypatch, caplog
+):
     scanned = threading.Event()
     has_stalled = threading.Event()
     scan = Addresses._scan
 
     def scan_and_wait(addresses, transport):
-        was_deleted = not Path(addresses.endpoint.removeprefix("ipc://")).exists()
         result = scan(addresses, transport)
-        if was_deleted:
+        if result.has_restored:
             scanned.set()
             has_stalled.wait(WAIT_S)
         return result
@@ -215,7 +216,7 @@ async def test_stall_right_after_the_scan_of_deleted_files_delays_nothing(stalle
         await until(scanned.is_set)
         with stalled():
             has_stalled.set()
-            await until(lambda: not runtime_of(a).addresses._scanner.is_busy)
+            await until(lambda: "was deleted, and is restored" in caplog.text)
             async with Node("tcp://127.0.0.1:*", seeds=[a.endpoint]) as late:
                 await late.met(1, timeout=WAIT_S)
                 await exchange(late, a)
