@@ -5,7 +5,7 @@
     storage/           the state directory, and the only thread that touches it
     operations/        what callers do under the lock: memberships, publishing, requests, drain
     core               the lock, transactions, recovery from interrupts
-    unread_jobs        the warning of jobs that a closed client has left
+    unread_jobs        the warnings of jobs that expire, or that a closed client has left
     clients/ reports/  queues, messages and watchers; notices and logs
     status, wakeups    whether a call may proceed; whom to wake after the lock is released
 

@@ -104,11 +104,14 @@ class Core:
         # Local clients.
         self.mailboxes: dict[str, Inbox] = {}
         self.member_caches = MemberCaches(wakeups.to_wake)
+        self.loops = ReadLoops()
+        self.unread_jobs = UnreadJobs(status, self.lock, self.reporter, self.mailboxes, self.loops)
         self.fan_out = FanOut(
             lock=self.lock,
             inboxes=self.mailboxes,
             to_wake=wakeups.to_wake,
             on_drop=self._on_overflow,
+            on_expired=self.unread_jobs.on_expired,
             on_closed=self.remove_soon,
             run_deferred=wakeups.run_deferred,
         )
@@ -119,8 +122,6 @@ class Core:
             member_caches=self.member_caches,
             to_wake=wakeups.to_wake,
         )
-        self.loops = ReadLoops()
-        self.unread_jobs = UnreadJobs(status, self.lock, self.reporter, self.mailboxes, self.loops)
         self._driver = driver_of(self)
         self.create_engine()
 

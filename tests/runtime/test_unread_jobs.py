@@ -121,7 +121,7 @@ async def test_loop_may_finish_its_queue_after_the_node_has_closed(stops_at, cap
 
 
 @async_test
-async def test_jobs_that_overflowed_or_expired_are_not_counted_again(caplog):
+async def test_jobs_that_overflowed_or_expired_do_not_count_as_unread(caplog):
     async with nodes(2) as (boss, worker):
         jobs = await worker.subscribe("jobs", queue="workers", max_pending=6, on_gap=int)
         await publish_burst(boss, 4)
@@ -129,7 +129,46 @@ async def test_jobs_that_overflowed_or_expired_are_not_counted_again(caplog):
         expiring = worker.client(max_age_s=1e-9)
         await boss.send(expiring.address, "too old", confirm=WAIT_S)
         await jobs.close()
-    assert unread(caplog.messages) == [(6, "channel 'jobs'")]
+    others = [text for text in caplog.messages if "expired in a queue" not in text]
+    assert unread(others) == [(6, "channel 'jobs'")]
+
+
+async def queue_mixed_jobs(node):
+    jobs = await node.subscribe("mails", "payments", id="ann", queue="workers")
+    for channel in ("mails", "payments", "payments", "mails", "payments"):
+        await node.publish(channel, None)
+    await node.send(jobs.client.address, None)
+    return jobs
+
+
+@async_test
+async def test_each_channel_is_logged_with_its_own_count(caplog):
+    async with nodes(1) as (node,):
+        jobs = await queue_mixed_jobs(node)
+    expected = [(2, "channel 'mails'"), (3, "channel 'payments'"), (1, "client 'ann'")]
+    assert unread(caplog.messages) == expected
+    assert jobs.client.pending == 6
+
+
+@async_test
+async def test_drain_logs_each_channel_with_its_own_count(caplog):
+    async with nodes(1) as (node,):
+        jobs = await queue_mixed_jobs(node)
+        await node.drain()
+    (warning,) = caplog.messages
+    assert f"drain left {jobs.client.pending} accepted job(s) unread" in warning
+    assert warning.endswith("2 for channel 'mails', 3 for channel 'payments', 1 for client 'ann'")
+
+
+@async_test
+async def test_drain_adds_up_the_channels_beyond_the_first_ten(caplog):
+    channels = [f"c{number}" for number in range(13)]
+    async with nodes(1) as (node,), node.subscribe(*channels, queue="workers"):
+        for channel in channels:
+            await node.publish(channel, None)
+        await node.drain()
+    (warning,) = caplog.messages
+    assert warning.endswith("1 for channel 'c9', 3 for other channels and clients")
 
 
 @async_test

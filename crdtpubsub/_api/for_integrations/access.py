@@ -41,7 +41,8 @@ def open_client(
 ) -> Client:
     """Like `client`, with the option `outlives_drain` of `subscribe`.
 
-    Messages that it leaves unread cause no warning: they were for a connection that has ended.
+    Messages that it leaves unread cause no warning: they were for a connection that has ended. Nor
+    do those that expire in its queue, which Django's layer reports in its own terms.
     """
     client = scope._open_client(id, ClientOptions(outlives_drain=outlives_drain, **options))
     _, mailbox = inside_client(client)

@@ -12,6 +12,8 @@ has run, so the last step of the exit closes such *late* nodes.
     uvicorn after SIGTERM     `_CapturedSignals`
     RQ job                    `_JobExit`
 
+Each hook also logs the jobs that a loop was still reading when its node closed earlier.
+
 Some hooks need private attributes of other libraries. If one is missing, `private_attribute` logs
 its `otherwise` text, and returns None.
 """
@@ -32,6 +34,7 @@ from crdtpubsub._api.hooks.rq import is_in_job
 from crdtpubsub._api.hooks.uwsgi import UwsgiSupport, install_post_fork_hook
 from crdtpubsub._runtime.reports.logs import wait_for_log_threads
 from crdtpubsub._runtime.runtime import Runtime
+from crdtpubsub._runtime.unread_jobs import log_deferred_warnings
 from crdtpubsub._util.concurrency.conditions import wait_until
 from crdtpubsub._util.concurrency.forks import after_fork_in_child, detect_fork
 from crdtpubsub._util.concurrency.threads import run
@@ -82,11 +85,13 @@ def _close_all(**_signal_args: object) -> None:  # Celery's signal passes keywor
     for node in nodes:
         node.close()
     wait_for_log_threads()
+    log_deferred_warnings()
 
 
 def _close_late_nodes() -> None:
     if not all(node.status.closing for node in list(_running)):
         _close_all()
+    log_deferred_warnings()  # the application may have closed a late node itself
 
 
 class _ExitHook:
@@ -265,9 +270,12 @@ def _stop_after_job() -> None:
     for node in nodes:
         # A node that waits for an unresponsive peer may say no goodbye. So end that wait early.
         node.status.limit_close(node.queries.with_round_trips(JOB_FLUSH_MAX_S))
-        node.stop()
-    for node in nodes:
-        run(wait_until(node.end_bell, node.stopped, timeout_s=until - monotonic()))
+        node.on_process_exit()
+    try:
+        for node in nodes:
+            run(wait_until(node.end_bell, node.stopped, timeout_s=until - monotonic()))
+    finally:
+        log_deferred_warnings()
 
 
 def _forget_in_child() -> None:

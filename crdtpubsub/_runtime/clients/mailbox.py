@@ -107,6 +107,8 @@ class QueueTotals:
 
     on_drop: Callable[[str, int], object] = lambda _client, _messages: None
     """Called under the node's `lock`, with a client and the number of messages that it lost."""
+    on_expired: Callable[[Mailbox, list[Message]], object] = lambda _mailbox, _jobs: None
+    """Called under that lock, with the jobs and direct messages that were discarded as too old."""
     lock: FairLock = field(default_factory=lambda: FairLock(lambda: None))
     run: Run | None = None  # the pending batch after `seal`; some mailboxes may have it already
     delivered: int = 0  # total messages queued or taken directly
@@ -161,6 +163,7 @@ class Mailbox(Inbox):
         "dropped",
         "exits_total",
         "expired",
+        "gets_requests",
         "has_batch",
         "max_age_s",
         "max_pending",
@@ -203,6 +206,7 @@ class Mailbox(Inbox):
             fan_out.expiring = True
         self.expired = 0
         self.exits_total = 0
+        self.gets_requests = False
         self.has_batch = False  # the pending batch has messages for this mailbox
         self.queued_bytes = 0  # excluding the pending batch
         self.bell = Bell()
@@ -229,11 +233,15 @@ class Mailbox(Inbox):
 
     def job_lister(self) -> Callable[[], list[Message]]:
         """Return a function that lists the unread jobs, even after this mailbox was collected."""
-        return partial(_fresh_jobs, self._items, self.max_age_s)
+        return partial(_jobs_in, self._items)
 
     def forget(self) -> None:
         """Detach from the totals of the node. Items stay readable."""
-        detached = QueueTotals(lock=self._fan_out.lock, expiring=self._fan_out.expiring)
+        detached = QueueTotals(
+            on_expired=self._fan_out.on_expired,
+            lock=self._fan_out.lock,
+            expiring=self._fan_out.expiring,
+        )
         self._fan_out.queued_bytes -= self.queued_bytes
         self._fan_out = detached
 
@@ -438,10 +446,14 @@ class Mailbox(Inbox):
             rest = item.without_oldest(count=len(expired), size_bytes=0)
         elif is_fresh(item, self.max_age_s):
             return False
+        else:
+            expired = [item]
         self._shorten(index, rest)
         discarded = count_before - self._messages
         self.expired += discarded
         self._fan_out.expired += discarded
+        if self.reports_unread and (jobs := [*filter(is_job, expired)]):
+            self._fan_out.on_expired(self, jobs)
         return True
 
     def _evict_to_fit(self, count: int, size_bytes: int) -> None:
@@ -659,14 +671,14 @@ class Mailbox(Inbox):
                 self._items.rotate()  # moves the item from the tail to the head
 
 
-def _fresh_jobs(items: Iterable[Any], max_age_s: float) -> list[Message]:
+def _jobs_in(items: Iterable[Any]) -> list[Message]:
     jobs: list[Message] = []
     for item in [*items]:
         if item.__class__ is Run:
             jobs += item.jobs()
         elif is_job(item):
             jobs.append(item)
-    return [job for job in jobs if is_fresh(job, max_age_s)]
+    return jobs
 
 
 def _flatten_runs(items: list[Any]) -> list[Message | Exit]:

@@ -36,6 +36,8 @@ LOSSES: Final[Mapping[str, str]] = {
     "before 0.8; stop workers with drain",
     "unread_jobs": "{count} job(s) or direct message(s) for {who} were still unread when their "
     "client ended, and go to no other worker; after close, read to the end",
+    "jobs_expired": "{count} job(s) or direct message(s) for {who} expired in a queue, and go to "
+    "no other worker; add workers, or raise max_age_s",
     "refused_lagging": "refused {count} message(s) for {who}, because it does not read and the "
     "send buffer is full; find out what blocks that process or the connection to it, or raise "
     "Config.outbox_bytes_max",
@@ -44,8 +46,11 @@ LOSSES: Final[Mapping[str, str]] = {
 }
 """The warning for each `Report.kind` that counts messages."""
 
-BY_RECEIVER: Final = ("returned", "not_returned", "unread_jobs")
+BY_RECEIVER: Final = ("returned", "not_returned", "unread_jobs", "jobs_expired")
 """The kinds whose subject is a text that names a channel or an address."""
+
+OTHER_RECEIVERS: Final = "other channels and clients"
+"""How a warning of those kinds names all receivers beyond the first `SUBJECTS_MAX`."""
 
 ALWAYS_LOGGED: Final = ("slow_consumer", "gap", "lost_jobs", *BY_RECEIVER)
 """The kinds that are always logged. The others count messages for a peer, and are not logged if
@@ -95,7 +100,7 @@ class Losses:
 
     def _describe(self, kind: str, subject: str) -> str:
         if kind in BY_RECEIVER:
-            return subject or "other channels and clients"
+            return subject or OTHER_RECEIVERS
         if kind == "slow_consumer":
             return self._subjects.describe_client(subject) if subject else "another client"
         return self._subjects.describe_peer(subject) if subject else "another node"

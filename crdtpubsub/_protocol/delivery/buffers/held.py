@@ -211,7 +211,7 @@ class Held:
             elif not is_needed:  # the mark of a gap, or such a job: flag a gap, but report no loss
                 stream.owe_gap()
             elif has_expired and not was_sent:
-                self._outbound.expired += entry.publications
+                self._outbound.expire(stream.node_id, entry)
             else:
                 number += entry.messages
                 lost.append(entry)

@@ -402,7 +402,7 @@ class Outbox:
                 waited_ms = int(1000 * waited_s) if waited_s >= STAMP_EVERY_S else 0
                 age = waited_ms, entry.max_age_ms
                 if 0 < entry.max_age_ms < waited_ms and self._may_expire(entry, messages):
-                    self.outbound.expired += self._remove_first().publications
+                    self.outbound.expire(self.stream.node_id, self._remove_first())
                     continue
 
             # 2. Stop if the record does not fit.

@@ -25,7 +25,7 @@ reply to a request, or a DISCARD, which tells the caller that no reply will come
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import field
 from typing import Final, NamedTuple, Protocol
@@ -33,6 +33,7 @@ from typing import Final, NamedTuple, Protocol
 from crdtpubsub._protocol.delivery.buffers.batch import RESPONSES, batch_in, count_jobs, discard
 from crdtpubsub._protocol.delivery.buffers.entry import QueueEntry, publications_in
 from crdtpubsub._protocol.engine.effects import Report
+from crdtpubsub._protocol.engine.messaging.returns import describe_receiver, is_returnable
 from crdtpubsub._protocol.wire.messages import GAP_STEP, REPLY, RESUMES, Row
 from crdtpubsub._util.bitmap import Bitmap
 from crdtpubsub._util.dataclass import mutable_dataclass
@@ -291,6 +292,19 @@ class Outbound:
             if count:
                 jobs = sum(map(count_jobs, entries)) if counts_jobs else 0
                 self.report(Report(kind, stream.node_id, count, jobs=jobs))
+
+    def expire(self, node_id: NodeId, entry: QueueEntry) -> None:
+        """Count an entry that is too old to be sent, and report its jobs and direct messages.
+
+        A confirmed message is left out, because its receipt has the outcome.
+        """
+        self.expired += entry.publications
+        batch = batch_in(entry) if entry.publications else None
+        if batch is None or not any(map(is_returnable, batch.envelopes)):
+            return
+        receivers = [describe_receiver(to, node_id) for to, *_ in batch.rows() if is_returnable(to)]
+        for receiver, count in Counter(receivers).items():
+            self.report(Report("jobs_expired", receiver, count))
 
     def refuse(self, node_id: NodeId, entry: QueueEntry) -> None:
         """Count a publication that has waited in vain for room."""

@@ -1,0 +1,114 @@
+"""Each way out that `lifecycle.py` lists logs the unread jobs once, by channel."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from typing import Final
+
+import pytest
+
+from tests.cluster.cluster import ROOT, WAIT_S
+from tests.support.systems import WINDOWS
+
+pytestmark = [pytest.mark.net, pytest.mark.slow]
+
+PROGRAM: Final = '''
+import atexit, multiprocessing, os, signal, sys, threading, types
+
+way, closer = sys.argv[1:]
+kept = []
+
+def leave_jobs():
+    """Leave a loop in the middle of its queue."""
+    from crdtpubsub import SyncNode
+
+    def work():
+        for _ in jobs:
+            has_begun.set()
+            threading.Event().wait()
+
+    node = SyncNode("tcp://127.0.0.1:*").start()
+    jobs = node.subscribe("mails", "payments", queue="workers")
+    kept.append(jobs)
+    for channel in ["mails"] * 3 + ["payments"] * 5:
+        node.publish(channel, None)
+    has_begun = threading.Event()
+    threading.Thread(target=work, daemon=True).start()
+    has_begun.wait()
+    if closer == "application":
+        node.close()
+
+def leave_jobs_late():
+    def after_main_thread():
+        threading.main_thread().join()
+        leave_jobs()
+
+    threading.Thread(target=after_main_thread).start()
+
+async def app(scope, receive, send):
+    await receive()
+    leave_jobs()
+    await send({"type": "lifespan.startup.complete"})
+    threading.Thread(target=terminate_once_started).start()
+    await receive()
+    await send({"type": "lifespan.shutdown.complete"})
+
+def terminate_once_started():
+    while not server.started:
+        os.sched_yield()
+    os.kill(os.getpid(), signal.SIGTERM)
+
+if __name__ == "__main__":
+    if way == "normal":
+        leave_jobs()
+    elif way == "atexit":
+        atexit.register(leave_jobs)
+    elif way == "celery":
+        receivers = []
+        signals = sys.modules["celery.signals"] = types.ModuleType("celery.signals")
+        connect = lambda receiver, weak: receivers.append(receiver)
+        signals.worker_process_shutdown = types.SimpleNamespace(connect=connect)
+        leave_jobs()
+        receivers[0](sender=None, pid=os.getpid(), exitcode=0)
+        os._exit(0)
+    elif way == "uvicorn":
+        import uvicorn
+
+        server = uvicorn.Server(uvicorn.Config(app, host="127.0.0.1", port=0, log_level="error"))
+        server.run()
+    elif way == "rq":
+        from crdtpubsub._api.hooks import lifecycle
+
+        lifecycle.is_in_job = lambda: True
+        leave_jobs()
+        os._exit(0)
+    else:
+        target = leave_jobs_late if way == "late thread" else leave_jobs
+        context = multiprocessing.get_context("spawn" if way == "late thread" else way)
+        context.Process(target=target).start()
+'''
+
+WAYS: Final = ("normal", "atexit", "fork", "forkserver", "spawn", "late thread", "celery", "rq")
+
+
+@pytest.mark.parametrize("closer", ["application", "hook"])
+@pytest.mark.parametrize("way", [*WAYS, "uvicorn"])
+def test_unread_jobs_are_logged_once(way: str, closer: str, tmp_path) -> None:
+    if WINDOWS and way in ("fork", "forkserver", "uvicorn"):
+        pytest.skip("Windows has neither fork nor SIGTERM")
+    if way in ("atexit", "late thread") and sys.version_info >= (3, 12):
+        pytest.skip("this Python may refuse to start a thread during the exit")
+    if way == "uvicorn":
+        pytest.importorskip("uvicorn")
+    path = tmp_path / "worker.py"
+    path.write_text(PROGRAM)
+    ended = subprocess.run(
+        [sys.executable, str(path), way, closer],
+        env={**os.environ, "PYTHONPATH": str(ROOT)},
+        capture_output=True, text=True, timeout=WAIT_S, check=False,
+    )  # fmt: skip
+    found = re.findall(r"(\d+) job.* for channel '(\w+)' were still unread", ended.stderr)
+    assert found == [("2", "mails"), ("5", "payments")], ended.stderr
