@@ -278,6 +278,9 @@ class Rooms:
         wait in the queue of the shared client. So this sends the shared client an empty message as
         a marker. `_read` ends the session when it reaches that marker.
         """
+        if self._client.closed:  # the marker would be reported as a lost message
+            session.end(frames.CLOSE)
+            return
         self._exited.append(session)
         try:
             await self.node.send(self._client.address, None)

@@ -55,11 +55,13 @@ from crdtpubsub._protocol.delivery.routing.jobs import Jobs, Pick
 from crdtpubsub._protocol.delivery.routing.late_routing import LateRouting
 from crdtpubsub._protocol.delivery.routing.returned import ReturnedMessages
 from crdtpubsub._protocol.delivery.routing.target import Target
+from crdtpubsub._protocol.engine.effects import Report
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub._protocol.engine.messaging.queue_groups import NO_GROUP
+from crdtpubsub._protocol.engine.messaging.returns import describe_receiver, is_returnable
 from crdtpubsub._protocol.engine.messaging.routes import Route
-from crdtpubsub._protocol.wire.messages import MESSAGE
+from crdtpubsub._protocol.wire.messages import MESSAGE, Envelope
 from crdtpubsub.names import NodeId
 
 RECEIPTS_MAX: Final = 256
@@ -331,6 +333,9 @@ class Dispatcher:
             clients = self._scopes[message.scope].router.clients_for(envelope)
             if clients and self._driver.deliver_to(message, message.client, NO_GROUP):
                 return Receipt(1, {owner: Outcome.DELIVERED})  # 1 member has it
+            if is_returnable(envelope):  # for another node, `report_refusal` counts the message
+                self.engine.counters["publications_returned"] += 1
+            self._report_closed_receiver(envelope, owner)
             return Receipt(members=0, owners={owner: Outcome.REFUSED_NOBODY})
         self.queue_preceding(message)
         sender = self._sender
@@ -350,8 +355,16 @@ class Dispatcher:
             return queued
         else:
             refusal = Outcome.REFUSED_NO_LINK
+            if owner in cluster.former.left or owner in cluster.former.departed:  # it has closed
+                self._report_closed_receiver(envelope, owner)
         self.admission.report_refusal(owner, refusal)
         return Receipt(members=0, owners={owner: refusal})
+
+    def _report_closed_receiver(self, to: Envelope, owner: NodeId) -> None:
+        """Report a direct message as if a peer had returned it. It fails no flush."""
+        if is_returnable(to):
+            self._driver.report(Report("lost_returned", owner))
+            self._driver.report(Report("returned", describe_receiver(to, owner)))
 
     def expected_receipt(self, message: Outgoing) -> Receipt:
         """Return what `publish` or `send` would most likely return, and change nothing."""

@@ -50,7 +50,8 @@ _MESSAGES: Final = {
     ),
     "publications_returned": (
         "Jobs and direct messages that a peer returned, because their client had closed or left, "
-        "and that no other worker could take. They are lost."
+        "and that no other worker could take; also direct messages for such a client of this node. "
+        "They are lost."
     ),
 }
 

@@ -290,14 +290,14 @@ class Gap:
 
 @dataclass(frozen=True, slots=True)
 class Lost:
-    """Outgoing messages were dropped before a peer acknowledged them, or the peer returned them.
+    """Outgoing messages were dropped before a peer acknowledged them, or their client was gone.
 
     The peer ended, it was not connected for `Config.resume_s`, or the memory was needed. Resend
     important messages, or raise `Config.resume_s`, `Config.outbox_bytes_max` or
     `Config.outboxes_bytes_max`. The sending node reports `Lost`; the receiving node reports `Gap`.
 
     Attributes:
-        node: the node id of the receiver.
+        node: the node id of the receiver. For a `send`, that can be this node.
         publications: how many messages since the last notice about that node.
         reason: `unsent` (the messages were still queued here; the number is exact), `unknown`
             (they were in flight and may have arrived; the number is an upper bound), or `returned`

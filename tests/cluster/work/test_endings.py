@@ -84,9 +84,10 @@ def has_returns(account: Account) -> bool:
 
 
 def assert_reported_exactly(account: Account) -> None:
-    assert account.lost == {"returned": account.missing}
+    refused = account.counters["publications_refused"]  # each a `send` to a node that had closed
+    assert account.lost == {"returned": account.missing + refused}
     assert account.counters["publications_returned"] == account.missing
-    assert count_in(account.publisher_log, RETURNED) == account.missing
+    assert count_in(account.publisher_log, RETURNED) == account.missing + refused
     assert account.worker_log == []
 
 

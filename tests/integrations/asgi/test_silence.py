@@ -7,9 +7,11 @@ import asyncio
 import pytest
 
 from crdtpubsub.asgi import Channels, TestClient
+from crdtpubsub.asgi.rooms import Rooms
 from tests.integrations.asgi.direct import by_token
 from tests.integrations.silence import silent_nodes
 from tests.support.coroutines import async_test
+from tests.support.nodes import until
 
 pytestmark = pytest.mark.net
 
@@ -43,3 +45,26 @@ async def test_messages_and_removals_for_a_browser_that_ends_cause_no_report(end
             await publish_and_remove(sender)
             await sender.publish("lobby", {"number": 0})
             assert await bob.receive("lobby") == {"number": 0}
+
+
+@async_test
+async def test_removal_that_follows_the_close_of_the_shared_client_causes_no_report(
+    caplog, monkeypatch
+):
+    close_after_backlog = Rooms.close_after_backlog
+    sessions = []
+
+    async def close_shared_client_first(rooms, session):
+        await rooms._client.close()
+        await close_after_backlog(rooms, session)
+        sessions.append(session)
+
+    monkeypatch.setattr(Rooms, "close_after_backlog", close_shared_client_first)
+    async with (
+        silent_nodes(1, caplog) as (node,),
+        TestClient(Channels(by_token, node=node), token="ann") as ann,
+    ):
+        await ann.join("room")
+        (channel,) = node.channels()
+        await node.leave(channel, *node.members(channel))
+        await until(lambda: sessions and sessions[0].ended)

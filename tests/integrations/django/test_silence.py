@@ -9,14 +9,14 @@ from channels.generic.websocket import AsyncJsonWebsocketConsumer
 from channels.layers import channel_layers
 from channels.testing import WebsocketCommunicator
 
-from crdtpubsub import Lost
-from crdtpubsub.django import ChannelLayer, inbox
+from crdtpubsub import Lost, QueueFullError
+from crdtpubsub.django import ChannelLayer, inbox, peers
 from tests.integrations.django.helpers import HELLO, got, joined, swept
 from tests.integrations.silence import silent_nodes
 from tests.runtime.pairs import pair_of
 from tests.support.coroutines import async_test
 from tests.support.internals import silence
-from tests.support.nodes import WAIT_S
+from tests.support.nodes import WAIT_S, until
 
 pytestmark = pytest.mark.net
 
@@ -97,3 +97,28 @@ async def test_held_message_for_a_consumer_that_has_ended_causes_no_report(
         await pair.here.flush(timeout=WAIT_S)
     assert [event async for event in events if isinstance(event, Lost)] == []
     assert "closed or left" not in caplog.text
+
+
+@pytest.mark.parametrize("is_confirmed", [True, False])
+@pytest.mark.parametrize("ending", ["own consumer", "worker"])
+@async_test
+async def test_send_to_a_consumer_that_is_known_to_have_ended_causes_no_report(
+    ending, is_confirmed, caplog, later, monkeypatch
+):
+    async def refuse(*_args, **_options):
+        raise QueueFullError("the layer then sends without confirm=")
+
+    async with silent_nodes(3, caplog) as made:
+        sender, worker, other = (ChannelLayer(node=node) for node in made)
+        stays = await joined(other, "room")
+        owner = worker if ending == "worker" else sender
+        socket, channel = await connect(owner, monkeypatch)
+        await sender.send(stays, HELLO)
+        await socket.disconnect(timeout=WAIT_S)
+        later(inbox.GONE_S)
+        await swept(owner)
+        await made[1].close()
+        await until(lambda: len(made[0].peers()) == 1)
+        if not is_confirmed:
+            monkeypatch.setattr(peers, "confirm_or_hold", refuse)
+        await sender.send(channel, HELLO)

@@ -64,3 +64,12 @@ async def test_events_for_a_client_that_ends_cause_no_report(ending, caplog):
         assert to_stayer == ['2["last"]']
         for server in (sender, worker, other):
             server.manager.thread.cancel()
+
+
+@async_test
+async def test_events_for_an_ended_client_of_the_same_server_cause_no_report(caplog):
+    async with silent_nodes(1, caplog) as (node,):
+        server, sid = await serve(node, [])
+        await server.manager.disconnect(sid, "/", ignore_queue=True)
+        await address(server, sid)
+        server.manager.thread.cancel()

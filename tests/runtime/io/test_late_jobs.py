@@ -196,6 +196,31 @@ async def test_flush_ends_only_after_the_warning_of_a_send_to_a_closed_client(ca
         assert here.stats().counters["publications_returned"] == 3
 
 
+@pytest.mark.parametrize("kind", ["address", "member"])
+@pytest.mark.parametrize("closed", ["own client", "node"])
+@async_test
+async def test_send_to_a_receiver_that_is_known_to_be_closed_is_reported(closed, kind, caplog):
+    async with nodes(2) as (here, there):
+        owner = there if closed == "node" else here
+        events = here.events()
+        ann = owner.client("ann")
+        await ann.join("room", wait="all")
+        (to,) = here.members("room") if kind == "member" else [ann.address]
+        await (there if closed == "node" else ann).close()
+        await until(lambda: closed != "node" or not here.peers())
+        for number in range(3):
+            assert not (await here.send(to, number)).members
+        assert not (await here.send(to, "only in the receipt", confirm=WAIT_S)).members
+        await here.flush()
+        await here.drain()
+    (warning,) = caplog.messages
+    who = "channel 'room'" if kind == "member" else f"client 'ann' on node {owner.id[:8]}"
+    assert f"3 message(s) for {who} are lost" in warning
+    losses = [event async for event in events if isinstance(event, Lost)]
+    assert {(loss.node, loss.reason) for loss in losses} == {(owner.id, "returned")}
+    assert sum([loss.publications for loss in losses]) == 3
+
+
 @pytest.mark.parametrize("count", [1, 5])
 @async_test
 async def test_job_for_a_key_owner_without_a_queue_is_reported(count):

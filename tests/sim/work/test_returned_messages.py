@@ -154,6 +154,8 @@ def test_unconfirmed_message_is_read_once_or_reported(kind, ending, world_type):
     if ending is crash:  # the unacknowledged ones may have been read
         assert 0 < len(missing) <= reported
         return
+    if kind in ("member", "address"):  # a `send` to a closed node is refused, and also reported
+        missing = set(range(100)) - read(world).keys()
     assert len(missing) == reported == sum(warnings(world, PUBLISHER).values())
     assert warnings(world, LEAVER) == {}
     if kind == "job":
