@@ -173,6 +173,7 @@ def cli() -> Iterator[str]:
     )
     yield from (
         "Results go to stdout, and everything else to stderr.",
+        "That includes the [warnings](warnings.md) of a loss, which do not change the exit code.",
         "The exit code is 0 for success, 1 for a failure, 2 for wrong usage, and 130 after Ctrl-C.",
         "On SIGTERM, SIGHUP or Ctrl-C, the command's node leaves the cluster gracefully.",
         "",

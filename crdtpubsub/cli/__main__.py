@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import argparse
 import errno
-import logging
 import os
 import sys
 from collections.abc import Callable, Sequence
@@ -32,6 +31,7 @@ from crdtpubsub.cli import (
     top,
     watch,
 )
+from crdtpubsub.cli.loss_warnings import only_losses_and_errors
 from crdtpubsub.cli.options import EXITS, Parser
 from crdtpubsub.cli.output import notify, prepare_streams
 
@@ -51,14 +51,12 @@ examples:
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command, and return its exit code. See `EXITS`."""
     prepare_streams()
-    logger = logging.getLogger("crdtpubsub")
-    level = logger.level
     try:
         try:
-            logger.setLevel(logging.ERROR)  # commands report losses and isolation themselves
-            return _run(argv)
+            with only_losses_and_errors():
+                return _run(argv)
         finally:
-            logger.setLevel(level)
+            _flush_warnings()
             sys.stdout.flush()  # here, so that the handler below gets a write error
     except KeyboardInterrupt:
         return INTERRUPTED
@@ -71,6 +69,17 @@ def main(argv: Sequence[str] | None = None) -> int:
         if error.errno == errno.ENOSPC:
             notify(f"the output is incomplete: {error.strerror}")
         return 1
+
+
+def _flush_warnings() -> None:
+    """Drop the warnings that stderr rejects, as after `2>&1 | head`.
+
+    They would stay in its buffer, and the failed flush at exit would change the exit code to 120.
+    """
+    try:
+        sys.stderr.flush()
+    except OSError:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stderr.fileno())
 
 
 def _run(argv: Sequence[str] | None) -> int:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import logging
 from dataclasses import asdict
 
 from crdtpubsub import LimitReached, Notice
+from crdtpubsub.cli.loss_warnings import show_all_warnings
 from crdtpubsub.cli.options import Subparsers
 from crdtpubsub.cli.output import print_json, print_line, printable
 from crdtpubsub.cli.session import Session, make_node, warn_of_address
@@ -27,7 +27,7 @@ def add_parser(subparsers: Subparsers) -> None:
 
 async def _run(session: Session) -> int:
     args = session.args
-    logging.getLogger("crdtpubsub").setLevel(logging.WARNING)  # it is a service, with a log
+    show_all_warnings()  # it is a service, with a log
     node = make_node(session)
     notices = node.events()  # before the node starts, so that no event is missed
     async with node:

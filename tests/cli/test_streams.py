@@ -11,6 +11,7 @@ import pytest
 from crdtpubsub import SyncNode
 from crdtpubsub._util import system
 from tests.cli.helpers import COMMAND, ROOT, WITHIN_S, running
+from tests.support.internals import io_thread_busy
 from tests.support.nodes import WAIT_S, wait_until
 from tests.support.systems import WINDOWS, needs_linux, short_directory
 
@@ -90,3 +91,36 @@ def test_cli_sub_reports_messages_lost_by_slow_printing(
             )
             _, _, err = sub.end()
             assert err.endswith(" messages were lost\n")
+
+
+@pytest.mark.slow
+@net
+@pytest.mark.parametrize(
+    ("ending", "exit_code", "unread"), [("count", 0, 9), ("stdout", 1, 9), ("both pipes", 1, 0)]
+)
+def test_cli_sub_warns_of_the_jobs_that_it_leaves_unread(
+    ending: str, exit_code: int, unread: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The jobs have a key and are in one batch, so they are all queued before the first is read."""
+    options = ["--count", "1"] if ending == "count" else []
+    with short_directory() as world:
+        monkeypatch.setenv(system.RUNTIME_VARIABLE, world)
+        with (
+            running(world, "sub", "jobs", "--queue", "w", *options, PYTHONUNBUFFERED="") as sub,
+            SyncNode() as node,
+        ):
+            assert " is in jobs" in sub.word()
+            node.wait_for("jobs", timeout=WAIT_S)
+            stdout, stderr = sub.process.stdout, sub.process.stderr
+            assert stdout is not None
+            assert stderr is not None
+            if ending != "count":
+                stdout.close()
+            if ending == "both pipes":
+                stderr.close()
+            with io_thread_busy(node):
+                for number in range(10):
+                    node.publish_nowait("jobs", number, key="k")
+            assert sub.process.wait(WITHIN_S) == exit_code
+            if unread:
+                assert f"{unread} job(s) or direct message(s) for channel 'jobs'" in sub.word()
