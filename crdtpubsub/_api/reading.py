@@ -14,12 +14,12 @@ with `wait_for_ring`. A *blocking call* of `SyncNode` has no event loop, and blo
     reader    the task or thread that runs the loop
     waiting   true while the loop has no item. It is cleared before `take`, or `drain` could find
               the queue empty and the loop idle while an item passes from one to the other
-    request   the current item's request, if that item is one
+    request   the current item's request, if that item is one. The next step clears it
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final, NamedTuple, TypeVar
 
 from crdtpubsub._runtime.clients.inbox import Inbox
@@ -82,6 +82,10 @@ async def next_item(
     otherwise be garbage-collected, and so closed.
     """
     mailbox = loop.mailbox
+    if loop.request is not None:
+        if not loop.request.replied:  # tested here to save a call for each request
+            loop.request.on_reader_moved_on()
+        loop.request = None
     if loop.reader is None:  # the first step of the iteration
         loop.reader = Caller()
         if hooks is not None:
@@ -119,7 +123,8 @@ async def next_item(
                 hooks.give_back([item])
                 raise
         else:
-            loop.request = item.request if item.__class__ is RequestMessage else None
+            if item.__class__ is RequestMessage:
+                loop.request = item.request
             return item
 
 
@@ -139,6 +144,8 @@ async def handle_batches(
         loop.waiting = False
         if items := take():
             handler(items)
+            if mailbox.gets_requests:  # spares all other clients the search
+                _release_requests(items)
         loop.waiting = True
         if closed and not items:
             return True
@@ -161,3 +168,9 @@ async def handle_batches(
         await dispatch_all()
     finally:
         runtime.loops.discard(loop)
+
+
+def _release_requests(items: Iterable[object]) -> None:
+    for item in items:
+        if item.__class__ is RequestMessage and not item.request.replied:
+            item.request.on_reader_moved_on()

@@ -21,6 +21,7 @@ class ExitBox(Inbox):
 
     takes_messages = False
     dropped = expired = 0
+    gets_requests = False
 
     def __init__(
         self, scope: str, client: str, fan_out: QueueTotals, options: ClientOptions

@@ -30,6 +30,7 @@ class Inbox:
     bell: Bell  # wakes the readers that wait for an item
     dropped: int  # messages lost to overflow
     expired: int  # messages discarded as too old
+    gets_requests: bool  # true from its first request on
     exits_total: int  # exits queued so far; shows whether an interrupted call has queued its exit
 
     def __init__(self, scope: str, client: str, outlives_drain: bool, replaces: bool) -> None:

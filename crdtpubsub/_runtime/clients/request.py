@@ -29,6 +29,9 @@ class Replier(Protocol):
     def on_read_late(self, request: OpenRequest) -> None:
         """Report that a client has read the request only after its sender's timeout."""
 
+    def on_finished_late(self, request: OpenRequest) -> None:
+        """Notify the sender, which has timed out, that the client is free again."""
+
 
 @dataclass(eq=False, repr=False, slots=True)
 class OpenRequest:
@@ -60,6 +63,15 @@ class OpenRequest:
         self.read = True
         if monotonic() >= self.until and self.replier is not None:
             self.replier.on_read_late(self)
+
+    def on_reader_moved_on(self) -> None:
+        """Note that the loop that got this request has finished with it. Takes no lock.
+
+        Before the timeout, that proves nothing: the loop may have passed the request to a task.
+        """
+        is_open = self.message is not None
+        if is_open and monotonic() >= self.until and self.replier is not None:
+            self.replier.on_finished_late(self)
 
     @property
     def wants_reply(self) -> bool:

@@ -2,10 +2,12 @@
 
 The *caller* is the code that has sent the request. To *discard* a request is to notify its caller
 that no reply will come, so that it need not wait for the timeout. This module finds such requests
-in two ways:
+in three ways:
 
 - It keeps only a weak reference to a request's message. If a queue evicts the message, or its
   reader drops it unanswered, it is garbage-collected, and `_on_collected` discards the request.
+- A loop reads on after the timeout of its current request, which it has not answered. The loop's
+  variable still refers to that message, and the caller avoids this client until it is notified.
 - It *withdraws* a request that is still unread when it expires, when its reader fails or when the
   node closes. The request is removed from its queue and discarded, so the caller can ask another
   member.
@@ -86,6 +88,7 @@ class Replies:
             set_age(core, message, age_ms, envelope.max_age_ms)
         request.message = ref(message, partial(self._on_collected, request))
         self._open[request] = ref(mailbox)
+        mailbox.gets_requests = True
         accepted, full = offer(core, message, clients)
         if not accepted:
             self._close(request)
@@ -258,6 +261,9 @@ class Replies:
 
     def _on_collected(self, request: OpenRequest, _message: object) -> None:
         """Discard a request that was evicted, or dropped by its reader. Runs like a finalizer."""
+        self._discard_soon([request])
+
+    def on_finished_late(self, request: OpenRequest) -> None:
         self._discard_soon([request])
 
     def _on_task_failed(self, error: BaseException) -> None:
