@@ -62,6 +62,7 @@ GAUGES: Final = {
     "outboxes_bytes": "outboxes_bytes",
     "publications_held": "publications_held",
     "mailbox_bytes": "mailbox_bytes",
+    "jobs_waiting": "jobs_waiting",
     "broker_disconnected": "broker_disconnected",
     **{name: name for name in BROWSER_GAUGES},
 }

@@ -4,9 +4,9 @@ Both read a *mailbox* (`Inbox`), the queue that the node fills from any thread. 
 it empty waits in one of two ways:
 
     wait_for_ring   the usual, cheap way: suspends the task until the mailbox's bell rings
-    wait_and_take   also handles a timeout, a closed mailbox, and a *blocking call*, in which
-                    `SyncNode` runs these coroutines without an event loop. It tries the mailbox
-                    again first, so it finds an item that arrived just before the close
+    wait_and_take   also handles a timeout, a closed mailbox, a prefetch, and a *blocking call*, in
+                    which `SyncNode` runs these coroutines without an event loop. It tries the
+                    mailbox again first, so it finds an item that arrived just before the close
 
 The node collects messages for many clients before it adds them to their mailboxes. `mailbox.flush`
 adds them at once, which may overflow the queue, and so drop messages or close the client.
@@ -39,9 +39,9 @@ from crdtpubsub._runtime.clients.message import Exit, Message
 from crdtpubsub._runtime.operations.forgotten_await import TrafficAtSubscribe
 from crdtpubsub._runtime.operations.memberships import Round
 from crdtpubsub._runtime.runtime import Runtime
-from crdtpubsub._util.concurrency import threads as blocking
 from crdtpubsub._util.concurrency.conditions import yield_gil
 from crdtpubsub._util.concurrency.signals import wait_for_ring
+from crdtpubsub._util.concurrency.threads import in_blocking_call
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.errors import ClosedError, ConfigError, short_repr
 
@@ -232,9 +232,8 @@ class Client:
         while True:
             if (item := mailbox.take()) is not None:
                 return item
-            # `wait_and_take` handles a closed client, a timeout and a blocking call. The wait after
-            # it is a shortcut for a task without a timeout.
-            if mailbox.closed or timeout is not None or blocking.in_blocking_call():
+            # `wait_and_take` handles every case. The wait after it is a shortcut for a task.
+            if mailbox.closed or timeout is not None or mailbox.has_prefetch or in_blocking_call():
                 return await wait_and_take(self._runtime, mailbox, mailbox.take, timeout)
             # Raise in the I/O thread, or inside another call of the node: a wait could deadlock.
             self._runtime.status.check_can_wait()
@@ -264,9 +263,8 @@ class Client:
             closed = mailbox.closed
             if items := mailbox.take_many(at_most):
                 return items
-            # `wait_and_take` handles a closed client, a timeout and a blocking call. The wait after
-            # it is a shortcut for a task without a timeout.
-            if closed or timeout is not None or blocking.in_blocking_call():
+            # `wait_and_take` handles every case. The wait after it is a shortcut for a task.
+            if closed or timeout is not None or mailbox.has_prefetch or in_blocking_call():
                 return await wait_and_take(
                     self._runtime, mailbox, lambda: mailbox.take_many(at_most), timeout
                 )
@@ -611,9 +609,8 @@ class Subscription:
             await self._begin_reading()
         mailbox = self._mailbox
         while not (messages := self._take_messages(at_most)):
-            # `wait_and_take` handles a closed client, a timeout and a blocking call. The wait after
-            # it is a shortcut for a task without a timeout.
-            if mailbox.closed or timeout is not None or blocking.in_blocking_call():
+            # `wait_and_take` handles every case. The wait after it is a shortcut for a task.
+            if mailbox.closed or timeout is not None or mailbox.has_prefetch or in_blocking_call():
                 take = partial(self._take_messages, at_most)
                 return await wait_and_take(self._runtime, mailbox, take, timeout)
             self._runtime.status.check_can_wait()

@@ -65,12 +65,22 @@ async def wait_and_take(
         runtime.status.check_can_wait()
         left_s = None if until is None else until - monotonic()
         has_time = left_s is None or left_s > 0
-        if has_time and await next_signal(mailbox.bell, mailbox.ready, left_s):
+        if has_time and await _wait_as_reader(mailbox, left_s):
             continue
         if taken := take():  # an item may have arrived at the last moment
             return taken
         within_s = round(timeout or 0, 3)  # a subscription passes its remaining time
         raise TimeoutError(f"no message for client {mailbox.client!r} within {within_s:g} s")
+
+
+async def _wait_as_reader(mailbox: Inbox, timeout_s: float | None) -> bool:
+    """Wait for one ring; return False on timeout. With a prefetch, a job is accepted meanwhile."""
+    reader = object()
+    try:
+        mailbox.begin_wait(reader)
+        return await next_signal(mailbox.bell, mailbox.ready, timeout_s)
+    finally:
+        mailbox.end_wait(reader)
 
 
 async def next_item(
@@ -92,7 +102,8 @@ async def next_item(
             await hooks.join()
         loop.yield_at = monotonic() + YIELD_INTERVAL_S
     elif monotonic() >= loop.yield_at:
-        if mailbox.ready() and has_running_loop():
+        # With a prefetch, a job of this node arrives within the wait, which then does not suspend.
+        if (mailbox.ready() or mailbox.has_prefetch) and has_running_loop():
             await pause()  # before the next item is taken, so that a cancellation loses nothing
         loop.yield_at = monotonic() + YIELD_INTERVAL_S
     while True:
@@ -110,10 +121,12 @@ async def next_item(
             # remembers that a task runs this loop, and that task checks only before its first wait.
             if not loop.suspends:
                 status.check_can_wait()
-                loop.suspends = not blocking.in_blocking_call()
+                loop.suspends = not (mailbox.has_prefetch or blocking.in_blocking_call())
             if loop.suspends:
                 await wait_for_ring(mailbox.bell, mailbox.ready)
                 loop.yield_at = monotonic() + YIELD_INTERVAL_S
+            elif mailbox.has_prefetch:
+                await _wait_as_reader(mailbox, None)
             else:
                 blocking.next_ring(mailbox.bell, mailbox.ready, None)
         elif hooks is not None and item.__class__ is Exit:
@@ -137,11 +150,14 @@ async def handle_batches(
     """Pass each result of `take` to `handler`, until the client is closed and its queue empty."""
     loop = ReadLoop(mailbox)
     loop.reader = Caller()
+    has_prefetch = mailbox.has_prefetch
 
     def dispatch() -> bool:
         """Handle one batch; return whether it was the last. The event loop calls this directly."""
         closed = mailbox.closed
         loop.waiting = False
+        if has_prefetch:
+            mailbox.end_wait(loop)
         if items := take():
             handler(items)
             if mailbox.gets_requests:  # spares all other clients the search
@@ -149,6 +165,8 @@ async def handle_batches(
         loop.waiting = True
         if closed and not items:
             return True
+        if has_prefetch:
+            mailbox.begin_wait(loop)
         if mailbox.ready():
             mailbox.wake()  # rings the bell: the rest is handled after other tasks have run
         return False
@@ -167,6 +185,7 @@ async def handle_batches(
         runtime.loops.add(loop)
         await dispatch_all()
     finally:
+        mailbox.end_wait(loop)
         runtime.loops.discard(loop)
 
 

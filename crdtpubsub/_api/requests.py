@@ -11,6 +11,8 @@ When that is `ready`, these attributes say how the attempt has ended:
     gone        that node is hidden, or has left
     ended       this node has closed
 
+A request that has waited in vain for a free member has none of these, but `was_withdrawn`.
+
 A request with a *key* has no choice of members: it goes to the one that the key is assigned to.
 """
 
@@ -109,6 +111,11 @@ class Requester:
                     await next_ring_of(pending)
             finally:
                 requests.forget(pending)
+            if pending.was_withdrawn:
+                self._raise_unless_members_left(pending, timeout)
+                if limit_ms:
+                    message = _with_time_left(message, limit_ms, began_at=until - timeout)
+                continue
             if (reply := self.reply_of(pending, timeout)) is not None:
                 return reply
 
@@ -130,6 +137,17 @@ class Requester:
             if not (isinstance(to, str) and await self._may_ask_another(message, pending, until)):
                 raise UnreachableError(self._describe_refusals(refusals))
         raise TimeoutError(f"no answer within {timeout:g} s; {self._describe_refusals(refusals)}")
+
+    def _raise_unless_members_left(self, pending: PendingRequest, timeout: float) -> None:
+        message = pending.message
+        if self._runtime.status.closing:
+            raise ClosedError("this node was closed while the request waited; no member got it")
+        if pending.outcome is Outcome.REFUSED_FULL:
+            is_too_old = 0 < message.max_age_ms < 1000 * timeout
+            limit = "its max_age_s" if is_too_old else f"{timeout:g} s"
+            raise TimeoutError(
+                f"no member of {message.channel!r} became free within {limit}; none got the request"
+            )
 
     async def _may_ask_another(
         self, message: Outgoing, pending: PendingRequest, until: float

@@ -41,6 +41,7 @@ from crdtpubsub._api.validation import (
     check_interval,
     check_member_count,
     check_on_gap,
+    check_prefetch,
     check_prefix,
     check_queue,
     check_seconds,
@@ -402,6 +403,7 @@ class ScopeBase:
         replace: bool = False,
         max_age_s: float | None = None,
         on_gap: Callable[[], object] | None = None,
+        prefetch: int | None = None,
     ) -> Client:
         """Create a client on this node: a message queue that can join channels.
 
@@ -431,13 +433,26 @@ class ScopeBase:
                 or disconnected for seconds. It can also be called when nothing was lost. The call
                 that reads the queue runs it at the position of the gap, and propagates its
                 exceptions. Messages that `max_age_s` drops do not count as a gap.
+            prefetch: accept a job only while the queue holds fewer messages than this number plus
+                the readers that wait. Other jobs wait at their publisher for a free worker. With 0,
+                a reader gets a job only while it waits, so one that never waits needs at least 1.
+                This covers the jobs of queue groups and requests to a channel, but no message with
+                a key or for an address, and no broadcast. None: accept every job at once.
 
         Raises:
             ConfigError: a client of this id is open on this node, or a limit is not valid.
             InvalidNameError, ClosedError, ForkedError: nothing was changed.
         """
+        outlives_drain = False
         options = ClientOptions(
-            max_pending, max_pending_bytes, overflow, replace, max_age_s, on_gap
+            max_pending,
+            max_pending_bytes,
+            overflow,
+            replace,
+            max_age_s,
+            on_gap,
+            outlives_drain,
+            prefetch,
         )
         return self._open_client(id, options)
 
@@ -457,6 +472,8 @@ class ScopeBase:
             check_seconds("max_age_s", options.max_age_s)
         if options.on_gap is not None:
             check_on_gap(options.on_gap, options.max_pending)
+        if options.prefetch is not None:
+            check_prefetch(options.prefetch, options.max_pending)
         client_id = f"c-{os.urandom(8).hex()}" if id is None else check_client(id)
         mailbox = runtime.clients.create_inbox(self._scope_name, client_id, options)
         client = Client(self, self._joining, mailbox)
@@ -479,6 +496,7 @@ class ScopeBase:
         on_gap: Callable[[], object] | None = None,
         wait: bool = True,
         outlives_drain: bool = False,
+        prefetch: int | None = None,
     ) -> Subscription:
         """Create a client that joins `channels`, and return an iterator over their messages.
 
@@ -520,6 +538,8 @@ class ScopeBase:
             outlives_drain: the subscription serves a job, as its Stop button or the results of its
                 subtasks do. It can be opened during `drain`, which neither leaves its channels nor
                 waits for its loop. It cannot be combined with `queue`.
+            prefetch: how many jobs may wait in the queue of a busy worker, as for `client`. With 0,
+                each job goes to a worker that is free.
 
         Raises:
             ConfigError: there is no channel and no pattern, or an argument is not valid.
@@ -552,7 +572,14 @@ class ScopeBase:
         # All checks precede `_open_client`, which may replace a client. Patterns have no metadata.
         packed = self._joining.membership_meta(meta, visible=visible) if channels else None
         options = ClientOptions(
-            max_pending, max_pending_bytes, overflow, replace, max_age_s, on_gap, outlives_drain
+            max_pending,
+            max_pending_bytes,
+            overflow,
+            replace,
+            max_age_s,
+            on_gap,
+            outlives_drain,
+            prefetch,
         )
         client = self._open_client(id, options)
         return Subscription(client, channels, packed, queue, patterns=patterns, wait=wait)

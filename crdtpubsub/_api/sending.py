@@ -161,7 +161,7 @@ class Sending:
             # `publish` and `send` promise that a cancelled call has queued its message. So queue
             # it for the receivers that are known, without waiting for their answers.
             with suppress(CrdtPubSubError):
-                self.runtime.publisher.confirm(message, confirm_s)
+                self.runtime.publisher.cancel(self.runtime.publisher.confirm(message, confirm_s))
             raise
         confirm_s -= min(monotonic() - began_at, limit_s)
         return await self.confirm_now(message, confirm_s, unanswered)
@@ -176,7 +176,11 @@ class Sending:
         """
         ticket = self.runtime.publisher.confirm(message, confirm_s)  # it collects the answers
         if not ticket.ready:  # some answers are missing
-            await wait_until_ready(ticket)
+            try:
+                await wait_until_ready(ticket)
+            except BaseException:
+                self.runtime.publisher.cancel(ticket)
+                raise
         else:
             await self.pace(message.payload)
         is_for_channel = message.owner is None

@@ -515,6 +515,7 @@ class SyncScopeBase:
         replace: bool = False,
         max_age_s: float | None = None,
         on_gap: Callable[[], object] | None = None,
+        prefetch: int | None = None,
     ) -> SyncClient:
         """See `Node.client`."""
         client = self._base.client(
@@ -525,6 +526,7 @@ class SyncScopeBase:
             replace=replace,
             max_age_s=max_age_s,
             on_gap=on_gap,
+            prefetch=prefetch,
         )
         return SyncClient(self.node, client)
 
@@ -544,6 +546,7 @@ class SyncScopeBase:
         on_gap: Callable[[], object] | None = None,
         wait: bool = True,
         outlives_drain: bool = False,
+        prefetch: int | None = None,
     ) -> SyncSubscription:
         """Blocking version of `Node.subscribe`."""
         subscription = self._base.subscribe(
@@ -561,6 +564,7 @@ class SyncScopeBase:
             on_gap=on_gap,
             wait=wait,
             outlives_drain=outlives_drain,
+            prefetch=prefetch,
         )
         return SyncSubscription(self.node, run(subscription.__aenter__()))
 

@@ -131,6 +131,15 @@ def check_queue(max_pending: int | None, max_pending_bytes: int, overflow: str) 
         )
 
 
+def check_prefetch(prefetch: object, max_pending: int | None) -> None:
+    if isinstance(prefetch, bool) or not (isinstance(prefetch, int) and 0 <= prefetch <= maxsize):
+        raise ConfigError(
+            f"prefetch must be an integer of at least 0, or None, got {short_repr(prefetch)}"
+        )
+    if max_pending == 0:
+        raise ConfigError("prefetch requires a client that receives messages, got max_pending=0")
+
+
 def check_timeout(timeout: object, *, ends: bool = False) -> None:
     """Raise `ConfigError` unless `timeout` is a number of seconds or None.
 

@@ -405,6 +405,7 @@ class Core:
         counters["expired"] += self.fan_out.expired
         counters["mailbox_dropped"] = self.fan_out.dropped
         counters["mailbox_bytes"] = self.fan_out.queued_bytes
+        counters["jobs_waiting"] = self.dispatcher.waiting.count()
         has_broker = bool(self.engine.cluster.broker)
         is_disconnected = has_broker and not self.engine.brokered.connected
         counters["broker_disconnected"] = 1 if is_disconnected else 0
@@ -464,6 +465,7 @@ class Core:
     def unregister(self, client: str) -> None:
         self.engine.replication.commits.replacing.pop(client, None)
         self.clients.gap_mailboxes.pop(client, None)
+        self.dispatcher.offers.remove_worker(client)
         if self.unread_jobs.watch(self.mailboxes[client]):
             self.fan_out.forget_receivers()  # or the mailbox could not be collected
         self.mailboxes[client].forget()

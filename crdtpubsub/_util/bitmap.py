@@ -26,10 +26,14 @@ class Bitmap:
 
     def discard_below(self, number: int) -> None:
         """Also advance `first` to the lowest number that remains."""
-        bits = self._bits >> max(number - self.first, 0)
-        zeros = max((bits & -bits).bit_length() - 1, 0)  # below the lowest bit that is set
-        self.first = max(number, self.first) + zeros
-        self._bits = bits >> zeros
+        self.start_at(max(number, self.first))
+        zeros = max((self._bits & -self._bits).bit_length() - 1, 0)  # below the lowest set bit
+        self.start_at(self.first + zeros)
+
+    def start_at(self, first: int) -> None:
+        """Advance `first`, and discard the numbers below it."""
+        self._bits >>= first - self.first
+        self.first = first
 
     def offsets(self, start: int, count: int) -> list[int]:
         """Return the numbers from `start` to below `start + count`, each minus `start`."""

@@ -757,6 +757,9 @@ class Process(NoClients):
         del client
         return False
 
+    def is_open(self, client: str) -> bool:
+        return client not in self.closed
+
     def has_room(self, client: str, size_bytes: int) -> bool:
         del size_bytes
         return client not in self.full

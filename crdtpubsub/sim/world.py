@@ -27,6 +27,7 @@ from crdtpubsub._protocol.wire.messages import (
     KNOWS_BATCH,
     KNOWS_CHANNEL_REVOKE,
     KNOWS_LASTING,
+    KNOWS_PREFETCH,
     KNOWS_RENEWALS,
     KNOWS_VIEW,
 )
@@ -50,6 +51,7 @@ RELEASES: Final = {
     "0_5": KNOWS_CHANNEL_REVOKE - 1,
     "0_6": KNOWS_LASTING - 1,
     "0_7": KNOWS_RENEWALS * 2 - 1,
+    "0_8": CAPABILITIES & (KNOWS_PREFETCH - 1),
 }
 """The capabilities of the earlier releases: one bit for each feature of the protocol.
 

@@ -42,6 +42,7 @@ def test_releases_have_the_capabilities_that_they_were_published_with():
         "0_5": 0b1111111111,
         "0_6": 0xFFF,
         "0_7": 0xFFFF,
+        "0_8": 0xE0FFFF,
     }
 
 

@@ -18,8 +18,10 @@ from crdtpubsub._protocol.wire.limits import RELAYS_MAX, SENT_CS_MAX, STARTED_MS
 from crdtpubsub._protocol.wire.messages import (
     ANYBODY,
     CONFIRMED,
+    DEMAND,
     INVITE,
     MESSAGE,
+    OFFER,
     REQUEST,
     RESUMES,
     Abandoned,
@@ -217,7 +219,8 @@ _sent = st.sampled_from([MESSAGE, CONFIRMED])
 envelopes = st.one_of(
     st.builds(envelope_of, _sent, names, names, _NONE, _NONE, *_options),
     st.builds(envelope_of, _sent | st.just(REQUEST), names, clients, names, _NONE, *_options),
-    st.builds(envelope_of, _sent, names, names, names, names, *_options),
+    st.builds(envelope_of, _sent, names, names, names, names, *_options, st.booleans()),
+    st.builds(envelope_of, st.sampled_from([DEMAND, OFFER]), names, names, clients, clients),
     st.sampled_from([REPLY_ENVELOPE, DISCARD_ENVELOPE, ANSWER_ENVELOPE]),
 )
 """Of every kind but invitations, which travel alone."""
@@ -265,7 +268,14 @@ messages_by_kind: dict[type[Record], st.SearchStrategy[Record]] = {
     FrameAck: st.builds(FrameAck, u32s, u64s),
     Resend: st.builds(Resend, u32s, u64s, u64s),
     Returns: st.builds(
-        Returns, u32s, u64s, st.none() | u64s, u64s, st.binary(max_size=8), st.none() | u64s
+        Returns,
+        u32s,
+        u64s,
+        st.none() | u64s,
+        u64s,
+        st.binary(max_size=8),
+        st.none() | u64s,
+        st.binary(max_size=8),
     ),
     ReturnsAck: st.builds(ReturnsAck, u64s),
     Closing: st.builds(Closing, names, u64s),

@@ -45,6 +45,8 @@ from crdtpubsub._protocol.delivery.driver import Driver
 from crdtpubsub._protocol.delivery.ordering.removals import Removals
 from crdtpubsub._protocol.delivery.ordering.token_barriers import TokenBarriers
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
+from crdtpubsub._protocol.delivery.prefetch.offers import Offers
+from crdtpubsub._protocol.delivery.prefetch.waiting import WaitingJobs
 from crdtpubsub._protocol.delivery.receipt import Receipt, receipt_of
 from crdtpubsub._protocol.delivery.responses.backlog import Backlog
 from crdtpubsub._protocol.delivery.responses.confirmations import Confirmations
@@ -87,20 +89,40 @@ class Dispatcher:
         self._sender = sender
         self.clock = sender.clock
         self.seal = sender.seal
+        self.awaits_ack = sender.awaits_ack
         self.perform = perform  # performs the engine's pending effects
         self._driver = driver
         self.admission = admission = Admission(engine, sender, driver)
         self.questions = Questions(engine, sender, admission)
-        self.requests = Requests(
-            engine, sender, admission, questions=self.questions, driver=driver, order=self
+        self.offers = Offers(engine, sender, driver)
+        self.waiting = waiting = WaitingJobs(
+            engine, sender, self.offers, driver, self._push_changes_to_all
         )
-        self.jobs = Jobs(engine, sender, admission, driver)
-        self.returned = ReturnedMessages(engine, sender, self.jobs, self._push_changes_to_all)
+        sender.outbound.on_dropped = waiting.on_signals_missed
+        self.requests = Requests(
+            engine,
+            sender,
+            admission,
+            questions=self.questions,
+            waiting=waiting,
+            driver=driver,
+            order=self,
+        )
+        self.jobs = Jobs(engine, sender, admission, waiting, driver)
+        self.returned = ReturnedMessages(
+            engine,
+            sender,
+            jobs=self.jobs,
+            questions=self.questions,
+            waiting=waiting,
+            push_changes=self._push_changes_to_all,
+        )
         self.barriers = TokenBarriers(engine, sender)
         self.late_routing = LateRouting(engine, sender, self.jobs, self.barriers)
         self.removals = Removals(engine, sender, admission, driver)
         admission.on_held = self._on_admitted
-        self._confirmations = Confirmations(engine, sender, self.questions, driver)
+        self._confirmations = Confirmations(engine, sender, self.questions, waiting, driver)
+        self.cancel = self._confirmations.cancel
 
     # ---------------------------------------------------------------- what precedes a message
 
@@ -155,7 +177,11 @@ class Dispatcher:
         self.late_routing.schedule()
 
     def backlog(self, *, later: bool) -> Backlog:
-        return Backlog(self.engine, self._sender, self.questions, later=later)
+        """Begin to track the messages so far, and hand the waiting jobs over."""
+        backlog = Backlog(self.engine, self._sender, self.questions, self.waiting, later=later)
+        self.waiting.review_all()
+        self.waiting.advance()
+        return backlog
 
     def request_acks(self) -> None:
         for scope in self.engine.scopes():
@@ -167,7 +193,10 @@ class Dispatcher:
         # which are held for nodes without a link.
         if self.jobs.held:
             self.jobs.reroute()
-        route.target = target = Target(self.engine.me, message.scope, message.channel, route)
+        has_prefetch = (message.scope, message.channel) in self.waiting.pools
+        route.target = target = Target(
+            self.engine.me, message.scope, message.channel, route, has_prefetch=has_prefetch
+        )
         return target
 
     # ---------------------------------------------------------------- unconfirmed messages
@@ -303,14 +332,15 @@ class Dispatcher:
         for _, owner, outcome in picks:
             if outcome.refused:
                 owners.setdefault(owner, outcome)
-                # REFUSED_NOBODY means that an overflow has closed a local client; no node refused.
-                if outcome is not Outcome.REFUSED_NOBODY:
+                # No node has refused if a local client was closed, or too many jobs wait here.
+                if outcome not in (Outcome.REFUSED_NOBODY, Outcome.REFUSED_FULL):
                     refused.setdefault(owner, outcome)
                 continue
             if self._sender.holds_for_unlinked(owner):
                 held.add(owner)
             if self.engine.is_visible(owner):
-                owners[owner] = refused.get(owner, outcome)
+                if owners.get(owner) is not Outcome.DELIVERED:
+                    owners[owner] = refused.get(owner, outcome)
                 members += 1
         groups = {group: outcome for group, _, outcome in picks if group != NO_GROUP}
         return Receipt(members, owners, groups=groups, held=tuple(sorted(held)))
@@ -412,6 +442,8 @@ class Dispatcher:
         except BaseException:
             self._confirmations.abandon(ticket)
             raise
+        if self.waiting.has_work:
+            self.waiting.advance()
         ticket.on_all_asked()
         if wait_s is not None and not ticket.ready:
             self._confirmations.limit_wait(ticket, wait_s)
@@ -479,6 +511,8 @@ class Dispatcher:
         self.barriers.tick(now)
         self.late_routing.tick()
         self.removals.advance()
+        self.offers.tick(now)
+        self.waiting.tick(now)
 
     def expire_calls(self) -> None:
         """Run only the timeouts of callers, while the I/O thread is behind with its input.
@@ -489,11 +523,13 @@ class Dispatcher:
         self.engine.legacy.tick(now)
         self.questions.tick(now)
         self._confirmations.tick(now)
+        self.waiting.tick(now)
 
     def review(self) -> None:
         """Move or settle the messages for peers whose link or state has changed."""
         self.jobs.reroute()
         self.questions.review(self._sender.clock())
+        self.waiting.on_peers_changed()
         self.removals.advance()
 
     def before_release(self, node_id: NodeId) -> None:
@@ -516,9 +552,11 @@ class Dispatcher:
         self.questions.recover()
         self.requests.recover()
         self.removals.recover()
+        self.waiting.recover()
 
     def close(self) -> None:
         """End the waits of all callers."""
+        self.waiting.abandon()
         for question in [*self.questions.open.values()]:
             if isinstance(question, PendingRequest):
                 question.node_closed = True

@@ -67,6 +67,9 @@ class Driver(Protocol):
     def lacks_queue(self, client: str) -> bool:
         """Return whether a local client exists, and never receives messages."""
 
+    def is_open(self, client: str) -> bool:
+        """Return whether a local client exists, and still receives messages."""
+
     def has_room(self, client: str, size_bytes: int) -> bool:
         """Return whether the client's queue would take a message without overflow."""
 

@@ -7,7 +7,7 @@ from dataclasses import field
 from crdtpubsub._crdt.token import Token
 from crdtpubsub._protocol.engine.messaging.queue_groups import GroupMember
 from crdtpubsub._protocol.wire.envelope import envelope_of
-from crdtpubsub._protocol.wire.messages import Envelope
+from crdtpubsub._protocol.wire.messages import Envelope, Row
 from crdtpubsub._util.dataclass import fast_dataclass
 from crdtpubsub.names import NodeId
 
@@ -36,10 +36,37 @@ class Outgoing:
         return ((client, owner),)
 
     def envelope(
-        self, kind: int, client: str = "", group: str = "", key: bytes | None = None
+        self,
+        kind: int,
+        client: str = "",
+        group: str = "",
+        key: bytes | None = None,
+        ignores_prefetch: bool = False,
     ) -> Envelope:
         """Return the message's envelope. For a job, the caller names the chosen worker."""
         client = client or self.client
         return envelope_of(
-            kind, self.scope, self.channel, client, group, self.exclude, self.max_age_ms, key
+            kind,
+            self.scope,
+            self.channel,
+            client,
+            group,
+            self.exclude,
+            self.max_age_ms,
+            key,
+            ignores_prefetch,
         )
+
+
+def outgoing_of(row: Row) -> Outgoing:
+    """Return a queued message as it was before its receiver was chosen."""
+    to, payload, headers, _, _ = row
+    return Outgoing(
+        to.scope,
+        to.channel,
+        payload,
+        headers,
+        exclude=to.exclude,
+        max_age_ms=to.max_age_ms,
+        key=to.key,
+    )

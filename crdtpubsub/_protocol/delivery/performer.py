@@ -56,6 +56,7 @@ class Performer:
         sender = self._sender
         driver = self._driver
         dispatcher = self._dispatcher
+        waiting = dispatcher.waiting
         effects = engine.take()
         learned = False  # something is known that unrouted messages or the replay log may wait for
         peers_changed = False
@@ -74,6 +75,8 @@ class Performer:
                     self.receiver.deliver(effect)
                 case ef.Changed():
                     driver.on_changed(effect)
+                    if waiting.pools:
+                        waiting.on_changed(effect)
                 case ef.LastingChanged():
                     driver.on_lasting_changed(effect)
                 case ef.Exited():
@@ -82,6 +85,7 @@ class Performer:
                     sender.greet(effect.endpoint, effect.to, sender.encoder.record(effect.record))
                 case ef.Bind():
                     sender.bind(effect.endpoint, effect.node_id, resumes=effect.resumes)
+                    waiting.on_signals_missed(effect.node_id)
                     # Rare: the peer is back at an old address. A newer connection was bound to it
                     # meanwhile, so it would drop the frames of this older connection.
                     if sender.is_superseded(effect.endpoint):
@@ -153,6 +157,9 @@ class Performer:
                     self._pipes.perform(effect)
         if released:
             dispatcher.returned.settle()
+            waiting.on_acknowledged()
+            if dispatcher.returned.callers:
+                driver.on_progress(ef.Learned())
         if peers_changed:
             dispatcher.review()
         elif released and dispatcher.removals.pending:
@@ -162,6 +169,8 @@ class Performer:
             # This drops the replay log if the view is complete. In the loop, that would be too
             # early: a later `Hold` may still need the log.
             sender.end_replay()
+        if waiting.has_work:
+            waiting.advance()
         if engine.cluster.out:  # these effects have caused further ones
             return effects + self.perform()
         return effects

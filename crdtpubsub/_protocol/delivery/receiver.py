@@ -10,6 +10,9 @@ keeps the order of the batch, whatever the kinds of its messages:
     REQUEST          one client                 only if that client did not accept it
     REPLY, DISCARD   the caller of a request    never. A DISCARD means that no reply will come
     ANSWER           the caller that awaits it  never
+    DEMAND, OFFER    `prefetch/`                never
+
+A job or a request whose workers are busy is returned instead, whatever its kind.
 
 A release before 0.3 awaits an answer to every kind but MESSAGE. It identifies each such message by
 a `legacy_counter`, which is 0 for all other messages.
@@ -21,13 +24,14 @@ message with its response. The value is a request's timeout, or the outcome in a
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from crdtpubsub._protocol.delivery.buffers.queues import STREAM_MESSAGES_MIN
 from crdtpubsub._protocol.delivery.buffers.sender import Sender
 from crdtpubsub._protocol.delivery.dispatcher import Dispatcher
 from crdtpubsub._protocol.delivery.driver import Driver
+from crdtpubsub._protocol.delivery.prefetch.signals import read_demand, read_offer
 from crdtpubsub._protocol.delivery.responses.queueless import members_with_queues
 from crdtpubsub._protocol.engine.effects import Deliver, Invited, Segment
 from crdtpubsub._protocol.engine.engine import Engine
@@ -44,12 +48,14 @@ from crdtpubsub._protocol.wire.messages import (
     ANSWER,
     BOTH_COUNTS,
     CONFIRMED,
+    DEMAND,
     DISCARD,
     INVITE,
     KNOWS_BOTH_COUNTS,
     KNOWS_QUEUES,
     MESSAGE,
     NO_QUEUE,
+    OFFER,
     REPLY,
     REQUEST,
     Columns,
@@ -63,6 +69,7 @@ batches what it sends for this long. If it sent each message in its own frame, t
 each in its own frame, and the traffic would never form batches again."""
 
 _ENDS_A_REQUEST: Final = (REPLY, DISCARD)
+_SIGNALS: Final = (DEMAND, OFFER)
 
 
 class Receiver:
@@ -78,6 +85,9 @@ class Receiver:
         self._sender = sender
         self._questions = dispatcher.questions
         self._requests = dispatcher.requests
+        self._waiting = dispatcher.waiting
+        self._offers = dispatcher.offers
+        self._workers = dispatcher.offers.workers
         self._driver = driver
 
     def receive(self, arrival: Arrival, size_bytes: int, now: float) -> bool:
@@ -98,6 +108,8 @@ class Receiver:
             return False
         peer = origin.sender
         self._deliver(peer, columns, engine.arrivals.route(envelopes, count, peer), first_number)
+        if self._waiting.has_work:
+            self._waiting.advance()
         return True
 
     def deliver(self, effect: Deliver) -> None:
@@ -115,7 +127,7 @@ class Receiver:
         self,
         peer: NodeId,
         columns: Columns,
-        segments: Sequence[Segment],
+        segments: Iterable[Segment],
         first_number: int,
         *,
         waited_ms: int = 0,
@@ -136,6 +148,8 @@ class Receiver:
         # Detect a batch with several calls or responses. One of only MESSAGE rows has no numbers.
         if len(numbers) >= STREAM_MESSAGES_MIN:
             self.concurrent_until = self._sender.clock() + CONCURRENT_S
+        if self._workers:
+            segments = self._without_busy(peer, segments, columns, first_number)
         for segment in segments:
             envelope, start, end, clients = segment
             kind = envelope.kind
@@ -147,6 +161,9 @@ class Receiver:
                 continue
             if kind == ANSWER:
                 self._on_answers(peer, columns, start, end)
+                continue
+            if kind in _SIGNALS:
+                self._on_signals(peer, columns, segment)
                 continue
             encode_answer = answer_of
             is_batched_confirm = kind == CONFIRMED and not legacy_counter
@@ -173,6 +190,40 @@ class Receiver:
                     answers.append((ANSWER_ENVELOPE, b"", NO_HEADERS, numbers[at], answer))
         if answers:
             self._answer(peer, answers, legacy_counter)
+
+    def _without_busy(
+        self, peer: NodeId, segments: Iterable[Segment], columns: Columns, first_number: int
+    ) -> Iterator[Segment]:
+        """Return the jobs to the peer whose workers are busy, and yield all other messages.
+
+        The caller delivers each segment before it takes the next, which then finds its place used.
+        """
+        _, payloads, _, _, _ = columns
+        offers = self._offers
+        for segment in segments:
+            envelope, start, end, clients = segment
+            has_room = self._engine.returns.has_room(peer, first_number + start, end - start)
+            if not (has_room and offers.may_refuse(peer, envelope, clients)):
+                yield segment
+                continue
+            for at in range(start, end):
+                takers = offers.takers(peer, envelope, clients, len(payloads[at]))
+                if takers is None:
+                    offers.on_refused(peer, envelope, below=first_number + end)
+                    self._engine.return_as_busy(peer, envelope, first_number + at, end - at)
+                    break
+                yield envelope, at, at + 1, takers
+
+    def _on_signals(self, peer: NodeId, columns: Columns, segment: Segment) -> None:
+        _, payloads, _, numbers, values = columns
+        envelope, start, end, _ = segment
+        for at in range(start, end):
+            row = envelope, payloads[at], NO_HEADERS, numbers[at], values[at]
+            if envelope.kind == DEMAND:
+                self._offers.on_demand(peer, read_demand(row))
+            else:
+                self._waiting.on_offer(peer, read_offer(row))
+        self.answers_due = True
 
     def _refusal(self, peer: NodeId, request: Row, full: int) -> Row:
         """Return the answer to a request that no client has accepted.

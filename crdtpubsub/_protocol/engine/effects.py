@@ -180,6 +180,7 @@ class Returned:
     node_id: NodeId
     numbers: Bitmap
     closed_at: int | None
+    busy: Bitmap  # those of `numbers` whose workers were only busy
 
 
 @fast_dataclass

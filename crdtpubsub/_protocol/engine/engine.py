@@ -517,6 +517,11 @@ class Engine:
         if self.returns.add(sender, to, first, count):
             self._send_ack(sender)
 
+    def return_as_busy(self, sender: NodeId, to: msg.Envelope, first: int, count: int) -> None:
+        """Return jobs or requests whose workers are busy. `returns.has_room` must be true."""
+        self.returns.add_busy(sender, to, first, count)
+        self._send_ack(sender)
+
     def _reply_hello(self, sender: NodeId, now: float) -> None:
         """Greet a peer that addressed the previous process here, so that it learns the new id.
 
@@ -667,6 +672,8 @@ class Engine:
         return [*map(self._name_of, nodes)]
 
     def _name_of(self, node: str) -> str:
+        if node == self.me:
+            return self.info.name
         if (peer := self.cluster.peers.get(NodeId(node))) is not None:
             return peer.name
         for stranger in self.cluster.hidden_strangers.infos():

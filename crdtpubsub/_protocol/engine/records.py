@@ -179,7 +179,8 @@ class RecordHandler:
         if late:  # the newer record has replaced it
             return
         numbers = Bitmap(returns.first, returns.bitmap)
-        self._cluster.out.append(Returned(sender, numbers, returns.closed_at))
+        busy = Bitmap(returns.first, returns.busy)
+        self._cluster.out.append(Returned(sender, numbers, returns.closed_at, busy))
         ack: msg.FrameAck | msg.Resend = msg.FrameAck(returns.link, returns.seq)
         if returns.resend_from is not None:
             ack = msg.Resend(returns.link, returns.seq, returns.resend_from)

@@ -15,6 +15,9 @@ new node deletes a channel. It knows the members of A, but not yet those of B:
     2. B's members arrive, and `_learn` ends. `steps` sends to the owners that are not done: B.
     3. `_confirm` waits for A and B.
 
+Before workers are removed, the jobs that wait for them are handed over. A busy worker may also
+return the jobs that are on their way, so the call first waits for their acknowledgement.
+
 The send phase depends on the owner:
 
     a full node      This node stores its members. The removal is *pending* until the owner has
@@ -34,6 +37,7 @@ unanswered for about half a second.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import starmap
 from typing import Final
 
 from crdtpubsub._crdt.delta import PATTERN
@@ -41,6 +45,7 @@ from crdtpubsub._crdt.intervals import EMPTY, Ranges, from_seqs
 from crdtpubsub._crdt.token import Token, Writes
 from crdtpubsub._protocol.delivery.dispatcher import Dispatcher
 from crdtpubsub._protocol.delivery.ordering.removals import ACKNOWLEDGE_MAX_S, PendingRemoval
+from crdtpubsub._protocol.delivery.prefetch.signals import PoolName
 from crdtpubsub._protocol.engine.replication.queries import Query
 from crdtpubsub._protocol.engine.replication.unknown import Need
 from crdtpubsub._protocol.waits.lasting import LastingCall
@@ -296,7 +301,51 @@ class RemovalCall:
                 # Leave out the clients that are no members, and those that are named twice.
                 yield owner, [*dict.fromkeys(filter(None, found))]
 
+    def _pools_by_owner(self, skipped: Collection[NodeId]) -> dict[NodeId, set[PoolName]]:
+        """Return the pools that may have jobs or requests for the members to remove."""
+        members = self._engine.member_set(self._scope)
+        waiting = self._dispatcher.waiting
+        rows = self._rows
+        if rows is None:
+            by_owner = members.by_owner(self.channel)
+            rows = [
+                (x, self.channel, client)
+                for x in by_owner
+                for client in members.grouped(x, self.channel)
+            ]
+            rows += [(owner, self.channel, "") for owner in by_owner]  # for the pool of requests
+        pools: dict[NodeId, set[PoolName]] = {}
+        for owner, channel, client in rows:
+            if owner not in skipped:
+                group = members.grouped(owner, channel).get(client)
+                if (group or waiting.pools) and (
+                    names := waiting.pools_of(self._scope, channel, group)
+                ):
+                    pools.setdefault(owner, set()).update(names)
+        return pools
+
+    def _hand_over_jobs(self, skipped: Collection[NodeId]) -> Steps:
+        dispatcher = self._dispatcher
+        returned = dispatcher.returned
+        pools_by_owner = self._pools_by_owner(skipped)
+        pools = set[PoolName]().union(*pools_by_owner.values())
+        last_entries = [
+            (owner, entry)
+            for owner in sorted(pools_by_owner)
+            if self._can_wait and (entry := returned.last_refusable(owner, pools)) is not None
+        ]
+        if last_entries:
+            dispatcher.request_acks()
+            until = dispatcher.clock() + (self._confirm_s or CONFIRM_MAX_S)
+            with returned.waking_callers():
+                while dispatcher.clock() < until and any(
+                    starmap(dispatcher.awaits_ack, last_entries)
+                ):
+                    yield until
+        dispatcher.waiting.hand_over(pools)
+
     def _send(self, skipped: Collection[NodeId]) -> Steps:
+        yield from self._hand_over_jobs(skipped)
         for owner, seqs in self._batches(skipped):
             yield from self._pause_before(len(seqs))
             if seqs:

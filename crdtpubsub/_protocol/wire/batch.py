@@ -6,7 +6,7 @@ A batch stores its messages by column:
 
     envelopes   the kind and the receivers: one for each message, or one for all. An envelope is
                 packed separately, as [kind, scope, channel, client, group, exclude, max_age_ms,
-                key], and travels as bytes
+                key], and travels as bytes. A ninth item, true, is `ignores_prefetch`
     payloads    the packed data of each message
     headers     the user's headers of each message; empty if no message has any
     numbers     the number that pairs each message with its response
@@ -18,6 +18,7 @@ The kinds of messages are:
     MESSAGE, CONFIRMED       to a channel or a client; the receiving node answers a CONFIRMED
     REQUEST, INVITE          ask a client to reply, or to join a channel
     REPLY, DISCARD, ANSWER   responses: a client's reply, "no reply will come", a node's outcome
+    DEMAND, OFFER            jobs wait at the sender; a worker of the sender has free places
 
 `numbers` and `values` may be empty if all messages are of the kind `MESSAGE`, which gets no
 response. In this module, `items` is an array as msgpack has decoded it, before any validation.
@@ -39,9 +40,11 @@ from crdtpubsub._protocol.wire.errors import bad, refuse
 from crdtpubsub._protocol.wire.limits import KEY_BYTES_MAX, META_BYTES_MAX, U32_MAX
 from crdtpubsub._protocol.wire.messages import (
     ANSWER,
+    DEMAND,
     DISCARD,
     INVITE,
     MESSAGE,
+    OFFER,
     REPLY,
     REQUEST,
     REVOKE,
@@ -71,6 +74,8 @@ def _has_right_names(kind: int, scope: str, channel: str, client: str, group: st
         return not (scope or channel or client or group)
     if kind == REQUEST:
         return bool(scope and client) and not group
+    if kind in (DEMAND, OFFER):
+        return bool(scope and channel)
     if group:  # for a queue group, the sender has chosen a member
         return bool(scope and channel and client)
     if kind == INVITE:
@@ -82,12 +87,15 @@ def _read_envelope(packed: object) -> Envelope:
     if type(packed) is not bytes or len(packed) > ENVELOPE_BYTES_MAX:
         bad("envelope", packed)
     items = msgpack.unpackb(
-        packed, use_list=False, max_array_len=_ENVELOPE_ITEMS, max_map_len=0, max_ext_len=0
+        packed, use_list=False, max_array_len=_ENVELOPE_ITEMS + 1, max_map_len=0, max_ext_len=0
     )
-    if type(items) is not tuple or len(items) != _ENVELOPE_ITEMS:
+    if type(items) is not tuple or len(items) < _ENVELOPE_ITEMS:
         bad("envelope", packed)
-    kind, *names, exclude, max_age_ms, key = items
-    kind = fields.number("kind of message", kind, maximum=ANSWER)  # ANSWER is the highest kind
+    ignores_prefetch = len(items) > _ENVELOPE_ITEMS
+    if ignores_prefetch and items[-1] is not True:
+        bad("envelope", packed)
+    kind, *names, exclude, max_age_ms, key = items[:_ENVELOPE_ITEMS]
+    kind = fields.number("kind of message", kind, maximum=OFFER)  # OFFER is the highest kind
     scope, channel, client, group = ["" if x == "" else fields.name("name", x) for x in names]
     if exclude is not None:
         exclude = fields.read_exclude(exclude)
@@ -96,7 +104,9 @@ def _read_envelope(packed: object) -> Envelope:
         bad("key", key)
     if not _has_right_names(kind, scope, channel, client, group):
         refuse(f"an envelope of kind {kind} has the wrong names")
-    return Envelope(packed, kind, scope, channel, client, group, exclude, max_age_ms, key)
+    return Envelope(
+        packed, kind, scope, channel, client, group, exclude, max_age_ms, key, ignores_prefetch
+    )
 
 
 class _Envelopes(dict[bytes, Envelope]):

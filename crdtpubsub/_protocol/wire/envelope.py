@@ -17,7 +17,7 @@ ENVELOPE_BYTES_MAX: Final = 4096
 
 
 @lru_cache(maxsize=4096)
-def envelope_of(  # noqa: PLR0917  (the fields of an envelope)
+def envelope_of(  # noqa: PLR0913, PLR0917  (the fields of an envelope)
     kind: int,
     scope: str = "",
     channel: str = "",
@@ -26,6 +26,7 @@ def envelope_of(  # noqa: PLR0917  (the fields of an envelope)
     exclude: tuple[NodeId, str] | None = None,
     max_age_ms: int = 0,
     key: bytes | None = None,
+    ignores_prefetch: bool = False,
 ) -> Envelope:
     """Return the envelope with these fields. A name that does not apply is ''.
 
@@ -38,14 +39,18 @@ def envelope_of(  # noqa: PLR0917  (the fields of an envelope)
         exclude: the owner and the client id of a member that does not get the message.
         max_age_ms: the age at which the message expires; 0 for no limit.
         key: the key by which the publisher has chosen `client`.
+        ignores_prefetch: a busy worker accepts this job or request too. It travels only if set.
     """
     exclude_on_wire = None
     if exclude is not None:
         owner, excluded_client = exclude
         exclude_on_wire = bytes.fromhex(owner), excluded_client
     items = kind, scope, channel, client, group, exclude_on_wire, max_age_ms, key
-    packed = msgpack.packb(items, buf_size=ENVELOPE_BYTES_MAX)
-    return Envelope(packed, kind, scope, channel, client, group, exclude, max_age_ms, key)
+    flag = (True,) if ignores_prefetch else ()
+    packed = msgpack.packb(items + flag, buf_size=ENVELOPE_BYTES_MAX)
+    return Envelope(
+        packed, kind, scope, channel, client, group, exclude, max_age_ms, key, ignores_prefetch
+    )
 
 
 # A response names no receiver, so one envelope serves all responses of a kind. A DISCARD replaces a

@@ -5,7 +5,7 @@ position on its link. docs/dev/protocol.md shows the exchanges.
 
 The word *kind* is used at two levels. Each record has a `Kind`, listed at the end of this file. A
 user's message is no record of its own, but a `Row` of a `Batch`, and has one of the kinds from
-`MESSAGE` to `ANSWER`.
+`MESSAGE` to `OFFER`.
 
 Releases before 0.3 know no `Batch`, and have a record for each kind of message. Those records are
 in the two sections "of releases before 0.3". Some of their names, such as `Request` and
@@ -35,6 +35,8 @@ INVITE: Final = 3
 REPLY: Final = 4
 DISCARD: Final = 5
 ANSWER: Final = 6
+DEMAND: Final = 7
+OFFER: Final = 8
 """The kinds of messages. Each message carries two integers: a *number*, which its response repeats,
 and a *value*, whose meaning depends on the kind.
 
@@ -48,6 +50,8 @@ and a *value*, whose meaning depends on the kind.
     REPLY      the client's reply
     DISCARD    says that no reply will come                        1 if the request was read
     ANSWER     the receiving node's outcome                        see `REFUSALS` below
+    DEMAND     says that jobs wait at the sender OFFER             the number of jobs
+    OFFER      offers free places of a worker    DEMAND            the number of places
 """
 
 REVOKE: Final = 2
@@ -88,6 +92,7 @@ class Envelope(NamedTuple):
     # The key by which the publisher chose `client`, so that it can choose again while the message
     # is held. The receiver passes a message with a key to no other member of the group.
     key: bytes | None
+    ignores_prefetch: bool = False  # only for a node with `KNOWS_PREFETCH`
 
 
 Row = tuple[Envelope, bytes, dict[str, str], int, int]
@@ -323,6 +328,10 @@ KNOWS_RETURNS: Final = 1 << 22
 KNOWS_CLOSING: Final = 1 << 23
 """A bit of `Hello.capabilities`: the sender understands `Closing`."""
 
+KNOWS_PREFETCH: Final = 1 << 24
+"""A bit of `Hello.capabilities`: the sender understands `DEMAND`, `OFFER`, `Returns.busy` and
+`Envelope.ignores_prefetch`."""
+
 CAPABILITIES: Final = (
     KNOWS_AGE
     | KNOWS_RESUME
@@ -343,6 +352,7 @@ CAPABILITIES: Final = (
     | KNOWS_COPIES
     | KNOWS_RETURNS
     | KNOWS_CLOSING
+    | KNOWS_PREFETCH
 )
 """The capabilities of this release."""
 
@@ -601,6 +611,7 @@ class Returns:
     first: int  # the number of the message for which the lowest bit of `bitmap` stands
     bitmap: bytes  # little-endian
     closed_at: int | None  # no client gets the messages from this number on
+    busy: bytes = b""  # a second such bitmap: those of the messages whose workers were only busy
 
 
 @fast_dataclass
@@ -1142,3 +1153,4 @@ class Kind(IntEnum):
     RETURNS = 65
     RETURNS_ACK = 66
     CLOSING = 67
+    RETURNS_BUSY = 68

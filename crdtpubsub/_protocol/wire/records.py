@@ -211,6 +211,7 @@ FEW_MARKS: Final = _bytes(
     "short sequence of marks", lambda size: size % 4 == 0 and size <= 4 * WELCOME_MARKS_MAX
 )
 PAYLOAD: Final = _bytes("payload")
+BITMAP: Final = _bytes("bitmap", lambda size: size <= RETURNS_BYTES_MAX)
 HEADERS: Final = Field(fields.check_headers)
 OPINION: Final = Field(lambda value: msg.Opinion(U32.read(value)))  # alive, suspect or down
 _PROCESS: Final = _row(  # the fields of `ProcessInfo`, in their order
@@ -260,6 +261,14 @@ _DIGEST: Final = {
     "reply": FLAG,
     "stamp": U32,
 }
+_RETURNS: Final[dict[str, Any]] = {
+    "link": U32,
+    "seq": U64,
+    "resend_from": _optional(U64),
+    "first": U64,
+    "bitmap": BITMAP,
+    "closed_at": _optional(U64),
+}
 _STATS_REQUEST: Final = {"id": U64, "census": FLAG, "count_ms": U32}
 _STATS_REPLY: Final = {
     "id": U64,
@@ -301,17 +310,8 @@ LAYOUTS: Final[Mapping[int, Layout]] = {
     Kind.DEPARTED: Layout(msg.Departed, GOSSIP, CHEAP, nodes=NODES),
     Kind.FRAME_ACK: Layout(msg.FrameAck, URGENT, CHEAP, link=U32, seq=U64),
     Kind.RESEND: Layout(msg.Resend, URGENT, CHEAP, link=U32, seq=U64, published=U64),
-    Kind.RETURNS: Layout(
-        msg.Returns,
-        OWN_PATH,
-        CHEAP,
-        link=U32,
-        seq=U64,
-        resend_from=_optional(U64),
-        first=U64,
-        bitmap=_bytes("bitmap", lambda size: size <= RETURNS_BYTES_MAX),
-        closed_at=_optional(U64),
-    ),
+    Kind.RETURNS: Layout(msg.Returns, OWN_PATH, CHEAP, **_RETURNS),
+    Kind.RETURNS_BUSY: Layout(msg.Returns, OWN_PATH, CHEAP, **_RETURNS, busy=BITMAP),
     Kind.RETURNS_ACK: Layout(msg.ReturnsAck, URGENT, CHEAP, below=U64),
     Kind.VIEW: Layout(msg.View, GOSSIP, CHEAP, complete=FLAG, known=INFOS),
     Kind.DIALS: Layout(
@@ -582,6 +582,8 @@ def _variant_of(record: Record) -> Kind:
         if record.lasting:
             return Kind.SUMMARY_LASTING
         return Kind.SUMMARY_AHEAD if record.ahead else Kind.SUMMARY
+    if isinstance(record, msg.Returns):
+        return Kind.RETURNS_BUSY if record.busy else Kind.RETURNS
     if isinstance(record, msg.StatsRequest):
         return Kind.STATS_REQUEST_LINKS if record.links else Kind.STATS_REQUEST
     if isinstance(record, msg.StatsReply):

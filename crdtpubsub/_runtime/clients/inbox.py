@@ -26,6 +26,7 @@ class Inbox:
     __slots__ = ("channels", "client", "closed", "outlives_drain", "replaces", "scope")
 
     takes_messages: ClassVar[bool] = True
+    has_prefetch: ClassVar[bool] = False
 
     bell: Bell  # wakes the readers that wait for an item
     dropped: int  # messages lost to overflow
@@ -99,6 +100,12 @@ class Inbox:
     @abstractmethod
     def ready(self) -> bool:
         """Return whether a reader can proceed without waiting."""
+
+    def begin_wait(self, reader: object) -> None:
+        """With a prefetch, count a reader as waiting. Call without the node's lock."""
+
+    def end_wait(self, reader: object) -> None:
+        """Undo `begin_wait`, if it was called. Takes no lock."""
 
     def flush(self) -> None:
         """Deliver the pending batch if it has messages for this inbox. Takes the node's lock."""

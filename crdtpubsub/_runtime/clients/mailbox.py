@@ -90,6 +90,7 @@ class ClientOptions:
     max_age_s: float | None = None
     on_gap: Callable[[], object] | None = None
     outlives_drain: bool = False
+    prefetch: int | None = None
 
 
 @lru_cache(maxsize=64)

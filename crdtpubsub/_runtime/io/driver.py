@@ -98,6 +98,10 @@ class NodeDriver:
         inbox = self._core.mailboxes.get(client)
         return inbox is not None and not inbox.takes_messages
 
+    def is_open(self, client: str) -> bool:
+        mailbox = self._core.clients.mailbox_of(client)
+        return mailbox is not None and not mailbox.closed
+
     def has_room(self, client: str, size_bytes: int) -> bool:
         # Local messages collect in a batch before they enter the mailboxes. Move them in first, or
         # the room that they need would count as free.

@@ -491,6 +491,7 @@ class IOThread:
         attempt("close", self.core.run_locked, self.core.engine.returns.give_up_at_close)
         attempt("close", self.core.run_locked, self.core.dispatcher.late_routing.abandon)
         attempt("close", self._say_last_goodbye)
+        attempt("close", self.core.run_locked, self.core.dispatcher.waiting.abandon)
         attempt("close", self.core.unread_jobs.on_node_closed)
         attempt("close", self.core.reporter.log_last_losses)
         attempt("close", flush.give_up)

@@ -14,6 +14,7 @@ from contextlib import suppress
 from crdtpubsub._runtime.clients.exit_box import ExitBox
 from crdtpubsub._runtime.clients.inbox import Inbox
 from crdtpubsub._runtime.clients.mailbox import ClientOptions, Mailbox
+from crdtpubsub._runtime.clients.prefetch_mailbox import PrefetchMailbox
 from crdtpubsub._runtime.core import Core
 from crdtpubsub._runtime.operations.forgotten_await import TrafficAtSubscribe
 from crdtpubsub._runtime.operations.memberships import Memberships
@@ -32,7 +33,19 @@ class Clients:
         fan_out = self._core.fan_out
         if options.max_pending == 0:
             return ExitBox(scope, client, fan_out, options)
+        if options.prefetch is not None:
+            return PrefetchMailbox(scope, client, fan_out, options, self._on_place_freed)
         return Mailbox(scope, client, fan_out, options)
+
+    def _on_place_freed(self, client: str) -> None:
+        core = self._core
+        # A publisher whose demand arrives after this check finds the place by itself.
+        if core.dispatcher.offers.demanders and not (core.status.closing or core.status.forked):
+            core.transaction(self._offer_places, lambda _client: None, client)
+
+    def _offer_places(self, client: str) -> None:
+        if not self._core.status.closing:
+            self._core.dispatcher.waiting.on_place_freed(client)
 
     def open(self, mailbox: Inbox) -> None:
         core = self._core
@@ -71,6 +84,8 @@ class Clients:
             core.engine.replication.commits.replacing[mailbox.client] = monotonic()
             core.wakeups.expect_changes()
         core.mailboxes[mailbox.client] = mailbox
+        if isinstance(mailbox, PrefetchMailbox):
+            core.dispatcher.offers.add_worker(mailbox.client, mailbox)
         if isinstance(mailbox, Mailbox) and mailbox.on_gap is not None:
             core.clients.gap_mailboxes[mailbox.client] = mailbox
 

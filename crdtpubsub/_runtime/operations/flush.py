@@ -150,7 +150,8 @@ class FinalFlush:
         counts = {
             node_id: count
             for node_id, count in sorted(self._backlog.owed().items())
-            if not self._ended_without_members(node_id)
+            # The jobs without any worker count under this node. They have a warning of their own.
+            if node_id != core.engine.me and not self._ended_without_members(node_id)
         }
         doubts = core.engine.cluster.doubts
         # A pending dial is worth the wait only if this node has something for a node that it finds:

@@ -13,6 +13,7 @@ from typing import Any
 
 from crdtpubsub._crdt.delta import INVISIBLE, PATTERN
 from crdtpubsub._protocol.engine.replication.join_acks import Round as Round  # noqa: PLC0414  (for `_api/`)
+from crdtpubsub._protocol.engine.replication.writer import LocalWriter
 from crdtpubsub._protocol.waits.lasting import LastingCall
 from crdtpubsub._protocol.waits.removal import RemovalCall
 from crdtpubsub._runtime.clients.inbox import Inbox
@@ -48,6 +49,8 @@ class Memberships:
             self._check_repeated_join(channel, mailbox, meta)
         # With `is_watched`, the engine emits `Changed`. `watchers.any` only saves the call.
         is_watched = core.watchers.any and core.watchers.may_watch(channel)
+        if core.dispatcher.waiting.pools:  # jobs may wait for this worker
+            is_watched = True
         writer = core.engine.writer(monotonic())
         if writer.join(scope, channel, client, group, meta, is_watched):  # the member is new
             mailbox.enter(channel)
@@ -138,6 +141,8 @@ class Memberships:
         if core.mailboxes.get(client) is not mailbox:
             return False  # a new client may have reused the id
         is_watched = core.watchers.any and core.watchers.may_watch(channel)
+        if core.dispatcher.waiting.pools:
+            is_watched = True
         writer = core.engine.writer(monotonic())
         # Update the mailbox first. The recovery from an interrupt queues an `Exit` for each channel
         # that a mailbox has and the member set lacks.
@@ -209,8 +214,16 @@ class Memberships:
     def remove(self, scope: str, channel: str, client: str) -> int:
         """End a membership of a local client, with an `Exit`; return 1 if there was one."""
         engine = self._core.engine
+        waiting = self._core.dispatcher.waiting
+
+        def command(writer: LocalWriter) -> int:
+            if waiting.pools and client in writer.scopes[scope].members.clients(engine.me, channel):
+                group = engine.member_set(scope).grouped(engine.me, channel).get(client)
+                waiting.hand_over(waiting.pools_of(scope, channel, group))
+            return writer.remove(scope, [(engine.me, channel, client)])
+
         return self._core.write(
-            lambda writer: writer.remove(scope, [(engine.me, channel, client)]),
+            command,
             lambda: 1 if engine.member_set(scope).is_member(engine.me, channel, client) else 0,
         )
 

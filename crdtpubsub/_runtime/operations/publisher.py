@@ -58,6 +58,12 @@ class Publisher:
         """
         return self._core.submit(lambda: self._core.dispatcher.confirm(message, confirm_s, wait_s))
 
+    def cancel(self, ticket: Ticket) -> None:
+        """Withdraw the jobs of a confirmed message that wait for a free worker, now or later."""
+        core = self._core
+        if not (ticket.ready or core.status.forked or core.status.closing):
+            core.transaction(core.dispatcher.cancel, lambda _ticket: None, ticket)
+
     def append(
         self,
         scope: str,

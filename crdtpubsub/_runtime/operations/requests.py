@@ -83,4 +83,4 @@ class RequestOperations:
             # If an interrupt prevents the next line, the I/O thread finds the request overdue, and
             # ends it.
             pending.deadline = 0.0
-            core.transaction(core.dispatcher.questions.give_up, lambda _pending: None, pending)
+            core.transaction(core.dispatcher.requests.give_up, lambda _pending: None, pending)

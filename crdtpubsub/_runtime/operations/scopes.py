@@ -58,6 +58,7 @@ class Scopes:
             if core.dispatcher.late_routing.has_unrouted(scope):
                 core.dispatcher.late_routing.end_spreading(scope)
                 return True
+            self._hand_over_jobs(scope, awaits_returns=True)
             if core.dispatcher.returned.has_movable_jobs(scope):
                 core.sender.request_acks()
                 return True
@@ -66,13 +67,17 @@ class Scopes:
 
         return core.write(command, expected=lambda: False)
 
+    def _hand_over_jobs(self, scope: str, *, awaits_returns: bool = False) -> None:
+        waiting = self._core.dispatcher.waiting
+        waiting.hand_over(waiting.pools_with_jobs(scope), awaits_returns=awaits_returns)
+
     def close(self, scope: str) -> ScopeCloser | None:
         """Close a scope; or, if it has more than one batch of local members, return its closer.
 
         A reentrant call is postponed as a whole, so it cannot work in batches.
         """
         core = self._core
-        core.status.check()
+        core.write(lambda _: self._hand_over_jobs(scope), lambda: None)
         memberships_max = core.config.slice_births
         with core.lock as reentrant:
             state = None if reentrant else core.engine.replication.scopes.get(scope)

@@ -44,6 +44,17 @@ _MESSAGES: Final = {
         "Messages ignored because their frame was late (see `late_frame`). The sender resends "
         "them, or they also count as lost."
     ),
+    "jobs_waiting": "Jobs and requests that wait on this node for a free worker with `prefetch`.",
+    "jobs_returned_busy": "Jobs and requests that a peer returned, because its workers were busy.",
+    "jobs_handed_over": (
+        "Waiting jobs that this node sent to busy workers: at a flush, a drain or a close, or "
+        "before it removed a worker."
+    ),
+    "jobs_without_worker": "Waiting jobs that were dropped, because no worker was left.",
+    "offers_lapsed": (
+        "Times that a publisher did not answer in time when a worker of this node was free, and "
+        "so lost its turn."
+    ),
     "jobs_rerouted": (
         "Messages for a queue group that this node moved to another member: before it had sent "
         "them, or after a peer had returned them."

@@ -31,9 +31,9 @@ LOSSES: Final[Mapping[str, str]] = {
     "worker; stop workers with drain, and publish jobs with confirm= or as requests",
     "returned": "{count} message(s) for {who} are lost: their receiver had closed or left, or "
     "has no queue, and no other worker could take them; pass confirm= to handle that when you send",
-    "not_returned": "dropped {count} message(s) for {who}, whose receiver had closed or left; "
-    "their publisher may not know that, because it has ended, does not answer, or runs a release "
-    "before 0.8; stop workers with drain",
+    "not_returned": "dropped {count} message(s) for {who}, whose receiver had closed or left, or "
+    "was busy; their publisher may not know that, because it has ended, does not answer, or runs "
+    "a release before 0.8; stop workers with drain",
     "unread_jobs": "{count} job(s) or direct message(s) for {who} were still unread when their "
     "client ended, and go to no other worker; after close, read to the end",
     "jobs_expired": "{count} job(s) or direct message(s) for {who} expired in a queue, and go to "
@@ -41,12 +41,24 @@ LOSSES: Final[Mapping[str, str]] = {
     "refused_lagging": "refused {count} message(s) for {who}, because it does not read and the "
     "send buffer is full; find out what blocks that process or the connection to it, or raise "
     "Config.outbox_bytes_max",
+    "waiting_jobs_full": "refused {count} job(s) or request(s) for {who}, because all its workers "
+    "are busy and the buffer of the waiting jobs is full; add workers, publish with confirm= for "
+    "backpressure, or raise Config.outbox_bytes_max",
+    "jobs_without_worker": "dropped {count} job(s) for {who} that waited for a free worker, "
+    "because no worker was left; keep one running, or raise Config.resume_s",
     "refused_no_link": "refused {count} message(s) for {who}, because there is no connection to "
     "it; if that process still runs, `crdtpubsub doctor` tests its address",
 }
 """The warning for each `Report.kind` that counts messages."""
 
-BY_RECEIVER: Final = ("returned", "not_returned", "unread_jobs", "jobs_expired")
+BY_RECEIVER: Final = (
+    "returned",
+    "not_returned",
+    "unread_jobs",
+    "jobs_expired",
+    "waiting_jobs_full",
+    "jobs_without_worker",
+)
 """The kinds whose subject is a text that names a channel or an address."""
 
 OTHER_RECEIVERS: Final = "other channels and clients"

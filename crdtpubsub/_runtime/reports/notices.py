@@ -255,14 +255,15 @@ class Refused:
     """Outgoing messages were not queued for a node. Their receipts report this, too.
 
     For `no link`, look for a firewall between the two nodes; for `lagging`, publish less, or find
-    out why that node reads slowly. Messages that were queued and then dropped are reported as
-    `Lost`, and rejected connections as `Rejected`.
+    out why that node reads slowly; for `busy`, add workers. Messages that were queued and then
+    dropped are reported as `Lost`, and rejected connections as `Rejected`.
 
     Attributes:
         node: the node id of the node that does not get them.
         publications: how many messages since the last notice about that node.
-        reason: `no link` (the node is alive, but only other nodes can reach it) or `lagging` (its
-            send buffer is full).
+        reason: `no link` (the node is alive, but only other nodes can reach it), `lagging` (its
+            send buffer is full), or `busy` (all workers of a queue group are busy, one of them on
+            that node, and the buffer of the jobs that wait for them is full).
     """
 
     node: NodeId
@@ -448,6 +449,8 @@ TALLIED: Final[Mapping[str, NoticeFactory]] = {
     "lost_returned": lambda node, count, _: Lost(node, count, "returned"),
     "lost_unknown": lambda node, count, _: Lost(node, count, "unknown"),
     "lost_unsent": lambda node, count, _: Lost(node, count, "unsent"),
+    "lost_waiting": lambda node, count, _: Lost(node, count, "unsent"),
+    "refused_busy": lambda node, count, _: Refused(node, count, "busy"),
     "refused_lagging": lambda node, count, _: Refused(node, count, "lagging"),
     "refused_no_link": lambda node, count, _: Refused(node, count, "no link"),
     "rejected": lambda endpoint, count, text: Rejected(endpoint, text, count),

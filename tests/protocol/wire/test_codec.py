@@ -45,8 +45,10 @@ from crdtpubsub._protocol.wire.limits import (
 from crdtpubsub._protocol.wire.messages import (
     ANYBODY,
     CONFIRMED,
+    DEMAND,
     GAP_STEP,
     MESSAGE,
+    OFFER,
     REFUSALS,
     REQUEST,
     RESENT,
@@ -222,6 +224,17 @@ EXAMPLES: tuple[Record, ...] = (
         (DELTA,),
     ),
 )
+PREFETCH_BATCH = Batch(
+    (
+        envelope_of(MESSAGE, "default", "jobs", "ann", "workers", ignores_prefetch=True),
+        envelope_of(DEMAND, "default", "jobs", "ann", "workers"),
+        envelope_of(OFFER, "default", "jobs", "bob"),
+    ),
+    (b"\x01", b"bob\ncid", (2**33).to_bytes(8)),
+    (),
+    (0, 7, 8),
+    (0, 250, 2**32),
+)
 GOLDEN_FRAMES = {type(m).__name__: Frame(HEADER, (m,)) for m in EXAMPLES} | {
     "a summary with lasting channels": Frame(HEADER, (Summary("default", (), b"", (), 2**63),)),
     "a digest with lasting channels": Frame(HEADER, (Digest("default", 5, None, False, 0, 2**63),)),
@@ -229,6 +242,8 @@ GOLDEN_FRAMES = {type(m).__name__: Frame(HEADER, (m,)) for m in EXAMPLES} | {
     "a reply with links": Frame(
         HEADER, (StatsReply(7, (), (), (), (), LinkReport((B,), (INFO.endpoint,))),)
     ),
+    "returns of busy workers": Frame(HEADER, (Returns(7, 9, None, 2**33, b"\x05", None, b"\x04"),)),
+    "a job that ignores the prefetch, a demand and an offer": Frame(HEADER, (PREFETCH_BATCH,)),
     "a header with flags": Frame(FLAGGED, (Echo(9),)),
     "a welcome with a process": Frame(HEADER, (Welcome(1, 2, INFO, (), PROCESS),)),
     "a welcome with capabilities": Frame(HEADER, (Welcome(1, 2, INFO, (), PROCESS, 31),)),
@@ -386,6 +401,7 @@ def test_each_kind_has_an_example() -> None:
     variants = {
         Kind.PICKED,
         Kind.PUBLICATION_AFTER,
+        Kind.RETURNS_BUSY,
         Kind.SUMMARY_AHEAD,
         Kind.WELCOME_PROCESS,
         Kind.WELCOME_CAPABILITIES,

@@ -22,7 +22,13 @@ from operator import itemgetter
 from typing import Final
 
 from crdtpubsub._crdt.delta import Delta
-from crdtpubsub._protocol.delivery.buffers.entry import MESSAGES, Audience, QueueEntry, Unrouted
+from crdtpubsub._protocol.delivery.buffers.entry import (
+    MESSAGES,
+    Audience,
+    QueueEntry,
+    Unrouted,
+    next_serial,
+)
 from crdtpubsub._protocol.engine.messaging.returns import is_returnable
 from crdtpubsub._protocol.wire.batch import BATCH_PREFIX
 from crdtpubsub._protocol.wire.decode import ONE_RECORD, Decoder
@@ -63,6 +69,7 @@ _EXPIRING: Final = frozenset((MESSAGE, CONFIRMED))
 """The kinds that can expire in a send buffer. A request expires only at its receiver, which then
 notifies the caller."""
 
+_RECEIVERS_OF: Final = itemgetter(0)
 _ENVELOPE_OF: Final = itemgetter(0)
 _PAYLOAD_OF: Final = itemgetter(1)
 _HEADERS_OF: Final = itemgetter(2)
@@ -117,10 +124,15 @@ class OpenBatch:
         because `seal` takes the entries from its end.
         """
         entries: list[tuple[NodeId | None, QueueEntry]] = []
+        serial = next_serial()
+        receivers = [*map(_RECEIVERS_OF, self.items[:count])] if len(self.admitted) > 1 else None
         for nodes, rows in self.by_link(count):
             if not nodes:  # no known node gets these rows; the next loop handles the replay log
                 continue
-            for entry in entries_of(encoder, rows, since):
+            for index, entry in enumerate(entries_of(encoder, rows, since)):
+                if receivers is not None:
+                    entry.serial = serial
+                    entry.split_from = receivers, index * CHUNK
                 entries += [(node_id, entry) for node_id in nodes]
         for audience, items in groupby(self.for_replay, key=itemgetter(0)):
             rows = [row for _, row in items]

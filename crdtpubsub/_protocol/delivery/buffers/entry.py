@@ -17,7 +17,8 @@ lists it, although its job still waits for more workers to be known. For example
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import count
 from math import inf
 from typing import Final, NamedTuple
 
@@ -32,6 +33,11 @@ GAP: Final = 3  # marks the place where the receiver may have missed messages
 
 _NO_NODES: Final = frozenset[NodeId]()
 
+next_serial: Final = count().__next__
+
+Rank = tuple[float, int, int]
+"""Sorts messages in call order: the time of publication, a serial, and the place in the batch."""
+
 
 @dataclass(eq=False, repr=False, slots=True)
 class QueueEntry:
@@ -45,6 +51,18 @@ class QueueEntry:
     publications: int = 0  # those whose loss is reported, mainly unconfirmed messages and replies
     confirmed: Sequence[int] = ()  # the numbers that pair its confirmed messages with their answers
     has_responses: bool = False  # a caller on the receiving node waits for one of the messages
+    serial: int = field(default_factory=next_serial)  # the entries of one batch share it
+    # Set if the batch was split among nodes: the receivers of each of its rows, and how many of
+    # this node's rows are in earlier entries.
+    split_from: tuple[Sequence[frozenset[NodeId]], int] | None = None
+
+    def ranks(self, node_id: NodeId) -> Sequence[Rank]:
+        """Return the rank of each message, so that jobs which several nodes return keep order."""
+        places: Sequence[int] = range(self.messages)
+        if self.split_from is not None:
+            receivers, start = self.split_from
+            places = [at for at, nodes in enumerate(receivers) if node_id in nodes][start:]
+        return [(self.since, self.serial, place) for place in places]
 
 
 class Audience(NamedTuple):
@@ -129,6 +147,22 @@ class MovedJob(QueueEntry):
     def __init__(self, plain: QueueEntry, returned_by: tuple[NodeId, ...]) -> None:
         super().__init__(*_copy_arguments(plain))
         self.returned_by = returned_by
+
+
+class WaitedJobs(MovedJob):
+    """Jobs that have waited for a free worker. If they are returned, they wait again."""
+
+    __slots__ = ("_ranks",)
+
+    def __init__(
+        self, plain: QueueEntry, returned_by: tuple[NodeId, ...], ranks: Sequence[Rank]
+    ) -> None:
+        super().__init__(plain, returned_by)
+        self._ranks = ranks
+
+    def ranks(self, node_id: NodeId) -> Sequence[Rank]:
+        del node_id
+        return self._ranks
 
 
 def _copy_arguments(entry: QueueEntry) -> tuple[bytes, int, float, int, int, int]:

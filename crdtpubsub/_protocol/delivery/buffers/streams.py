@@ -66,6 +66,7 @@ class Stream:
     gap_due: bool = False  # flag a gap on the next link
     in_use: bool = False  # it must not be evicted
     returned: Bitmap = field(default_factory=Bitmap)  # numbers for which the node had no client
+    busy: Bitmap = field(default_factory=Bitmap)  # those of them whose workers were only busy
     closed_at: int | None = None  # it has no client for the numbers from this one on
     has_returns: bool = False  # one of those two is set; each acknowledgement reads this
     responses: list[Row] = field(default_factory=list)  # see `keep_responses`
@@ -114,9 +115,10 @@ class Stream:
     def first_unacknowledged(self) -> int:
         return self.next_number - self.in_flight
 
-    def on_returned(self, numbers: Bitmap, closed_at: int | None) -> None:
+    def on_returned(self, numbers: Bitmap, closed_at: int | None, busy: Bitmap) -> None:
         """The node repeats its returns until they are confirmed, so these replace the last."""
         self.returned = numbers
+        self.busy = busy
         self.closed_at = closed_at
         self.has_returns = True
 
@@ -191,10 +193,13 @@ class ReturnedEntry(NamedTuple):
     node_id: NodeId
     entry: QueueEntry
     offsets: list[int]  # of the returned messages in it
+    busy: list[int]  # those of the offsets whose workers were only busy
 
 
 class LossObserver(Protocol):
     """A caller that waits for messages to be acknowledged."""
+
+    until: float  # it waits for the messages that were published until then
 
     def on_loss(self, stream: Stream, entries: Iterable[QueueEntry]) -> None: ...
 
@@ -211,6 +216,8 @@ class Outbound:
 
     def __init__(self, report: Callable[[Report], object]) -> None:
         self.report = report
+        self.on_dropped: Callable[[NodeId], object] = lambda _node_id: None
+        """Called when messages of any kind for a node are given up."""
         self.backlogs: list[LossObserver] = []  # of the callers that wait for acknowledgements
         # What full buffers have dropped or refused. `dropped_gossip` also includes the gossip of
         # broken links, and `dropped_publications` includes `unsent`.
@@ -245,7 +252,8 @@ class Outbound:
         number = stream.first_unacknowledged
         for entry in entries:
             if offsets := stream.returned_among(number, entry):
-                self.returned.append(ReturnedEntry(stream.node_id, entry, offsets))
+                busy = stream.busy.offsets(number, entry.messages)
+                self.returned.append(ReturnedEntry(stream.node_id, entry, offsets, busy))
             number += entry.messages
 
     def count_as_acknowledged(
@@ -276,6 +284,8 @@ class Outbound:
         self.unsent += unsent_count
         self.dropped_publications += unsent_count
         self.unknown += unknown_count
+        if unsent or unknown:
+            self.on_dropped(stream.node_id)
         for entry in (*unknown, *unsent):
             if entry.has_responses and len(stream.responses) < RESPONSES_MAX:
                 batch = batch_in(entry)

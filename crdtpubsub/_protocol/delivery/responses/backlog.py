@@ -5,10 +5,11 @@ more. A flush covers only the messages before it; a drain and a close also cover
 
     publish a; flush begins; publish b    the flush waits for a, but not for b
 
-A message that its node may lack is in one of four places:
+A message that its node may lack is in one of five places:
 
     a send buffer            `owed` counts it
     the open questions       it is confirmed, and has no answer yet; `owed` counts it too
+    the waiting jobs         no worker is reachable yet; `owed` counts it too
     the replay log           its node is not discovered yet; `undiscovered` counts it
     nowhere, as it was lost  `on_loss` has counted it
 
@@ -24,6 +25,7 @@ from math import inf
 from crdtpubsub._protocol.delivery.buffers.entry import QueueEntry, RemovalEntry, Unrouted
 from crdtpubsub._protocol.delivery.buffers.queues import Queues
 from crdtpubsub._protocol.delivery.buffers.streams import Stream
+from crdtpubsub._protocol.delivery.prefetch.waiting import WaitingJobs
 from crdtpubsub._protocol.delivery.responses.questions import Questions
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.membership.doubts import OPTIONAL_WAITS
@@ -59,14 +61,21 @@ class Backlog:
     """
 
     def __init__(
-        self, engine: Engine, queues: Queues, questions: Questions, *, later: bool
+        self,
+        engine: Engine,
+        queues: Queues,
+        questions: Questions,
+        waiting: WaitingJobs,
+        *,
+        later: bool,
     ) -> None:
         """Track the messages published so far; with `later`, also all that follow."""
         queues.seal()
         self._engine = engine
         self._queues = queues
         self._questions = questions
-        self._until = inf if later else queues.clock()
+        self._waiting = waiting
+        self.until = inf if later else queues.clock()
         self._lost: Counter[NodeId] = Counter()
         # The peers that are already hidden are not awaited, unless they return.
         self._down = {x for x, peer in engine.cluster.peers.items() if not peer.up}
@@ -85,11 +94,11 @@ class Backlog:
 
     def on_job_moved(self, to: NodeId, since: float) -> None:
         """Wait for that node even if it is hidden: no receipt has said that the job is held."""
-        if since <= self._until:
+        if since <= self.until:
             self._down.discard(to)
 
     def _count_covered(self, stream: Stream, entry: QueueEntry) -> int:
-        if entry.since > self._until:
+        if entry.since > self.until:
             return 0
         return entry.publications + _unanswered_in(stream, entry)
 
@@ -101,7 +110,7 @@ class Backlog:
         itself.
         """
         questions = self._questions.open.values()
-        return Counter([x.owner for x in questions if x.blocks_flush and x.since <= self._until])
+        return Counter([x.owner for x in questions if x.blocks_flush and x.since <= self.until])
 
     def is_settled(self) -> bool:
         """Return whether each message is acknowledged or lost, or not awaited."""
@@ -109,6 +118,8 @@ class Backlog:
             counts = (self._count_covered(stream, entry) for entry in entries)
             if self._awaits(stream.node_id) and any(counts):
                 return False
+        if self._waiting.count_by_node(self.until):
+            return False
         return not (any(map(self._awaits, self._unanswered())) or self._undiscovered_nodes())
 
     def _awaits(self, node_id: NodeId) -> bool:
@@ -132,6 +143,7 @@ class Backlog:
                     confirmed[node_id] += count - entry.publications
         if self._questions.open:  # add those that no queue has
             counts.update(self._unanswered() - confirmed)
+        counts.update(self._waiting.count_by_node(self.until))
         return counts
 
     def _is_owed_to(self, node_id: NodeId, entry: Unrouted) -> bool:
@@ -142,7 +154,7 @@ class Backlog:
         """Name the nodes that the replay log keeps messages for, as they have not answered yet."""
         log = self._queues.replay
         doubts = self._engine.cluster.doubts
-        has_covered_messages = log.entries and (log.dropped or log.entries[0].since <= self._until)
+        has_covered_messages = log.entries and (log.dropped or log.entries[0].since <= self.until)
         if has_covered_messages:
             undiscovered = [*doubts.missing_nodes(), *sorted(log.addressed)]
             if undiscovered:
@@ -164,12 +176,12 @@ class Backlog:
         if not undiscovered:
             return Counter()
         log = self._queues.replay
-        kept = log.dropped + sum([x.publications for x in log.entries if x.since <= self._until])
+        kept = log.dropped + sum([x.publications for x in log.entries if x.since <= self.until])
         counts = Counter(dict.fromkeys(map(NodeId, undiscovered), kept))
         if broker := self._engine.cluster.doubts.unreached_broker:
             counts[NodeId(broker)] = max(kept, self._engine.counters["publications"])
         for owner, entries in log.undeliverable().items():  # the messages of `send`, by node
-            counts[owner] = len([entry for entry in entries if entry.since <= self._until])
+            counts[owner] = len([entry for entry in entries if entry.since <= self.until])
         return +counts  # without the zeros
 
     def undelivered(self) -> Counter[NodeId]:

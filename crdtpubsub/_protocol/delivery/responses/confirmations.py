@@ -13,6 +13,8 @@ client; `message.owner` is then that client's node.
 
 Only a refused job goes to another member. An unanswered job may have arrived, so its outcome stays
 unknown. A message with a key goes to another member only if the key's owner has ended or is hidden.
+
+A job whose workers are busy waits for a free one, as a `WaitingJob`. It has no question meanwhile.
 """
 
 from __future__ import annotations
@@ -22,9 +24,13 @@ from dataclasses import dataclass
 from math import inf
 
 from crdtpubsub._protocol.delivery.buffers.batch import NO_NUMBER, NO_VALUE
+from crdtpubsub._protocol.delivery.buffers.entry import Rank, next_serial
 from crdtpubsub._protocol.delivery.buffers.sender import Sender
 from crdtpubsub._protocol.delivery.driver import Driver
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
+from crdtpubsub._protocol.delivery.prefetch.pool import WaitingJob
+from crdtpubsub._protocol.delivery.prefetch.signals import PoolName
+from crdtpubsub._protocol.delivery.prefetch.waiting import WaitingJobs
 from crdtpubsub._protocol.delivery.responses.questions import Question, Questions
 from crdtpubsub._protocol.delivery.responses.ticket import Ticket
 from crdtpubsub._protocol.engine.effects import Report
@@ -32,7 +38,7 @@ from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.messaging.outcome import MEMBER_GONE, Outcome, outcome_of
 from crdtpubsub._protocol.engine.messaging.queue_groups import GroupMember
 from crdtpubsub._protocol.engine.messaging.routes import Route
-from crdtpubsub._protocol.wire.messages import CONFIRMED
+from crdtpubsub._protocol.wire.messages import CONFIRMED, Envelope
 from crdtpubsub.errors import QueueFullError
 from crdtpubsub.names import NodeId
 
@@ -67,13 +73,45 @@ class _Confirmation(Question):
     def should_move(self) -> bool:
         return self.confirmations.should_move(self)
 
+    def on_busy(self, rank: Rank) -> None:
+        assert self.group is not None  # only a job is returned as busy
+        self.confirmations.wait_again(self.ticket, self.group, self.tried[:-1], rank)
+
+
+@dataclass(eq=False, repr=False)
+class _WaitingCaller:
+    """The caller of a job that waits for a free worker."""
+
+    confirmations: Confirmations
+    ticket: Ticket
+    group: str
+    tried: tuple[GroupMember, ...]  # the members that have refused it for good
+    deadline: float
+
+    def send_to(self, member: GroupMember, job: WaitingJob, *, ignores_prefetch: bool) -> None:
+        try:
+            self.confirmations.send_job(
+                self.ticket, self.group, (*self.tried, member), job.since, ignores_prefetch
+            )
+        except QueueFullError:
+            self.on_withdrawn(Outcome.REFUSED_LAGGING)
+
+    def on_withdrawn(self, outcome: Outcome) -> None:
+        self.confirmations.settle_job(self.ticket, self.group, outcome)
+
 
 class Confirmations:
     """All methods require the lock. Those that ask other nodes may raise `QueueFullError`."""
 
     def __init__(
-        self, engine: Engine, sender: Sender, questions: Questions, driver: Driver
+        self,
+        engine: Engine,
+        sender: Sender,
+        questions: Questions,
+        waiting: WaitingJobs,
+        driver: Driver,
     ) -> None:
+        self._waiting = waiting
         self._engine = engine
         self._sender = sender
         self._questions = questions
@@ -110,15 +148,16 @@ class Confirmations:
         self._questions.send(row, questions, number, ticket.deadline)
 
     def ask_local(self, ticket: Ticket) -> None:
-        took, full = self._offer(ticket.message)
+        envelope = ticket.message.envelope(CONFIRMED)
+        clients = self._engine.router(envelope.scope).clients_for(envelope)
+        took, full = self._offer(ticket.message, envelope, clients)
         ticket.settle(self._engine.me, outcome_of(took, full), took, refusals=full)
 
-    def _offer(self, message: Outgoing, client: str = "", group: str = "") -> tuple[int, int]:
+    def _offer(
+        self, message: Outgoing, envelope: Envelope, clients: tuple[str, ...], age_ms: int = 0
+    ) -> tuple[int, int]:
         """Offer a message to local clients; count those that accept it, and those that are full."""
-        envelope = message.envelope(CONFIRMED, client, group)
-        clients = self._engine.router(message.scope).clients_for(envelope)
         row = envelope, message.payload, message.headers, NO_NUMBER, NO_VALUE
-        age_ms = 0
         return self._driver.offer(self._engine.me, row, clients, age_ms)
 
     def ask_groups(self, ticket: Ticket, route: Route, groups: tuple[str, ...]) -> None:
@@ -136,26 +175,16 @@ class Confirmations:
     def _ask_member(self, ticket: Ticket, group: str, tried: tuple[GroupMember, ...]) -> bool:
         """Send to the next member of a group; return False if none is left."""
         message = ticket.message
-        # An envelope with a group lets the receiver choose another member, which a key forbids.
-        envelope_group = group if message.key is None else ""
+        if self._waiting.pools and self._wait_for_offer(ticket, group, tried):
+            return True
         full_error = None
         for member in self._untried(message, group, tried):
-            client, owner = member
-            question = _Confirmation(self, ticket, ticket.since, owner, group, (*tried, member))
-            ticket.on_worker_asked(group, owner)
             if message.key is None:
                 self._engine.router(message.scope).round_robin.advance_past(
                     message.channel, group, member
                 )
-            if owner == self._engine.me:
-                took, full = self._offer(message, client, envelope_group)
-                self.on_outcome(question, outcome_of(took, full), took)
-                return True
-            number = self._questions.next_number()
-            envelope = message.envelope(CONFIRMED, client, envelope_group)
-            row = envelope, message.payload, message.headers, number, NO_VALUE
             try:
-                self._questions.send(row, (question,), number, ticket.deadline)
+                self.send_job(ticket, group, (*tried, member))
             except QueueFullError as error:
                 full_error = error
             else:
@@ -163,6 +192,82 @@ class Confirmations:
         if full_error is not None:
             raise full_error
         return False
+
+    def send_job(
+        self,
+        ticket: Ticket,
+        group: str,
+        tried: tuple[GroupMember, ...],
+        since: float | None = None,
+        ignores_prefetch: bool = False,
+    ) -> None:
+        """Send to the last member of `tried`. `since` is set for a job that has waited."""
+        message = ticket.message
+        client, owner = tried[-1]
+        question = _Confirmation(self, ticket, ticket.since, owner, group, tried)
+        ticket.on_worker_asked(group, owner)
+        # An envelope with a group lets the receiver choose another member, which a key forbids.
+        envelope_group = group if message.key is None else ""
+        envelope = message.envelope(CONFIRMED, client, envelope_group, None, ignores_prefetch)
+        if owner != self._engine.me:
+            number = self._questions.next_number()
+            row = envelope, message.payload, message.headers, number, NO_VALUE
+            self._questions.send(row, (question,), number, ticket.deadline, since)
+            return
+        clients = self._engine.router(message.scope).clients_for(envelope)
+        takers = self._waiting.offers.own_takers(envelope, clients, len(message.payload))
+        if takers is None:
+            self._waiting.on_busy(PoolName(message.scope, message.channel, group), tried[-1])
+            question.on_busy(self._waiting.next_rank())
+            return
+        age_ms = 0 if since is None else int(1000 * (self._sender.clock() - since))
+        took, full = self._offer(message, envelope, takers, age_ms)
+        self.on_outcome(question, outcome_of(took, full), took)
+
+    def _wait_for_offer(self, ticket: Ticket, group: str, tried: tuple[GroupMember, ...]) -> bool:
+        """Let a job wait if its group is known to have a prefetch; return whether it has one."""
+        message = ticket.message
+        worker = self._waiting.first_worker(message, group, message.excluded + tried)
+        if worker is None:
+            return False
+        _, owner = worker
+        ticket.on_worker_asked(group, owner)
+        job = self._waiting_job(ticket, group, tried, (ticket.since, next_serial(), 0))
+        if ticket.is_cancelled or not self._waiting.add(job):
+            self.settle_job(ticket, group, Outcome.REFUSED_FULL)
+        return True
+
+    def wait_again(
+        self, ticket: Ticket, group: str, tried: tuple[GroupMember, ...], rank: Rank
+    ) -> None:
+        """Let a job wait that a busy worker has refused."""
+        if ticket.is_cancelled:
+            self.settle_job(ticket, group, Outcome.REFUSED_FULL)
+        else:
+            self._waiting.put_back(self._waiting_job(ticket, group, tried, rank))
+
+    def _waiting_job(
+        self, ticket: Ticket, group: str, tried: tuple[GroupMember, ...], rank: Rank
+    ) -> WaitingJob:
+        if (earlier := ticket.waiting_jobs.get(group)) is not None:
+            rank = earlier.rank
+        caller = _WaitingCaller(self, ticket, group, tried, ticket.deadline)
+        excluded = frozenset(ticket.message.excluded + tried)
+        job = WaitingJob(ticket.message, group, rank, excluded, caller=caller)
+        ticket.on_job_waits(job)
+        return job
+
+    def settle_job(self, ticket: Ticket, group: str, outcome: Outcome) -> None:
+        """Settle a job that no worker has got. Its receipt names the node of some worker."""
+        if group in ticket.waiting_groups:  # otherwise an interrupted call has settled it
+            question = _Confirmation(self, ticket, ticket.since, ticket.picked[group], group)
+            self._settle(question, outcome, clients=0)
+
+    def cancel(self, ticket: Ticket) -> None:
+        """Withdraw the jobs of a caller that has stopped waiting."""
+        ticket.on_cancelled()
+        for job in [*ticket.waiting_jobs.values()]:
+            self._waiting.withdraw(job)
 
     def _untried(
         self, message: Outgoing, group: str, tried: tuple[GroupMember, ...]
@@ -197,12 +302,15 @@ class Confirmations:
         return owner == self._engine.me or bool(self._engine.link_of(owner))
 
     def on_outcome(self, question: _Confirmation, outcome: Outcome, clients: int) -> None:
-        ticket = question.ticket
         if not clients and outcome.refused:
             if question.group is not None and self._ask_another(question, question.group, outcome):
                 return
             if outcome in _UNSENT and not question.gap_flagged and self.leaves_gap(question):
                 self._sender.flag_gap(question.owner)
+        self._settle(question, outcome, clients)
+
+    def _settle(self, question: _Confirmation, outcome: Outcome, clients: int) -> None:
+        ticket = question.ticket
         if not clients and ticket.reports_loss:  # its caller may not wait for the outcome
             self._report_loss(question, outcome)
         ticket.settle(question.owner, outcome, clients, question.group, question.refusals)
@@ -249,6 +357,7 @@ class Confirmations:
 
     def abandon(self, ticket: Ticket) -> None:
         """Forget a message whose sending was interrupted, so that no flush waits for it."""
+        self.cancel(ticket)
         for key, question in [*self._questions.open.items()]:
             if isinstance(question, _Confirmation) and question.ticket is ticket:
                 del self._questions.open[key]

@@ -33,8 +33,8 @@ from math import inf
 from typing import Final
 
 from crdtpubsub._protocol.delivery.buffers.admission import Admission
-from crdtpubsub._protocol.delivery.buffers.batch import batch_in
-from crdtpubsub._protocol.delivery.buffers.entry import QueueEntry
+from crdtpubsub._protocol.delivery.buffers.batch import batch_in, entry_of
+from crdtpubsub._protocol.delivery.buffers.entry import QueueEntry, Rank
 from crdtpubsub._protocol.delivery.buffers.sender import Sender
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
@@ -99,6 +99,9 @@ class Question:
         """
         return True
 
+    def on_busy(self, rank: Rank) -> None:
+        """Let the message wait for a free worker. Its question is closed, and is not settled."""
+
     def note_answer(self, outcome: Outcome) -> bool:
         """Handle the owner's answer about the delivery; return whether it settles the question.
 
@@ -121,8 +124,17 @@ class Questions:
         self._scan_at = -inf  # no timer checks the deadlines before this: see `SCAN_PAUSE_S`
         self._move_at = -inf  # no timer calls `review` before this: see `MOVE_PAUSE_S`
 
-    def send(self, row: Row, questions: Sequence[Question], number: int, deadline: float) -> None:
+    def send(
+        self,
+        row: Row,
+        questions: Sequence[Question],
+        number: int,
+        deadline: float,
+        since: float | None = None,
+    ) -> None:
         """Send one message to the owners of `questions`. Some may be settled at once.
+
+        `since` is the time of the call, for a message that has waited for a free worker.
 
         Raises:
             QueueFullError: an owner of an earlier release has too many unanswered messages, or all
@@ -147,7 +159,9 @@ class Questions:
         # withdrawn, and one that `put` declines.
         envelope, _, _, _, _ = row
         is_held = sender.held and not sender.held.keys().isdisjoint(owners)
-        if envelope.kind == INVITE or is_held or not sender.put(frozenset(owners), row):
+        if since is not None:  # only a record of its own keeps its age
+            self._send_alone(entry_of(sender.encoder, row, since), questions)
+        elif envelope.kind == INVITE or is_held or not sender.put(frozenset(owners), row):
             self._send_alone(sender.entry(row), questions)
 
     def track(self, question: Question, number: int, deadline: float) -> None:
@@ -197,6 +211,13 @@ class Questions:
         if question is not None and question.note_answer(outcome):
             question.refusals = refusals
             self.settle(question, outcome, clients)
+
+    def on_busy(self, owner: NodeId, number: int, rank: Rank) -> None:
+        """Handle the return of a job or a request whose workers are busy."""
+        if (question := self.open.get((owner, number))) is not None:
+            question.entry = None
+            question.on_busy(rank)
+            del self.open[owner, number]
 
     def settle(self, question: Question, outcome: Outcome, clients: int = 0) -> None:
         """Report an outcome, and only then close the question, so that no interrupt loses it."""

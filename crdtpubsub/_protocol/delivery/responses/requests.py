@@ -17,6 +17,7 @@ request its final outcome, also at the deadline, or when the recipient's node ca
 
 A request to a channel goes to the member with the lowest *load*, its number of open requests. A
 member that has let a request time out counts as fully loaded for a while: see `OverdueMembers`.
+While all members are busy and have a prefetch, it waits for a free one, and has no question.
 
 A row is `(envelope, payload, headers, number, value)`. The number pairs a response with its
 request. The value of a request is its timeout in milliseconds, and that of a discard is whether the
@@ -33,9 +34,13 @@ from typing import Final, Protocol
 
 from crdtpubsub._protocol.delivery.buffers.admission import Admission, Blockers
 from crdtpubsub._protocol.delivery.buffers.batch import discard
+from crdtpubsub._protocol.delivery.buffers.entry import Rank
 from crdtpubsub._protocol.delivery.buffers.sender import Sender
 from crdtpubsub._protocol.delivery.driver import Driver, Waiter
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
+from crdtpubsub._protocol.delivery.prefetch.pool import WaitingJob
+from crdtpubsub._protocol.delivery.prefetch.signals import PoolName
+from crdtpubsub._protocol.delivery.prefetch.waiting import WaitingJobs
 from crdtpubsub._protocol.delivery.responses.questions import Question, Questions
 from crdtpubsub._protocol.delivery.responses.queueless import members_with_queues, prefer_members
 from crdtpubsub._protocol.delivery.responses.revocations import Invitation, Revocations
@@ -44,7 +49,15 @@ from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome, outcome_of
 from crdtpubsub._protocol.engine.messaging.queue_groups import NO_GROUP, GroupMember
 from crdtpubsub._protocol.wire.limits import U32_MAX
-from crdtpubsub._protocol.wire.messages import DISCARD, INVITE, KNOWS_REVOKE, RENEW, REQUEST, Row
+from crdtpubsub._protocol.wire.messages import (
+    DISCARD,
+    INVITE,
+    KNOWS_PREFETCH,
+    KNOWS_REVOKE,
+    RENEW,
+    REQUEST,
+    Row,
+)
 from crdtpubsub._util.bounded import put_bounded
 from crdtpubsub.errors import QueueFullError
 from crdtpubsub.names import NodeId
@@ -91,6 +104,8 @@ class PendingRequest(Question, Waiter):
     node_closed = False  # the caller's own
     excluded: Collection[GroupMember] = ()  # the members that the caller does not want asked
     invitation: Invitation | None = None  # lets a removal revoke it while it is unanswered
+    job: WaitingJob | None = None  # set once it has waited for a free member
+    was_withdrawn = False  # no member has got it, because none became free
     message: Outgoing
     requests: Requests
 
@@ -110,6 +125,15 @@ class PendingRequest(Question, Waiter):
 
     def waits_while_hidden(self) -> bool:
         return self.requests.is_paused(self.owner)
+
+    def on_busy(self, rank: Rank) -> None:
+        self.requests.wait_again(self, rank)
+
+    def send_to(self, member: GroupMember, job: WaitingJob, *, ignores_prefetch: bool) -> None:
+        self.requests.send_waiting(self, member, job.since, ignores_prefetch=ignores_prefetch)
+
+    def on_withdrawn(self, outcome: Outcome) -> None:
+        self.requests.on_withdrawn(self, outcome)
 
 
 class _LegacyReply(Question):
@@ -208,7 +232,9 @@ class Requests:
         engine: Engine,
         sender: Sender,
         admission: Admission,
+        *,
         questions: Questions,
+        waiting: WaitingJobs,
         driver: Driver,
         order: Order,
     ) -> None:
@@ -217,6 +243,8 @@ class Requests:
         self._sender = sender
         self._admission = admission
         self._questions = questions
+        self._waiting = waiting
+        self._workers = waiting.offers.workers
         self._driver = driver
         self._order = order
         self.is_paused = engine.cluster.is_paused
@@ -239,16 +267,20 @@ class Requests:
             members outside `excluded`, none of which is reachable.
 
         Raises:
-            QueueFullError: no eligible member's node accepts more; nothing was sent.
+            QueueFullError: no eligible member's node accepts more, or too many requests wait for a
+                free member; nothing was sent.
         """
         self._order.queue_preceding(message)
         pending.requests = self
         pending.message = message
         pending.excluded = excluded
-        # The receiver gets the timeout in milliseconds, rounded up.
+        # The same as `_within_ms`, without a call.
         within_ms = int(timeout_s * 1000) + 1 if timeout_s < _WITHIN_MAX_S else U32_MAX
         if message.owner is not None:  # it is addressed to one client, and not to a channel
             self._send_to_client(pending, message.owner, NO_GROUP, within_ms, timeout_s)
+            return None
+        if self._waiting.pools and self._waiting.first_worker(message, NO_GROUP, excluded):
+            self._wait_for_offer(pending, timeout_s)
             return None
         router = self._scopes[message.scope].router
         channel = message.channel
@@ -273,10 +305,57 @@ class Requests:
                 router.round_robin.advance_past(channel, NO_GROUP, member)
                 if overdue.backoffs:
                     overdue.on_asked(member)
+            if self._waiting.has_work:  # a local member was busy
+                self._waiting.advance()
             return None
         if full_error is not None:
             raise full_error
         return unreachable
+
+    def _wait_for_offer(self, pending: PendingRequest, timeout_s: float) -> None:
+        pending.number = self._questions.next_number()
+        pending.deadline = self._sender.clock() + timeout_s
+        if not self._waiting.add(self._waiting_job(pending, self._waiting.next_rank())):
+            raise QueueFullError(
+                f"the buffer of the requests that wait for a free member of "
+                f"{pending.message.channel!r} is full; nothing was sent"
+            )
+        self._waiting.advance()
+
+    def wait_again(self, pending: PendingRequest, rank: Rank) -> None:
+        """Let a request wait that a busy member has refused."""
+        self._unload(pending.member)
+        self._waiting.put_back(self._waiting_job(pending, rank))
+
+    def _waiting_job(self, pending: PendingRequest, rank: Rank) -> WaitingJob:
+        if pending.job is None:
+            excluded = frozenset(pending.excluded)
+            pending.job = WaitingJob(pending.message, NO_GROUP, rank, excluded, caller=pending)
+        return pending.job
+
+    def send_waiting(
+        self, pending: PendingRequest, member: GroupMember, since: float, *, ignores_prefetch: bool
+    ) -> None:
+        """The receiver subtracts the age from the timeout, so that counts from the call too."""
+        within_ms = _within_ms(pending.deadline - since)
+        left_s = pending.deadline - self._sender.clock()
+        try:
+            self._send(pending, member, NO_GROUP, within_ms, left_s, since, ignores_prefetch)
+        except QueueFullError:
+            pending.outcome = Outcome.REFUSED_LAGGING
+            self._driver.wake(pending)
+
+    def on_withdrawn(self, pending: PendingRequest, outcome: Outcome) -> None:
+        if not pending.ready:
+            pending.was_withdrawn = outcome.refused
+            pending.outcome = outcome
+            self._driver.wake(pending)
+
+    def give_up(self, pending: PendingRequest) -> None:
+        """End a request whose caller has stopped waiting. Take it back if it is unsent."""
+        self._questions.give_up(pending)
+        if pending.job is not None and not pending.ready:
+            self._waiting.withdraw(pending.job)
 
     def invite(
         self, pending: PendingRequest, to: Outgoing, group: str, value: int, timeout_s: float
@@ -311,9 +390,17 @@ class Requests:
             pending.outcome = Outcome.REFUSED_NO_LINK
             pending.ready = True
 
-    def _send(
-        self, pending: PendingRequest, member: GroupMember, group: str, value: int, timeout_s: float
+    def _send(  # noqa: PLR0917
+        self,
+        pending: PendingRequest,
+        member: GroupMember,
+        group: str,
+        value: int,
+        timeout_s: float,
+        since: float | None = None,
+        ignores_prefetch: bool = False,
     ) -> None:
+        """Send to one member. The last two arguments are for a request that has waited."""
         engine = self._engine
         questions = self._questions
         message = pending.message
@@ -323,26 +410,21 @@ class Requests:
         pending.member = member
         if pending.kind == REQUEST:
             engine.counters["requests"] += 1
+            if message.channel and (message.owner is not None or message.key is not None):
+                # No other member can take it. Without a channel, its envelope shows that already.
+                ignores_prefetch = owner == engine.me or engine.knows(owner, KNOWS_PREFETCH)
         number = questions.next_number()
         pending.sent_at = self._sender.clock()
         deadline = pending.sent_at + timeout_s
-        envelope = message.envelope(pending.kind, client, group)
+        envelope = message.envelope(pending.kind, client, group, None, ignores_prefetch)
         row = envelope, message.payload, message.headers, number, value
         self._load[member] = self._load.get(member, 0) + 1
-        if owner == engine.me:  # a local client: offer it the request, and answer at once
+        if owner == engine.me:
             questions.track(pending, number, deadline)
-            clients = engine.router(message.scope).clients_for(envelope)
-            age_ms = 0
-            took, full = self._driver.offer_request(owner, row, clients, age_ms)
-            outcome = outcome_of(took, full)
-            if outcome.refused:
-                listed = members_with_queues(engine, self._driver, envelope)
-                if listed is not None:  # the client has no message queue at all
-                    self.on_no_queue(owner, number, listed)
-            questions.on_answer(owner, number, outcome, clients=0)
+            self._deliver_here(row, pending.sent_at - (since or pending.sent_at))
             return
         try:
-            questions.send(row, (pending,), number, deadline)
+            questions.send(row, (pending,), number, deadline, since)
         except QueueFullError:
             self._unload(member)
             engine.counters["requests_full"] += 1
@@ -350,6 +432,24 @@ class Requests:
             raise
         if pending.legacy:  # the owner runs an earlier release, so the record waits as an effect
             self._order.perform()
+
+    def _deliver_here(self, row: Row, age_s: float) -> None:
+        """Offer a request to a local client, and answer it at once."""
+        engine = self._engine
+        me = engine.me
+        to, payload, _, number, _ = row
+        clients = engine.router(to.scope).clients_for(to)
+        if self._workers and self._waiting.offers.own_takers(to, clients, len(payload)) is None:
+            self._waiting.on_busy(PoolName(to.scope, to.channel, NO_GROUP), (to.client, me))
+            self._questions.on_busy(me, number, self._waiting.next_rank())
+            return
+        took, full = self._driver.offer_request(me, row, clients, int(1000 * age_s))
+        outcome = outcome_of(took, full)
+        if outcome.refused:
+            listed = members_with_queues(engine, self._driver, to)
+            if listed is not None:  # the client has no message queue at all
+                self.on_no_queue(me, number, listed)
+        self._questions.on_answer(me, number, outcome, clients=0)
 
     def _can_ask(self, owner: NodeId) -> bool:
         """Return whether a node is linked, is paused, or is expected to reconnect."""
@@ -477,6 +577,11 @@ class Requests:
                 notify()
                 return False
         return True
+
+
+def _within_ms(timeout_s: float) -> int:
+    """Return a timeout as the receiver gets it: in milliseconds, rounded up."""
+    return max(int(timeout_s * 1000), 0) + 1 if timeout_s < _WITHIN_MAX_S else U32_MAX
 
 
 def _makes_member_overdue(pending: PendingRequest, outcome: Outcome) -> bool:

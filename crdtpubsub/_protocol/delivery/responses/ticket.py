@@ -22,6 +22,7 @@ from typing import Final
 
 from crdtpubsub._protocol.delivery.driver import Waiter
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
+from crdtpubsub._protocol.delivery.prefetch.pool import WaitingJob
 from crdtpubsub._protocol.delivery.receipt import Receipt
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub._protocol.engine.messaging.queue_groups import NO_GROUP
@@ -54,6 +55,9 @@ class Ticket(Waiter):
         self.waiting: set[NodeId] = set()  # the owners of ungrouped members that have not answered
         self.waiting_groups: set[str] = set()  # the queue groups that have not answered
         self.picked: dict[str, NodeId] = {}  # the node that was last asked, by queue group
+
+        self.waiting_jobs: dict[str, WaitingJob] = {}  # those that have waited for a free worker
+        self.is_cancelled = False  # no job may wait for a worker any more
 
         # The results, as in `Receipt`.
         self.owners: dict[NodeId, Outcome] = {}
@@ -92,6 +96,12 @@ class Ticket(Waiter):
     def on_worker_asked(self, group: str, owner: NodeId) -> None:
         self.picked[group] = owner
         self.waiting_groups.add(group)
+
+    def on_job_waits(self, job: WaitingJob) -> None:
+        self.waiting_jobs[job.group] = job
+
+    def on_cancelled(self) -> None:
+        self.is_cancelled = True
 
     def on_copy_kept(
         self, held: Iterable[NodeId], unrouted: frozenset[NodeId], *, logged: bool

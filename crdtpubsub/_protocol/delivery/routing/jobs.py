@@ -13,6 +13,8 @@ The *eligible members* of a job are those that the router offers for it, the bes
 a key has only one, the key's owner. If the channel has no queue group, the group of such a job is
 `NO_GROUP`: the empty name, which stands for all members of the channel.
 
+If a group has a prefetch, its jobs wait for a free worker instead: see `prefetch/`.
+
 These names recur:
 
     after   the membership changes that a message with a token carries
@@ -34,10 +36,20 @@ from crdtpubsub._protocol.delivery.buffers.batch import (
     entries_of,
     entry_of,
 )
-from crdtpubsub._protocol.delivery.buffers.entry import MovedJob, QueueEntry, Unrouted, stand_in
+from crdtpubsub._protocol.delivery.buffers.entry import (
+    MovedJob,
+    QueueEntry,
+    Rank,
+    Unrouted,
+    next_serial,
+    stand_in,
+)
 from crdtpubsub._protocol.delivery.buffers.sender import Sender
 from crdtpubsub._protocol.delivery.driver import Driver
-from crdtpubsub._protocol.delivery.outgoing import Outgoing
+from crdtpubsub._protocol.delivery.outgoing import Outgoing, outgoing_of
+from crdtpubsub._protocol.delivery.prefetch.pool import WaitingJob
+from crdtpubsub._protocol.delivery.prefetch.signals import PoolName
+from crdtpubsub._protocol.delivery.prefetch.waiting import WaitingJobs
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub._protocol.engine.messaging.queue_groups import Grade, GroupMember
@@ -66,13 +78,20 @@ class Jobs:
     """All methods require the lock."""
 
     def __init__(
-        self, engine: Engine, sender: Sender, admission: Admission, driver: Driver
+        self,
+        engine: Engine,
+        sender: Sender,
+        admission: Admission,
+        waiting: WaitingJobs,
+        driver: Driver,
     ) -> None:
         self.held: dict[NodeId, dict[_Pool, None]] = {}  # by node: the pools of its held jobs
         self._engine = engine
         self._scopes = engine.replication.scopes
         self._sender = sender
         self._admission = admission
+        self._waiting = waiting
+        self._workers = waiting.offers.workers
         self._driver = driver
         self._size_bytes = 0  # of the job that is being routed, for `_is_slow`
 
@@ -106,6 +125,8 @@ class Jobs:
         router = self._scopes[message.scope].router
         sender = self._sender
         excluded = () if message.exclude is None else message.excluded
+        if self._waiting.pools and (worker := self._waiting.first_worker(message, group, excluded)):
+            return self._wait_for_offer(message, group, after, worker)
         first_refusal: Pick | None = None
         self._size_bytes = len(message.payload)
         for member in router.eligible_members(
@@ -113,6 +134,8 @@ class Jobs:
         ):
             client, owner = member
             if owner == self._engine.me:
+                if client in self._workers and self._is_refused_here(message, group, client):
+                    return self._wait_for_offer(message, group, after, member)
                 took = self._driver.deliver_to(message, client, group)
                 outcome = Outcome.DELIVERED if took else Outcome.REFUSED_NOBODY
             else:
@@ -140,6 +163,46 @@ class Jobs:
             if first_refusal is None:
                 first_refusal = group, owner, outcome
         return first_refusal
+
+    def _is_refused_here(self, message: Outgoing, group: str, client: str) -> bool:
+        """Return whether a local worker with a prefetch is busy. If so, later jobs wait too."""
+        to = message.envelope(MESSAGE, client, group, None, message.key is not None)
+        if self._waiting.offers.own_takers(to, (client,), len(message.payload)) is not None:
+            return False
+        name = PoolName(message.scope, message.channel, group)
+        self._waiting.on_busy(name, (client, self._engine.me))
+        return True
+
+    def _wait_for_offer(
+        self, message: Outgoing, group: str, after: tuple[Delta, ...], worker: GroupMember
+    ) -> Pick:
+        """The pick names the node of some worker, since the job has none yet."""
+        waiting = self._waiting
+        job = WaitingJob(message, group, waiting.next_rank(), frozenset(message.excluded), after)
+        outcome = _QUEUED if waiting.add(job) else Outcome.REFUSED_FULL
+        waiting.advance()
+        _, owner = worker
+        return group, owner, outcome
+
+    def must_wait(self, row: Row, group: str) -> bool:
+        """Return whether a queued message has to wait for an offer of this group."""
+        to, _, _, _, _ = row
+        return to.key is None and self._waiting.has_pool(to.scope, to.channel, group)
+
+    def wait_again(
+        self,
+        row: Row,
+        group: str,
+        rank: Rank,
+        after: tuple[Delta, ...],
+        returned_by: tuple[NodeId, ...],
+    ) -> None:
+        """Let a queued message wait for a free worker."""
+        message = outgoing_of(row)
+        excluded = frozenset(message.excluded)
+        job = WaitingJob(message, group, rank, excluded, after, returned_by=returned_by)
+        self._waiting.put_back(job)
+        self._engine.set_alarm(self._sender.clock())  # if this step does not end with `advance`
 
     def _row(self, message: Outgoing, group: str, member: GroupMember) -> Row:
         """Address a job to a remote member. If it is held and may move, note it for `reroute`."""
@@ -176,7 +239,7 @@ class Jobs:
 
     def assign(self, row: Row, group: str, member: GroupMember) -> Row:
         """Return a queued message as the job of a remote member, and advance the round robin."""
-        message = _message_of(row)
+        message = outgoing_of(row)
         self._use_turn(message, group, member)
         return self._row(message, group, member)
 
@@ -199,9 +262,21 @@ class Jobs:
         It bypasses the buffer limits, since it needs no more memory than before.
         """
         sender = self._sender
-        message = _message_of(row)
+        message = outgoing_of(row)
+        rank = since, next_serial(), 0
+        if self.must_wait(row, group):
+            self.wait_again(row, group, rank, after, returned_by)
+            return True
         for member in self._takers(row, group, returned_by):
             client, owner = member
+            is_local = owner == self._engine.me
+            if (
+                is_local
+                and client in self._workers
+                and self._is_refused_here(message, group, client)
+            ):
+                self.wait_again(row, group, rank, after, returned_by)
+                return True
             if sender.has_buffer(owner):
                 entry = entry_of(sender.encoder, self.assign(row, group, member), since, after)
                 if returned_by:
@@ -211,7 +286,7 @@ class Jobs:
                 sender.add_unlimited(owner, entry)
                 return True
             age_ms = int(1000 * (sender.clock() - since))
-            if owner == self._engine.me and self._driver.deliver_to(message, client, group, age_ms):
+            if is_local and self._driver.deliver_to(message, client, group, age_ms):
                 self._use_turn(message, group, member)
                 return True
         return False
@@ -333,19 +408,6 @@ class Jobs:
 
 def returned_by_of(entry: QueueEntry) -> tuple[NodeId, ...]:
     return entry.returned_by if isinstance(entry, MovedJob) else ()
-
-
-def _message_of(row: Row) -> Outgoing:
-    to, payload, headers, _, _ = row
-    return Outgoing(
-        to.scope,
-        to.channel,
-        payload,
-        headers,
-        exclude=to.exclude,
-        max_age_ms=to.max_age_ms,
-        key=to.key,
-    )
 
 
 def _excluded_members(exclude: tuple[NodeId, str] | None) -> list[GroupMember]:

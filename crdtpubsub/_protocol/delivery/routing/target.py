@@ -7,6 +7,7 @@ only if a message needs nothing but one row in the open batch:
     the channel's members                     without a key         with a key
     none is in a queue group                  `broadcast`           `job`: the key's owner
     all are in one queue group                `job`: round robin    `job`: the key's owner
+    a group is known to have a prefetch       no shortcut           no shortcut
     any other mix, or not all are known yet   no shortcut           no shortcut
 
 A *worker* is a member of a queue group. A *broadcast* reaches the members that are in no such
@@ -58,7 +59,9 @@ class Target:
         "refused",
     )
 
-    def __init__(self, me: NodeId, scope: str, channel: str, route: Route) -> None:
+    def __init__(
+        self, me: NodeId, scope: str, channel: str, route: Route, *, has_prefetch: bool = False
+    ) -> None:
         linked = [owner for owner, _ in route.links]
         worker_nodes = [owner for _, members in route.groups for _, owner in members]
         self.envelope = envelope = envelope_of(MESSAGE, scope, channel)
@@ -100,7 +103,7 @@ class Target:
         if not self.groups:
             row_bytes = ROW_BYTES + len(envelope.packed)
             self.broadcast = self.receivers, envelope, row_bytes, self.receipt, None
-        elif len(self.groups) == 1 and route.groups and not self.receivers:
+        elif len(self.groups) == 1 and route.groups and not (self.receivers or has_prefetch):
             # All members are in one queue group, so each message has exactly one receiver.
             self.only_group, self._workers = route.groups[0]
 

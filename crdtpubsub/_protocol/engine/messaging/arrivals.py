@@ -19,9 +19,11 @@ from crdtpubsub._protocol.engine.replication.replication import Replication
 from crdtpubsub._protocol.engine.replication.writer import LocalWriter
 from crdtpubsub._protocol.wire.messages import (
     ANSWER,
+    DEMAND,
     DISCARD,
     INVITE,
     MESSAGE,
+    OFFER,
     RENEW,
     REPLY,
     REVOKE,
@@ -33,10 +35,10 @@ from crdtpubsub.names import NodeId
 
 _NOBODY: tuple[str, ...] = ()
 _PUBLISHED = (MESSAGE, REPLY)
-"""These kinds count as publications. All others but ANSWER count as confirmed messages."""
-_RESPONSES = frozenset({REPLY, DISCARD, ANSWER})
-"""These kinds go to the caller that waits for them, and not to a client. A REPLY answers a request,
-a DISCARD says that no reply will come, and an ANSWER has the outcome of a delivery."""
+"""These kinds count as publications. All others but `_UNCOUNTED` count as confirmed messages."""
+_UNCOUNTED = (ANSWER, DEMAND, OFFER)
+_FOR_NO_CLIENT = frozenset({REPLY, DISCARD, ANSWER, DEMAND, OFFER})
+"""These kinds go to the caller that waits for them, or to the node itself."""
 
 
 class Arrivals:
@@ -115,7 +117,7 @@ class Arrivals:
             envelope = envelopes[start]
             kind = envelope.kind
             clients = _NOBODY
-            if kind not in _RESPONSES:
+            if kind not in _FOR_NO_CLIENT:
                 if (state := self._scopes.get(envelope.scope)) is not None:
                     clients = state.router.clients_for(envelope)
                     if state.departed.is_draining and kind == MESSAGE:
@@ -128,7 +130,7 @@ class Arrivals:
                     counters["publications_nobody"] += end - start
             if kind not in _PUBLISHED:
                 publications -= end - start
-                if kind != ANSWER:
+                if kind not in _UNCOUNTED:
                     counters["confirmed_received"] += end - start
             segments.append((envelope, start, end, clients))
             start = end

@@ -29,6 +29,7 @@ class Outcome(StrEnum):
 
     Attributes:
         QUEUED: it is in the send buffer for that node, or held for it, until it is acknowledged.
+            A job for workers with a `prefetch` may instead wait here, and then go to another node.
         DELIVERED: it is in the queues of clients on that node. If the full queue of another client
             there has refused it, `Receipt.complete` is False.
         REFUSED_NO_LINK: there is no connection to that node, and nothing is held for it.
@@ -37,7 +38,8 @@ class Outcome(StrEnum):
         REFUSED_SILENT: that node accepts a connection but does not answer, so it was not sent.
             Only for nodes of earlier releases.
         REFUSED_NOBODY: that node has no such member any more.
-        REFUSED_FULL: the queue of the client is full.
+        REFUSED_FULL: the queue of the client is full. With a `prefetch`: no worker became free in
+            time, or the buffer of the waiting jobs is full.
         REFUSED_RESTARTED: that process ended before it was sent, and a new one has its endpoint.
         REFUSED_LEFT: that node was closed before it was sent.
         UNKNOWN: it was sent, but not answered in time, or before that node ended. It may have

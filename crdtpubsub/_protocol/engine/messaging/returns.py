@@ -8,6 +8,9 @@ one until its acknowledgement:
     receiver    RETURNS(frame 3; message 8)   in place of FRAME_ACK, until it is confirmed
     publisher   RETURNS_ACK(9)                it has moved job 8, or has reported it as lost
 
+A job or request is also returned if its workers have a prefetch, and are *busy*. It then waits at
+its publisher: see `_protocol/delivery/prefetch/`.
+
 Where the publisher cannot do that, this node logs the loss.
 `_protocol/delivery/routing/returned.py` is the publisher's side.
 """
@@ -23,6 +26,7 @@ from crdtpubsub._protocol.wire.limits import RETURNS_BYTES_MAX
 from crdtpubsub._protocol.wire.messages import (
     KNOWS_RETURNS,
     MESSAGE,
+    REQUEST,
     Envelope,
     FrameAck,
     Resend,
@@ -46,6 +50,12 @@ def is_returnable(to: Envelope) -> bool:
     return bool(to.group) or not DJANGO_CONSUMER.search(to.client)
 
 
+def obeys_prefetch(to: Envelope) -> bool:
+    """Return whether a busy worker refuses this: a job without a key, or a request to a channel."""
+    is_job_or_request = bool(to.group) or (to.kind == REQUEST and bool(to.channel))
+    return is_job_or_request and to.key is None and not to.ignores_prefetch
+
+
 def describe_receiver(to: Envelope, owner: NodeId) -> str:
     """Name the channel of a job, or else the address of a direct message, for a warning."""
     if to.channel:
@@ -56,6 +66,7 @@ def describe_receiver(to: Envelope, owner: NodeId) -> str:
 @mutable_dataclass
 class _Unconfirmed:
     numbers: Bitmap
+    busy: Bitmap  # those of `numbers` whose workers were only busy
     last: Envelope  # a warning names its receiver
 
 
@@ -103,13 +114,25 @@ class PendingReturns:
                 self._unacknowledged.add(publisher)
             self._report(to, count)
             return False
-        pending = self.by_publisher.setdefault(publisher, _Unconfirmed(Bitmap(first), to))
-        if not 0 <= first - pending.numbers.first <= SPAN_MAX - count:
+        if not self.has_room(publisher, first, count):
             self._report(to, count)
             return False
+        self._record(publisher, to, first, count)
+        return True
+
+    def add_busy(self, publisher: NodeId, to: Envelope, first: int, count: int) -> None:
+        self._record(publisher, to, first, count).busy.add(first, count)
+
+    def has_room(self, publisher: NodeId, first: int, count: int) -> bool:
+        pending = self.by_publisher.get(publisher)
+        return pending is None or 0 <= first - pending.numbers.first <= SPAN_MAX - count
+
+    def _record(self, publisher: NodeId, to: Envelope, first: int, count: int) -> _Unconfirmed:
+        if (pending := self.by_publisher.get(publisher)) is None:
+            pending = self.by_publisher[publisher] = _Unconfirmed(Bitmap(first), Bitmap(first), to)
         pending.numbers.add(first, count)
         pending.last = to
-        return True
+        return pending
 
     def with_returns(
         self, publisher: NodeId, ack: FrameAck | Resend
@@ -127,11 +150,13 @@ class PendingReturns:
             first=numbers.first,
             bitmap=numbers.to_bytes(),
             closed_at=self._cluster.inbound.next_number(publisher) if is_closed else None,
+            busy=b"" if pending is None else pending.busy.to_bytes(),
         )
 
     def on_confirmed(self, publisher: NodeId, below: int) -> None:
         if (pending := self.by_publisher.get(publisher)) is not None:
             pending.numbers.discard_below(below)
+            pending.busy.start_at(pending.numbers.first)
             if not pending.numbers:
                 del self.by_publisher[publisher]
 

@@ -223,6 +223,16 @@ class Router:
         _, owner = best
         return owner == self.members.me or self._cluster.link_of(owner) is not None
 
+    def workers(self, channel: str, group: str) -> tuple[GroupMember, ...]:
+        """Return the members of a group on the nodes that are up; for `NO_GROUP`, all listed."""
+        return self._pool(channel, group, hidden=False)
+
+    def local_workers(self, channel: str, group: str) -> tuple[str, ...]:
+        """Return the sorted ids of those `workers` that are on this node."""
+        if group == NO_GROUP:
+            return self._own_among(self.all_members(channel))
+        return dict(self.route(channel).local_groups).get(group, ())
+
     def _pool(self, channel: str, group: str, hidden: bool) -> tuple[GroupMember, ...]:
         """Return the visible or the `hidden` members of a group; for `NO_GROUP`, of the channel."""
         if group == NO_GROUP:

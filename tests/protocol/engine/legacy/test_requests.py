@@ -14,7 +14,7 @@ from crdtpubsub._protocol.engine.messaging.invitations import INVITE_COST
 from crdtpubsub._protocol.wire import messages as msg
 from crdtpubsub._protocol.wire.messages import REFUSALS, Frame, Header
 from crdtpubsub.names import DEFAULT_SCOPE
-from tests.protocol.engine.helpers import ME, PEER, engine, linked
+from tests.protocol.engine.helpers import ME, PEER, dispatcher_without_workers, engine, linked
 from tests.support.internals import confirmed_receiver_of
 
 NOBODY, FULL = REFUSALS, REFUSALS + 1
@@ -27,7 +27,7 @@ def receive_with_terms(node: Engine, seq: int, now: float, *records: msg.Record)
     node.receive(Frame(header, (msg.Terms(table, 1), *records)), 100, now)
     effects = node.take()
     driver = Mock(offer_request=lambda _sender, _row, clients, _age_ms: (len(clients), 0))
-    receiver = Receiver(node, Mock(), Mock(), driver)
+    receiver = Receiver(node, Mock(), dispatcher_without_workers(), driver)
     for effect in effects:
         if isinstance(effect, ef.Invited):
             receiver.on_invited(effect)

@@ -14,7 +14,15 @@ from crdtpubsub._protocol.wire import messages as msg
 from crdtpubsub._protocol.wire.envelope import REPLY_ENVELOPE, envelope_of
 from crdtpubsub._protocol.wire.messages import REFUSALS, RESENT, RESUMES
 from crdtpubsub.names import DEFAULT_SCOPE
-from tests.protocol.engine.helpers import ME, OTHER, PEER, engine, frame_from, linked
+from tests.protocol.engine.helpers import (
+    ME,
+    OTHER,
+    PEER,
+    dispatcher_without_workers,
+    engine,
+    frame_from,
+    linked,
+)
 
 NOBODY, FULL = REFUSALS, REFUSALS + 1
 
@@ -42,7 +50,9 @@ class Receiving:
         self.node.receive(frame, 100, 0.2)
         sender = Mock()
         driver = Mock(offer=self._offer, offer_request=self._offer, lacks_queue=lambda _: False)
-        receiver = Receiver(self.node, sender, Mock(requests=self.requests), driver)
+        receiver = Receiver(
+            self.node, sender, dispatcher_without_workers(requests=self.requests), driver
+        )
         for effect in self.node.take():
             if isinstance(effect, ef.Invited):
                 receiver.on_invited(effect)

@@ -39,7 +39,15 @@ from crdtpubsub._runtime.clients.mailbox import ClientOptions, Mailbox
 from crdtpubsub._runtime.clients.message import Message, Run
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from tests.fuzz.corpus import encode
-from tests.protocol.engine.helpers import ME, OTHER, PEER, engine, frame_from, linked
+from tests.protocol.engine.helpers import (
+    ME,
+    OTHER,
+    PEER,
+    dispatcher_without_workers,
+    engine,
+    frame_from,
+    linked,
+)
 
 
 def batch(scope, channel, payloads):
@@ -166,7 +174,7 @@ def receive_in_order(node, frame, size_bytes, now):
     driver = Mock(deliver=lambda _sender, segment, *_: segments.append(segment))
     if isinstance(arrival := Decoder(header.cluster).read(data), Frame):
         return None
-    receiver = Receiver(node, Mock(), Mock(), driver)
+    receiver = Receiver(node, Mock(), dispatcher_without_workers(), driver)
     receiver._deliver = Mock(wraps=receiver._deliver)
     if not receiver.receive(arrival, size_bytes, now):
         return None

@@ -1,0 +1,21 @@
+"""Gives jobs to the workers that are free, for the workers that have a `prefetch`.
+
+The rule: a job that no worker accepts waits at its publisher, in call order. A publisher learns of
+a prefetch from the first job that is returned as busy. From then on it sends only what is offered:
+
+    publisher   BATCH(job 1, job 2)         round robin; the worker takes job 1
+    worker      RETURNS(job 2 is busy)
+    publisher   DEMAND(1 job)               to each node with workers
+    worker      OFFER(1 place)              when it reads again
+    publisher   BATCH(job 2), DEMAND(0)     the demand answers the offer
+
+A *pool* is the workers of one queue group in one channel. For requests, it is all listed members of
+the channel, and its group is `NO_GROUP`. A *place* is room for one job in a worker's queue.
+
+    waiting     the publisher's side: demands places, and uses them
+    hand_over   sends waiting jobs without an offer, before a flush or a removal
+    forwarder   sends waiting jobs to one worker
+    pool        the waiting jobs of one pool
+    offers      the worker's side: accepts jobs, and offers the free places
+    signals     demands and offers, as messages
+"""

@@ -1,0 +1,131 @@
+"""Sends jobs that have left their pool to one worker, with their age and their token.
+
+They bypass the limits of the send buffer, since they need no more memory than before.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
+
+from crdtpubsub._protocol.delivery.buffers.batch import NO_NUMBER, NO_VALUE, entries_of, entry_of
+from crdtpubsub._protocol.delivery.buffers.entry import WaitedJobs
+from crdtpubsub._protocol.delivery.buffers.outbox import STAMP_EVERY_S
+from crdtpubsub._protocol.delivery.buffers.sender import Sender
+from crdtpubsub._protocol.delivery.driver import Driver
+from crdtpubsub._protocol.delivery.prefetch.offers import Offers
+from crdtpubsub._protocol.delivery.prefetch.pool import WaitingJob
+from crdtpubsub._protocol.delivery.prefetch.signals import PoolName
+from crdtpubsub._protocol.engine.engine import Engine
+from crdtpubsub._protocol.engine.messaging.queue_groups import GroupMember
+from crdtpubsub._protocol.wire.messages import KNOWS_PREFETCH, MESSAGE, Envelope
+from crdtpubsub.names import NodeId
+
+RUN_BYTES_MAX: Final = 64 * 1024
+"""Jobs share a record up to this size. Each counts at least 128 bytes, so they fit one batch."""
+
+
+class Forwarder:
+    """All methods require the lock."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        sender: Sender,
+        offers: Offers,
+        driver: Driver,
+        *,
+        put_back: Callable[[WaitingJob], object],
+        on_busy: Callable[[PoolName, GroupMember], object],
+        on_interrupted: Callable[[Sequence[WaitingJob]], object],
+    ) -> None:
+        """`put_back` gets a job that a local worker has not taken."""
+        self._engine = engine
+        self._sender = sender
+        self._offers = offers
+        self._driver = driver
+        self._put_back = put_back
+        self._on_busy = on_busy
+        self._on_interrupted = on_interrupted
+
+    def send(
+        self, jobs: Sequence[WaitingJob], member: GroupMember, *, ignores_prefetch: bool = False
+    ) -> None:
+        """An interrupt may lose jobs, which are then reported, but never duplicates one."""
+        _, owner = member
+        is_local = owner == self._engine.me
+        if not (is_local or self._engine.knows(owner, KNOWS_PREFETCH)):
+            ignores_prefetch = False  # an earlier release has no prefetch, and cannot read the flag
+        sent = 0
+        try:
+            for run in [[job] for job in jobs] if is_local else _runs(jobs):
+                self._send_run(run, member, ignores_prefetch=ignores_prefetch)
+                sent += len(run)
+        except BaseException:
+            self._on_interrupted(jobs[sent:])
+            raise
+
+    def _send_run(
+        self, run: list[WaitingJob], member: GroupMember, *, ignores_prefetch: bool
+    ) -> None:
+        client, owner = member
+        first = run[0]
+        if first.caller is not None:
+            first.caller.send_to(member, first, ignores_prefetch=ignores_prefetch)
+            return
+        envelopes = [
+            x.message.envelope(MESSAGE, client, x.group, None, ignores_prefetch) for x in run
+        ]
+        if owner == self._engine.me:
+            self._deliver(first, envelopes[0])
+        else:
+            self._queue(run, envelopes, owner)
+
+    def _deliver(self, job: WaitingJob, to: Envelope) -> None:
+        me = self._engine.me
+        message = job.message
+        age_ms = int(1000 * (self._sender.clock() - job.since))
+        if self._offers.own_takers(to, (to.client,), len(message.payload)) is None:
+            self._on_busy(job.pool, (to.client, me))
+            self._put_back(job)
+        elif not self._driver.deliver_to(message, to.client, job.group, age_ms):
+            job.returned_by += (me,)
+            self._put_back(job)
+
+    def _queue(self, run: list[WaitingJob], envelopes: list[Envelope], owner: NodeId) -> None:
+        sender = self._sender
+        first = run[0]
+        rows = [
+            (envelope, job.message.payload, job.message.headers, NO_NUMBER, NO_VALUE)
+            for envelope, job in zip(envelopes, run, strict=True)
+        ]
+        if first.after:
+            entry = entry_of(sender.encoder, rows[0], first.since, first.after)
+        else:
+            (entry,) = entries_of(sender.encoder, rows, first.since)
+        for backlog in sender.outbound.backlogs:
+            backlog.on_job_moved(owner, first.since)
+        sender.seal()
+        sender.add_unlimited(owner, WaitedJobs(entry, first.returned_by, [x.rank for x in run]))
+
+
+def _runs(jobs: Sequence[WaitingJob]) -> Iterator[list[WaitingJob]]:
+    """Split jobs into the parts that can share a record."""
+    run: list[WaitingJob] = []
+    size_bytes = 0
+    for job in jobs:
+        size_bytes += job.size_bytes
+        if run and (size_bytes > RUN_BYTES_MAX or not _may_share_record(run[0], job)):
+            yield run
+            run = []
+            size_bytes = job.size_bytes
+        run.append(job)
+    if run:
+        yield run
+
+
+def _may_share_record(first: WaitingJob, job: WaitingJob) -> bool:
+    """A record has one age, and only that of a single job can carry a token."""
+    if first.caller or job.caller or first.after or job.after:
+        return False
+    return job.since - first.since < STAMP_EVERY_S and job.returned_by == first.returned_by

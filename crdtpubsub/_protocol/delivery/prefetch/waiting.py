@@ -1,0 +1,562 @@
+"""The publisher's side of prefetch: keeps the jobs that wait, and demands places for them.
+
+The rule: the first job of a pool goes to the first worker that offers a place. A job is passed only
+while no worker is listed that could take it.
+
+A pool exists from the first busy return for as long as it has jobs, or a worker with a prefetch.
+Meanwhile each new job goes through it, so none is sent to a worker that is paused or dead. To save
+messages, a job first causes a demand at one node, in turn. All nodes are asked once that node is
+busy, or late. A new pool first waits a moment for the returns of the jobs that are on their way.
+
+The methods only note what has happened. `advance` then does the work, so that no step runs inside
+another.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable, Collection, Iterable, Sequence
+from itertools import starmap
+from math import ceil, inf
+from typing import Final
+
+from crdtpubsub._protocol.delivery.buffers.entry import Rank, next_serial, stand_in
+from crdtpubsub._protocol.delivery.buffers.sender import Sender
+from crdtpubsub._protocol.delivery.buffers.streams import Stream
+from crdtpubsub._protocol.delivery.driver import Driver
+from crdtpubsub._protocol.delivery.outgoing import Outgoing
+from crdtpubsub._protocol.delivery.prefetch.forwarder import Forwarder
+from crdtpubsub._protocol.delivery.prefetch.hand_over import (
+    HandOvers,
+    may_be_sent_unasked,
+)
+from crdtpubsub._protocol.delivery.prefetch.offers import Offers
+from crdtpubsub._protocol.delivery.prefetch.pool import Pool, WaitingJob
+from crdtpubsub._protocol.delivery.prefetch.signals import (
+    NO_OFFER,
+    UNLIMITED,
+    Demand,
+    Offer,
+    PoolName,
+    send_signal,
+)
+from crdtpubsub._protocol.engine.effects import Changed, Report
+from crdtpubsub._protocol.engine.engine import Engine
+from crdtpubsub._protocol.engine.messaging.outcome import Outcome
+from crdtpubsub._protocol.engine.messaging.queue_groups import NO_GROUP, GroupMember
+from crdtpubsub._protocol.engine.messaging.routes import Router
+from crdtpubsub._protocol.wire.messages import KNOWS_PREFETCH
+from crdtpubsub.names import NodeId
+
+ASK_ALL_S: Final = 0.02
+"""How long the first nodes may take to offer a place, besides two round trips."""
+
+RETURNS_WAIT_S: Final = 0.25
+"""How long a new pool waits for the jobs that were sent before it, besides two round trips."""
+
+SCAN_PAUSE_S: Final = 5e-6
+"""A check of the deadlines visits all jobs of a pool, so the next waits this long for each."""
+
+FOLLOW_EVERY_S: Final = 20.0
+"""How often the waiting jobs renew the member list of a sharded channel, which lasts a minute."""
+
+IDLE_POOLS_MAX: Final = 4096
+"""Beyond this many pools without jobs, the oldest is forgotten. Its next job may be returned."""
+
+
+class WaitingJobs:
+    """All methods require the lock."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        sender: Sender,
+        offers: Offers,
+        driver: Driver,
+        push_changes: Callable[[str], object],
+    ) -> None:
+        """`push_changes` queues a scope's membership changes, which no job may overtake."""
+        self.pools: dict[tuple[str, str], dict[str, Pool]] = {}  # by scope and channel; by group
+        self.has_work = False  # `advance` is due
+        self._engine = engine
+        self._scopes = engine.replication.scopes
+        self._sender = sender
+        self.offers = offers
+        self._driver = driver
+        self._push_changes = push_changes
+        self._forwarder = Forwarder(
+            engine,
+            sender,
+            offers,
+            driver,
+            put_back=self.put_back,
+            on_busy=self.on_busy,
+            on_interrupted=self._lose_unsent,
+        )
+        self._hand_overs = HandOvers(engine, sender, self._forwarder)
+        self._timers: dict[Pool, float] = {}  # the pools with jobs, and when each is checked next
+        self._idle: dict[Pool, None] = {}  # the others, the oldest first
+        self._to_review: dict[Pool, None] = {}
+        self._to_hand_over: set[Pool] = set()
+        self._new_pools: dict[Pool, None] = {}  # they await returns
+        self._to_ask_again: dict[NodeId, None] = {}
+        self._new_offers: deque[tuple[NodeId, Offer]] = deque()
+        self._early_offers: dict[tuple[NodeId, PoolName, str], Offer] = {}  # see `_is_early`
+        self._is_advancing = False
+        offers.on_own_offer = lambda offer: self.on_offer(engine.me, offer)
+
+    def _find(self, name: PoolName) -> Pool | None:
+        of_channel = self.pools.get((name.scope, name.channel))
+        return None if of_channel is None else of_channel.get(name.group)
+
+    def _workers(self, name: PoolName) -> tuple[GroupMember, ...]:
+        state = self._scopes.get(name.scope)
+        return () if state is None else state.router.workers(name.channel, name.group)
+
+    def _review_soon(self, pool: Pool) -> None:
+        self._to_review[pool] = None
+        self.has_work = True
+
+    # ---------------------------------------------------------------- jobs
+
+    def first_worker(
+        self, message: Outgoing, group: str, excluded: Collection[GroupMember]
+    ) -> GroupMember | None:
+        """If a new job has to wait for an offer, return a worker that may take it; else None."""
+        name = PoolName(message.scope, message.channel, group)
+        if message.key is not None or self._find(name) is None:
+            return None
+        return next((x for x in self._workers(name) if x not in excluded), None)
+
+    def next_rank(self) -> Rank:
+        return self._sender.clock(), next_serial(), 0
+
+    def add(self, job: WaitingJob) -> bool:
+        """Keep a new job; if its pool is full, report that and return False."""
+        pool = self._find(job.pool)
+        if pool is not None and not pool.has_room(job, self._sender.outbox_bytes_max):
+            self._engine.counters["publications_refused"] += 1
+            self._driver.report(Report("refused_busy", pool.last_node))
+            self._driver.report(Report("waiting_jobs_full", _describe(pool.name)))
+            return False
+        self.put_back(job)
+        return True
+
+    def has_pool(self, scope: str, channel: str, group: str) -> bool:
+        return self._find(PoolName(scope, channel, group)) is not None
+
+    def put_back(self, job: WaitingJob) -> None:
+        """Keep a job that was accepted earlier, whatever the limit."""
+        pool = self._find(job.pool) or self._create(job.pool)
+        self._idle.pop(pool, None)
+        self._timers.setdefault(pool, inf)
+        if pool.last_entries:
+            self._new_pools[pool] = None
+        self._review_soon(pool)
+        pool.add(job)
+
+    def on_busy(self, name: PoolName, member: GroupMember) -> None:
+        """Note a refusal. Its node refuses all jobs of the pool until it gets a demand."""
+        pool = self._find(name) or self._create(name)
+        _, owner = member
+        pool.on_worker_seen(member, has_prefetch=True)
+        pool.repeat_demand(owner)
+        pool.ask_all_by(-inf)
+        self._review_soon(pool)
+
+    def _create(self, name: PoolName) -> Pool:
+        pool = Pool(name, self._sender.budget, self._engine.me)
+        self._set_shortcut_anew(name)
+        self.pools.setdefault((name.scope, name.channel), {})[name.group] = pool
+        sender = self._sender
+        last_entries = {
+            owner: entry
+            for owner in sorted({owner for _, owner in self._workers(name)})
+            if (entry := sender.last_unacknowledged(owner)) is not None
+        }
+        if last_entries:
+            distance_s = 2 * max(map(self._engine.cluster.round_trips.to, last_entries))
+            pool.await_returns(last_entries, until=sender.clock() + RETURNS_WAIT_S + distance_s)
+            sender.request_acks()
+        sender.seal()  # the jobs in the open batch are older than all that will wait
+        return pool
+
+    def _awaits_returns(self, pool: Pool, now: float) -> bool:
+        """Return whether jobs from before the pool may yet be returned, and so precede the rest."""
+        entries = pool.last_entries.items()
+        if now < pool.returns_due_at and any(starmap(self._sender.awaits_ack, entries)):
+            return True
+        pool.stop_awaiting_returns()
+        self._new_pools.pop(pool, None)
+        return False
+
+    def _delete(self, pool: Pool) -> None:
+        scope, channel, group = pool.name
+        self._idle.pop(pool, None)
+        self._new_pools.pop(pool, None)
+        self._to_review.pop(pool, None)
+        del self.pools[scope, channel][group]
+        if not self.pools[scope, channel]:
+            del self.pools[scope, channel]
+        self._set_shortcut_anew(pool.name)
+
+    def _set_shortcut_anew(self, name: PoolName) -> None:
+        """Drop the cached `Target`, by which jobs bypass the dispatcher unless a pool exists."""
+        if (state := self._scopes.get(name.scope)) is not None:
+            state.router.drop_routes_of([name.channel])
+
+    def withdraw(self, job: WaitingJob) -> None:
+        """End the wait of a caller that was cancelled."""
+        if (pool := self._find(job.pool)) is not None and job in pool.jobs:
+            pool.remove(job)
+            self._review_soon(pool)
+            self._expire(pool, [job])
+            self.advance()
+
+    def count_by_node(self, until: float) -> Counter[NodeId]:
+        """Count the jobs for a flush, under the node of a worker; without one, under this node."""
+        counts = Counter[NodeId]()
+        for pool in self._timers:
+            if pool.name.group and (count := sum([job.since <= until for job in pool.jobs])):
+                _, owner = next(iter(self._workers(pool.name)), ("", self._engine.me))
+                counts[owner] += count
+        return counts
+
+    def count(self) -> int:
+        return sum([len(pool.jobs) for pool in self._timers])
+
+    # ---------------------------------------------------------------- events
+
+    def on_offer(self, node_id: NodeId, offer: Offer) -> None:
+        self._new_offers.append((node_id, offer))
+        self.has_work = True
+
+    def on_place_freed(self, client: str) -> None:
+        self.offers.offer_places(client)
+        self.advance()
+
+    def on_acknowledged(self) -> None:
+        for pool in self._new_pools:
+            self._review_soon(pool)
+        while self._early_offers:
+            (node_id, _, _), offer = self._early_offers.popitem()
+            self.on_offer(node_id, offer)
+
+    def on_changed(self, change: Changed) -> None:
+        """Ask the owner anew, because it forgets a demand while it has no worker."""
+        if change.whole:
+            keys = [(scope, channel) for scope, channel in self.pools if scope == change.scope]
+        else:
+            rows = [*change.joined, *change.left, *change.updated]
+            channels = [*change.channels, *[channel for channel, _, _, _ in rows]]
+            keys = [(change.scope, channel) for channel in dict.fromkeys(channels)]
+        for key in keys:
+            for pool in self.pools.get(key, {}).values():
+                pool.on_workers_changed(self._workers(pool.name))
+                if change.owner in pool.asked:
+                    pool.repeat_demand(change.owner)
+                self._review_soon(pool)
+
+    def on_peers_changed(self) -> None:
+        self.offers.forget_former_peers()
+        self.review_all()
+
+    def on_signals_missed(self, node_id: NodeId) -> None:
+        """Note that a node has a new link, or that messages for it were dropped."""
+        if self._timers or self.offers.demanders:
+            self._to_ask_again[node_id] = None
+            self.has_work = True
+            self._engine.set_alarm(self._sender.clock())
+
+    def _ask_again(self, node_id: NodeId) -> None:
+        self.offers.ask_again(node_id)
+        for pool in self._timers:
+            if any(owner == node_id for _, owner in self._workers(pool.name)):
+                pool.repeat_demand(node_id)
+                self._review_soon(pool)
+
+    def review_all(self) -> None:
+        for pool in self._timers:
+            self._review_soon(pool)
+
+    def hand_over(self, names: Iterable[PoolName], *, awaits_returns: bool = False) -> None:
+        """Hand all jobs of these pools over; with `awaits_returns`, not while those are due."""
+        for pool in filter(None, map(self._find, sorted(names))):
+            if not awaits_returns:
+                pool.stop_awaiting_returns()
+            self._to_hand_over.add(pool)
+            self._review_soon(pool)
+        self.advance()
+
+    def pools_of(self, scope: str, channel: str, group: str | None) -> list[PoolName]:
+        """Return the pools of a member: that of its queue group, and that of waiting requests."""
+        names = [PoolName(scope, channel, group)] if group else []
+        if self.has_pool(scope, channel, NO_GROUP):
+            names.append(PoolName(scope, channel, NO_GROUP))
+        return names
+
+    def pools_with_jobs(self, scope: str) -> list[PoolName]:
+        return [pool.name for pool in self._timers if pool.name.scope == scope]
+
+    def tick(self, now: float) -> None:
+        for pool, at in [*self._timers.items()]:
+            if at <= now:
+                self._timers[pool] = inf
+                self._drop_overdue(pool, now)
+                self._review_soon(pool)
+        self.advance()
+        self._engine.set_alarm(min(self._timers.values(), default=inf))
+
+    def abandon(self) -> None:
+        """Give up all jobs, because this node closes."""
+        for pool in [*self._timers]:
+            self._lose(pool, pool.take_all(lambda _job: True))
+        self._timers.clear()
+
+    def recover(self) -> None:
+        self._is_advancing = False
+        self.offers.recover()
+        self._sender.budget.set_waiting(0)
+        for of_channel in self.pools.values():
+            for pool in of_channel.values():
+                pool.recount()
+                for node_id in [*pool.asked]:
+                    pool.repeat_demand(node_id)
+                self._review_soon(pool)
+        self._engine.set_alarm(self._sender.clock())
+
+    # ---------------------------------------------------------------- the work
+
+    def advance(self) -> None:
+        """Use the offers, hand jobs over, and update the demands."""
+        if self._is_advancing:
+            return
+        try:
+            self._is_advancing = True
+            self._work()
+        finally:
+            self._is_advancing = False
+
+    def _work(self) -> None:
+        while self._to_ask_again:
+            node_id, _ = self._to_ask_again.popitem()
+            self._ask_again(node_id)
+        while self._new_offers or self._to_review:
+            if self._new_offers:
+                self._use_offer(*self._new_offers.popleft())
+            else:
+                pool = next(iter(self._to_review))
+                del self._to_review[pool]
+                self._review(pool)
+        self.has_work = bool(self._to_ask_again)
+
+    def _use_offer(self, node_id: NodeId, offer: Offer) -> None:
+        is_local = node_id == self._engine.me
+        if not is_local and self._sender.link_of(node_id) is None:
+            return  # the next link repeats the demand
+        pool = self._find(offer.pool)
+        if pool is None:
+            if offer.id != NO_OFFER:
+                self._send_demand(node_id, Demand(offer.pool, offer.client, jobs=0))
+            return
+        member = offer.client, node_id
+        if not is_local and self._is_early(node_id, offer):
+            self._early_offers[node_id, offer.pool, offer.client] = offer
+            return
+        self._review_soon(pool)
+        workers = self._workers(pool.name)
+        if not offer.places:
+            if pool.jobs:
+                pool.ask_all_by(-inf)
+        elif member in workers:
+            pool.on_worker_seen(member, has_prefetch=offer.places < UNLIMITED)
+            share = ceil(len(pool.jobs) / len(workers))  # the others may be about to offer too
+            self._send_first(pool, member, min(offer.places, share))
+        if offer.id != NO_OFFER:
+            # A worker that is not listed here, or is being removed, would only offer again.
+            is_unwanted = bool(offer.places) and member not in workers
+            self._demand(pool, member, offer.id, also_skipped=[offer.client] * is_unwanted)
+
+    def _is_early(self, node_id: NodeId, offer: Offer) -> bool:
+        """Return whether an offer has overtaken the return of an earlier job."""
+        stream = self._sender.outbound.stream(node_id)
+        return stream.first_unacknowledged < offer.refused_below <= stream.sent_max
+
+    def _next_job(self, pool: Pool) -> WaitingJob | None:
+        """Return the first job that a listed worker may take."""
+        if workers := self._workers(pool.name):
+            for job in pool.jobs:
+                if not job.excluded.issuperset(workers):
+                    return job
+        return None
+
+    def _send_first(
+        self, pool: Pool, member: GroupMember, jobs_max: int, *, is_offered: bool = True
+    ) -> bool:
+        """Send the next jobs to a worker, up to one that it may not take; False if none went."""
+        scope, channel, group = pool.name
+        self._push_changes(scope)
+        now = self._sender.clock()
+        jobs: list[WaitingJob] = []
+        while len(jobs) < jobs_max and (job := self._next_job(pool)) is not None:
+            if member in job.excluded or not (is_offered or may_be_sent_unasked(job, member)):
+                break
+            pool.remove(job)
+            if job.deadline <= now:
+                self._expire(pool, [job])
+            else:
+                jobs.append(job)
+        if jobs:
+            self._forwarder.send(jobs, member)
+            self._scopes[scope].router.round_robin.advance_past(channel, group, member)
+        return bool(jobs)
+
+    def _review(self, pool: Pool) -> None:
+        scope, channel, _ = pool.name
+        now = self._sender.clock()
+        hand_over_until = self._hand_over_until(pool)
+        if (state := self._scopes.get(scope)) is None:
+            self._lose(pool, pool.take_all(lambda _job: True))
+        elif pool.jobs and not self._awaits_returns(pool, now):
+            self._push_changes(scope)
+            self._hand_overs.hand_over(pool, state.router, hand_over_until)
+            if (job := self._next_job(pool)) is not None:
+                self._ask(pool, job, state.router, now)
+        if not pool.jobs:
+            self._on_idle(pool)
+            return
+        pool.on_served(has_worker=self._next_job(pool) is pool.jobs[0], now=now)
+        check_at = min(
+            max(pool.deadline, now + SCAN_PAUSE_S * len(pool.jobs)),
+            pool.unserved_since + self._sender.config.resume_s,
+            pool.asks_all_at if pool.asks_all_at > now else inf,
+            pool.returns_due_at if pool.last_entries else inf,
+            self._timers.get(pool, inf),
+        )
+        if self._engine.sharded_state(scope) is not None:
+            self._engine.writer(now).follow(scope, channel)
+            check_at = min(check_at, now + FOLLOW_EVERY_S)
+        self._timers[pool] = check_at
+        self._engine.set_alarm(check_at)
+
+    def _hand_over_until(self, pool: Pool) -> float:
+        """Return the time of publication up to which the jobs of a pool must not wait."""
+        if pool in self._to_hand_over:
+            self._to_hand_over.remove(pool)
+            return inf
+        if pool.name.group == NO_GROUP:  # a flush does not wait for requests
+            return -inf
+        return max([backlog.until for backlog in self._sender.outbound.backlogs], default=-inf)
+
+    def _on_idle(self, pool: Pool) -> None:
+        for node_id in [*pool.asked]:
+            self._demand(pool, ("", node_id))
+        pool.on_idle()
+        pool.on_workers_changed(self._workers(pool.name))
+        self._timers.pop(pool, None)
+        self._new_pools.pop(pool, None)
+        self._idle[pool] = None
+        if not pool.prefetching:
+            self._delete(pool)
+        elif len(self._idle) > IDLE_POOLS_MAX:
+            self._delete(next(iter(self._idle)))
+
+    # ---------------------------------------------------------------- demands
+
+    def _ask(self, pool: Pool, job: WaitingJob, router: Router, now: float) -> None:
+        """Demand places for the next job at the nodes that lack such a demand."""
+        if pool.all_asked_without == job.excluded:
+            return
+        engine = self._engine
+        _, channel, group = pool.name
+        in_turn: dict[NodeId, GroupMember] = {}
+        for member in router.eligible_members(channel, group, None, job.excluded):
+            _, owner = member
+            if owner == engine.me or self._sender.link_of(owner) is not None:
+                in_turn.setdefault(owner, member)
+        for owner, member in in_turn.items():
+            is_new = owner not in pool.asked
+            if is_new and now < pool.asks_all_at and len(pool.asked) >= len(pool.jobs):
+                distance_s = 2 * max(map(engine.cluster.round_trips.to, pool.asked))
+                pool.ask_all_by(now + ASK_ALL_S + distance_s)
+                continue
+            if owner != engine.me and not engine.knows(owner, KNOWS_PREFETCH):
+                # An earlier release makes no offers, and its workers have no prefetch.
+                if self._send_first(pool, member, jobs_max=1, is_offered=False):
+                    self._review_soon(pool)
+                    return
+                pool.on_asked(owner, frozenset())
+            elif pool.asked.get(owner) != _clients_on(owner, job.excluded):
+                self._demand(pool, member)
+        if in_turn.keys() <= pool.asked.keys():
+            pool.on_all_asked(job.excluded)
+
+    def _demand(
+        self,
+        pool: Pool,
+        member: GroupMember,
+        offer_id: int = NO_OFFER,
+        also_skipped: Iterable[str] = (),
+    ) -> None:
+        """Send the number of waiting jobs to the node of a worker."""
+        client, owner = member
+        if (job := self._next_job(pool)) is None:
+            pool.on_demand_ended(owner)
+            self._send_demand(owner, Demand(pool.name, client, jobs=0))
+            return
+        skipped = _clients_on(owner, job.excluded)
+        pool.on_asked(owner, skipped)
+        demand = Demand(pool.name, client, len(pool.jobs), offer_id, skipped.union(also_skipped))
+        self._send_demand(owner, demand)
+
+    def _send_demand(self, node_id: NodeId, demand: Demand) -> None:
+        if node_id == self._engine.me:
+            self.offers.on_demand(node_id, demand)
+        elif self._engine.knows(node_id, KNOWS_PREFETCH):
+            send_signal(self._sender, node_id, demand)
+
+    # ---------------------------------------------------------------- jobs that no worker gets
+
+    def _drop_overdue(self, pool: Pool, now: float) -> None:
+        if pool.deadline <= now:
+            self._expire(pool, pool.take_all(lambda job: job.deadline <= now))
+        if pool.unserved_since + self._sender.config.resume_s <= now:
+            workers = self._workers(pool.name)
+            self._lose(pool, pool.take_all(lambda job: job.excluded.issuperset(workers)))
+            pool.on_served(has_worker=True, now=now)
+
+    def _expire(self, pool: Pool, jobs: Sequence[WaitingJob]) -> None:
+        if count := _withdraw_from_callers(jobs, Outcome.REFUSED_FULL):
+            self._sender.outbound.expired += count
+            self._driver.report(Report("jobs_expired", _describe(pool.name), count))
+
+    def _lose(self, pool: Pool, jobs: Sequence[WaitingJob]) -> None:
+        if count := _withdraw_from_callers(jobs, Outcome.REFUSED_NOBODY):
+            self._engine.counters["jobs_without_worker"] += count
+            self._driver.report(Report("lost_waiting", pool.last_node, count))
+            self._driver.report(Report("jobs_without_worker", _describe(pool.name), count))
+        for backlog in self._sender.outbound.backlogs:
+            lost = [stand_in(1, job.since) for job in jobs if job.caller is None]
+            backlog.on_loss(Stream(self._engine.me), lost)
+
+    def _lose_unsent(self, jobs: Sequence[WaitingJob]) -> None:
+        """Report the jobs whose sending was interrupted. The first ones may have left."""
+        if count := _withdraw_from_callers(jobs, Outcome.UNKNOWN):
+            lost = [stand_in(count, jobs[0].since)]
+            self._sender.outbound.lose(Stream(self._engine.me), unknown=lost)
+
+
+def _withdraw_from_callers(jobs: Sequence[WaitingJob], outcome: Outcome) -> int:
+    """End the calls that wait for these jobs; return the number of jobs that have no caller."""
+    callers = [job.caller for job in jobs if job.caller is not None]
+    for caller in callers:
+        caller.on_withdrawn(outcome)
+    return len(jobs) - len(callers)
+
+
+def _clients_on(node_id: NodeId, members: Iterable[GroupMember]) -> frozenset[str]:
+    return frozenset([client for client, owner in members if owner == node_id])
+
+
+def _describe(name: PoolName) -> str:
+    return f"channel {name.channel!r}"
