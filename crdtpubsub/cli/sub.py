@@ -79,7 +79,12 @@ def add_parser(subparsers: Subparsers) -> None:
     answers.add_argument(
         "--echo", action="store_true", help="answer each request with the data of that request"
     )
-    parser.add_argument("--count", type=whole(1), metavar="N", help="stop after N messages")
+    parser.add_argument(
+        "--count",
+        type=whole(1),
+        metavar="N",
+        help="stop after N messages. Further jobs and requests go to other members",
+    )
     add_scope(parser)
 
 
@@ -130,6 +135,7 @@ def _subscribe(scope: Node | Scope, args: argparse.Namespace) -> Subscription:
             queue=args.queue,
             pattern=args.pattern,
             visible=not args.unlisted,
+            prefetch=None if args.count is None else 0,
         )
     for problem, meant in literal_wildcards(args.channels, args.pattern):
         notify(f"sub: {problem}; use --pattern {meant!r}")
@@ -149,6 +155,7 @@ async def _read(client: Client, args: argparse.Namespace) -> int:
             received += 1
             _answer(item, args)
         if args.count is not None and received >= args.count:
+            await client.close()  # returns the jobs that a publisher hands over from now on
             await asyncio.sleep(ACKNOWLEDGED_S)  # let the acknowledgement reach the publisher
             if args.echo or args.reply is not None:
                 # Wait until the last reply has reached its caller.

@@ -95,6 +95,27 @@ def test_cli_sub_reports_messages_lost_by_slow_printing(
 
 @pytest.mark.slow
 @net
+def test_cli_sub_takes_only_the_jobs_that_it_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+    with short_directory() as world:
+        monkeypatch.setenv(system.RUNTIME_VARIABLE, world)
+        with (
+            running(world, "sub", "jobs", "--queue", "w", "--count", "2") as sub,
+            SyncNode() as node,
+        ):
+            assert " is in jobs" in sub.word()
+            node.wait_for("jobs", timeout=WAIT_S)
+            with io_thread_busy(node):
+                for number in range(10):
+                    node.publish_nowait("jobs", number)
+            assert [sub.line(), sub.line()] == ["0", "1"]
+            assert sub.process.wait(WITHIN_S) == 0
+            assert not sub.word()
+            with node.subscribe("jobs", queue="w", prefetch=0) as jobs:
+                assert [jobs.get(timeout=WAIT_S).data for _ in range(8)] == [*range(2, 10)]
+
+
+@pytest.mark.slow
+@net
 @pytest.mark.parametrize(
     ("ending", "exit_code", "unread"), [("count", 0, 9), ("stdout", 1, 9), ("both pipes", 1, 0)]
 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import sys
+from contextlib import asynccontextmanager
 from pathlib import Path
 from uuid import uuid4
 
@@ -66,9 +67,23 @@ async def test_fastapi_stops_with_an_open_stream_and_the_client_resumes(tmp_path
         assert values(await get(two.port, "/jobs/8"), "data") == ["undecodable"]
 
 
+@asynccontextmanager
+async def job_worker(directory: Path):
+    """Run the worker of the FastAPI page, and stop it with SIGTERM."""
+    worker = await asyncio.create_subprocess_exec(
+        sys.executable, "worker.py", cwd=directory, stderr=asyncio.subprocess.PIPE
+    )
+    try:
+        yield
+    finally:
+        worker.terminate()
+        _, errors = await worker.communicate()
+    assert (worker.returncode, errors) == (0, b"")
+
+
 @pytest.mark.slow
 @async_test
-async def test_worker_finishes_running_and_queued_jobs_at_sigterm(tmp_path: Path) -> None:
+async def test_running_and_waiting_jobs_survive_a_restart_of_the_worker(tmp_path: Path) -> None:
     save_programs("docs/guide/streams/fastapi.md", tmp_path)
     async with workers(1, ("uvicorn", "events:app", "--port", "{port}"), tmp_path) as (web,):
         jobs = []
@@ -81,18 +96,12 @@ async def test_worker_finishes_running_and_queued_jobs_at_sigterm(tmp_path: Path
 
         await submit()
         assert not jobs
-        worker = await asyncio.create_subprocess_exec(
-            sys.executable, "worker.py", cwd=tmp_path, stderr=asyncio.subprocess.PIPE
-        )
-        try:
+        async with job_worker(tmp_path):
             await until(submit, timeout=WAIT_S, poll_s=0.05)
-        finally:
-            worker.terminate()
-            _, errors = await worker.communicate()
-        assert (worker.returncode, errors) == (0, b"")
         whole = [*[f'{{"percent":{n}}}' for n in range(10, 101, 10)], "finished"]
-        for job in jobs:
-            assert values(await get(web.port, f"/jobs/{job}"), "data") == whole
+        async with job_worker(tmp_path):
+            for job in jobs:
+                assert values(await get(web.port, f"/jobs/{job}"), "data") == whole
 
 
 @pytest.mark.nightly
