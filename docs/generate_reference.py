@@ -277,6 +277,11 @@ def limits_page() -> Iterator[str]:
                 BUFFER_FULL,
             ),
             (
+                "jobs that wait for a [free worker](../guide/work-queues.md)",
+                "as a send buffer, for each queue group of a channel",
+                "the job is refused, with a `Refused` event and a warning",
+            ),
+            (
                 "all send buffers together",
                 f"{default.outboxes_bytes_max // mib} MiB (`Config.outboxes_bytes_max`){EXCESS}",
                 BUFFER_FULL,

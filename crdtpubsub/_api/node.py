@@ -414,6 +414,8 @@ class Node(ScopeBase):
         keeps running, whereas `drain` also closes it.
 
         If a worker has left before its job arrives, the call waits until another one has the job.
+        Jobs that wait for a free worker are *handed over*: they go evenly to the workers of other
+        nodes, or else to this node's own, beyond their `prefetch`. `drain` and `close` do the same.
 
         If a new node finds no other node on its broker, and none of its own clients has got a
         message, the call also waits until about 2 s after the start: the others may be

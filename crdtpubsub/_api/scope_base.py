@@ -130,6 +130,8 @@ class ScopeBase:
         clients gets one `Exit`. Clients that join on other nodes at the same time stay members.
         `channel` is matched literally, and pattern subscriptions are not affected.
 
+        Jobs that wait on this node for a free worker of the channel are handed over first.
+
         Each client gets the messages that this node has published before the call, then the `Exit`,
         and no later ones. The call returns once the clients' nodes have applied the removal, so a
         `join` or `add_channel` that begins afterwards stays. It waits half a second for a silent
@@ -613,6 +615,10 @@ class ScopeBase:
         With `confirm`, the members' nodes acknowledge the message. A client whose queue is full
         refuses it, and does not drop an older message for it.
 
+        A job whose workers are busy and have a `prefetch` waits on this node, and other messages
+        overtake it. Only a call with `confirm` waits for a free worker. At its timeout, or if it is
+        cancelled, the job is withdrawn; the receipt then says `REFUSED_FULL` for that group.
+
         Args:
             channel: the channel, which need not have members.
             data: None, bool, int, float, str, bytes, and lists and dicts of these; up to 16 MiB
@@ -796,6 +802,9 @@ class ScopeBase:
         asked: a request is handled at most once. To ask all members, use
         `coordination.request_all`.
 
+        While all members are busy and have a `prefetch`, the request waits on this node for the
+        first that becomes free. A timeout or a cancellation withdraws it, and no member gets it.
+
         After a timeout or a cancellation, requests to a channel prefer its other members, until
         that member replies or a backoff of at most 60 s has passed. This does not affect `key`.
 
@@ -829,7 +838,7 @@ class ScopeBase:
                 have been carried out, or may still be. A late reply is dropped, and counted as
                 `replies_late`.
             QueueFullError: each node that could be asked is stalled, and the send buffer for it is
-                full. Nothing was sent.
+                full; or too many requests wait for a free member. Nothing was sent.
             ConfigError: an argument is not valid; `key` and `exclude` need a channel.
             PayloadError, PayloadTooLargeError, InvalidNameError: nothing was sent.
             ClosedError: the node or the scope is closed, or the node was closed while this waited.

@@ -298,7 +298,8 @@ class Lost:
     `Config.outboxes_bytes_max`. The sending node reports `Lost`; the receiving node reports `Gap`.
 
     Attributes:
-        node: the node id of the receiver. For a `send`, that can be this node.
+        node: the node id of the receiver. For a `send`, that can be this node. For jobs that waited
+            until no worker was left, it is the node of an earlier worker.
         publications: how many messages since the last notice about that node.
         reason: `unsent` (the messages were still queued here; the number is exact), `unknown`
             (they were in flight and may have arrived; the number is an upper bound), or `returned`
