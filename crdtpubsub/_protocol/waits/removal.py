@@ -43,6 +43,7 @@ from typing import Final
 from crdtpubsub._crdt.delta import PATTERN
 from crdtpubsub._crdt.intervals import EMPTY, Ranges, from_seqs
 from crdtpubsub._crdt.token import Token, Writes
+from crdtpubsub._protocol.delivery.buffers.entry import QueueEntry
 from crdtpubsub._protocol.delivery.dispatcher import Dispatcher
 from crdtpubsub._protocol.delivery.ordering.removals import ACKNOWLEDGE_MAX_S, PendingRemoval
 from crdtpubsub._protocol.delivery.prefetch.signals import PoolName
@@ -335,14 +336,16 @@ class RemovalCall:
             if self._can_wait and (entry := returned.last_refusable(owner, pools)) is not None
         ]
         if last_entries:
-            dispatcher.request_acks()
-            until = dispatcher.clock() + (self._confirm_s or CONFIRM_MAX_S)
             with returned.waking_callers():
-                while dispatcher.clock() < until and any(
-                    starmap(dispatcher.awaits_ack, last_entries)
-                ):
-                    yield until
+                yield from self._wait_for_acks(last_entries)
         dispatcher.waiting.hand_over(pools)
+
+    def _wait_for_acks(self, entries: list[tuple[NodeId, QueueEntry]]) -> Steps:
+        dispatcher = self._dispatcher
+        dispatcher.request_acks()
+        until = dispatcher.clock() + (self._confirm_s or CONFIRM_MAX_S)
+        while dispatcher.clock() < until and any(starmap(dispatcher.awaits_ack, entries)):
+            yield until
 
     def _send(self, skipped: Collection[NodeId]) -> Steps:
         yield from self._hand_over_jobs(skipped)

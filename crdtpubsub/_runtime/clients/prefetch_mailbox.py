@@ -15,7 +15,7 @@ from crdtpubsub._runtime.clients.message import Exit, Message
 class PrefetchMailbox(Mailbox):
     """Implements `Worker` of `_protocol/delivery/prefetch/offers.py`."""
 
-    __slots__ = ("_on_place_freed", "_prefetch", "_refused_bytes", "_waiting_readers")
+    __slots__ = ("_on_place_freed", "_prefetch", "_refused_bytes", "_waiting_readers", "end_wait")
 
     has_prefetch = True
 
@@ -33,6 +33,8 @@ class PrefetchMailbox(Mailbox):
         self._prefetch = options.prefetch
         self._on_place_freed = on_place_freed
         self._waiting_readers: set[object] = set()
+        # No Python method: an interrupt at its start would leave the reader counted for good.
+        self.end_wait = self._waiting_readers.discard  # type: ignore[method-assign, assignment]
         self._refused_bytes = 0  # the size of a job that did not fit, and may be sent again
 
     def free_places(self, size_bytes: int = 0) -> int:
@@ -47,9 +49,6 @@ class PrefetchMailbox(Mailbox):
     def begin_wait(self, reader: object) -> None:
         self._waiting_readers.add(reader)
         self._report_free_places()
-
-    def end_wait(self, reader: object) -> None:
-        self._waiting_readers.discard(reader)
 
     def take(self) -> Message | Exit | None:
         items = self.take_many(1)

@@ -1,11 +1,13 @@
-"""Sends jobs that have left their pool to one worker, with their age and their token.
+"""Takes jobs out of their pool, and sends them to one worker with their age and their token.
 
 They bypass the limits of the send buffer, since they need no more memory than before.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from itertools import chain
 from typing import Final
 
 from crdtpubsub._protocol.delivery.buffers.batch import NO_NUMBER, NO_VALUE, entries_of, entry_of
@@ -14,7 +16,7 @@ from crdtpubsub._protocol.delivery.buffers.outbox import STAMP_EVERY_S
 from crdtpubsub._protocol.delivery.buffers.sender import Sender
 from crdtpubsub._protocol.delivery.driver import Driver
 from crdtpubsub._protocol.delivery.prefetch.offers import Offers
-from crdtpubsub._protocol.delivery.prefetch.pool import WaitingJob
+from crdtpubsub._protocol.delivery.prefetch.pool import Pool, WaitingJob
 from crdtpubsub._protocol.delivery.prefetch.signals import PoolName
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.messaging.queue_groups import GroupMember
@@ -37,33 +39,45 @@ class Forwarder:
         *,
         put_back: Callable[[WaitingJob], object],
         on_busy: Callable[[PoolName, GroupMember], object],
-        on_interrupted: Callable[[Sequence[WaitingJob]], object],
     ) -> None:
-        """`put_back` gets a job that a local worker has not taken."""
+        """`put_back` gets a job that has left its pool, but has certainly reached no worker."""
         self._engine = engine
         self._sender = sender
         self._offers = offers
         self._driver = driver
         self._put_back = put_back
         self._on_busy = on_busy
-        self._on_interrupted = on_interrupted
+        self._unsent_runs: deque[list[WaitingJob]] = deque()
+        self._current_run: list[WaitingJob] = []
 
     def send(
-        self, jobs: Sequence[WaitingJob], member: GroupMember, *, ignores_prefetch: bool = False
+        self,
+        pool: Pool,
+        jobs: Sequence[WaitingJob],
+        member: GroupMember,
+        *,
+        ignores_prefetch: bool = False,
     ) -> None:
-        """An interrupt may lose jobs, which are then reported, but never duplicates one."""
         _, owner = member
         is_local = owner == self._engine.me
         if not (is_local or self._engine.knows(owner, KNOWS_PREFETCH)):
             ignores_prefetch = False  # an earlier release has no prefetch, and cannot read the flag
-        sent = 0
-        try:
-            for run in [[job] for job in jobs] if is_local else _runs(jobs):
-                self._send_run(run, member, ignores_prefetch=ignores_prefetch)
-                sent += len(run)
-        except BaseException:
-            self._on_interrupted(jobs[sent:])
-            raise
+        self._unsent_runs = runs = deque([[job] for job in jobs] if is_local else _runs(jobs))
+        pool.remove_all(jobs)
+        while runs:
+            self._current_run = runs[0]
+            self._send_run(runs.popleft(), member, ignores_prefetch=ignores_prefetch)
+        self._current_run = []
+
+    def recover(self, waiting: set[WaitingJob]) -> list[WaitingJob]:
+        """After an interrupt, put the unsent jobs back; return those that may have been sent."""
+        unsent = [job for job in chain(*self._unsent_runs) if job not in waiting]
+        in_doubt = [job for job in self._current_run if job not in waiting and job not in unsent]
+        self._unsent_runs.clear()
+        self._current_run = []
+        for job in unsent:
+            self._put_back(job)
+        return in_doubt
 
     def _send_run(
         self, run: list[WaitingJob], member: GroupMember, *, ignores_prefetch: bool

@@ -52,9 +52,8 @@ class HandOvers:
                 shares.setdefault(member, []).append(job)
                 router.round_robin.advance_past(channel, group, member)
         for member, jobs in shares.items():
-            pool.take_all({*jobs}.__contains__)
             self._engine.counters["jobs_handed_over"] += len(jobs)
-            self._forwarder.send(jobs, member, ignores_prefetch=True)
+            self._forwarder.send(pool, jobs, member, ignores_prefetch=True)
         if shares:
             self._sender.request_acks()
 

@@ -106,9 +106,14 @@ class Pool:
             self.jobs.append(job)
         self._count(job.size_bytes)
 
-    def remove(self, job: WaitingJob) -> None:
-        self.jobs.remove(job)
-        self._count(-job.size_bytes)
+    def remove_all(self, jobs: Collection[WaitingJob]) -> None:
+        """Remove jobs that all wait here. That is quick for the first ones."""
+        leaving = {*jobs}
+        while leaving and self.jobs[0] in leaving:
+            leaving.remove(self.jobs.popleft())
+        if leaving:
+            self.jobs = deque([job for job in self.jobs if job not in leaving])
+        self._count(-_size_bytes(jobs))
 
     def take_all(self, is_due: Callable[[WaitingJob], object]) -> list[WaitingJob]:
         due: list[WaitingJob] = []

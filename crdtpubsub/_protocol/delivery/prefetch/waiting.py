@@ -15,7 +15,7 @@ another.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import starmap
 from math import ceil, inf
 from typing import Final
@@ -91,7 +91,6 @@ class WaitingJobs:
             driver,
             put_back=self.put_back,
             on_busy=self.on_busy,
-            on_interrupted=self._lose_unsent,
         )
         self._hand_overs = HandOvers(engine, sender, self._forwarder)
         self._timers: dict[Pool, float] = {}  # the pools with jobs, and when each is checked next
@@ -208,7 +207,7 @@ class WaitingJobs:
     def withdraw(self, job: WaitingJob) -> None:
         """End the wait of a caller that was cancelled."""
         if (pool := self._find(job.pool)) is not None and job in pool.jobs:
-            pool.remove(job)
+            pool.remove_all([job])
             self._review_soon(pool)
             self._expire(pool, [job])
             self.advance()
@@ -315,6 +314,7 @@ class WaitingJobs:
 
     def recover(self) -> None:
         self._is_advancing = False
+        self._lose_unsent(self._forwarder.recover({job for x in self._timers for job in x.jobs}))
         self.offers.recover()
         self._sender.budget.set_waiting(0)
         for of_channel in self.pools.values():
@@ -383,12 +383,14 @@ class WaitingJobs:
         return stream.first_unacknowledged < offer.refused_below <= stream.sent_max
 
     def _next_job(self, pool: Pool) -> WaitingJob | None:
-        """Return the first job that a listed worker may take."""
+        return next(self._jobs_with_workers(pool), None)
+
+    def _jobs_with_workers(self, pool: Pool) -> Iterator[WaitingJob]:
+        """Yield the jobs that a listed worker may take."""
         if workers := self._workers(pool.name):
             for job in pool.jobs:
                 if not job.excluded.issuperset(workers):
-                    return job
-        return None
+                    yield job
 
     def _send_first(
         self, pool: Pool, member: GroupMember, jobs_max: int, *, is_offered: bool = True
@@ -398,16 +400,19 @@ class WaitingJobs:
         self._push_changes(scope)
         now = self._sender.clock()
         jobs: list[WaitingJob] = []
-        while len(jobs) < jobs_max and (job := self._next_job(pool)) is not None:
-            if member in job.excluded or not (is_offered or may_be_sent_unasked(job, member)):
+        overdue: list[WaitingJob] = []
+        for job in self._jobs_with_workers(pool):
+            may_take = (
+                member not in job.excluded if is_offered else may_be_sent_unasked(job, member)
+            )
+            if len(jobs) == jobs_max or not may_take:
                 break
-            pool.remove(job)
-            if job.deadline <= now:
-                self._expire(pool, [job])
-            else:
-                jobs.append(job)
+            (overdue if job.deadline <= now else jobs).append(job)
+        if overdue:
+            pool.remove_all(overdue)
+            self._expire(pool, overdue)
         if jobs:
-            self._forwarder.send(jobs, member)
+            self._forwarder.send(pool, jobs, member)
             self._scopes[scope].router.round_robin.advance_past(channel, group, member)
         return bool(jobs)
 
@@ -540,7 +545,7 @@ class WaitingJobs:
             backlog.on_loss(Stream(self._engine.me), lost)
 
     def _lose_unsent(self, jobs: Sequence[WaitingJob]) -> None:
-        """Report the jobs whose sending was interrupted. The first ones may have left."""
+        """Report the jobs whose sending was interrupted. They may have left."""
         if count := _withdraw_from_callers(jobs, Outcome.UNKNOWN):
             lost = [stand_in(count, jobs[0].since)]
             self._sender.outbound.lose(Stream(self._engine.me), unknown=lost)
