@@ -49,8 +49,8 @@ class Memberships:
             self._check_repeated_join(channel, mailbox, meta)
         # With `is_watched`, the engine emits `Changed`. `watchers.any` only saves the call.
         is_watched = core.watchers.any and core.watchers.may_watch(channel)
-        if core.dispatcher.waiting.pools:  # jobs may wait for this worker
-            is_watched = True
+        if (pools := core.dispatcher.waiting.pools) and (scope, channel) in pools:
+            is_watched = True  # jobs may wait for this worker
         writer = core.engine.writer(monotonic())
         if writer.join(scope, channel, client, group, meta, is_watched):  # the member is new
             mailbox.enter(channel)
@@ -141,7 +141,7 @@ class Memberships:
         if core.mailboxes.get(client) is not mailbox:
             return False  # a new client may have reused the id
         is_watched = core.watchers.any and core.watchers.may_watch(channel)
-        if core.dispatcher.waiting.pools:
+        if (pools := core.dispatcher.waiting.pools) and (scope, channel) in pools:
             is_watched = True
         writer = core.engine.writer(monotonic())
         # Update the mailbox first. The recovery from an interrupt queues an `Exit` for each channel
