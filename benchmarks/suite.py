@@ -66,6 +66,9 @@ BENCHMARKS: Final = {
     "streams": Benchmark(
         "--only ours --streams 2 --entries 20 --replay 10 --cycles 1 --kept 10", standard=False
     ),
+    "free_workers": Benchmark(
+        "--repeat 1 --jobs 40 --longest-s 0.05 --empty-s 0.05", standard=False
+    ),
     "channel_map": Benchmark("--repeat 1 --memberships 100 1000", standard=False),
     "state_dir": Benchmark("--repeat 1 --channels 100 1000 --adds 10", standard=False),
     "large_site": Benchmark("--rooms 20 200 --sites watches-sharded", standard=False),
