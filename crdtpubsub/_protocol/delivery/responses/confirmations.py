@@ -38,7 +38,7 @@ from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.messaging.outcome import MEMBER_GONE, Outcome, outcome_of
 from crdtpubsub._protocol.engine.messaging.queue_groups import GroupMember
 from crdtpubsub._protocol.engine.messaging.routes import Route
-from crdtpubsub._protocol.wire.messages import CONFIRMED, Envelope
+from crdtpubsub._protocol.wire.messages import CONFIRMED
 from crdtpubsub.errors import QueueFullError
 from crdtpubsub.names import NodeId
 
@@ -112,6 +112,7 @@ class Confirmations:
         driver: Driver,
     ) -> None:
         self._waiting = waiting
+        self._workers = waiting.offers.workers
         self._engine = engine
         self._sender = sender
         self._questions = questions
@@ -148,17 +149,13 @@ class Confirmations:
         self._questions.send(row, questions, number, ticket.deadline)
 
     def ask_local(self, ticket: Ticket) -> None:
-        envelope = ticket.message.envelope(CONFIRMED)
-        clients = self._engine.router(envelope.scope).clients_for(envelope)
-        took, full = self._offer(ticket.message, envelope, clients)
-        ticket.settle(self._engine.me, outcome_of(took, full), took, refusals=full)
-
-    def _offer(
-        self, message: Outgoing, envelope: Envelope, clients: tuple[str, ...], age_ms: int = 0
-    ) -> tuple[int, int]:
-        """Offer a message to local clients; count those that accept it, and those that are full."""
+        message = ticket.message
+        envelope = message.envelope(CONFIRMED)
+        clients = self._engine.router(message.scope).clients_for(envelope)
         row = envelope, message.payload, message.headers, NO_NUMBER, NO_VALUE
-        return self._driver.offer(self._engine.me, row, clients, age_ms)
+        age_ms = 0
+        took, full = self._driver.offer(self._engine.me, row, clients, age_ms)
+        ticket.settle(self._engine.me, outcome_of(took, full), took, refusals=full)
 
     def ask_groups(self, ticket: Ticket, route: Route, groups: tuple[str, ...]) -> None:
         for group in groups:
@@ -215,13 +212,16 @@ class Confirmations:
             self._questions.send(row, (question,), number, ticket.deadline, since)
             return
         clients = self._engine.router(message.scope).clients_for(envelope)
-        takers = self._waiting.offers.own_takers(envelope, clients, len(message.payload))
-        if takers is None:
-            self._waiting.on_busy(PoolName(message.scope, message.channel, group), tried[-1])
-            question.on_busy(self._waiting.next_rank())
-            return
+        if self._workers:  # a local client has a prefetch
+            takers = self._waiting.offers.own_takers(envelope, clients, len(message.payload))
+            if takers is None:
+                self._waiting.on_busy(PoolName(message.scope, message.channel, group), tried[-1])
+                question.on_busy(self._waiting.next_rank())
+                return
+            clients = takers
         age_ms = 0 if since is None else int(1000 * (self._sender.clock() - since))
-        took, full = self._offer(message, envelope, takers, age_ms)
+        row = envelope, message.payload, message.headers, NO_NUMBER, NO_VALUE
+        took, full = self._driver.offer(owner, row, clients, age_ms)
         self.on_outcome(question, outcome_of(took, full), took)
 
     def _wait_for_offer(self, ticket: Ticket, group: str, tried: tuple[GroupMember, ...]) -> bool:

@@ -419,9 +419,19 @@ class Requests:
         envelope = message.envelope(pending.kind, client, group, None, ignores_prefetch)
         row = envelope, message.payload, message.headers, number, value
         self._load[member] = self._load.get(member, 0) + 1
-        if owner == engine.me:
+        if owner == engine.me:  # a local client: offer it the request, and answer at once
             questions.track(pending, number, deadline)
-            self._deliver_here(row, pending.sent_at - (since or pending.sent_at))
+            clients = engine.router(message.scope).clients_for(envelope)
+            if self._workers and self._is_refused_here(row, clients):
+                return
+            age_ms = 0 if since is None else int(1000 * (pending.sent_at - since))
+            took, full = self._driver.offer_request(owner, row, clients, age_ms)
+            outcome = outcome_of(took, full)
+            if outcome.refused:
+                listed = members_with_queues(engine, self._driver, envelope)
+                if listed is not None:  # the client has no message queue at all
+                    self.on_no_queue(owner, number, listed)
+            questions.on_answer(owner, number, outcome, clients=0)
             return
         try:
             questions.send(row, (pending,), number, deadline, since)
@@ -433,23 +443,15 @@ class Requests:
         if pending.legacy:  # the owner runs an earlier release, so the record waits as an effect
             self._order.perform()
 
-    def _deliver_here(self, row: Row, age_s: float) -> None:
-        """Offer a request to a local client, and answer it at once."""
-        engine = self._engine
-        me = engine.me
+    def _is_refused_here(self, row: Row, clients: tuple[str, ...]) -> bool:
+        """Return whether the local client has a prefetch and is busy. If so, the request waits."""
+        me = self._engine.me
         to, payload, _, number, _ = row
-        clients = engine.router(to.scope).clients_for(to)
-        if self._workers and self._waiting.offers.own_takers(to, clients, len(payload)) is None:
-            self._waiting.on_busy(PoolName(to.scope, to.channel, NO_GROUP), (to.client, me))
-            self._questions.on_busy(me, number, self._waiting.next_rank())
-            return
-        took, full = self._driver.offer_request(me, row, clients, int(1000 * age_s))
-        outcome = outcome_of(took, full)
-        if outcome.refused:
-            listed = members_with_queues(engine, self._driver, to)
-            if listed is not None:  # the client has no message queue at all
-                self.on_no_queue(me, number, listed)
-        self._questions.on_answer(me, number, outcome, clients=0)
+        if self._waiting.offers.own_takers(to, clients, len(payload)) is not None:
+            return False
+        self._waiting.on_busy(PoolName(to.scope, to.channel, NO_GROUP), (to.client, me))
+        self._questions.on_busy(me, number, self._waiting.next_rank())
+        return True
 
     def _can_ask(self, owner: NodeId) -> bool:
         """Return whether a node is linked, is paused, or is expected to reconnect."""
