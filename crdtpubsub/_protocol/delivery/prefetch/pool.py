@@ -106,6 +106,10 @@ class Pool:
             self.jobs.append(job)
         self._count(job.size_bytes)
 
+    def remove(self, job: WaitingJob) -> None:
+        self.jobs.remove(job)
+        self._count(-job.size_bytes)
+
     def remove_all(self, jobs: Collection[WaitingJob]) -> None:
         """Remove jobs that all wait here. That is quick for the first ones."""
         leaving = {*jobs}

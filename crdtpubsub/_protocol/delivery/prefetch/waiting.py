@@ -207,7 +207,7 @@ class WaitingJobs:
     def withdraw(self, job: WaitingJob) -> None:
         """End the wait of a caller that was cancelled."""
         if (pool := self._find(job.pool)) is not None and job in pool.jobs:
-            pool.remove_all([job])
+            pool.remove(job)
             self._review_soon(pool)
             self._expire(pool, [job])
             self.advance()
