@@ -1,0 +1,105 @@
+"""A publisher or a worker of any release: see `tests.cluster.prefetch`.
+
+It calls the function that each line of stdin names, and exits as a plain script does.
+"""
+
+import json
+import logging
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import crdtpubsub
+from crdtpubsub import SyncNode
+
+CHANNEL = "jobs"
+WAIT_S = 20
+
+
+class Program:
+    def __init__(self, name):
+        self.name = name
+        self.pool = ThreadPoolExecutor()
+        self.begun, self.calls = [], []
+        self.is_released = threading.Event()
+
+    def start(self, log_path, is_sharded, options):
+        logging.basicConfig(filename=log_path, format="%(message)s")
+        self.node = SyncNode(name=self.name, **options).start()
+        self.scope = self.node.scope("work", sharded=is_sharded)
+
+    def counters(self):
+        return dict(self.node.stats().counters)
+
+    # ---------------------------------------------------------------- the publisher
+
+    def wait_for_workers(self, count):
+        self.scope.wait_for(CHANNEL, count, timeout=WAIT_S)
+
+    def publish(self, jobs):
+        for job in jobs:
+            self.scope.publish(CHANNEL, job)
+
+    def publish_and_exit(self, jobs, ending):
+        self.publish(jobs)
+        if ending != "exit":
+            getattr(self.node, ending)()
+        print("null", flush=True)
+        sys.exit()
+
+    def flush(self):
+        self.node.flush(timeout=WAIT_S)
+
+    def begin_confirmed(self, job):
+        def publish():
+            return self.scope.publish(CHANNEL, job, confirm=WAIT_S).groups["workers"].name
+
+        self.calls.append(self.pool.submit(publish))
+
+    def begin_request(self, job):
+        self.calls.append(
+            self.pool.submit(lambda: self.scope.request(CHANNEL, job, timeout=WAIT_S).data)
+        )
+
+    def results(self):
+        return [call.result() for call in self.calls]
+
+    # ---------------------------------------------------------------- a worker
+
+    def work(self, options):
+        """Work until the end. The job `long` lasts until `release`, and the others take no time."""
+        self.jobs = self.scope.subscribe(CHANNEL, id=self.name, queue="workers", **options)
+        threading.Thread(target=self._work, daemon=True).start()
+
+    def _work(self):
+        for job in self.jobs:
+            self.begun.append(job.data)
+            if job.data == "long":
+                self.is_released.wait()
+            if job.wants_reply:
+                job.reply(self.name)
+
+    def release(self):
+        self.is_released.set()
+
+    def jobs_begun(self):
+        return self.begun
+
+    def jobs_queued(self):
+        return self.jobs.client.pending
+
+    def time_first_job(self):
+        """Join, take one job, and leave. Return the seconds until that job had arrived."""
+        began_at = time.monotonic()
+        with self.scope.subscribe(CHANNEL, queue="workers", prefetch=0) as jobs:
+            self.begun.append(jobs.get(timeout=WAIT_S).data)
+            return time.monotonic() - began_at
+
+
+if __name__ == "__main__":
+    program = Program(json.loads(sys.argv[1])[1])
+    print(json.dumps(crdtpubsub.__file__), flush=True)
+    for line in sys.stdin:
+        function, *arguments = json.loads(line)
+        print(json.dumps(getattr(program, function)(*arguments)), flush=True)

@@ -1,0 +1,110 @@
+"""Jobs go to the worker that is free, and wait at their publisher until there is one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+import pytest
+
+from tests.cluster.cluster import assert_fast
+from tests.cluster.prefetch import (
+    LONG,
+    Team,
+    running_team,
+    short_jobs,
+    wait_for_jobs,
+    wait_for_waiting_jobs,
+)
+
+pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(120)]
+
+DAILY: Final = ("seeds", "redis", "sharded seeds")
+NIGHTLY: Final = ("local", "nats", "sharded redis")
+JOBS: Final = [*range(100)]
+
+
+@pytest.fixture(params=[*DAILY, *[pytest.param(x, marks=pytest.mark.nightly) for x in NIGHTLY]])
+def team(request, tmp_path) -> Iterator[Team]:
+    with running_team(tmp_path, request.param) as team:
+        yield team
+
+
+def test_short_jobs_pass_a_long_one(team):
+    publisher = team.start("publisher")
+    workers = [team.start_worker(name) for name in ("ann", "bob")]
+    publisher.ask("publish", [LONG])
+    wait_for_jobs(1, *workers)
+    publisher.ask("publish", JOBS)
+    wait_for_jobs(1 + len(JOBS), *workers)
+    busy, free = sorted([worker.ask("jobs_begun") for worker in workers], key=len)
+    assert (busy, sorted(free)) == ([LONG], JOBS)
+    assert team.warnings() == []
+
+
+def test_new_worker_takes_the_waiting_jobs_in_order(team):
+    publisher = team.start("publisher")
+    busy = team.start_busy_worker("busy", publisher)
+    publisher.ask("publish", JOBS)
+    wait_for_waiting_jobs(len(JOBS), publisher)
+    assert wait_for_jobs(len(JOBS), team.start_worker("new")) == JOBS
+    assert (busy.ask("jobs_begun"), busy.ask("jobs_queued")) == ([LONG], 0)
+    assert team.warnings() == []
+
+
+def test_new_worker_gets_a_waiting_job_at_once(team):
+    publisher, new = team.start("publisher"), team.start("new")
+    team.start_busy_worker("busy", publisher)
+    publisher.ask("publish", JOBS)
+    wait_for_waiting_jobs(len(JOBS), publisher)
+    assert_fast(lambda: new.ask("time_first_job"), limit_s=0.1)
+    taken = new.ask("jobs_begun")
+    assert taken == JOBS[: len(taken)]
+    wait_for_waiting_jobs(len(JOBS) - len(taken), publisher)
+
+
+def test_killed_worker_loses_only_the_job_that_it_had_begun(team):
+    """Over a broker, the victim is still listed when the later jobs are published."""
+    publisher = team.start("publisher")
+    survivor = team.start_busy_worker("survivor", publisher)
+    victim = team.start_busy_worker("victim", publisher)
+    publisher.ask("publish", JOBS[:50])
+    wait_for_waiting_jobs(50, publisher)
+    victim.kill()
+    publisher.ask("publish", JOBS[50:])
+    survivor.ask("release")
+    assert wait_for_jobs(1 + len(JOBS), survivor) == [LONG, *JOBS]
+    assert team.warnings() == []
+
+
+def test_jobs_outlast_their_only_worker(team):
+    publisher = team.start("publisher")
+    victim = team.start_busy_worker("victim", publisher)
+    publisher.ask("publish", JOBS)
+    wait_for_waiting_jobs(len(JOBS), publisher)
+    victim.kill()
+    assert wait_for_jobs(len(JOBS), team.start_worker("successor")) == JOBS
+    assert team.warnings() == []
+
+
+@pytest.mark.parametrize("ending", ["exit", "close", "drain"])
+@pytest.mark.parametrize("do_jobs_wait", [False, True], ids=["at once", "once jobs wait"])
+def test_script_exits_beside_busy_workers_and_loses_nothing(team, ending, do_jobs_wait):
+    publisher = team.start("publisher")
+    workers = [team.start_busy_worker(name, publisher) for name in ("ann", "bob")]
+    script = team.start("script")
+    early = 50 if do_jobs_wait else 0
+    if do_jobs_wait:
+        script.ask("wait_for_workers", 2)
+        script.ask("publish", JOBS[:early])
+        wait_for_waiting_jobs(early, script)
+    script.ask("publish_and_exit", JOBS[early:], ending)
+    script.close()
+    shares = [worker.ask("jobs_queued") for worker in workers]
+    assert sum(shares) == len(JOBS)
+    if do_jobs_wait:
+        assert shares == [50, 50]
+    for worker in workers:
+        worker.ask("release")
+    assert short_jobs(wait_for_jobs(2 + len(JOBS), *workers)) == JOBS
+    assert team.warnings() == []
