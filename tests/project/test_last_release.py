@@ -23,24 +23,14 @@ PASSED_MIN: Final = {
     "tests/api": 530,
     "tests/coordination": 34,
     "tests/integrations": 21,
-    "tests/integrations/asgi": 115,
+    "tests/integrations/asgi": 120,
     "tests/integrations/django": 55,
     "tests/integrations/socketio": 11,
     "tests/streams": 35,
 }
 """About three quarters of the tests that pass in each directory, without its subdirectories."""
 
-CORRECTED: Final[dict[str, str]] = {
-    "tests/api/test_after_close.py::test_tables_name_every_public_method[kinds0-table0]": (
-        "it lists the methods of `Node`, which has gained `watch_channels`"
-    ),
-    "tests/api/test_after_close.py::test_tables_name_every_public_method[kinds1-table1]": (
-        "it lists the methods of `Scope`, which has gained `watch_channels`"
-    ),
-    "tests/api/test_lasting.py::test_closing_node_waits_until_its_successor_has_the_channels": (
-        "the last node warns that the lasting channels end with it"
-    ),
-}
+CORRECTED: Final[dict[str, str]] = {}
 """The tests that must fail, because a result was changed on purpose, and the reason for each."""
 
 PACKAGE_CHECK: Final = f"""

@@ -13,7 +13,9 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 RELEASES_0_1 = ("87ef7b9", "a6a80e1")
-RELEASES_WITH_LASTING = ("14ebc1be",)  # 0.7.0
+RELEASE_0_8 = "9f8aec65"
+RELEASES_WITH_LASTING = ("14ebc1be", RELEASE_0_8)
+"""Since 0.7.0."""
 RELEASES_WITH_BROKERS = ("9c7f0c5", "e21020d", "49b750c2", "1872e0c0", *RELEASES_WITH_LASTING)
 """Since 0.3.0."""
 RELEASES = (*RELEASES_0_1, "c2cf8e1", *RELEASES_WITH_BROKERS)
