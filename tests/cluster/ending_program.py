@@ -85,6 +85,10 @@ class Program:
             return self.scope.send(Address(member.node, member.id), number)
         return self.scope.publish(CHANNEL, number, key=number if kind == "keyed" else None)
 
+    def remove(self, worker):
+        (member,) = [member for member in self.scope.members(CHANNEL) if member.id == worker]
+        assert self.scope.leave(CHANNEL, member)
+
     def stop_sending(self):
         """Return the numbers that a receipt has accepted, and the error of `flush`, if any."""
         self.stops_sending.set()
@@ -97,10 +101,12 @@ class Program:
 
     # ---------------------------------------------------------------- a worker
 
-    def subscribe(self, reads):
+    def subscribe(self, reads, prefetch):
+        self.prefetch = prefetch
+        options = {} if prefetch is None else {"prefetch": prefetch}  # since 0.9.0
         self.notes = self.node.subscribe("notes")
         self.jobs = self.scope.subscribe(
-            CHANNEL, id=self.name, queue="workers", max_pending=1_000_000
+            CHANNEL, id=self.name, queue="workers", max_pending=1_000_000, **options
         )
         if reads:
             self.reading = threading.Thread(target=self._read_all, daemon=True)
@@ -144,7 +150,7 @@ class Program:
     def _leave_block(self):
         with self.jobs as jobs:
             self.read += [jobs.get(timeout=WAIT_S).data for _ in range(READ_BEFORE_ENDING)]
-            while not jobs.client.pending:
+            while self.prefetch != 0 and not jobs.client.pending:
                 time.sleep(0.001)
 
     def forget_subscription(self):

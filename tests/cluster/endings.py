@@ -59,6 +59,8 @@ class Crew:
     is_sharded: bool = False
     publisher_package: Path = ROOT
     leaver_package: Path = ROOT
+    leaver_prefetch: int | None = None
+    stayer_prefetch: int | None = None
 
     def run(
         self, kind: str, ending: str, until: Callable[[Account], object] = lambda _: True
@@ -68,12 +70,12 @@ class Crew:
         with network(self.network_kind) as (first, others), ExitStack() as stack:
             publisher = self._start(stack, "publisher", self.publisher_package, first)
             stayer = self._start(stack, "stayer", ROOT, others)
-            stayer.ask("subscribe", True)
+            stayer.ask("subscribe", True, self.stayer_prefetch)
             for number in range(ROUNDS_MAX):
                 leaver = self._start(stack, f"leaver{number}", self.leaver_package, others)
-                leaver.ask("subscribe", ending not in LEAVE_UNREAD)
+                leaver.ask("subscribe", ending not in LEAVE_UNREAD, self.leaver_prefetch)
                 publisher.ask("start_sending", kind, leaver.name)
-                self._end(leaver, ending, stayer, account)
+                self._end(leaver, ending, publisher, stayer, account)
                 account.accepted, error = publisher.ask("stop_sending")
                 account.flush_errors += [error] if error else []
                 if ending != "exit":
@@ -97,10 +99,15 @@ class Crew:
         assert account.counters["records_unknown"] == account.counters["frames_malformed"] == 0
         return account
 
-    def _end(self, leaver: Worker, ending: str, stayer: Worker, account: Account) -> None:
+    def _end(
+        self, leaver: Worker, ending: str, publisher: Worker, stayer: Worker, account: Account
+    ) -> None:
         if ending == "exit":
             account.read.update(leaver.ask("close_and_exit"))
             leaver.close()
+        elif ending == "removed":
+            leaver.ask("wait_for_messages")
+            publisher.ask("remove", leaver.name)
         elif ending == "slow node":  # it closes until it has logged that it drops messages
             leaver.ask("wait_for_messages")
             suspend(stayer.ask("pid"))

@@ -1,4 +1,4 @@
-"""A worker ends while messages are on their way, and it or the publisher knows no returns."""
+"""A worker ends while messages are on their way, and it or the publisher is an earlier release."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from tests.cluster.endings import NOT_RETURNED, Crew, count_in
 from tests.cluster.remote import networks
-from tests.support.releases import unpack_release
+from tests.support.releases import RELEASE_0_8, unpack_release
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(120)]
 
@@ -56,6 +56,22 @@ def test_new_publisher_reports_the_jobs_that_a_closing_old_worker_misses(kind, r
 @pytest.mark.parametrize("old", ["publisher_package", "leaver_package"])
 def test_drain_loses_no_job(kind, old, release, tmp_path):
     account = Crew(tmp_path, kind, **{old: release}).run("job", "drain")
+    assert account.missing == 0
+    assert account.lost == {}
+    assert account.publisher_log == account.worker_log == account.flush_errors == []
+
+
+@networks("seeds")
+@pytest.mark.parametrize("ending", ["close", "node", "drain"])
+@pytest.mark.parametrize(
+    ("old", "leaver_prefetch"), [("publisher_package", 0), ("leaver_package", None)]
+)
+def test_prefetch_loses_no_job_beside_a_release_that_knows_returns(
+    kind, ending, old, leaver_prefetch, tmp_path, tmp_path_factory
+):
+    packages = {old: unpack_release(RELEASE_0_8, tmp_path_factory)}
+    crew = Crew(tmp_path, kind, leaver_prefetch=leaver_prefetch, stayer_prefetch=0, **packages)
+    account = crew.run("job", ending)
     assert account.missing == 0
     assert account.lost == {}
     assert account.publisher_log == account.worker_log == account.flush_errors == []

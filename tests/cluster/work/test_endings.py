@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import product
 from typing import Final
 
@@ -105,3 +106,49 @@ def test_block_that_ends_logs_the_number_of_its_unread_jobs(crew, kind, ending):
     assert unread + returned == account.missing
     assert account.lost == ({"returned": returned} if returned else {})
     assert not (kind == "job" and returned)
+
+
+# ---------------------------------------------------------------- workers with a prefetch
+
+
+def prefetches(*pairs: tuple[int | None, int | None]) -> pytest.MarkDecorator:
+    """Run a test with each pair: the prefetch of the worker that ends, and that of the other."""
+    return pytest.mark.parametrize(("leaver", "stayer"), pairs)
+
+
+def with_prefetch(crew: Crew, leaver: int | None, stayer: int | None) -> Crew:
+    return replace(crew, leaver_prefetch=leaver, stayer_prefetch=stayer)
+
+
+def has_busy_returns(account: Account) -> bool:
+    return account.counters["jobs_returned_busy"] > 0
+
+
+@prefetches((0, 0), (3, 3), (0, None), (None, 0))
+@cells(
+    ("job",),
+    (*UNSUBSCRIBES, "drain", "removed"),
+    *("seeds job close", "seeds job removed", "redis job exit", "sharded seeds job drain"),
+)
+def test_jobs_for_workers_with_a_prefetch_are_all_read(crew, kind, ending, leaver, stayer):
+    account = with_prefetch(crew, leaver, stayer).run(kind, ending, until=has_busy_returns)
+    assert_silent_and_complete(account)
+    assert account.counters["jobs_waiting"] == 0
+
+
+@prefetches((0, 0))
+@cells(("keyed", "member", "address"), ("close", "node"), "seeds keyed close")
+def test_prefetch_does_not_hold_a_message_that_cannot_move(crew, kind, ending, leaver, stayer):
+    account = with_prefetch(crew, leaver, stayer).run(kind, ending, until=has_returns)
+    assert_reported_exactly(account)
+    assert not has_busy_returns(account)
+
+
+@prefetches((0, 0), (3, 0))
+@cells(("job",), ("block", "collected"), "seeds job block")
+def test_block_that_ends_leaves_at_most_its_prefetch_unread(crew, kind, ending, leaver, stayer):
+    account = with_prefetch(crew, leaver, stayer).run(kind, ending)
+    assert min(1, leaver) <= account.missing <= leaver
+    assert count_in(account.worker_log, UNREAD) == account.missing
+    assert account.lost == {}
+    assert account.publisher_log == account.flush_errors == []
