@@ -21,6 +21,7 @@ from tests.histories.settings import (
     JOBS,
     KEYS,
     NEWS,
+    POOLS,
     RESUME_S,
     SHIFTS,
     TASKS,
@@ -153,6 +154,7 @@ def drop_message_of_script(history: History) -> None:
         for each in _plain_deliveries(history)
         if each.call.operation == "broadcast"
         and not each.call.process.is_service
+        and not each.subscription.opened.is_temporary
         and each.subscription.opened.at < each.call.process.started.since
     )
     _drop(history, delivery)
@@ -264,6 +266,51 @@ def report_returned_job_instead_of_moving_it(history: History) -> None:
     _drop(history, job)
     lost = records.Event("Lost", job.call.chosen_workers[0].node_id, at=job.at)
     _add(history, job.call.process, lost)
+
+
+# ---------------------------------------------------------------- workers with a prefetch
+
+
+@noticed_by("silent_job_loss", without_faults=True)
+def drop_waiting_job(history: History) -> None:
+    _drop_silently(history, _last_pool_job(history))
+
+
+@noticed_by("silent_job_loss", without_faults=True)
+def keep_waiting_job_beyond_flush_until_kill(history: History) -> None:
+    job = _last_pool_job(history)
+    publisher, flushed_at = job.call.process, job.call.ended_at + 0.01
+    _drop_silently(history, job)
+    flush = records.Called(-1, "flush", 3, at=flushed_at), records.Returned(-1, at=flushed_at)
+    _add(history, publisher, *flush)
+    killed_at = flushed_at + 8
+    history.records[DRIVER].append(records.Fault("kill", killed_at, publisher.name, at=killed_at))
+
+
+@noticed_by("needless_job_loss", without_faults=True)
+def report_waiting_job_beside_a_worker(history: History) -> None:
+    job = _last_pool_job(history)
+    _drop(history, job)
+    lost = records.Event("Lost", job.subscription.process.node_id, at=job.at)
+    _add(history, job.call.process, lost)
+
+
+@noticed_by("exceeded_prefetch")
+def queue_job_at_busy_worker(history: History) -> None:
+    job = _last_pool_job(history)
+    job.subscription.opened.prefetch = 0
+    job.received.queued = 1
+    for call in job.call.process.calls.values():
+        if call.operation == "flush":
+            call.called.operation = "synced"
+
+
+@noticed_by("job_waits_for_free_worker", without_faults=True)
+def delay_waiting_job(history: History) -> None:
+    job = _last_pool_job(history)
+    for delivery in job.subscription.deliveries:
+        if delivery.at >= job.call.at:
+            delivery.received.at += 5
 
 
 # ---------------------------------------------------------------- short outages
@@ -557,6 +604,15 @@ def _last_moved_job(history: History) -> Delivery:
         job
         for job in _plain_deliveries(history)
         if job.call.target in SHIFTS and job.call.has_moved
+        if job.call.process in history.survivors and job.at < history.ended_at - 7
+    )
+
+
+def _last_pool_job(history: History) -> Delivery:
+    return _last(
+        job
+        for job in _plain_deliveries(history)
+        if job.call.target in POOLS and not job.subscription.opened.is_temporary
         if job.call.process in history.survivors and job.at < history.ended_at - 7
     )
 

@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 
 from tests.histories import records
 from tests.histories.records import DRIVER, Record, Records
-from tests.histories.settings import HOSTS, REMOVALS, RPC, scope_name
+from tests.histories.settings import HOSTS, POOLS, REMOVALS, RPC, scope_name
 
 R = TypeVar("R", bound=Record)
 MESSAGE_OPERATIONS: Final = ("broadcast", "job", "send", "request")
@@ -116,6 +116,8 @@ class Call:
     @property
     def has_moved(self) -> bool:
         """Whether a worker that the receipt does not name has received the job."""
+        if self.target in POOLS:  # the receipt of a waiting job names any worker
+            return False
         chosen = self.chosen_workers
         return bool(chosen) and any(worker not in chosen for worker in self.receivers)
 

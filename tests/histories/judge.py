@@ -16,6 +16,7 @@ from tests.histories.rules import (
     logs,
     losses,
     membership,
+    prefetch,
     removals,
     short_outages,
     streams,
@@ -28,7 +29,7 @@ NOTABLE_CORES: Final = 0.2
 RULES: Final = {
     rule.__name__: rule
     for module in (
-        *(deliveries, losses, jobs, calls, membership),
+        *(deliveries, losses, jobs, prefetch, calls, membership),
         *(short_outages, removals, tokens, streams, logs),
     )
     for rule in module.RULES
@@ -57,6 +58,8 @@ class Verdict:
         line += f"{len(self.short_outages)} short outages alone, "
         line += f"{deliveries} deliveries, {entries} stream entries, "
         line += f"{sum(call.has_moved for call in history.calls('job'))} moved jobs, "
+        busy_returns = sum(each.jobs_returned_busy for _, each in history.all(records.Closing))
+        line += f"{busy_returns} busy returns, "
         line += f"{len(list(history.all(records.Exited)))} exits"
         if pipe_writes := sum(each.pipe_writes for _, each in history.all(records.Closing)):
             line += f", {pipe_writes} pipe writes"

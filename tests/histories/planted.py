@@ -1,4 +1,4 @@
-"""Bugs in the return of jobs, which the processes of a run can plant in themselves."""
+"""Bugs in returns and in the prefetch, which the processes of a run can plant in themselves."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Final
 from unittest.mock import patch
 
+from crdtpubsub._protocol.delivery.prefetch.offers import Offers
 from crdtpubsub._protocol.delivery.routing.jobs import Jobs
 from crdtpubsub._protocol.delivery.routing.returned import ReturnedMessages
 from crdtpubsub._protocol.engine.messaging.returns import PendingReturns
@@ -32,10 +33,20 @@ def _forward_returned_jobs(times: int) -> None:
     patch.object(Jobs, "forward", faulty).start()
 
 
+def _never_waits() -> None:
+    patch.object(Jobs, "wait_again", lambda *_: None).start()
+
+
+def _never_busy() -> None:
+    patch.object(Offers, "may_refuse", lambda *_: False).start()
+
+
 PLANTED: Final[dict[str, tuple[Callable[[], None], str]]] = {
     "the receiver acknowledges without returning": (_never_returned, "silent_job_loss"),
     "the publisher drops a returned job": (lambda: _forward_returned_jobs(0), "silent_job_loss"),
     "the publisher repeats a returned job": (lambda: _forward_returned_jobs(2), "duplicate"),
     "the publisher reports a job that could move": (_never_moved, "needless_job_loss"),
+    "the publisher drops a job that was refused as busy": (_never_waits, "silent_job_loss"),
+    "a busy worker accepts every job": (_never_busy, "exceeded_prefetch"),
 }
 """By name: the function that plants the bug, and the rule that must notice it."""

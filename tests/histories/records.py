@@ -99,6 +99,7 @@ class Closing(Record):
     """The process is about to call `close` or `drain`."""
 
     pipe_writes: int = 0
+    jobs_returned_busy: int = 0
 
 
 @dataclass
@@ -178,6 +179,7 @@ class Subscribed(Record):
     """Whether it is a plain client, which other nodes add to channels and remove from them."""
     is_temporary: bool = False
     """Whether it is a worker that unsubscribes without a drain, and reads its queue to the end."""
+    prefetch: int | None = None
 
 
 @dataclass
@@ -201,6 +203,8 @@ class Received(Record):
     is_intact: bool = True
     listed: dict[str, bool] | None = None
     """With a token: the addresses of the members of its channel, and whether each is up."""
+    queued: int = 0
+    """At a worker of `POOLS`: the length of its queue just before it began this read."""
 
 
 @dataclass

@@ -70,6 +70,8 @@ SHIFTS: Final = ("shift", "sharded.shift")
 """A queue group in each of these scopes, whose temporary workers keep unsubscribing."""
 STEADY_HOSTS: Final = HOSTS[:2]
 """Their inboxes stay in the groups of `SHIFTS`. The other hosts have the temporary workers."""
+POOLS: Final = {"pool": "pool_news", "sharded.pool": "sharded.pool_news"}
+"""The queue groups whose workers have a prefetch, and the channel of each one's broadcasts."""
 
 
 def kill_detection_s(round_trip_s: float) -> float:

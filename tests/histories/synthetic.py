@@ -16,6 +16,7 @@ from tests.histories.settings import (
     JOBS,
     KEYS,
     NEWS,
+    POOLS,
     RPC,
     SCOPES,
     SHIFTS,
@@ -31,6 +32,9 @@ INBOX, SHARDED_INBOX, SLOW_READER = 0, 1, 2
 """The numbers of the subscriptions."""
 SHIFT: Final = SHIFTS[0]
 GUESTS: Final = dict(zip(SCOPES, count(3)))
+POOL: Final = next(iter(POOLS))
+POOL_WORKER: Final = 6
+"""The number of the subscription with `prefetch=0` that each of `STEADY_HOSTS` has."""
 
 
 class Builder:
@@ -60,7 +64,12 @@ class Builder:
                 records.Closing(at=END_S + 1),
             )
         for host in STEADY_HOSTS:
-            self.add(host, records.JoinedGroup(INBOX, SHIFT, at=0.2))
+            self.add(
+                host,
+                records.JoinedGroup(INBOX, SHIFT, at=0.2),
+                records.Subscribed(POOL_WORKER, 0.1, [POOLS[POOL]], prefetch=0, at=0.2),
+                records.JoinedGroup(POOL_WORKER, POOL, at=0.2),
+            )
         self.add(DRIVER, records.RunEnded(at=END_S))
 
     def build(self) -> Records:
@@ -123,6 +132,15 @@ class Builder:
         for receiver in sorted({*to} - {*lost_at}):
             self.add(receiver, records.Received(inbox, process, number, at=at + delay_s))
         return number
+
+    def send_to_pool(
+        self, process: str, at: float, read_at: float | None = None, queued: int = 0
+    ) -> None:
+        """Add a job that waits. Its receipt names `h0`, and `h1` reads it, if anybody does."""
+        number = self.call(process, "job", at, {"target": POOL}, owners={"h0": "queued"})
+        if read_at is not None:
+            received = records.Received(POOL_WORKER, process, number, queued=queued, at=read_at)
+            self.add("h1", received)
 
     def work_shift(self, process: str, since: float, until: float) -> int:
         """Add a temporary worker, and return the number of its subscription."""
@@ -188,6 +206,8 @@ def healthy_history() -> Records:
     builder.send("h1", KEYS, 45.0, to=["h2"], key=7)
     builder.send("h3", KEYS, 46.0, to=["h2"], key=7)
     _add_moved_job(builder, at=47.0)
+    builder.send_to_pool("h3", 48.0, read_at=48.2)
+    builder.call("h3", "flush", 49.0)
     _add_request(builder, at=50.0)
     _add_stream(builder, at=60.0)
     return builder.build()

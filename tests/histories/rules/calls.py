@@ -9,7 +9,7 @@ from tests.histories import records
 from tests.histories.history import MESSAGE_OPERATIONS, Call, History, Process
 from tests.histories.outages import IN_FLIGHT_S, Outages, is_global, near, sent_much
 from tests.histories.rules import Violations
-from tests.histories.settings import RECONNECT_S, RESUME_S, SETTLE_S, UPLINK
+from tests.histories.settings import POOLS, RECONNECT_S, RESUME_S, SETTLE_S, UPLINK
 
 LATENESS_S: Final = 3.0
 AMPLE_TIMEOUT_S: Final = 3.0
@@ -115,7 +115,8 @@ def false_flush(history: History, outages: Outages) -> Violations:
                 for peer in history.processes.values()
                 if _blocks(fault, publisher, peer) and _must_await(flush, peer, fault)
                 for call in earlier
-                if _was_pending(call, peer, flush) and not _may_have_moved_later(call, flush, fault)
+                if _was_pending(call, peer, flush)
+                and not _may_have_moved_later(call, flush, fault, history)
             ]
             if pending and flush.ended_at < fault.at - INJECTION_S:
                 yield flush.at, f"{flush}, but {pending[0]}"
@@ -149,8 +150,14 @@ def _must_await(flush: Call, peer: Process, fault: records.Fault) -> bool:
     return lacks_broker and fault.since + INJECTION_S < node.started.since and is_in_time
 
 
-def _may_have_moved_later(call: Call, flush: Call, fault: records.Fault) -> bool:
+def _may_have_moved_later(call: Call, flush: Call, fault: records.Fault, history: History) -> bool:
     """A hidden worker, which the flush has skipped, may return a job afterwards."""
+    if call.target in POOLS:  # the receipt does not say which worker had the job first
+        workers = {x.process for x in history.subscriptions() if call.target in x.groups}
+        return any(
+            worker.started.at < flush.at < worker.gone_at and not _must_await(flush, worker, fault)
+            for worker in workers - {call.process}
+        )
     is_awaited = all(_must_await(flush, worker, fault) for worker in call.chosen_workers)
     return call.has_moved and not is_awaited
 

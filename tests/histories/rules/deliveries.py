@@ -9,10 +9,19 @@ from typing import Final
 from tests.histories.history import MESSAGE_OPERATIONS, Call, Delivery, History
 from tests.histories.outages import Outages, near
 from tests.histories.rules import Violations
-from tests.histories.settings import ALL, FORMING_ROUND_TRIPS, NEWS, SETTLE_S, SHIFTS, is_sharded
+from tests.histories.settings import (
+    ALL,
+    FORMING_ROUND_TRIPS,
+    NEWS,
+    POOLS,
+    SETTLE_S,
+    SHIFTS,
+    is_sharded,
+)
 
 NOT_SENT: Final = re.compile(
     "nothing was sent|no member accepted|not carried out|no member was ask"
+    "|none got the request|no member got it"
 )
 """How the text of an error says that the message was not handled."""
 
@@ -80,11 +89,13 @@ def precedes(first: Call, second: Call, outages: Outages) -> bool:
 
 def _may_be_rerouted(delivery: Delivery, outages: Outages) -> bool:
     """failures.md: "A job or request that moves to another worker joins the end of that worker's
-    queue."
+    queue." guarantees.md, on a waiting job: "Other messages overtake it".
     """
     call, worker = delivery.call, delivery.subscription.process
     if call.operation not in ("job", "request") or call.receiver is not None:
         return False
+    if call.target in POOLS:  # no record shows whether another worker had refused it first
+        return True
     if delivery.subscription.opened.is_temporary:  # its node may have returned the job before
         return True
     if call.chosen_workers == [worker] and not call.wait_s:

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from copy import copy
 from dataclasses import dataclass, field
 from functools import partial
+from math import inf
 from typing import Final
 
 from crdtpubsub import Config
@@ -15,11 +16,13 @@ from tests.histories.rules import Violations
 from tests.histories.rules.logs import REPEAT_S
 from tests.histories.rules.loss_reports import LossReports, report_deadline
 from tests.histories.rules.losses import was_hidden_at_start
-from tests.histories.settings import KEYS, PROPAGATION_S, RECONNECT_S, SETTLE_S
+from tests.histories.settings import KEYS, POOLS, PROPAGATION_S, RECONNECT_S, SETTLE_S
 
 TOKEN_WAIT_S: Final = Config().publish_wait_max_s
 MOVES_MAX: Final = 2
 """How many moves of a job the judge allows time for. Each may meet an outage."""
+SENDING_STEP_S: Final = 1.0
+"""A waiting job may be sent at any time. The judge considers times that are this far apart."""
 
 
 @dataclass
@@ -58,6 +61,7 @@ def silent_job_loss(history: History, outages: Outages) -> Violations:
     events: `Lost` or `Refused` at the publisher". The reports must count each job, and be timely.
 
     failures.md: if all workers are hidden, "jobs are held for the first worker that returns".
+    "A killed publisher loses its waiting jobs", but only those that it had not handed over.
     """
     for job in _lost_jobs(history, outages):
         if job.is_reported or _had_no_reachable_worker(job, outages):
@@ -86,8 +90,15 @@ def _lost_jobs(history: History, outages: Outages) -> list[LostJob]:
     for job in jobs:
         outcomes = [job.call.outcomes.get(worker, "") for worker in job.workers]
         is_refused = any(outcome.startswith("refused") for outcome in outcomes)
-        job.is_reported = is_refused or reports.claim(job.sendings[0], job.possible_workers)
+        job.is_reported = is_refused or reports.claim(job.sendings[0], _named_nodes(job, history))
     return jobs
+
+
+def _named_nodes(job: LostJob, history: History) -> list[Process]:
+    """A report about a waiting job names the node of any worker, which may have ended long ago."""
+    if job.call.target in POOLS:
+        return [x for x in history.processes.values() if x.is_service or x is job.call.process]
+    return job.possible_workers
 
 
 def _undelivered_jobs(history: History, outages: Outages) -> Iterator[LostJob]:
@@ -96,7 +107,10 @@ def _undelivered_jobs(history: History, outages: Outages) -> Iterator[LostJob]:
         if call.deliveries or not is_receipt_binding or _had_no_owner(call, outages):
             continue
         job = _with_workers(call, history, outages)
-        _add_moves(job, outages)
+        if call.target in POOLS:
+            _add_wait(job, outages)
+        else:
+            _add_moves(job, outages)
         if job.workers and not any(
             _was_unsent_at_kill(sent, worker, outages) or _may_have_died_with(worker, sent, outages)
             for sent, worker in job.ways
@@ -152,6 +166,39 @@ def _add_moves(job: LostJob, outages: Outages) -> None:
             return
         joined = [x.process for x in job.members if x.groups[call.target] < moved_by]
         job.alternatives += [x for x in dict.fromkeys(joined) if x not in job.possible_workers]
+
+
+def _add_wait(job: LostJob, outages: Outages) -> None:
+    """Add the possible times and targets of a job that may have waited for a free worker."""
+    call = job.call
+    sent_by = _handed_over_by(job, outages)
+    steps = range(int((sent_by - call.at) / SENDING_STEP_S) + 1)
+    times = [*[call.at + step * SENDING_STEP_S for step in steps], sent_by]
+    job.sendings = [_sent(call, call.at, sent_by), *[_sent(call, at, at) for at in times]]
+    joined = [x.process for x in job.members if x.groups[call.target] < sent_by]
+    job.alternatives += [x for x in dict.fromkeys(joined) if x not in job.possible_workers]
+
+
+def _handed_over_by(job: LostJob, outages: Outages) -> float:
+    """guarantees.md: "`flush`, `drain`, `close` and a normal exit hand the waiting jobs over".
+
+    A flush skips a hidden worker. That may return the job later, which then needs another flush.
+    """
+    call, publisher = job.call, job.call.process
+    workers = {member.process for member in job.members} - {publisher}
+    faults = [fault for worker in workers for fault in outages.between(publisher, worker)]
+    flushed_at = _next_flush_end(publisher, call.ended_at)
+    for _ in range(MOVES_MAX):
+        if overlapping := near(faults, call.at, flushed_at, RECONNECT_S):
+            returned_by = max(fault.at for fault in overlapping) + RECONNECT_S
+            flushed_at = max(flushed_at, _next_flush_end(publisher, returned_by))
+    ended_at = publisher.killed_at if publisher.was_killed else publisher.last_record_at
+    return max(call.ended_at, min(flushed_at, ended_at))
+
+
+def _next_flush_end(publisher: Process, after: float) -> float:
+    flushes = [x for x in publisher.calls.values() if x.operation == "flush" and x.succeeded]
+    return min((flush.ended_at for flush in flushes if flush.at > after), default=inf)
 
 
 def _has_left(worker: Process, by: float, job: LostJob) -> bool:

@@ -17,6 +17,7 @@ COUNT_FOR_PEER: Final = re.compile(
 COUNTS_FOR_ANY_PEER: Final = (
     re.compile(r"cluster missed (\d+) message"),
     re.compile(r"(\d+) message\(s\) for channel \S+ are lost"),
+    re.compile(r"dropped (\d+) job\(s\) for channel \S+ that waited"),
 )
 
 

@@ -80,7 +80,8 @@ class Actor:
 
     def _begin_closing(self):
         self.is_working, self.is_closing = False, True
-        self.record(records.Closing(self.node.stats().counters["pipe_writes"]))
+        counters = self.node.stats().counters
+        self.record(records.Closing(counters["pipe_writes"], counters["jobs_returned_busy"]))
 
     def spawn(self, coroutine):
         """Run a coroutine concurrently. An unexpected exception is recorded as an error."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from contextlib import AsyncExitStack
+from functools import partial
 from typing import Final
 
 from tests.histories import records, settings
@@ -25,7 +26,8 @@ class Receiver:
     def __init__(self, actor, sender):
         self._actor, self._sender = actor, sender
         self._rng = actor.rng("replies")
-        self._open = AsyncExitStack()
+        self.open = AsyncExitStack()
+        """Holds the subscriptions that last until the node closes."""
 
     async def open_inboxes(self):
         """Open one queue in each scope, which shows the order across all kinds of messages."""
@@ -35,14 +37,14 @@ class Receiver:
             if actor.host in settings.STEADY_HOSTS:
                 groups.append(shift)
             member = {"id": actor.name if NEWS in channels else f"{actor.name}.inbox"}
-            number, inbox = await self._subscribe(self._open, channels, meta=actor.host, **member)
+            number, inbox = await self.subscribe(self.open, channels, meta=actor.host, **member)
             for channel in groups:
                 await actor.style.result(inbox.client.join(channel, queue="workers"))
                 actor.record(records.JoinedGroup(number, channel))
 
     async def open_slow_reader(self):
         overflow = self._actor.rng("overflow").choice(["drop_oldest", "drop_newest"])
-        await self._subscribe(self._open, [ALL], is_slow=True, max_pending=3, overflow=overflow)
+        await self.subscribe(self.open, [ALL], is_slow=True, max_pending=3, overflow=overflow)
 
     async def visit_rooms(self, rooms):
         """Subscribe to one room after the other, sometimes by a pattern."""
@@ -50,19 +52,30 @@ class Receiver:
         while actor.is_working:
             async with AsyncExitStack() as stack:
                 room, by_pattern = rng.choice(rooms), rng.random() < 0.2
-                number, _ = await self._subscribe(stack, [room], by_pattern=by_pattern)
+                number, _ = await self.subscribe(stack, [room], by_pattern=by_pattern)
                 await actor.style.sleep(rng.choice([0.3, 3, 12, 40]))
                 if actor.is_working:
                     actor.record(records.Unsubscribing(number))
                 else:
-                    self._open.push_async_exit(stack.pop_all())
+                    self.open.push_async_exit(stack.pop_all())
 
     async def finish_reading(self):
         """Wait until the queues of the closed node are empty."""
         for reader in self._actor.readers:
             await self._actor.style.join(reader, timeout_s=5)
 
-    async def _subscribe(self, stack, channels, *, by_pattern=False, is_slow=False, **options):
+    async def subscribe(
+        self,
+        stack,
+        channels,
+        *,
+        by_pattern=False,
+        is_slow=False,
+        is_temporary=False,
+        read=None,
+        **options,
+    ):
+        """Subscribe, and start a reader: the usual one, or `read(number, subscription)`."""
         actor, since = self._actor, time.monotonic()
         number = next(actor.numbers)
         limit_s = SUBSCRIBE_LIMIT_S + actor.distance_s
@@ -78,8 +91,10 @@ class Receiver:
             await stack.enter_async_context(actor.style.enter(subscription))
         finally:
             actor.record(records.Returned(number))
-        actor.record(records.Subscribed(number, since, channels, is_slow))
-        actor.readers.append(actor.spawn(self._read(number, subscription, is_slow)))
+        details = {"is_temporary": is_temporary, "prefetch": options.get("prefetch")}
+        actor.record(records.Subscribed(number, since, channels, is_slow, **details))
+        read = read or partial(self._read, is_slow=is_slow)
+        actor.readers.append(actor.spawn(read(number, subscription)))
         return number, subscription
 
     async def _read(self, number, subscription, is_slow):
@@ -93,11 +108,11 @@ class Receiver:
                 received.at = time.monotonic()
             actor.record(received)
             if message.wants_reply:
-                actor.spawn(self._answer(message))
+                actor.spawn(self.answer(message))
             if is_slow and actor.is_working:
                 await actor.style.sleep(SLOW_READ_S)
 
-    async def _answer(self, request):
+    async def answer(self, request):
         actor, (origin, call, *_) = self._actor, request.data
         await actor.style.sleep(self._rng.choice([0, 0, 0.02, 0.4]))
         pad = padding(self._rng)

@@ -6,7 +6,7 @@ import time
 from contextlib import AsyncExitStack
 
 from tests.histories import settings
-from tests.histories.workload import crowd, meetings, membership, shifts, streaming, tokens
+from tests.histories.workload import crowd, meetings, membership, pools, shifts, streaming, tokens
 from tests.histories.workload.receiving import Receiver
 from tests.histories.workload.sending import Sender
 
@@ -38,6 +38,8 @@ class Service:
             receiver.visit_rooms(settings.ROOMS + settings.SHARDED_ROOMS),
             *[shifts.work_shifts(actor, channel) for channel in settings.SHIFTS],
             shifts.keep_sending_jobs(actor, self._sender),
+            *[pools.work(actor, receiver, channel) for channel in settings.POOLS],
+            pools.keep_sending(actor, self._sender),
             crowd.keep_changing(actor),
             crowd.make_waves(actor),
             crowd.keep_waiting(actor),
