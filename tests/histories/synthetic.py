@@ -134,10 +134,16 @@ class Builder:
         return number
 
     def send_to_pool(
-        self, process: str, at: float, read_at: float | None = None, queued: int = 0
+        self,
+        process: str,
+        at: float,
+        read_at: float | None = None,
+        queued: int = 0,
+        size_bytes: int = 0,
     ) -> None:
         """Add a job that waits. Its receipt names `h0`, and `h1` reads it, if anybody does."""
-        number = self.call(process, "job", at, {"target": POOL}, owners={"h0": "queued"})
+        called = {"target": POOL, "size_bytes": size_bytes}
+        number = self.call(process, "job", at, called, owners={"h0": "queued"})
         if read_at is not None:
             received = records.Received(POOL_WORKER, process, number, queued=queued, at=read_at)
             self.add("h1", received)

@@ -25,12 +25,21 @@ from tests.histories.settings import (
     KEYS,
     NEWS,
     OUTBOX_BYTES,
+    POOLS,
     RESUME_S,
     RPC,
     TASKS,
     meeting,
 )
-from tests.histories.synthetic import GUESTS, INBOX, SHIFT, Builder, healthy_history
+from tests.histories.synthetic import (
+    GUESTS,
+    INBOX,
+    POOL,
+    POOL_WORKER,
+    SHIFT,
+    Builder,
+    healthy_history,
+)
 
 SILENT = {"silent_job_loss"}
 NEEDLESS = {"needless_job_loss"}
@@ -758,3 +767,85 @@ def test_short_outage_of_a_distant_node_includes_its_reconnect(
     builder.short_outage("h1", 20, 20 + lasting_s)
     short = Outages(History(builder.build())).short
     assert [outage.at for outage in short] == pytest.approx(ends_at)
+
+
+# ---------------------------------------------------------------- workers with a prefetch
+
+
+@pytest.mark.parametrize(
+    ("flush_error", "is_worker_paused", "expected"),
+    [(None, False, set()), ("DrainError", False, set()), ("", True, set()), ("", False, SILENT)],
+)
+def test_killed_publisher_loses_only_jobs_that_may_wait(flush_error, is_worker_paused, expected):
+    builder = Builder()
+    builder.send_to_pool("h3", 30)
+    if flush_error is not None:
+        builder.call("h3", "flush", 31, error=flush_error)
+    if is_worker_paused:
+        builder.pause("h1", 29, 35)
+    builder.kill("h3", 50)
+    assert broken_job_rules(builder) == expected
+
+
+@pytest.mark.parametrize(("killed_at", "expected"), [(29, SILENT), (39, set()), (50, SILENT)])
+def test_waiting_job_dies_only_with_a_worker_that_may_have_had_it(killed_at, expected):
+    builder = Builder()
+    builder.send_to_pool("h3", 30)
+    builder.call("h3", "flush", 40)
+    builder.kill("h1", killed_at)
+    assert broken_job_rules(builder) == expected
+
+
+@pytest.mark.parametrize(
+    ("do_workers_end", "count", "expected"),
+    [(True, 2, set()), (True, 1, SILENT), (False, 2, NEEDLESS)],
+)
+def test_waiting_jobs_are_dropped_only_without_workers(do_workers_end, count, expected):
+    builder = Builder()
+    builder.send_to_pool("h3", 30)
+    builder.send_to_pool("h3", 30.1)
+    for worker in ("h0", "h1") if do_workers_end else ():
+        builder.drain(worker, 31)
+    builder.add("h3", records.Event("Lost", "h1", count, at=31 + RESUME_S))
+    assert broken_job_rules(builder) == expected
+
+
+@pytest.mark.parametrize(("first", "expected"), [("job", set()), ("broadcast", {"wrong_order"})])
+def test_broadcast_overtakes_a_waiting_job_but_not_the_reverse(first, expected):
+    builder = Builder()
+    job_at, broadcast_at = (30, 30.1) if first == "job" else (30.1, 30)
+    builder.send_to_pool("h3", job_at, read_at=61 - job_at)
+    number = builder.call("h3", "broadcast", broadcast_at, {"target": POOLS[POOL]})
+    for worker in ("h0", "h1"):
+        builder.add(worker, records.Received(POOL_WORKER, "h3", number, at=61 - broadcast_at))
+    assert broken_rules(builder) == expected
+
+
+@pytest.mark.parametrize(
+    ("flushed_at", "expected"),
+    [(29, {"exceeded_prefetch"}), (30.1, set()), (31, {"exceeded_prefetch"})],
+)
+def test_only_a_hand_over_exceeds_the_prefetch(flushed_at, expected):
+    builder = Builder()
+    builder.send_to_pool("h3", 30, read_at=30.2, queued=1)
+    builder.call("h3", "flush", flushed_at)
+    assert broken_rules(builder) == expected
+
+
+@pytest.mark.parametrize("has_fault", [False, True])
+def test_job_waits_beside_an_idle_worker_only_in_a_fault(has_fault):
+    builder = Builder()
+    builder.send_to_pool("h3", 30, read_at=35)
+    if has_fault:
+        builder.pause("h3", 30.1, 35)
+    assert broken_rules(builder) == (set() if has_fault else {"job_waits_for_free_worker"})
+
+
+@pytest.mark.parametrize(
+    ("read_at", "expected"), [(30.5, set()), (30.05, NEEDLESS | {"needless_failure"})]
+)
+def test_job_is_refused_only_while_a_long_one_waits(read_at, expected):
+    builder = Builder()
+    builder.send_to_pool("h3", 30, read_at, size_bytes=OUTBOX_BYTES)
+    builder.call("h3", "job", 30.1, {"target": POOL}, owners={"h0": "refused: full queue"})
+    assert broken_rules(builder) == expected

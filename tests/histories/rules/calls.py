@@ -9,6 +9,7 @@ from tests.histories import records
 from tests.histories.history import MESSAGE_OPERATIONS, Call, History, Process
 from tests.histories.outages import IN_FLIGHT_S, Outages, is_global, near, sent_much
 from tests.histories.rules import Violations
+from tests.histories.rules.prefetch import may_find_full_buffer
 from tests.histories.settings import POOLS, RECONNECT_S, RESUME_S, SETTLE_S, UPLINK
 
 LATENESS_S: Final = 3.0
@@ -80,6 +81,8 @@ def needless_failure(history: History, outages: Outages) -> Violations:
         if not failed and {*call.outcomes.values()} <= HEALTHY_OUTCOMES:
             continue
         if call.called.limit_s < AMPLE_TIMEOUT_S or call.ended_at > history.ended_at:
+            continue
+        if may_find_full_buffer(call):
             continue
         if call.receiver is None:
             faults = outages.all + outages.endings

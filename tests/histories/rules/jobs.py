@@ -16,7 +16,8 @@ from tests.histories.rules import Violations
 from tests.histories.rules.logs import REPEAT_S
 from tests.histories.rules.loss_reports import LossReports, report_deadline
 from tests.histories.rules.losses import was_hidden_at_start
-from tests.histories.settings import KEYS, POOLS, PROPAGATION_S, RECONNECT_S, SETTLE_S
+from tests.histories.rules.prefetch import may_find_full_buffer
+from tests.histories.settings import KEYS, POOLS, PROPAGATION_S, RECONNECT_S, RESUME_S, SETTLE_S
 
 TOKEN_WAIT_S: Final = Config().publish_wait_max_s
 MOVES_MAX: Final = 2
@@ -291,7 +292,13 @@ def _may_be_replaced_unseen(worker: Process, call: Call, outages: Outages) -> bo
 
 def _has_cause(job: LostJob, outages: Outages) -> bool:
     publisher = job.call.process
-    return _had_nowhere_to_move(job, outages) or any(
+    if job.call.target in POOLS:
+        if "refused: full queue" in job.call.outcomes.values():
+            return may_find_full_buffer(job.call)
+        lacked_worker = _has_waited_without_worker(job, outages)
+    else:
+        lacked_worker = _had_nowhere_to_move(job, outages)
+    return lacked_worker or any(
         outages.outlasts_resume(publisher, worker, call.at)
         or (worker is not publisher and outages.may_overflow(publisher, worker, call.at))
         or _has_ended_first(worker, call, outages)
@@ -299,6 +306,26 @@ def _has_cause(job: LostJob, outages: Outages) -> bool:
         or (not call.chosen_workers and _may_be_unknown(worker, call, outages))
         for call, worker in job.ways
     )
+
+
+def _has_waited_without_worker(job: LostJob, outages: Outages) -> bool:
+    """guarantees.md: a publisher reports its waiting jobs "as `Lost` if their group has had no
+    worker for `resume_s`", or has none when it closes.
+    """
+    publisher, served_at = job.call.process, job.call.at
+    reports = [*publisher.events("Lost"), *publisher.warnings("waited", job.call.at)]
+    reported_by = max((report.at for report in reports), default=inf) + SENDING_STEP_S
+    for at in [sent.ended_at for sent in job.sendings[1:] if sent.ended_at <= reported_by]:
+        if any(_is_reachable(member, job.call, at, outages) for member in job.members):
+            served_at = at
+        elif at - served_at > RESUME_S - RECONNECT_S or publisher.closing_at <= at:
+            return True
+    return False
+
+
+def _is_reachable(member: Subscription, job: Call, at: float, outages: Outages) -> bool:
+    has_joined = member.groups[job.target] + PROPAGATION_S < at < member.left_at
+    return has_joined and outages.long_outage_around(job.process, member.process, at) is None
 
 
 def _had_nowhere_to_move(job: LostJob, outages: Outages) -> bool:

@@ -8,7 +8,7 @@ from typing import Final
 from tests.histories.history import Call, History, Subscription
 from tests.histories.outages import READ_S, Outages
 from tests.histories.rules import Violations
-from tests.histories.settings import POOLS, PROPAGATION_S, RECONNECT_S
+from tests.histories.settings import OUTBOX_BYTES, POOLS, PROPAGATION_S, RECONNECT_S
 
 
 def exceeded_prefetch(history: History, outages: Outages) -> Violations:
@@ -65,6 +65,19 @@ def _longest_idle_s(worker: Subscription, job: Call, read_at: float) -> float:
     until = min(read_at, worker.left_at)
     reads_at = [each.at for each in worker.deliveries if job.at < each.at < until]
     return max(later - earlier for earlier, later in pairwise([job.at, *reads_at, until]))
+
+
+def may_find_full_buffer(call: Call) -> bool:
+    """guide/work-queues.md: "Each group has a buffer of `outbox_bytes_max`. A full buffer refuses
+    the job". Any earlier job that no worker has read yet may be in it.
+    """
+    sizes_bytes = [
+        job.called.size_bytes
+        for job in call.process.calls.values()
+        if job.target == call.target and job.at <= call.at
+        if not any(delivery.at < call.at for delivery in job.deliveries)
+    ]
+    return call.target in POOLS and sum(sizes_bytes) > OUTBOX_BYTES * 0.8
 
 
 RULES: Final = (exceeded_prefetch, job_waits_for_free_worker)
