@@ -20,7 +20,14 @@ import pytest
 import crdtpubsub
 from crdtpubsub import sim
 from tests.project.surface import CLASSES
-from tests.support.releases import EACH_RELEASE, RELEASES, RELEASES_0_1, ROOT, unpack_release
+from tests.support.releases import (
+    EACH_RELEASE,
+    RELEASE_0_8,
+    RELEASES,
+    RELEASES_0_1,
+    ROOT,
+    unpack_release,
+)
 
 MODULES_OF_CLASSES = """
 import json, crdtpubsub, crdtpubsub.sim
@@ -154,8 +161,10 @@ def run_in(release: Path, program: str, stdin: bytes = b"") -> bytes:
     )
 
 
-def as_released(text):
+def as_released(text, commit):
     """Before 0.8, the `repr` of a member omits the metadata."""
+    if RELEASES.index(commit) >= RELEASES.index(RELEASE_0_8):
+        return text
     return text.replace(", meta={'n': 1}", "")
 
 
@@ -200,13 +209,13 @@ def test_pickles_of_a_release_are_read(commit: str, release: Path) -> None:
         elif name == "config" and commit not in RELEASES_0_1:
             assert repr(value).startswith(old_repr[:-1])
         elif name == "change" and commit in RELEASES_0_1:
-            assert as_released(repr(value)) == f"{old_repr[:-1]}, superseded=())"
+            assert as_released(repr(value), commit) == f"{old_repr[:-1]}, superseded=())"
         elif name == "config":
             assert value == crdtpubsub.Config(probe_interval_s=2.0, link_credit_bytes=1024 * 1024)
         elif name == "peer" and commit in RELEASES_0_1:
             assert repr(value).startswith(f"{old_repr[:-1]}, host=None, pid=None, ")
         else:
-            assert as_released(repr(value)) == old_repr
+            assert as_released(repr(value), commit) == old_repr
     assert pickle.loads(pickles["member"][0]).meta == {"n": 1}
     assert pickle.loads(pickles["receipt"][0]).held == ()
     assert pickle.loads(pickles["change"][0]).superseded == ()
@@ -222,7 +231,7 @@ def test_last_release_loads_our_pickles(tmp_path_factory):
         cls = getattr(crdtpubsub, name, None) or getattr(sim, name)
         pickles[name] = pickle.dumps(cls), repr(cls)
     loaded = json.loads(run_in(release, LOAD_PICKLES, pickle.dumps(pickles)))
-    assert loaded == {name: as_released(text) for name, (_, text) in pickles.items()}
+    assert loaded == {name: text for name, (_, text) in pickles.items()}
 
 
 @pytest.mark.parametrize(
