@@ -337,6 +337,16 @@ def test_warning_of_a_returned_message_needs_a_service_that_closes(drains, is_al
     assert ("needless_warning" not in broken_rules(builder)) == is_allowed
 
 
+@pytest.mark.parametrize(("paused", "expected"), [("h1", set()), ("h3", SILENT)])
+def test_pause_of_the_publisher_postpones_its_report(paused, expected):
+    builder = Builder()
+    builder.kill("h2", 4)
+    lose_jobs(builder, 5)
+    builder.pause(paused, 14, 40)
+    builder.add("h1", records.Event("Lost", "h2", at=5 + RESUME_S + 26))
+    assert broken_job_rules(builder) == expected
+
+
 @pytest.mark.parametrize("disconnected", ["h1", "h2"])
 def test_drain_misses_no_job_because_of_a_short_outage(disconnected):
     builder = Builder()

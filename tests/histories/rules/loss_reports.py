@@ -104,11 +104,15 @@ def report_deadline(call: Call, receiver: Process, outages: Outages) -> float:
     """Return the time by which a running publisher has to report the loss of a message.
 
     deployment/broker.md: for a process that may only have lost its connection, the other nodes
-    "buffer its messages for 60 s".
+    "buffer its messages for 60 s". That time does not pass while the publisher is paused.
     """
     publisher = call.process
     known_at = outages.read_by(publisher, receiver, call.ended_at)
     if receiver.gone_at < known_at:
         ended_at = max(known_at, receiver.last_record_at)
         known_at = ended_at + kill_detection_s(outages.round_trip_s) + RESUME_S
+        pauses = [x for x in outages.all if x.name == "pause" and x.process == publisher.name]
+        for pause in sorted(pauses, key=lambda pause: pause.since):
+            if call.at < pause.since < known_at:
+                known_at += pause.at - pause.since
     return outages.healed_at(publisher, receiver, known_at) + RECONNECT_S
