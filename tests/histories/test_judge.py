@@ -859,3 +859,14 @@ def test_job_is_refused_only_while_a_long_one_waits(read_at, expected):
     builder.send_to_pool("h3", 30, read_at, size_bytes=OUTBOX_BYTES)
     builder.call("h3", "job", 30.1, {"target": POOL}, owners={"h0": "refused: full queue"})
     assert broken_rules(builder) == expected
+
+
+@pytest.mark.parametrize(
+    ("other", "expected"), [("queued", set()), ("refused: lagging", {"refused_but_arrived"})]
+)
+def test_only_an_accepted_job_may_move_to_a_node_that_was_refused(other, expected):
+    builder = Builder()
+    owners = {"h0": other, "h1": "refused: lagging"}
+    number = builder.call("h3", "job", 30, {"target": POOL}, owners=owners)
+    builder.add("h1", records.Received(POOL_WORKER, "h3", number, at=30.5))
+    assert set(judge(builder.build(), ["refused_but_arrived"]).violations) == expected

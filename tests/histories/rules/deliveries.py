@@ -117,7 +117,8 @@ def refused_but_arrived(history: History, outages: Outages) -> Violations:
     for call in history.calls(*MESSAGE_OPERATIONS):
         for receiver in dict.fromkeys(call.receivers):
             is_refused = call.outcomes.get(receiver, "").startswith("refused")
-            is_refused &= not (call.operation == "job" and call.held)  # it may be routed again
+            is_accepted = call.held or "queued" in call.outcomes.values()
+            is_refused &= not (call.operation == "job" and is_accepted)  # it may be routed again
             if is_refused or NOT_SENT.search(call.returned.text):
                 yield call.at, f"{receiver} received {call}"
 

@@ -8,7 +8,7 @@ from typing import Final
 from tests.histories.history import Call, History, Subscription
 from tests.histories.outages import READ_S, Outages
 from tests.histories.rules import Violations
-from tests.histories.settings import OUTBOX_BYTES, POOLS, PROPAGATION_S, RECONNECT_S
+from tests.histories.settings import OUTBOX_BYTES, POOLS, PROPAGATION_S
 
 
 def exceeded_prefetch(history: History, outages: Outages) -> Violations:
@@ -46,7 +46,7 @@ def job_waits_for_free_worker(history: History, outages: Outages) -> Violations:
         if call.target not in POOLS or not call.deliveries:
             continue
         read_at = call.deliveries[0].at
-        if read_at - call.at < READ_S or not outages.is_calm(call.at, read_at, RECONNECT_S):
+        if read_at - call.at < READ_S or not outages.is_calm(call.at, read_at):
             continue
         for worker in history.subscriptions():
             if _is_known_worker(worker, call) and _longest_idle_s(worker, call, read_at) > READ_S:
