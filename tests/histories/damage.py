@@ -574,7 +574,7 @@ def _last_success(history: History, operation: str, before_s: float = 0) -> Call
         for call in history.calls(operation)
         if call.succeeded
         and call.process in history.survivors
-        and call.at < history.ended_at - before_s
+        and call.ended_at < history.ended_at - before_s
     )
 
 
