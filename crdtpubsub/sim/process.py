@@ -6,6 +6,7 @@ A `Process` is a driver, like `_runtime/`. Its input is frames, events and comma
 
 Input is handled at once, unless the process is paused or has a `Cpu`; then it waits in `_inbox`.
 A client has no queue: the process appends what it would get to lists, which the checks read.
+Only the workers of `prefetch/` have queues, which they register in `queues`.
 
 A `Cpu` makes work take simulated time. It calls `step` for one input after the other. As in a real
 node, the process reads its inputs in batches, and runs its timers only between two batches.
@@ -33,9 +34,8 @@ from random import Random
 from typing import Any, Final, NoReturn, Protocol
 
 from crdtpubsub._protocol.delivery.buffers.admission import Blockers
-from crdtpubsub._protocol.delivery.buffers.batch import discard
+from crdtpubsub._protocol.delivery.buffers.batch import NO_NUMBER, NO_VALUE, discard
 from crdtpubsub._protocol.delivery.buffers.sender import Sender
-from crdtpubsub._protocol.delivery.buffers.streams import Outbound
 from crdtpubsub._protocol.delivery.dispatcher import Dispatcher
 from crdtpubsub._protocol.delivery.driver import Waiter
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
@@ -70,6 +70,7 @@ from crdtpubsub._protocol.engine.messaging.queue_groups import GroupMember
 from crdtpubsub._protocol.engine.replication.writer import LocalWriter
 from crdtpubsub._protocol.waits.departure import leaves_confirmed
 from crdtpubsub._protocol.waits.removal import MemberName, RemovalCall
+from crdtpubsub._protocol.waits.steps import Steps
 from crdtpubsub._protocol.wire.assembly import Assemblies
 from crdtpubsub._protocol.wire.decode import Bodies, Decoder, frame_of
 from crdtpubsub._protocol.wire.encode import Encoder
@@ -80,6 +81,7 @@ from crdtpubsub._protocol.wire.messages import (
     CONFIRMED,
     KNOWS_BATCH,
     KNOWS_RESUME,
+    MESSAGE,
     REQUEST,
     Ack,
     Deltas,
@@ -99,6 +101,7 @@ from crdtpubsub.errors import WireError
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim.callers import TURN_S, Callers, Operation
 from crdtpubsub.sim.cpu import BYTE_S, HANDSHAKE_S, SEND_S, Cpu
+from crdtpubsub.sim.outbound import RecordingOutbound
 
 CLUSTER: Final = cluster_tag("sim")
 
@@ -109,6 +112,7 @@ REDIAL_MIN_S: Final = 0.1
 
 _SPINS_MAX: Final = 500  # more ticks in one second mean that a timer never moves on
 _BATCH_MAX: Final = 256  # a driver handles this many inputs before it looks at its timers
+_FLUSH_POLL_S: Final = 0.02  # an acknowledgement wakes no simulated caller
 _ANSWERS: Final = (Welcome, Ack, Echo)  # the records with which a peer answers this node
 
 
@@ -213,10 +217,13 @@ class Process(NoClients):
         # Each process gets a random offset, because the monotonic clocks of real hosts differ too.
         self.clock_behind = world.now - world.rng.uniform(10.0, 1e6)
         self.running = True
+        self.has_closed = False  # it has ended in order, and so has reported its losses
         self.paused = False
         self.cpu: Cpu | None = None  # None: work takes no time
         self.slept_at: float | None = None  # when a pause began that also stops its clock
         self.links: dict[str, SimulatedLink] = {}
+        # By client: a function that queues a job, given its sender, its row and its age in ms.
+        self.queues: dict[str, Callable[[NodeId, Row, int], None]] = {}
 
         # What has happened, for the checks and the tests.
         self.answered: set[NodeId] = set()  # peers that answered, directly or through a relay
@@ -241,6 +248,8 @@ class Process(NoClients):
         self.on_delivery: Callable[[bytes], object] = lambda _payload: None
         self.changes: list[Changed] = []
         self.notes: list[Report] = []  # what a real node would log
+        self.reports: list[Report] = []  # including those without a text
+        self.released: set[NodeId] = set()  # the peers whose messages it has ever given up
         self.entries_in = 0  # memberships that came in deltas, known before or not
         self.faulty_frames = 0
         self.bytes_sent = 0
@@ -276,7 +285,7 @@ class Process(NoClients):
         process = ProcessInfo("sim", index, name, VERSION, int(1000 * world.now))
         self.engine.handshake.process = process
         self.engine.cluster.discovery.start(seeds, endpoint, process)
-        self.publications = Outbound(self.report)
+        self.publications = RecordingOutbound(self.report)
         no_lock = nullcontext()
         self.sender = Sender(
             self.engine, no_lock, CLUSTER, world.encoder, self.clock, self.publications
@@ -659,6 +668,10 @@ class Process(NoClients):
 
     def drain(self, scope: str, timeout_s: float = 30.0) -> Operation:
         """End the local memberships of a scope, and wait for the peers, as `Node.drain` does."""
+        return self.call(self.drain_steps(scope, timeout_s))
+
+    def drain_steps(self, scope: str, timeout_s: float) -> Steps:
+        """End the memberships at once, and return the wait for the peers."""
         rows = [*self.engine.member_set(scope).listing(self.node)]
         # The members leave at once, but still get the messages that are in flight to them.
         self.engine.replication.scopes[scope].departed.on_leaving(rows)
@@ -666,7 +679,24 @@ class Process(NoClients):
         self.feed(lambda writer: writer.remove(scope, leaving, by_client=True))
         has_workers = any(group for _channel, _client, _seq, (_version, group, _meta) in rows)
         until = self.clock() + timeout_s
-        return self.call(leaves_confirmed(self.dispatcher, until, has_workers=has_workers))
+        return leaves_confirmed(self.dispatcher, until, has_workers=has_workers)
+
+    def flush_steps(self, timeout_s: float, *, later: bool = False) -> Steps:
+        """Wait for the acknowledgements of the messages so far; with `later`, of all."""
+        backlog = self.dispatcher.backlog(later=later)
+        self.dispatcher.request_acks()
+        until = self.clock() + timeout_s
+        yield self.clock()
+        while not backlog.is_settled() and self.clock() < until:
+            yield self.clock() + _FLUSH_POLL_S
+        backlog.close()
+
+    def abandon_jobs(self) -> None:
+        """Report the jobs that a closing node still has, just before its goodbye."""
+        self.engine.returns.give_up_at_close()
+        self.dispatcher.waiting.abandon()
+        self.has_closed = True
+        self.perform()
 
     def push_pending_changes(self, scope: str) -> None:
         self.feed(lambda writer: writer.pushes.push_pending(scope))
@@ -697,17 +727,28 @@ class Process(NoClients):
         age_ms: int,
     ) -> int:
         """Deliver a run of unconfirmed messages from a batch to their local clients."""
-        del sender, headers
         envelope, start, end, clients = segment
         clients = self._open_among(clients)
         self.routed += [(envelope, payload, clients) for payload in payloads[start:end]]
         if not clients:
             return end - start
-        for payload in payloads[start:end]:
+        for at in range(start, end):
+            payload = payloads[at]
             self.ages[payload] = self.world.now, age_ms
             self.on_delivery(payload)
-            self._note_delivery(envelope.channel, envelope.group, clients, payload)
+            row = envelope, payload, headers[at] if headers else {}, NO_NUMBER, NO_VALUE
+            if not self._put_in_queue(sender, row, clients, age_ms):
+                self._note_delivery(envelope.channel, envelope.group, clients, payload)
         return 0
+
+    def _put_in_queue(self, sender: NodeId, row: Row, clients: Sequence[str], age_ms: int) -> bool:
+        """Give a job to the first of its clients; return False unless that one has a queue."""
+        if not (clients and clients[0] in self.queues):
+            return False
+        envelope, payload, _headers, _number, _value = row
+        self.delivered.append((clients[0], envelope.channel, payload))
+        self.queues[clients[0]](sender, row, age_ms)
+        return True
 
     def _open_among(self, clients: tuple[str, ...]) -> tuple[str, ...]:
         return tuple([client for client in clients if client not in self.closed])
@@ -719,6 +760,8 @@ class Process(NoClients):
         envelope, payload, _headers, _number, _value = row
         self.ages[payload] = self.world.now, age_ms
         clients = self._open_among(clients)
+        if self._put_in_queue(sender, row, clients, age_ms):
+            return 1, 0
         with_room = tuple([client for client in clients if client not in self.full])
         if with_room and envelope.kind == REQUEST:
             self.asked.append((sender, row))
@@ -745,8 +788,11 @@ class Process(NoClients):
         self._note_delivery(message.channel, "", others, message.payload)
 
     def deliver_to(self, message: Outgoing, client: str, group: str, age_ms: int = 0) -> bool:
-        del age_ms
         clients = self._open_among((client,))
+        envelope = message.envelope(MESSAGE, client, group)
+        row = envelope, message.payload, message.headers, NO_NUMBER, NO_VALUE
+        if self._put_in_queue(self.node, row, clients, age_ms):
+            return True
         return bool(self._note_delivery(message.channel, group, clients, message.payload))
 
     def may_invite(self, scope: str, client: str, needs_messages: bool) -> bool:
@@ -784,7 +830,9 @@ class Process(NoClients):
         self.exits_at.append(len(self.delivered))
 
     def on_hold(self, effect: object) -> None:
-        pass  # a real node only logs that it begins or stops holding a peer's messages
+        # A real node only logs that it begins or stops holding a peer's messages.
+        if isinstance(effect, Release):
+            self.released.add(effect.node_id)
 
     def signal_gap(self, effect: SignalGap) -> None:
         """Record that a real node would call `on_gap` now."""
@@ -801,8 +849,10 @@ class Process(NoClients):
         """Do nothing: no simulated node asks for statistics."""
 
     def report(self, effect: Report | PeerChanged) -> None:
-        if isinstance(effect, Report) and effect.kind.startswith("lost_"):
-            self.losses += [NodeId(effect.subject)] * effect.count
+        if isinstance(effect, Report):
+            self.reports.append(effect)
+            if effect.kind.startswith("lost_"):
+                self.losses += [NodeId(effect.subject)] * effect.count
         match effect:
             case Report("gap", subject, publications):
                 node = NodeId(subject)

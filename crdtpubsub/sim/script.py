@@ -5,8 +5,9 @@
 1. `act` mixes random joins, leaves and publications with faults.
 2. `settle` ends the faults, waits until the nodes agree, and runs the final checks.
 
-Up to three *parts* add their own operations to the first phase, and their own checks to the second:
-`Listeners` (subscribers), `Work` (queue groups and requests) and `Shards` (a sharded scope).
+Up to four *parts* add their own operations to the first phase, and their own checks to the second:
+`Listeners` (subscribers), `Work` (queue groups and requests), `Shards` (a sharded scope) and
+`PrefetchWork` (workers with a prefetch).
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from crdtpubsub.sim.fault_injector import SIDE, FaultInjector
 from crdtpubsub.sim.faults import CutMode, Fault, Weather
 from crdtpubsub.sim.jobs import Work
 from crdtpubsub.sim.listeners import Listeners
+from crdtpubsub.sim.prefetch.workload import PrefetchWork, has_prefetch
 from crdtpubsub.sim.shards import Shards
 from crdtpubsub.sim.summary import Summary
 from crdtpubsub.sim.world import World, with_release
@@ -38,6 +40,9 @@ _EARLIER_SHARE: Final = 0.4  # of the processes, in a simulation with an earlier
 _PART_PERIOD: Final = 6  # one seed adds `Work`, and another adds `Shards`
 _RELEASE_0_1_OR_0_2_PERIOD: Final = 5
 _RELEASE_0_3_PERIOD: Final = 7
+_RELEASE_0_8_PERIOD: Final = 5  # only beside workers with a prefetch
+
+_Part = Listeners | Work | Shards | PrefetchWork
 
 
 def _draw_config(rng: Random) -> Config:
@@ -117,7 +122,7 @@ class _Script(FaultInjector):
 
     # ---------------------------------------------------------------- phases
 
-    def act(self, ops: int, faults: int, parts: Sequence[Listeners | Work | Shards]) -> None:
+    def act(self, ops: int, faults: int, parts: Sequence[_Part]) -> None:
         """Interleave user operations with faults."""
         world = self.world
         rng = self.rng
@@ -140,7 +145,7 @@ class _Script(FaultInjector):
             self.fault()
             world.run_for(0.2)
 
-    def settle(self, listeners: Listeners, workload: Work | None, shards: Shards | None) -> None:
+    def settle(self, listeners: Listeners, workload: Work | None, parts: Sequence[_Part]) -> None:
         """Run the last faults, end all of them, and check the converged cluster."""
         if self.active():
             self.isolate_until_purged(listeners)
@@ -151,9 +156,8 @@ class _Script(FaultInjector):
         # Members also converge through third nodes, but messages need a link. Reconnecting is part
         # of an outage, and between distant nodes it can outlast a short `resume_s`.
         self.world.run_until(self._has_reconnected, within=_QUIET_MAX_S, what="all nodes reconnect")
-        for part in (listeners, workload, shards):
-            if part is not None:
-                part.last_round()
+        for part in parts:
+            part.last_round()
         self.world.run_until_idle()
         self.world.checks.final()
 
@@ -251,13 +255,18 @@ def run_world(  # noqa: PLR0913  (what `crdtpubsub sim` can choose)
     switches = {"--partition": partition, "--work": work, "--sharded": sharded}
     summary.replay = _replay_command(seed, nodes, loss, until, switches)
     world: World | None = None
+    has_work = work or seed % _PART_PERIOD == 2
+    has_workers_with_prefetch = has_work and has_prefetch(seed)
     try:
-        earlier_share = 0.0
+        earlier_share = _EARLIER_SHARE
         if seed % _RELEASE_0_1_OR_0_2_PERIOD == 3:
-            earlier_share = _EARLIER_SHARE
+            pass  # `earlier_resumes` chooses between these two
         elif seed % _RELEASE_0_3_PERIOD == 2:
-            earlier_share = _EARLIER_SHARE
             world_type = with_release(world_type, "0_3")
+        elif has_workers_with_prefetch and seed % _RELEASE_0_8_PERIOD == 1:
+            world_type = with_release(world_type, "0_8")
+        else:
+            earlier_share = 0.0
         world = world_type(
             seed,
             summary.nodes,
@@ -270,16 +279,18 @@ def run_world(  # noqa: PLR0913  (what `crdtpubsub sim` can choose)
         script = _Script(world, rng, summary)
         if partition and Fault.PARTITION not in script.kinds:
             script.kinds.append(Fault.PARTITION)
-        workload = Work(world, seed) if work or seed % _PART_PERIOD == 2 else None
+        workload = Work(world, seed) if has_work else None
         shards = Shards(world, seed) if sharded or seed % _PART_PERIOD == 4 else None
         listeners = Listeners(world, seed)
-        script.act(ops, faults, [x for x in (listeners, workload, shards) if x is not None])
+        prefetch = PrefetchWork(world, seed) if has_workers_with_prefetch else None
+        parts = [x for x in (listeners, workload, shards, prefetch) if x is not None]
+        script.act(ops, faults, parts)
         if partition and Fault.PARTITION not in summary.faults:
             script.fault(Fault.PARTITION)
             world.run_for(config.suspicion_max_s(summary.nodes))
         if until is not None:
             world.run_for(max(0.0, until - world.now))
-        script.settle(listeners, workload, shards)
+        script.settle(listeners, workload, parts)
         summary.converged = True
     except Violation as violation:
         summary.failure = f"{violation}\nreplay: {summary.replay}"

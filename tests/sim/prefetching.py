@@ -1,0 +1,71 @@
+"""Simulated clusters whose workers have a prefetch."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from crdtpubsub._protocol.delivery.outgoing import Outgoing
+from crdtpubsub._protocol.delivery.receipt import Receipt
+from crdtpubsub.sim import Weather, World
+from crdtpubsub.sim.prefetch.worker import SimulatedWorker, job_payload
+from crdtpubsub.sim.process import Process
+
+SCOPE: Final = "shop"
+CHANNEL: Final = "jobs"
+GROUP: Final = "workers"
+DELAY_S: Final = 0.005
+NEAR: Final = Weather(delay_s=DELAY_S, jitter_s=0.0)
+
+
+class Mesh(World):
+    outbox_bytes_max = 2**20
+
+
+def cluster(
+    nodes: int,
+    *,
+    seed: int = 1,
+    sharded: bool = False,
+    world_type: type[World] = Mesh,
+    weather: Weather = NEAR,
+    **options: Any,
+) -> World:
+    world = world_type(seed, nodes, weather=weather, **options)
+    for process in world.slots:
+        process.feed(lambda writer: writer.open_scope(SCOPE, sharded=sharded))
+    world.run_for(4.0)
+    return world
+
+
+def add_worker(world: World, i: int, prefetch: int | None = 0, **options: Any) -> SimulatedWorker:
+    """Subscribe on node `i`, and let the others learn of that."""
+    process = world.slots[i]
+    client = f"worker-{len(process.queues)}"
+    worker = SimulatedWorker(
+        process, SCOPE, CHANNEL, client, group=GROUP, prefetch=prefetch, **options
+    )
+    world.run_for(0.1 + 2 * world.network.weather.delay_s)
+    return worker
+
+
+def job(name: object, work_s: float = 0.0, size_bytes: int = 0, **options: Any) -> Outgoing:
+    return Outgoing(SCOPE, CHANNEL, job_payload(str(name), work_s).ljust(size_bytes), **options)
+
+
+def publish(world: World, i: int, *jobs: Outgoing) -> list[Receipt]:
+    return world.slots[i].publish(*jobs)
+
+
+def keep_busy(world: World, i: int, work_s: float) -> None:
+    """Let node `i` send the job "long" to the only worker, and learn that it has a prefetch."""
+    publish(world, i, job("long", work_s), job("expires", max_age_ms=1))
+    world.run_for(0.1 + 10 * world.network.weather.delay_s)
+
+
+def names(worker: SimulatedWorker) -> list[str]:
+    """Return the names of the jobs that a worker has got, in order."""
+    return [delivery.payload.decode().split()[0] for delivery in worker.deliveries]
+
+
+def waiting(process: Process) -> int:
+    return process.dispatcher.waiting.count()
