@@ -2,7 +2,8 @@
 
 The rule: a free place is offered to one waiting publisher at a time, in turn. It stays reserved
 until that publisher answers, or until the offer *lapses*. A publisher that lets an offer lapse is
-*silent*, and gets no further offer before its next demand.
+*silent*, and gets no further place before its next demand. It is asked for that demand, once, since
+it may have missed the offer.
 
 Once a job is refused, so are the later jobs of its publisher and pool, up to that publisher's next
 demand. They would overtake the refused job otherwise.
@@ -310,8 +311,13 @@ class Offers:
         patience_s = self._patience_s.get(demander.node_id, PATIENCE_MIN_S)
         self._patience_s[demander.node_id] = min(2 * patience_s, PATIENCE_MAX_S)
         self._engine.counters["offers_lapsed"] += 1
+        self._await_demand(demander)
+
+    def _await_demand(self, demander: _Demander) -> None:
+        """Take its places back, and ask for a new demand: it answers any offer that has an id."""
         demander.is_silent = True
         self._offer_elsewhere(demander, [*demander.offers])
+        self._send(demander.node_id, Offer(demander.pool, "", places=0, id=self._next_number()))
 
     def _trust_more(self, publisher: NodeId) -> None:
         """Shorten the patience slowly, so that a slow publisher is seldom late again."""
@@ -322,9 +328,7 @@ class Offers:
         """Have a publisher repeat its demands, since an offer may have been lost or skipped."""
         for demander in self._all_demanders():
             if demander.node_id == publisher:
-                demander.is_silent = True
-                self._offer_elsewhere(demander, [*demander.offers])
-                self._send(publisher, Offer(demander.pool, "", places=0, id=self._next_number()))
+                self._await_demand(demander)
 
     def forget_former_peers(self) -> None:
         known = {self._engine.me, *self._engine.cluster.peers}
