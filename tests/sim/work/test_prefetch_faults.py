@@ -2,6 +2,8 @@
 
 import pytest
 
+from crdtpubsub.config import Config
+from crdtpubsub.sim import World
 from tests.sim.prefetching import (
     add_worker,
     cluster,
@@ -24,3 +26,21 @@ def test_offer_that_arrives_while_the_publisher_reconnects_is_repeated(before_s)
     world.reset(PUBLISHER, WORKER)
     world.run_for(2.0)
     assert names(worker) == ["long", "a"]
+
+
+def test_hand_over_keeps_the_order_of_confirmed_jobs_beyond_a_full_send_buffer():
+    world = cluster(2, world_type=World, config=Config(outbox_high_water_bytes=1024))
+    worker = add_worker(world, WORKER)
+    keep_busy(world, PUBLISHER, work_s=5.0)
+    publisher = world.slots[PUBLISHER]
+    publisher.confirm(job("a", size_bytes=1000), 3.0)
+    publish(world, PUBLISHER, job("b"))
+    world.join(WORKER, "news")
+    world.run_for(0.1)
+    world.lag(PUBLISHER, WORKER)
+    for _ in range(8):
+        world.publish(PUBLISHER, "news", bytes(300))
+    publisher.call(publisher.flush_steps(3.0))
+    world.unlag()
+    world.run_for(1.0)
+    assert names(worker) == ["long", "a", "b"]

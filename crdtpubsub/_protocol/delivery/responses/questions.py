@@ -160,7 +160,8 @@ class Questions:
         envelope, _, _, _, _ = row
         is_held = sender.held and not sender.held.keys().isdisjoint(owners)
         if since is not None:  # only a record of its own keeps its age
-            self._send_alone(entry_of(sender.encoder, row, since), questions)
+            (question,) = questions
+            self._send_waited(entry_of(sender.encoder, row, since), question)
         elif envelope.kind == INVITE or is_held or not sender.put(frozenset(owners), row):
             self._send_alone(sender.entry(row), questions)
 
@@ -171,6 +172,12 @@ class Questions:
         if deadline < self._check_at:
             self.check_at(deadline)
         self.open[question.owner, number] = question
+
+    def _send_waited(self, entry: QueueEntry, question: Question) -> None:
+        """Bypass the buffer's limit, like the unconfirmed jobs, which would overtake this one."""
+        question.entry = entry
+        self._sender.seal()
+        self._sender.add_unlimited(question.owner, entry)
 
     def _send_alone(self, entry: QueueEntry, questions: Sequence[Question]) -> None:
         """Queue a message as a record of its own, except for the owners that `legacy` serves.
