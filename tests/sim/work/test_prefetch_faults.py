@@ -5,6 +5,7 @@ import pytest
 from crdtpubsub.config import Config
 from crdtpubsub.sim import World
 from tests.sim.prefetching import (
+    SCOPE,
     add_worker,
     cluster,
     job,
@@ -43,4 +44,16 @@ def test_hand_over_keeps_the_order_of_confirmed_jobs_beyond_a_full_send_buffer()
     publisher.call(publisher.flush_steps(3.0))
     world.unlag()
     world.run_for(1.0)
+    assert names(worker) == ["long", "a", "b"]
+
+
+def test_returned_job_with_a_token_follows_the_batch_before_it():
+    world = cluster(2)
+    worker = add_worker(world, WORKER)
+    publisher = world.slots[PUBLISHER]
+    publisher.feed(lambda writer: writer.join(SCOPE, "replies", "ann"))
+    token = publisher.engine.seen_tokens.token(SCOPE)
+    with publisher.burst():
+        publish(world, PUBLISHER, job("long", 1.0), job("a"), job("b", after=token))
+    world.run_for(2.0)
     assert names(worker) == ["long", "a", "b"]

@@ -431,6 +431,8 @@ class Queues:
                 self.to_drain.add(endpoint)
 
     def entry(self, row: Row, after: tuple[Delta, ...] = ()) -> QueueEntry:
+        if self.open_batch is not None:  # it gets its rank when it is sealed, and is the older
+            self.seal()
         return entry_of(self.encoder, row, self.clock(), after)
 
     def queued_bytes(self, node_id: NodeId) -> int:
