@@ -19,9 +19,13 @@ RARE: Final = (
     "gap_shared",  # a node died, and all survivors lack some of its joins
     "gap_told",  # a subscriber missed a message, and `on_gap` was called
     "indirect",  # a node asked others to probe a peer that had not answered it
+    "jobs_handed_over",  # waiting jobs went to busy workers, as at a flush
+    "jobs_returned_busy",  # a worker with a prefetch refused a job, which then waited
+    "jobs_without_worker",  # waiting jobs were lost, because no worker was left
     "lagging_repaired",  # a peer that read nothing was repaired when it read again
     "late_frame",  # a frame of an older link came late
     "live",  # two member sets differed, so a node sent the sequence numbers of current members
+    "offers_lapsed",  # a publisher did not answer the offer of a free worker in time
     "picked_again",  # a job was refused, and given to another member
     "pull_many_frames",  # a request for missing members was answered in several frames
     "pull_moved",  # such a request was repeated to another peer
@@ -32,6 +36,7 @@ RARE: Final = (
     "release_0_1",  # a process spoke the protocol of that release
     "release_0_2",
     "release_0_3",
+    "release_0_8",
     "resent",  # publications were sent again
     "returned",  # a node that was down came back
     "scope_closed_unheard",  # a node closed a scope while it was partitioned

@@ -47,6 +47,7 @@ class Call:
     process: Process
     message: Outgoing
     at: float
+    learning: bool  # the node may not know all workers yet
     receipt: Receipt | None = None  # of an unconfirmed job
     blockers: Blockers = field(default_factory=list)
     ticket: Ticket | None = None  # of a confirmed job
@@ -203,6 +204,8 @@ def _jobs_in(entries: Iterable[QueueEntry]) -> defaultdict[bytes, set[str]]:
 def _accepted_groups(call: Call) -> Sequence[str]:
     if call.receipt is None:
         return ()
+    if call.learning and Outcome.REFUSED_LAGGING in call.receipt.owners.values():
+        return ()  # for a deferred job, only the node of its workers shows the refusal
     refused = {x.group for x in call.blockers if isinstance(x, Turn) and x.refused}
     groups = call.receipt.groups
     return [x for x in groups if not groups[x].refused and refused.isdisjoint((x, _ALL_GROUPS))]

@@ -38,6 +38,12 @@ def run_until_served(world: World, workers: Sequence[SimulatedWorker]) -> None:
         world.run_for(_STEP_S)
 
 
+def check_handed_over(world: World, workers: Sequence[SimulatedWorker], flushing: Process) -> None:
+    for publisher, worker in _wanted_workers(world, workers):
+        if publisher is flushing:
+            world.checks.fail(f"node {flushing.index} flushes, but keeps a job for {worker.client}")
+
+
 def _wanted_workers(
     world: World, workers: Sequence[SimulatedWorker]
 ) -> Iterator[tuple[Process, SimulatedWorker]]:

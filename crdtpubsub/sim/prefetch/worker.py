@@ -54,7 +54,7 @@ class Delivery:
 class SimulatedWorker:
     """A member of one queue group. Implements `Worker` of `_protocol/delivery/prefetch/`."""
 
-    def __init__(  # noqa: PLR0913
+    def __init__(
         self,
         process: Process,
         scope: str,

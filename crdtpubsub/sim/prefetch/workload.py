@@ -1,11 +1,12 @@
 """A random workload for workers with a prefetch, in a scope that is full, sharded or mixed.
 
 It has its own random generator, so that it does not shift the random choices of the main script.
-All workers join one channel. Most are in a shared queue group, and a few have a group to themselves.
+All workers join one channel. Most share a queue group, and a few have a group to themselves.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from random import Random
@@ -17,7 +18,7 @@ from crdtpubsub._protocol.waits.removal import MemberName, RemovalCall
 from crdtpubsub._protocol.waits.steps import Steps
 from crdtpubsub.errors import QueueFullError
 from crdtpubsub.sim.prefetch.ledger import SOLO, Call, HandOver, Ledger
-from crdtpubsub.sim.prefetch.progress import check_no_polling, run_until_served
+from crdtpubsub.sim.prefetch.progress import check_handed_over, check_no_polling, run_until_served
 from crdtpubsub.sim.prefetch.worker import SimulatedWorker, job_payload
 from crdtpubsub.sim.process import Process
 from crdtpubsub.sim.world import World
@@ -43,6 +44,7 @@ class PrefetchWork:
         self._rng = rng = Random(f"prefetch {seed}")
         self._ledger = Ledger(world, _CHANNEL)
         self._closes = 0
+        self._may_hide_worker = rng.random() < 0.4
         self._sharded_share = rng.choice((0.0, 0.0, 0.5, 1.0))
         # Each of these can hide bugs, so some simulations lack it: a worker without a prefetch
         # takes all jobs, and a hand-over ends a stall.
@@ -65,8 +67,22 @@ class PrefetchWork:
             rng.choice(hand_overs)(process)
         elif len(self._members()) < 2 or rng.random() < 0.1:
             self._change_workers(process)
+        elif self._may_hide_worker and rng.random() < 0.03:
+            self._pause_until_hidden(rng.choice(self._members()).process)
         else:
             self._send_several(process)
+
+    def _pause_until_hidden(self, process: Process) -> None:
+        """Keep working while the node of a worker is paused for longer than most faults last."""
+        world = self._world
+        self._may_hide_worker = False
+        if process.paused:
+            return
+        world.pause(process.index)
+        for _ in range(28):  # 7 s
+            world.run_for(0.25)
+            self.operate()
+        world.resume(process.index)
 
     def _active(self) -> list[Process]:
         return [process for process in self._world.running() if not process.paused]
@@ -114,7 +130,9 @@ class PrefetchWork:
     def _new_call(self, process: Process, work_s: float, size_bytes: int = 0) -> Call:
         calls = self._ledger.calls
         payload = job_payload(f"task {len(calls)}", work_s).ljust(size_bytes)
-        calls[payload] = Call(process, Outgoing(_SCOPE, _CHANNEL, payload), self._world.now)
+        message = Outgoing(_SCOPE, _CHANNEL, payload)
+        learning = process.engine.route(_SCOPE, _CHANNEL).learning
+        calls[payload] = Call(process, message, self._world.now, learning)
         return calls[payload]
 
     def _send_any(self, process: Process) -> None:
@@ -215,11 +233,10 @@ class PrefetchWork:
         workers = self._ledger.workers
         run_until_served(world, workers)
         for process in self._active():
-            for work_s in (0.5, 0.0, 0.0):
-                call = self._new_call(self._open(process), work_s)
-                (call.receipt,) = process.publish(call.message)
+            self._publish(process, (0.5, 0.0, 0.0))
         world.run_for(_TIMEOUT_MAX_S)  # busy workers return them, and all calls time out
         run_until_served(world, workers)
+        self._check_flush(self._rng.choice(self._active()))
         world.run_until(
             lambda: all(worker.is_idle for worker in workers if worker.process.running),
             within=300.0,
@@ -227,6 +244,18 @@ class PrefetchWork:
         )
         check_no_polling(world)
         self._ledger.check()
+
+    def _publish(self, process: Process, work_times_s: Iterable[float]) -> None:
+        for work_s in work_times_s:
+            call = self._new_call(self._open(process), work_s)
+            (call.receipt,) = process.publish(call.message)
+
+    def _check_flush(self, process: Process) -> None:
+        """Flush more jobs than the workers can begin meanwhile."""
+        self._publish(process, [_TIMEOUT_MAX_S] * 6)
+        self._flush(process)
+        self._world.run_for(_TIMEOUT_MAX_S - 0.1)
+        check_handed_over(self._world, self._ledger.workers, process)
 
 
 def _cancel(call: Call) -> None:

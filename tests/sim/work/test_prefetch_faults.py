@@ -3,7 +3,7 @@
 import pytest
 
 from crdtpubsub.config import Config
-from crdtpubsub.sim import World
+from crdtpubsub.sim import CutMode, World
 from tests.sim.prefetching import (
     SCOPE,
     add_worker,
@@ -12,6 +12,7 @@ from tests.sim.prefetching import (
     keep_busy,
     names,
     publish,
+    waiting,
 )
 
 PUBLISHER, WORKER, OTHER = range(3)
@@ -56,4 +57,35 @@ def test_returned_job_with_a_token_follows_the_batch_before_it():
     with publisher.burst():
         publish(world, PUBLISHER, job("long", 1.0), job("a"), job("b", after=token))
     world.run_for(2.0)
+    assert names(worker) == ["long", "a", "b"]
+
+
+@pytest.mark.parametrize("cut_s", [0.5, 12.0])
+@pytest.mark.parametrize("mode", list(CutMode))
+@pytest.mark.parametrize("one_way", [None, (PUBLISHER, WORKER), (WORKER, PUBLISHER)])
+def test_cut_between_demand_and_offer_delays_the_jobs_and_loses_none(one_way, mode, cut_s):
+    world = cluster(2)
+    worker = add_worker(world, WORKER)
+    publish(world, PUBLISHER, job("long", 0.3), job("a"), job("b"))
+    world.run_for(0.1)
+    world.cut(*one_way or (PUBLISHER, WORKER), one_way=bool(one_way), mode=mode)
+    world.run_for(cut_s)
+    world.heal()
+    world.run_for(10.0)
+    assert names(worker) == ["long", "a", "b"]
+    assert world.slots[PUBLISHER].losses == []
+
+
+def test_partition_that_outlasts_resume_s_does_not_stop_later_jobs():
+    world = cluster(2, config=Config(resume_s=3.0))
+    worker = add_worker(world, WORKER)
+    publish(world, PUBLISHER, job("long", 0.3), job("lost"))
+    world.run_for(0.1)
+    world.partition(PUBLISHER)
+    world.run_for(20.0)
+    assert (waiting(world.slots[PUBLISHER]), len(world.slots[PUBLISHER].losses)) == (0, 1)
+    world.heal()
+    world.run_for(10.0)
+    publish(world, PUBLISHER, job("a", 0.1), job("b"))
+    world.run_for(0.5)
     assert names(worker) == ["long", "a", "b"]

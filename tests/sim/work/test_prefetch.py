@@ -1,0 +1,289 @@
+"""Jobs wait at their publisher for a free worker with a prefetch."""
+
+from collections import Counter
+from itertools import pairwise
+
+import pytest
+
+from crdtpubsub._protocol.delivery.outgoing import Outgoing
+from crdtpubsub._protocol.engine.messaging.outcome import Outcome
+from crdtpubsub._protocol.wire.messages import CAPABILITIES
+from crdtpubsub.config import Config
+from crdtpubsub.sim import Weather
+from crdtpubsub.sim.prefetch.progress import messages_sent
+from crdtpubsub.sim.world import RELEASES
+from tests.sim.helpers import slow, transfers
+from tests.sim.prefetching import (
+    CHANNEL,
+    DELAY_S,
+    GROUP,
+    SCOPE,
+    Mesh,
+    add_worker,
+    cluster,
+    job,
+    keep_busy,
+    names,
+    publish,
+    waiting,
+)
+
+PUBLISHER, WORKER, OTHER = range(3)
+
+
+def numbered(count):
+    return [str(number) for number in range(count)]
+
+
+# ---------------------------------------------------------------- a waiting job
+
+
+@pytest.mark.parametrize("sharded", [False, True])
+@pytest.mark.parametrize("prefetch", [0, 3])
+@pytest.mark.parametrize("node", [PUBLISHER, WORKER])
+def test_jobs_of_one_publisher_and_group_keep_their_call_order(node, prefetch, sharded):
+    world = cluster(2, sharded=sharded)
+    worker = add_worker(world, node, prefetch)
+    for number in range(30):
+        if number % 3 == 2:
+            world.slots[PUBLISHER].confirm(job(number, 0.02), 10.0)
+        else:
+            publish(world, PUBLISHER, job(number, 0.02))
+        world.run_for(0.004)
+    world.run_for(2.0)
+    assert names(worker) == numbered(30)
+    assert not any(delivery.exceeds_prefetch for delivery in worker.deliveries)
+
+
+def test_short_jobs_pass_a_long_one():
+    world = cluster(3)
+    workers = [add_worker(world, i) for i in (WORKER, OTHER)]
+    publish(world, PUBLISHER, job("long", 5.0), *[job(number, 0.01) for number in range(10)])
+    world.run_for(1.0)
+    assert sorted(map(names, workers)) == [numbered(10), ["long"]]
+
+
+def test_other_messages_overtake_a_waiting_job():
+    world = cluster(2)
+    worker = add_worker(world, WORKER)
+    world.slots[WORKER].feed(lambda writer: writer.join(SCOPE, CHANNEL, "listener"))
+    keep_busy(world, PUBLISHER, work_s=1.0)
+    direct = Outgoing(SCOPE, "", b"direct", owner=worker.process.node, client=worker.client)
+    (receipt, _, _) = publish(world, PUBLISHER, job("waits"), job("keyed", key=b"k"), direct)
+    assert receipt.groups == {GROUP: Outcome.QUEUED}
+    world.run_for(0.1)
+    assert names(worker) == ["long", "keyed", "direct"]
+    assert (CHANNEL, job("waits").payload) in world.received(WORKER, "listener")
+    world.run_for(1.0)
+    assert names(worker)[3:] == ["waits"]
+
+
+@pytest.mark.parametrize("is_returned", [False, True])
+def test_waiting_job_keeps_its_headers_and_age(is_returned):
+    world = cluster(2)
+    worker = add_worker(world, WORKER)
+    if is_returned:
+        publish(world, PUBLISHER, job("long", 2.0))
+    else:
+        keep_busy(world, PUBLISHER, work_s=2.0)
+    published_at = world.now
+    publish(world, PUBLISHER, job("a", headers={"trace": "1"}, max_age_ms=5000))
+    world.run_for(3.0)
+    delivery = worker.deliveries[-1]
+    to, _, headers, _, _ = delivery.row
+    assert (names(worker), headers, to.max_age_ms) == (["long", "a"], {"trace": "1"}, 5000)
+    assert delivery.age_ms / 1000 == pytest.approx(delivery.at - published_at, abs=2 * DELAY_S)
+
+
+def test_waiting_job_expires_at_its_publisher():
+    world = cluster(2)
+    worker = add_worker(world, WORKER)
+    publish(world, PUBLISHER, job("long", 2.0), job("a", max_age_ms=500), job("b"))
+    world.run_for(3.0)
+    assert names(worker) == ["long", "b"]
+    assert [x.count for x in world.slots[PUBLISHER].reports if x.kind == "jobs_expired"] == [1]
+
+
+def test_waiting_job_keeps_its_exclude():
+    world = cluster(3)
+    busy = add_worker(world, WORKER)
+    keep_busy(world, PUBLISHER, work_s=2.0)
+    excluded = add_worker(world, OTHER)
+    publish(world, PUBLISHER, job("a", exclude=(excluded.process.node, excluded.client)))
+    world.run_for(3.0)
+    assert (names(busy), names(excluded)) == (["long", "a"], [])
+
+
+def test_waiting_job_keeps_its_token():
+    """The worker's node learns of the join on a third node only from the job."""
+    world = cluster(3)
+    worker = add_worker(world, WORKER)
+    publish(world, PUBLISHER, job("long", 0.1))
+    world.cut(OTHER, WORKER)
+    world.slots[OTHER].feed(lambda writer: writer.join(SCOPE, "room", "ann"))
+    world.run_for(4 * DELAY_S)
+    token = world.slots[OTHER].engine.seen_tokens.token(SCOPE)
+    members_at_delivery = []
+    worker.process.on_delivery = lambda _payload: members_at_delivery.append(
+        world.members(WORKER, "room", scope=SCOPE)
+    )
+    publish(world, PUBLISHER, job("a", after=token))
+    world.run_for(3 * DELAY_S)
+    (pool,) = world.slots[PUBLISHER].dispatcher.waiting.pools[SCOPE, CHANNEL].values()
+    assert [bool(x.after) for x in pool.jobs] == [True]
+    world.run_for(0.3)
+    assert members_at_delivery == [{"ann@2"}]
+
+
+def test_waiting_jobs_are_lost_after_resume_s_without_a_worker():
+    world = cluster(2, config=Config(resume_s=5.0))
+    publisher = world.slots[PUBLISHER]
+    worker = add_worker(world, WORKER)
+    publish(world, PUBLISHER, job("long", 60.0), job("a"), job("b"))
+    world.run_for(8.0)  # a busy worker is no reason to give up
+    worker.close()
+    world.run_for(4.9)
+    assert (waiting(publisher), publisher.losses) == (2, [])
+    world.run_for(0.3)
+    assert (waiting(publisher), publisher.losses) == (0, [worker.process.node] * 2)
+    assert publisher.sender.budget.bytes == 0
+
+
+@pytest.mark.parametrize("sharded", [*slow(False), True])
+def test_new_worker_gets_a_job_that_has_waited_for_over_a_minute(sharded):
+    """A sharded node forgets the member list of a channel that it has not used for a minute."""
+    world = cluster(3, sharded=sharded)
+    add_worker(world, WORKER)
+    publish(world, PUBLISHER, job("long", 600.0), job("a"))
+    world.run_for(90.0)
+    new = add_worker(world, OTHER)
+    assert names(new) == ["a"]
+    assert world.slots[PUBLISHER].losses == []
+
+
+# ---------------------------------------------------------------- several publishers
+
+
+def test_paused_publisher_loses_its_turn_and_gets_a_later_one():
+    world = cluster(3)
+    worker = add_worker(world, WORKER)
+    publish(world, PUBLISHER, job("long", 0.5), job("paused"))
+    world.run_for(0.1)
+    publish(world, OTHER, *map(job, range(5)))
+    world.run_for(0.1)
+    world.pause(PUBLISHER)
+    world.run_for(0.6)
+    assert names(worker) == ["long", *numbered(5)]
+    assert worker.process.engine.counters["offers_lapsed"] == 1
+    world.resume(PUBLISHER)
+    world.run_for(0.1)
+    assert names(worker)[6:] == ["paused"]
+
+
+@pytest.mark.parametrize("pause_s", [0.15, 0.4])
+def test_slow_publisher_does_not_starve(pause_s):
+    world = cluster(3)
+    worker = add_worker(world, WORKER)
+    publish(world, OTHER, *[job("fast", 0.05)] * 500)
+    publish(world, PUBLISHER, *[job("slow", 0.05)] * 5)
+    for _ in range(20):  # it runs only for an instant between two pauses
+        world.pause(PUBLISHER)
+        world.run_for(pause_s)
+        world.resume(PUBLISHER)
+    assert waiting(world.slots[OTHER])
+    assert names(worker).count("slow") == 5
+
+
+class CountingMesh(Mesh):
+    crossings = 0
+
+    def send(self, link, data):
+        self.crossings += data.count(b" takes ")
+        super().send(link, data)
+
+
+@pytest.mark.parametrize("prefetch", [0, *slow(5)])
+@pytest.mark.parametrize("interval_s", [0.0, *slow(0.04, 0.1)])
+def test_eight_publishers_take_turns_and_send_a_payload_at_most_twice(interval_s, prefetch):
+    world = cluster(10, world_type=CountingMesh)
+    workers = [add_worker(world, i, prefetch) for i in (8, 9)]
+    for _ in range(20):
+        for i in range(8):
+            publish(world, i, job(i, 0.02))
+        world.run_for(interval_s)
+    world.run_for(4.0)
+    deliveries = sorted([x for worker in workers for x in worker.deliveries], key=lambda x: x.at)
+    assert len(deliveries) == 160
+    first_half = Counter([delivery.sender for delivery in deliveries[:80]])
+    assert len(first_half) == 8
+    assert min(first_half.values()) >= 7
+    assert world.crossings <= 2 * 160
+
+
+# ---------------------------------------------------------------- costs
+
+
+@pytest.mark.parametrize("sharded", [False, True])
+def test_nothing_polls_while_jobs_wait_and_no_job_changes_a_membership(sharded):
+    world = cluster(3, sharded=sharded)
+    workers = [add_worker(world, i) for i in (WORKER, OTHER)]
+    publish(world, PUBLISHER, job("first"))  # a sharded node fetches the members
+    world.run_for(1.0)
+    changes_before = [len(process.changes) for process in world.slots]
+    transfers_before = transfers(world)
+    publish(world, PUBLISHER, *[job("long", 30.0)] * 2, *map(job, range(10)))
+    world.run_for(1.0)
+    sent_before = messages_sent(world)
+    world.run_for(25.0)
+    assert waiting(world.slots[PUBLISHER]) == 10
+    assert messages_sent(world) == sent_before
+    assert world.run_until_idle() == 0
+    world.run_for(5.0)
+    assert sum([len(worker.deliveries) for worker in workers]) == 13
+    assert [len(process.changes) for process in world.slots] == changes_before
+    assert transfers(world) == transfers_before
+
+
+def test_job_costs_one_round_trip_of_300_ms_and_no_offer_lapses():
+    world = cluster(2, weather=Weather(delay_s=0.15, jitter_s=0.002))
+    worker = add_worker(world, WORKER)
+    publish(world, PUBLISHER, *[job(number, 0.1) for number in range(10)])
+    world.run_for(6.0)
+    assert names(worker) == numbered(10)
+    intervals_s = [b.at - a.at for a, b in pairwise(worker.deliveries[1:])]
+    assert intervals_s == pytest.approx([0.1 + 0.3] * 8, abs=0.01)
+    assert worker.process.engine.counters["offers_lapsed"] == 0
+    assert world.slots[PUBLISHER].engine.counters["jobs_returned_busy"] == 9
+
+
+# ---------------------------------------------------------------- release 0.8
+
+
+def with_release_0_8(node):
+    class Mixed(Mesh):
+        def _capabilities(self, _node_id):
+            return RELEASES["0_8"] if len(self.processes) == node else CAPABILITIES
+
+    return Mixed
+
+
+def test_worker_accepts_all_jobs_of_release_0_8():
+    world = cluster(2, world_type=with_release_0_8(PUBLISHER))
+    worker = add_worker(world, WORKER)
+    publish(world, PUBLISHER, *[job(number, 1.0) for number in range(5)])
+    ticket = world.slots[PUBLISHER].confirm(job(5), 1.0)
+    world.run_for(0.1)
+    assert names(worker) == numbered(6)
+    assert ticket.groups == {GROUP: Outcome.DELIVERED}
+
+
+def test_worker_of_release_0_8_takes_the_jobs_that_the_others_refuse():
+    world = cluster(3, world_type=with_release_0_8(OTHER))
+    current = add_worker(world, WORKER)
+    keep_busy(world, PUBLISHER, work_s=10.0)
+    publish(world, PUBLISHER, *[job(number, 1.0) for number in range(5)])
+    earlier = add_worker(world, OTHER)
+    assert names(earlier) == numbered(5)
+    publish(world, PUBLISHER, *[job(number, 1.0) for number in range(5, 10)])
+    world.run_for(0.1)
+    assert (names(current), names(earlier)) == (["long"], numbered(10))
