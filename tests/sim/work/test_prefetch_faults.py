@@ -89,3 +89,17 @@ def test_partition_that_outlasts_resume_s_does_not_stop_later_jobs():
     publish(world, PUBLISHER, job("a", 0.1), job("b"))
     world.run_for(0.5)
     assert names(worker) == ["long", "a", "b"]
+
+
+def test_job_for_a_hidden_worker_follows_those_that_wait():
+    world = cluster(2)
+    worker = add_worker(world, WORKER)
+    publish(world, PUBLISHER, job("long", 0.3), job("a"))
+    world.run_for(0.1)
+    world.partition(PUBLISHER)
+    world.run_until(lambda: world.states(PUBLISHER) == {WORKER: "down"}, within=20.0)
+    (receipt,) = publish(world, PUBLISHER, job("b"))
+    assert receipt.held == (worker.process.node,)
+    world.heal()
+    world.run_for(10.0)
+    assert names(worker) == ["long", "a", "b"]

@@ -123,8 +123,12 @@ class WaitingJobs:
     ) -> GroupMember | None:
         """If a new job has to wait for an offer, return a worker that may take it; else None."""
         name = PoolName(message.scope, message.channel, group)
-        if message.key is not None or self._find(name) is None:
+        if message.key is not None or (pool := self._find(name)) is None:
             return None
+        if pool.jobs and group != NO_GROUP:
+            # This includes hidden workers. A job that is held for one would overtake the others.
+            router = self._scopes[message.scope].router
+            return next(router.eligible_members(message.channel, group, None, excluded), None)
         return next((x for x in self._workers(name) if x not in excluded), None)
 
     def next_rank(self) -> Rank:
