@@ -98,7 +98,7 @@ class Dispatcher:
         self.waiting = waiting = WaitingJobs(
             engine, sender, self.offers, driver, self._push_changes_to_all
         )
-        sender.outbound.on_dropped = waiting.on_signals_missed
+        sender.outbound.on_dropped = waiting.on_messages_dropped
         self.requests = Requests(
             engine,
             sender,

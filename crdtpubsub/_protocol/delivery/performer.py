@@ -85,7 +85,7 @@ class Performer:
                     sender.greet(effect.endpoint, effect.to, sender.encoder.record(effect.record))
                 case ef.Bind():
                     sender.bind(effect.endpoint, effect.node_id, resumes=effect.resumes)
-                    waiting.on_signals_missed(effect.node_id)
+                    waiting.on_linked(effect.node_id)
                     # Rare: the peer is back at an old address. A newer connection was bound to it
                     # meanwhile, so it would drop the frames of this older connection.
                     if sender.is_superseded(effect.endpoint):

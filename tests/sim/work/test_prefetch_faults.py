@@ -103,3 +103,21 @@ def test_job_for_a_hidden_worker_follows_those_that_wait():
     world.heal()
     world.run_for(10.0)
     assert names(worker) == ["long", "a", "b"]
+
+
+def test_demand_that_a_full_buffer_keeps_dropping_is_repeated_only_at_intervals():
+    world = cluster(2)
+    worker = add_worker(world, WORKER)
+    publisher = world.slots[PUBLISHER]
+    publish(world, PUBLISHER, job("long", 0.5), job("a"))
+    world.run_for(0.1)
+    world.lag(PUBLISHER, WORKER)
+    sender = publisher.sender
+    sender.leftover.bytes_max = 0
+    sender.backpressure.stall(worker.process.node)
+    with publisher.burst():
+        publish(world, PUBLISHER, job("dropped", key=b"k"))
+    world.run_for(1.0)  # the simulator fails if a node ticks without pause
+    world.unlag()
+    world.run_for(2.0)
+    assert names(worker) == ["long", "a"]

@@ -54,6 +54,9 @@ ASK_ALL_S: Final = 0.02
 RETURNS_WAIT_S: Final = 0.25
 """How long a new pool waits for the jobs that were sent before it, besides two round trips."""
 
+REPEAT_AFTER_S: Final = 0.25
+"""Signals are repeated this long after a loss. A buffer that is still full drops them again."""
+
 SCAN_PAUSE_S: Final = 5e-6
 """A check of the deadlines visits all jobs of a pool, so the next waits this long for each."""
 
@@ -98,7 +101,7 @@ class WaitingJobs:
         self._to_review: dict[Pool, None] = {}
         self._to_hand_over: set[Pool] = set()
         self._new_pools: dict[Pool, None] = {}  # they await returns
-        self._to_ask_again: dict[NodeId, None] = {}
+        self._ask_again_at: dict[NodeId, float] = {}  # the nodes that may have missed signals
         self._new_offers: deque[tuple[NodeId, Offer]] = deque()
         self._early_offers: dict[tuple[NodeId, PoolName, str], Offer] = {}  # see `_is_early`
         self._is_advancing = False
@@ -264,12 +267,17 @@ class WaitingJobs:
         self.offers.forget_former_peers()
         self.review_all()
 
-    def on_signals_missed(self, node_id: NodeId) -> None:
-        """Note that a node has a new link, or that messages for it were dropped."""
+    def on_linked(self, node_id: NodeId) -> None:
+        self._ask_again_within(node_id, 0.0)
+
+    def on_messages_dropped(self, node_id: NodeId) -> None:
+        self._ask_again_within(node_id, REPEAT_AFTER_S)
+
+    def _ask_again_within(self, node_id: NodeId, delay_s: float) -> None:
         if self._timers or self.offers.demanders:
-            self._to_ask_again[node_id] = None
-            self.has_work = True
-            self._engine.set_alarm(self._sender.clock())
+            at = min(self._sender.clock() + delay_s, self._ask_again_at.get(node_id, inf))
+            self._ask_again_at[node_id] = at
+            self._engine.set_alarm(at)
 
     def _ask_again(self, node_id: NodeId) -> None:
         self.offers.ask_again(node_id)
@@ -302,13 +310,16 @@ class WaitingJobs:
         return [pool.name for pool in self._timers if pool.name.scope == scope]
 
     def tick(self, now: float) -> None:
+        for node_id in [x for x, at in self._ask_again_at.items() if at <= now]:
+            del self._ask_again_at[node_id]
+            self._ask_again(node_id)
         for pool, at in [*self._timers.items()]:
             if at <= now:
                 self._timers[pool] = inf
                 self._drop_overdue(pool, now)
                 self._review_soon(pool)
         self.advance()
-        self._engine.set_alarm(min(self._timers.values(), default=inf))
+        self._engine.set_alarm(min([*self._timers.values(), *self._ask_again_at.values(), inf]))
 
     def abandon(self) -> None:
         """Give up all jobs, because this node closes."""
@@ -342,9 +353,6 @@ class WaitingJobs:
             self._is_advancing = False
 
     def _work(self) -> None:
-        while self._to_ask_again:
-            node_id, _ = self._to_ask_again.popitem()
-            self._ask_again(node_id)
         while self._new_offers or self._to_review:
             if self._new_offers:
                 self._use_offer(*self._new_offers.popleft())
@@ -352,7 +360,7 @@ class WaitingJobs:
                 pool = next(iter(self._to_review))
                 del self._to_review[pool]
                 self._review(pool)
-        self.has_work = bool(self._to_ask_again)
+        self.has_work = False
 
     def _use_offer(self, node_id: NodeId, offer: Offer) -> None:
         is_local = node_id == self._engine.me
