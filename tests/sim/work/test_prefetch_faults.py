@@ -121,3 +121,16 @@ def test_demand_that_a_full_buffer_keeps_dropping_is_repeated_only_at_intervals(
     world.unlag()
     world.run_for(2.0)
     assert names(worker) == ["long", "a"]
+
+
+def test_job_that_is_routed_late_keeps_its_rank_within_one_tick_of_the_clock():
+    world = cluster(2)
+    worker = add_worker(world, WORKER)
+    world.pause(0)  # a new node defers its jobs while it awaits this one
+    new = world.slots[world.add_node()]
+    new.feed(lambda writer: writer.open_scope(SCOPE))
+    world.run_for(0.2)
+    never_deferred = job("b", exclude=(new.node, "ann"))
+    new.publish(job("long", 0.5), job("a"), never_deferred)
+    world.run_for(2.0)
+    assert names(worker) == ["long", "a", "b"]

@@ -370,9 +370,13 @@ class LateRouting:
         encoder = self._sender.encoder
         for node_id, rows in rows_of.items():
             if batch.after:  # only a record of one message can carry the changes of a token
-                yield node_id, [entry_of(encoder, row, entry.since, batch.after) for row in rows]
+                successors = [entry_of(encoder, row, entry.since, batch.after) for row in rows]
             else:
-                yield node_id, entries_of(encoder, rows, entry.since)
+                successors = entries_of(encoder, rows, entry.since)
+            # If its jobs are returned, they must rank before later ones with the same time.
+            for successor in successors if batch.after else successors[:1]:
+                successor.serial = entry.serial
+            yield node_id, successors
 
 
 def _broadcast(entry: Unrouted, node_id: NodeId) -> list[QueueEntry]:
