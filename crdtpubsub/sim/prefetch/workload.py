@@ -30,6 +30,7 @@ _SHARED: Final = "shared"
 _WORKERS_MAX: Final = 5
 _CLOSES_MAX: Final = 2  # each restarts a node
 _TIMEOUT_MAX_S: Final = 3.0
+_LAST_TIMEOUT_S: Final = 8.0  # long enough that no timeout hides a stall
 _SEEDS_IN_A_ROW: Final = 6
 
 
@@ -234,7 +235,9 @@ class PrefetchWork:
         run_until_served(world, workers)
         for process in self._active():
             self._publish(process, (0.5, 0.0, 0.0))
-        world.run_for(_TIMEOUT_MAX_S)  # busy workers return them, and all calls time out
+            self._call_and_wait(process)
+        calls_end_at = world.now + _LAST_TIMEOUT_S
+        world.run_for(_TIMEOUT_MAX_S)  # busy workers return them
         run_until_served(world, workers)
         self._check_flush(self._rng.choice(self._active()))
         world.run_until(
@@ -242,6 +245,7 @@ class PrefetchWork:
             within=300.0,
             what="the workers finish",
         )
+        world.run_for(max(calls_end_at + 1.0 - world.now, 0.0))
         check_no_polling(world)
         self._ledger.check()
 
@@ -249,6 +253,14 @@ class PrefetchWork:
         for work_s in work_times_s:
             call = self._new_call(self._open(process), work_s)
             (call.receipt,) = process.publish(call.message)
+
+    def _call_and_wait(self, process: Process) -> None:
+        call = self._new_call(process, 0.0)
+        with suppress(QueueFullError):
+            if self._rng.random() < 0.5:
+                call.ticket = process.confirm(call.message, _LAST_TIMEOUT_S)
+            else:
+                call.request = process.request(call.message, _LAST_TIMEOUT_S)
 
     def _check_flush(self, process: Process) -> None:
         """Flush more jobs than the workers can begin meanwhile."""
