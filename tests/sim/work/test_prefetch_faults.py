@@ -2,9 +2,12 @@
 
 import pytest
 
+from crdtpubsub._protocol.delivery.prefetch.signals import PoolName
 from crdtpubsub.config import Config
 from crdtpubsub.sim import CutMode, World
 from tests.sim.prefetching import (
+    CHANNEL,
+    GROUP,
     SCOPE,
     add_worker,
     cluster,
@@ -123,13 +126,16 @@ def test_demand_that_a_full_buffer_keeps_dropping_is_repeated_only_at_intervals(
     assert names(worker) == ["long", "a"]
 
 
-def test_job_that_is_routed_late_keeps_its_rank_within_one_tick_of_the_clock():
+@pytest.mark.parametrize("knows_prefetch", [False, True])
+def test_job_that_is_routed_late_keeps_its_rank_within_one_tick_of_the_clock(knows_prefetch):
     world = cluster(2)
     worker = add_worker(world, WORKER)
     world.pause(0)  # a new node defers its jobs while it awaits this one
     new = world.slots[world.add_node()]
     new.feed(lambda writer: writer.open_scope(SCOPE))
     world.run_for(0.2)
+    if knows_prefetch:
+        new.dispatcher.waiting.on_busy(PoolName(SCOPE, CHANNEL, GROUP), worker.member)
     never_deferred = job("b", exclude=(new.node, "ann"))
     new.publish(job("long", 0.5), job("a"), never_deferred)
     world.run_for(2.0)

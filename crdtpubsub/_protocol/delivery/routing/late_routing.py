@@ -359,7 +359,10 @@ class LateRouting:
                 eligible = [*jobs.eligible_members(job, group)]
                 # On one of these nodes, the job takes the entry's place, and so keeps its order.
                 in_place = [(client, owner) for client, owner in eligible if owner in rows_of]
-                if in_place and not jobs.must_wait(job, group):
+                if jobs.must_wait(job, group):
+                    rank = entry.since, entry.serial, 0
+                    jobs.wait_again(job, group, rank, batch.after, returned_by=())
+                elif in_place:
                     client, owner = in_place[0]
                     rows_of[owner].append(jobs.assign(job, group, (client, owner)))
                 elif jobs.forward(job, group, entry.since, batch.after):  # to any other node
