@@ -2,7 +2,7 @@
 
 import pytest
 
-from crdtpubsub._protocol.delivery.prefetch.signals import PoolName
+from crdtpubsub._protocol.delivery.prefetch.signals import Offer, PoolName
 from crdtpubsub.config import Config
 from crdtpubsub.sim import CutMode, World
 from tests.sim.prefetching import (
@@ -139,4 +139,18 @@ def test_job_that_is_routed_late_keeps_its_rank_within_one_tick_of_the_clock(kno
     never_deferred = job("b", exclude=(new.node, "ann"))
     new.publish(job("long", 0.5), job("a"), never_deferred)
     world.run_for(2.0)
+    assert names(worker) == ["long", "a", "b"]
+
+
+def test_answer_to_an_outdated_offer_lets_no_job_pass_a_refused_one():
+    world = cluster(2)
+    worker = add_worker(world, WORKER)
+    publisher = world.slots[PUBLISHER]
+    publish(world, PUBLISHER, job("long", 0.001), job("a"))
+    outdated = Offer(PoolName(SCOPE, CHANNEL, GROUP), "", places=0, id=1)
+    publisher.dispatcher.waiting.on_offer(worker.process.node, outdated)
+    publisher.perform()
+    world.run_for(0.003)
+    publish(world, PUBLISHER, job("b"))
+    world.run_for(1.0)
     assert names(worker) == ["long", "a", "b"]

@@ -22,6 +22,7 @@ from typing import Final, Protocol
 from crdtpubsub._protocol.delivery.buffers.sender import Sender
 from crdtpubsub._protocol.delivery.driver import Driver
 from crdtpubsub._protocol.delivery.prefetch.signals import (
+    NO_OFFER,
     UNLIMITED,
     Demand,
     Offer,
@@ -163,7 +164,7 @@ class Offers:
         workers = () if state is None else state.router.local_workers(pool.channel, pool.group)
         if not (demand.jobs and workers):
             if (ended := self._find(publisher, pool)) is not None:
-                self._remove(ended)
+                self._end_demand(ended, demand)
             if demand.jobs:  # the publisher asks again when a worker joins here
                 self._send(publisher, Offer(pool, demand.client, places=0))
             return
@@ -191,6 +192,14 @@ class Offers:
             self.offer_places(demand.client)  # the loop may have ended before that worker
         elif not demander.offers:
             self._send(publisher, Offer(pool, demand.client, places=0))
+
+    def _end_demand(self, demander: _Demander, demand: Demand) -> None:
+        has_no_pool = not demand.jobs and demand.offer_id != NO_OFFER
+        if has_no_pool and demander.is_refused:
+            # The publisher has yet to learn of the refusal, and may still send jobs unasked.
+            self._offer_elsewhere(demander, [*demander.offers])
+        else:
+            self._remove(demander)
 
     def _offer_to(self, demander: _Demander, client: str) -> None:
         """Offer a client's places; those of a worker with a prefetch to the next publisher."""

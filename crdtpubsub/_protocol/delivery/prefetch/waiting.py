@@ -369,7 +369,7 @@ class WaitingJobs:
         pool = self._find(offer.pool)
         if pool is None:
             if offer.id != NO_OFFER:
-                self._send_demand(node_id, Demand(offer.pool, offer.client, jobs=0))
+                self._send_demand(node_id, Demand(offer.pool, offer.client, 0, offer.id))
             return
         member = offer.client, node_id
         if not is_local and self._is_early(node_id, offer):
