@@ -26,6 +26,7 @@ from typing import Final
 from crdtpubsub._protocol.delivery.receipt import Receipt
 from crdtpubsub._protocol.delivery.responses.ticket import Ticket
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
+from crdtpubsub._protocol.wire.messages import KNOWS_BOTH_COUNTS
 from crdtpubsub.errors import CrdtPubSubError, NoMembersError, UnreachableError
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim.process import Process
@@ -61,8 +62,9 @@ def wrong_verdict(
         expected = listed.get(there.node, 0)
         is_named = there.node in str(error)
         may_have_members = took + refused > 0 or there.node not in ticket.owners_maybe_empty
-        # An earlier release reports only the clients that took the message, and not the refusals.
-        reports_refusals = there is publisher or not (there.is_earlier or publisher.is_earlier)
+        # Releases up to 0.5 report only the clients that took the message, and not the refusals.
+        shared = there.engine.capabilities.own & publisher.engine.capabilities.own
+        reports_refusals = there is publisher or bool(shared & KNOWS_BOTH_COUNTS)
         if reports_refusals:
             has_missed = refused > 0
             if expected > 0 and may_have_members and took == 0:

@@ -29,6 +29,7 @@ from crdtpubsub._protocol.delivery.receipt import Receipt
 from crdtpubsub._protocol.delivery.responses.requests import PendingRequest
 from crdtpubsub._protocol.delivery.responses.ticket import Ticket
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
+from crdtpubsub._protocol.wire.messages import KNOWS_RETURNS
 from crdtpubsub.sim.prefetch.worker import REPLY_PREFIX, Delivery, SimulatedWorker
 from crdtpubsub.sim.process import Process, payload_of
 from crdtpubsub.sim.world import World
@@ -181,10 +182,14 @@ class Ledger:
         return sum(
             report.count
             for there in self._world.processes
-            if publisher.node in there.released or there.is_earlier or publisher.is_earlier
+            if publisher.node in there.released or not _both_know_returns(there, publisher)
             for report in there.returned
             if report.kind == "not_returned"
         )
+
+
+def _both_know_returns(a: Process, b: Process) -> bool:
+    return bool(a.engine.capabilities.own & b.engine.capabilities.own & KNOWS_RETURNS)
 
 
 def _buffered_or_reported(publisher: Process) -> list[QueueEntry]:
