@@ -160,7 +160,7 @@ def flush_ignores_undiscovered_nodes(patch):
 
 def flush_ignores_confirmations_that_timed_out(patch):
     def count(self, _stream, entry):
-        return entry.publications if entry.since <= self._until else 0
+        return entry.publications if entry.since <= self.until else 0
 
     patch.setattr(Backlog, "_count_covered", count)
 

@@ -19,8 +19,8 @@ from tests.sim.pinned import Plant, cases, check_world
 def handed_over_job_keeps_waiting(patch: pytest.MonkeyPatch) -> None:
     plain = Forwarder.send
 
-    def send(self, jobs, member, *, ignores_prefetch=False):
-        plain(self, jobs, member, ignores_prefetch=ignores_prefetch)
+    def send(self, pool, jobs, member, *, ignores_prefetch=False):
+        plain(self, pool, jobs, member, ignores_prefetch=ignores_prefetch)
         if ignores_prefetch and jobs[0].caller is None and not jobs[0].returned_by:
             jobs[0].returned_by += (self._engine.me,)  # only once
             self._put_back(jobs[0])
