@@ -728,8 +728,10 @@ class Process(NoClients):
     ) -> int:
         """Deliver a run of unconfirmed messages from a batch to their local clients."""
         envelope, start, end, clients = segment
+        is_for_queues = not self.queues.keys().isdisjoint(clients)  # `prefetch/` checks those
         clients = self._open_among(clients)
-        self.routed += [(envelope, payload, clients) for payload in payloads[start:end]]
+        if not is_for_queues:
+            self.routed += [(envelope, payload, clients) for payload in payloads[start:end]]
         if not clients:
             return end - start
         for at in range(start, end):

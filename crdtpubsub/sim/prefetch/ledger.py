@@ -65,6 +65,7 @@ class HandOver:
 
     process: Process
     began_at: float
+    waiting: set[tuple[bytes, str]]  # the payload and group of each job that waited then
     covers_until: float = inf  # it may hand over the jobs that were published until then
     ended_at: float = inf
 
@@ -126,11 +127,20 @@ class Ledger:
             if not (is_job and call.process.batches and worker.process.batches):
                 continue
             for before in arrived[call.process]:
-                to, payload, _, _, _ = before.row
-                was_handed_over_before = to.ignores_prefetch and before.at < delivery.at
-                if places[payload] > places[delivery.payload] and not was_handed_over_before:
+                payload = before.payload
+                is_overtaken = places[payload] > places[delivery.payload]
+                if is_overtaken and not self._passed_a_job_in_flight(before, delivery):
                     self._fail(call, f"was overtaken by {payload.strip()!r} at {worker.client}")
             arrived[call.process].append(delivery)
+
+    def _passed_a_job_in_flight(self, first: Delivery, passed: Delivery) -> bool:
+        """Return whether `first` was handed over before `passed` had returned to its publisher."""
+        to, _, _, _, _ = first.row
+        waited_alone = any(
+            (first.payload, to.group) in x.waiting and (passed.payload, to.group) not in x.waiting
+            for x in self.hand_overs
+        )
+        return to.ignores_prefetch and (waited_alone or first.at < passed.at)
 
     # ---------------------------------------------------------------- unconfirmed jobs that lack
 
@@ -164,10 +174,8 @@ class Ledger:
     def _missing(self, publisher: Process) -> list[Call]:
         """Return a call for each accepted job that is not delivered, buffered or named as lost."""
         groups_by_payload = _jobs_in(_buffered_or_reported(publisher))
-        for pools in publisher.dispatcher.waiting.pools.values():
-            for pool in pools.values():
-                for job in pool.jobs:
-                    groups_by_payload[job.message.payload].add(job.group)
+        for payload, group in waiting_jobs(publisher):
+            groups_by_payload[payload].add(group)
         return [
             call
             for payload, call in self.calls.items()
@@ -186,6 +194,16 @@ class Ledger:
             for report in there.returned
             if report.kind == "not_returned"
         )
+
+
+def waiting_jobs(publisher: Process) -> set[tuple[bytes, str]]:
+    """Return the payload and the group of each job that waits for a free worker."""
+    return {
+        (job.message.payload, job.group)
+        for pools in publisher.dispatcher.waiting.pools.values()
+        for pool in pools.values()
+        for job in pool.jobs
+    }
 
 
 def _both_know_returns(a: Process, b: Process) -> bool:

@@ -17,7 +17,7 @@ from crdtpubsub._protocol.waits.departure import jobs_routed
 from crdtpubsub._protocol.waits.removal import MemberName, RemovalCall
 from crdtpubsub._protocol.waits.steps import Steps
 from crdtpubsub.errors import QueueFullError
-from crdtpubsub.sim.prefetch.ledger import SOLO, Call, HandOver, Ledger
+from crdtpubsub.sim.prefetch.ledger import SOLO, Call, HandOver, Ledger, waiting_jobs
 from crdtpubsub.sim.prefetch.progress import check_handed_over, check_no_polling, run_until_served
 from crdtpubsub.sim.prefetch.worker import SimulatedWorker, job_payload
 from crdtpubsub.sim.process import Process
@@ -174,7 +174,7 @@ class PrefetchWork:
 
     def _handing_over(self, process: Process, steps: Steps, *, later: bool = True) -> Steps:
         """Record the time of these steps. With `later`, they also cover the jobs meanwhile."""
-        hand_over = HandOver(process, self._world.now)
+        hand_over = HandOver(process, self._world.now, waiting_jobs(process))
         if not later:
             hand_over.covers_until = self._world.now
         self._ledger.hand_overs.append(hand_over)
