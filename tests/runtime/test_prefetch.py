@@ -18,6 +18,7 @@ from crdtpubsub import (
     SyncNode,
     UnreachableError,
 )
+from crdtpubsub._protocol.delivery.prefetch import waiting
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, nodes, until, wait_until
 
@@ -95,6 +96,30 @@ async def test_each_waiting_reader_adds_a_place(place):
         assert sorted(job.data for job in jobs) == [0, 1, 2]
         assert counter(boss, "jobs_waiting") == 7
         assert worker.client.pending == 0
+
+
+@anywhere
+@async_test
+async def test_reader_of_batches_leaves_the_other_readers_their_jobs(place):
+    async with crew(place) as (boss, worker):
+        readers = [asyncio.create_task(worker.get_many(timeout=WAIT_S)) for _ in range(4)]
+        await asyncio.sleep(0)  # each task now waits
+        for number in range(4):
+            boss.publish_nowait("jobs", number)
+        wait_until(lambda: worker.client.pending == 4)  # blocks the readers
+        assert [len(jobs) for jobs in await asyncio.gather(*readers)] == [1, 1, 1, 1]
+
+
+@async_test
+async def test_first_burst_reaches_the_only_free_worker_in_order(monkeypatch):
+    monkeypatch.setattr(waiting, "RETURNS_WAIT_S", WAIT_S)  # a busy machine may need that long
+    async with crew(workers=2) as (boss, _, other):
+        await other.close()
+        async with other.client.node.subscribe("jobs", queue="g", prefetch=5) as free:
+            await boss.wait_for("jobs", 2, timeout=WAIT_S)
+            for number in range(10):
+                boss.publish_nowait("jobs", number)
+            assert await read(free, 10) == [*range(10)]
 
 
 async def by_iteration(worker, got):
@@ -302,10 +327,9 @@ async def test_publish_nowait_raises_at_a_full_buffer():
         await read(worker, 1)
 
 
-@anywhere
 @async_test
-async def test_jobs_without_a_worker_are_lost_after_resume_s(place, caplog):
-    async with crew(place, config=Config(resume_s=0.3)) as (boss, worker):
+async def test_jobs_without_a_worker_are_lost_after_resume_s(caplog):
+    async with crew(config=Config(resume_s=0.3)) as (boss, worker):
         events = boss.events()
         await publish_waiting(boss, range(3))
         await worker.close()
@@ -314,10 +338,9 @@ async def test_jobs_without_a_worker_are_lost_after_resume_s(place, caplog):
     assert "dropped 3 job(s) for channel 'jobs' that waited" in caplog.text
 
 
-@anywhere
 @async_test
-async def test_jobs_outlast_the_restart_of_the_only_worker(place):
-    async with crew(place) as (boss, worker):
+async def test_jobs_outlast_the_restart_of_the_only_worker():
+    async with crew() as (boss, worker):
         await publish_waiting(boss, range(3))
         await worker.close()
         await until(lambda: not boss.count("jobs"))
@@ -442,6 +465,35 @@ async def test_waiting_jobs_are_handed_over_evenly(call, is_returned_first, capl
         assert sorted(shares[0] + shares[1]) == [*range(10)]
         assert abs(len(shares[0]) - len(shares[1])) <= 1
     assert not caplog.records
+
+
+@pytest.mark.parametrize("call", [flush, close])
+@pytest.mark.parametrize("free", range(3))
+@async_test
+async def test_hand_over_gives_a_job_to_the_free_worker(call, free, monkeypatch):
+    monkeypatch.setattr(waiting, "ASK_ALL_S", 3.0)  # a busy machine may need that long
+    async with crew(workers=3) as (boss, *workers):
+        reading = asyncio.create_task(read(workers[free], 1))
+        await boss.publish("jobs", "only")
+        await call(boss)
+        assert await reading == ["only"]
+
+
+@pytest.mark.parametrize("how", ["close", "leave", "leave_many"])
+@pytest.mark.parametrize("workers", [1, 2])
+@async_test
+async def test_own_last_worker_gets_the_jobs_before_it_leaves(how, workers):
+    async with crew("local", workers) as (boss, *subscriptions):
+        await publish_waiting(boss, range(3))
+        for worker in subscriptions:
+            assert counter(boss, "jobs_waiting") == 3
+            if how == "close":
+                await worker.close()
+            elif how == "leave":
+                await worker.client.leave("jobs")
+            else:
+                await boss.leave_many([("jobs", worker.client)])
+        assert await read(subscriptions[-1], 3) == [0, 1, 2]
 
 
 @async_test

@@ -58,7 +58,7 @@ def publish(world: World, i: int, *jobs: Outgoing) -> list[Receipt]:
 
 def keep_busy(world: World, i: int, work_s: float) -> None:
     """Let node `i` send the job "long" to the only worker, and learn that it has a prefetch."""
-    publish(world, i, job("long", work_s), job("expires", max_age_ms=1))
+    publish(world, i, job("long", work_s))
     world.run_for(0.1 + 10 * world.network.weather.delay_s)
 
 

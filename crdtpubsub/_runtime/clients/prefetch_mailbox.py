@@ -55,6 +55,9 @@ class PrefetchMailbox(Mailbox):
         return items[0] if items else None
 
     def take_many(self, at_most: int) -> list[Message | Exit]:
+        if at_most > 1 and self._waiting_readers:  # each of them has made room for one job
+            self.flush()
+            at_most = min(at_most, max(self._messages - len(self._waiting_readers), 1))
         taken = super().take_many(at_most)
         try:
             self._report_free_places()  # also if nothing was taken: messages may have expired

@@ -130,8 +130,16 @@ class Clients:
 
     def shut(self, mailbox: Inbox) -> None:
         """Refuse further items. The memberships remain."""
-        self._core.status.check_process()  # in a forked child, the lock may never be released
+        core = self._core
+        core.status.check_process()  # in a forked child, the lock may never be released
+        if mailbox.has_prefetch and core.dispatcher.waiting.pools and not mailbox.closed:
+            core.transaction(self._hand_over_jobs, lambda _: None, mailbox)
         mailbox.shut()
+
+    def _hand_over_jobs(self, mailbox: Inbox) -> None:
+        if not (self._core.status.closing or mailbox.closed):
+            for channel in sorted(mailbox.channels):
+                self._core.dispatcher.waiting.before_leave(mailbox.scope, channel, mailbox.client)
 
     def close(self, mailbox: Inbox) -> None:
         """Close a client, leave its channels, and wake its readers. Idempotent."""

@@ -228,9 +228,9 @@ class FinalFlush:
         """Return the linked peers that owe nothing, and so can get their goodbye.
 
         Return () while this node may still need its peers: for discovery, removals or returns, or
-        to pass on a gap to a peer that has no link. A peer whose workers could get a returned job
-        is not ready either. Also return () if the same peers owe as at the last result, which has
-        named the others already.
+        to pass on a gap to a peer that has no link. A peer whose workers could get a returned or
+        a waiting job is not ready either. Also return () if the same peers owe as at the last
+        result, which has named the others already.
         """
         are_linked = all(map(self._core.engine.link_of, self._owed))
         if self._discovering or self._replicating or self._unconfirmed or not are_linked:
@@ -240,7 +240,9 @@ class FinalFlush:
         self._owing_at_last_goodbye = set(self._owed)
         with self._core.lock:
             linked = [peer.node for peer in self._core.engine.peers() if peer.linked]
-            needed = self._core.dispatcher.returned.possible_takers(self._owed) | {*self._owed}
+            dispatcher = self._core.dispatcher
+            needed = dispatcher.returned.possible_takers(self._owed) | {*self._owed}
+            needed |= dispatcher.waiting.possible_takers()
         return tuple([node_id for node_id in linked if node_id not in needed])
 
     def flag_gaps_at_unlinked(self) -> None:

@@ -142,6 +142,7 @@ class Memberships:
             return False  # a new client may have reused the id
         is_watched = core.watchers.any and core.watchers.may_watch(channel)
         if (pools := core.dispatcher.waiting.pools) and (scope, channel) in pools:
+            core.dispatcher.waiting.before_leave(scope, channel, client)
             is_watched = True
         writer = core.engine.writer(monotonic())
         # Update the mailbox first. The recovery from an interrupt queues an `Exit` for each channel
@@ -196,6 +197,9 @@ class Memberships:
                 for channel, mailbox in rows
                 if core.mailboxes.get(mailbox.client) is mailbox  # a new client may reuse an id
             ]
+            if core.dispatcher.waiting.pools:
+                for channel, client in members:
+                    core.dispatcher.waiting.before_leave(scope, channel, client)
             return core.leave(scope, members)
 
         return core.submit(action, lambda: _count_members(rows), while_sealed=True)

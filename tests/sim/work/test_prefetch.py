@@ -119,6 +119,7 @@ def test_waiting_job_keeps_its_token():
     world = cluster(3)
     worker = add_worker(world, WORKER)
     publish(world, PUBLISHER, job("long", 0.1))
+    world.run_for(6 * DELAY_S)
     world.cut(OTHER, WORKER)
     world.slots[OTHER].feed(lambda writer: writer.join(SCOPE, "room", "ann"))
     world.run_for(4 * DELAY_S)
@@ -253,7 +254,7 @@ def test_job_costs_one_round_trip_of_300_ms_and_no_offer_lapses():
     intervals_s = [b.at - a.at for a, b in pairwise(worker.deliveries[1:])]
     assert intervals_s == pytest.approx([0.1 + 0.3] * 8, abs=0.01)
     assert worker.process.engine.counters["offers_lapsed"] == 0
-    assert world.slots[PUBLISHER].engine.counters["jobs_returned_busy"] == 9
+    assert world.slots[PUBLISHER].engine.counters["jobs_returned_busy"] == 10
 
 
 # ---------------------------------------------------------------- release 0.8

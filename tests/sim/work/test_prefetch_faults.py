@@ -69,8 +69,8 @@ def test_returned_job_with_a_token_follows_the_batch_before_it():
 def test_cut_between_demand_and_offer_delays_the_jobs_and_loses_none(one_way, mode, cut_s):
     world = cluster(2)
     worker = add_worker(world, WORKER)
-    publish(world, PUBLISHER, job("long", 0.3), job("a"), job("b"))
-    world.run_for(0.1)
+    publish(world, PUBLISHER, job("long", 0.6), job("a"), job("b"))
+    world.run_for(0.4)  # until the long job is acknowledged
     world.cut(*one_way or (PUBLISHER, WORKER), one_way=bool(one_way), mode=mode)
     world.run_for(cut_s)
     world.heal()
@@ -79,11 +79,26 @@ def test_cut_between_demand_and_offer_delays_the_jobs_and_loses_none(one_way, mo
     assert world.slots[PUBLISHER].losses == []
 
 
+@pytest.mark.parametrize("sharded", [False, True])
+def test_idle_worker_that_is_paused_gets_no_job_of_a_publisher_without_a_backlog(sharded):
+    world = cluster(3, sharded=sharded)
+    paused = add_worker(world, WORKER)
+    other = add_worker(world, OTHER)
+    publish(world, PUBLISHER, job("first"))
+    world.run_for(1.0)
+    paused.deliveries.clear()
+    other.deliveries.clear()
+    world.pause(WORKER)
+    publish(world, PUBLISHER, *[job(number) for number in range(10)])
+    world.run_for(1.0)
+    assert names(other) == [str(number) for number in range(10)]
+
+
 def test_partition_that_outlasts_resume_s_does_not_stop_later_jobs():
     world = cluster(2, config=Config(resume_s=3.0))
     worker = add_worker(world, WORKER)
-    publish(world, PUBLISHER, job("long", 0.3), job("lost"))
-    world.run_for(0.1)
+    publish(world, PUBLISHER, job("long", 0.6), job("lost"))
+    world.run_for(0.4)  # until the long job is acknowledged
     world.partition(PUBLISHER)
     world.run_for(20.0)
     assert (waiting(world.slots[PUBLISHER]), len(world.slots[PUBLISHER].losses)) == (0, 1)

@@ -1,13 +1,13 @@
 """Gives jobs to the workers that are free, for the workers that have a `prefetch`.
 
 The rule: a job that no worker accepts waits at its publisher, in call order. A publisher learns of
-a prefetch from the first job that is returned as busy. From then on it sends only what is offered:
+a prefetch when its first job is returned as busy. From then on it sends only what is offered:
 
-    publisher   BATCH(job 1, job 2)         round robin; the worker takes job 1
-    worker      RETURNS(job 2 is busy)
+    publisher   BATCH(job)                  round robin
+    worker      RETURNS(busy)
     publisher   DEMAND(1 job)               to each node with workers
-    worker      OFFER(1 place)              when it reads again
-    publisher   BATCH(job 2), DEMAND(0)     the demand answers the offer
+    worker      OFFER(1 place)              once it is free
+    publisher   BATCH(job), DEMAND(0)       the demand answers the offer
 
 A *pool* is the workers of one queue group in one channel. For requests, it is all listed members of
 the channel, and its group is `NO_GROUP`. A *place* is room for one job in a worker's queue.

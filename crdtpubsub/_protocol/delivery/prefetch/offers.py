@@ -5,6 +5,9 @@ until that publisher answers, or until the offer *lapses*. A publisher that lets
 *silent*, and gets no further place before its next demand. It is asked for that demand, once, since
 it may have missed the offer.
 
+Even a free worker refuses the job of a publisher that has no demand. So that publisher learns of
+the prefetch at once, and sends no more jobs to workers that may be dead.
+
 Once a job is refused, so are the later jobs of its publisher and pool, up to that publisher's next
 demand. They would overtake the refused job otherwise.
 """
@@ -117,14 +120,15 @@ class Offers:
     def takers(
         self, publisher: NodeId, to: Envelope, clients: tuple[str, ...], size_bytes: int
     ) -> tuple[str, ...] | None:
-        """Return those of the clients that may get a job, or None if all open ones are busy."""
+        """Return those of the clients that may get a job, or None if it must wait for an offer."""
         demander = self._find(publisher, pool_of(to))
-        is_refused = demander is not None and demander.is_refused
         are_busy = False
         for client in filter(self._driver.is_open, clients):
             if client not in self.workers:
                 return tuple([x for x in clients if x not in self.workers])
-            if not is_refused and self._take_place(client, demander, size_bytes):
+            if demander is None:
+                return None
+            if not demander.is_refused and self._take_place(client, demander, size_bytes):
                 return (client,)
             are_busy = True
         return None if are_busy else ()
@@ -140,9 +144,9 @@ class Offers:
             else clients
         )
 
-    def _take_place(self, client: str, demander: _Demander | None, size_bytes: int) -> bool:
+    def _take_place(self, client: str, demander: _Demander, size_bytes: int) -> bool:
         free = self.workers[client].free_places(size_bytes)
-        offer = None if demander is None else demander.offers.get(client)
+        offer = demander.offers.get(client)
         if offer is None or not offer.places:
             return free > self._reserved[client]
         if free > 0:

@@ -86,6 +86,7 @@ class Pool:
         # The nodes that have a demand, with the clients that it skips. None: it must be repeated.
         self.asked: dict[NodeId, frozenset[str] | None] = {}
         self.asks_all_at = inf  # until then, only as many nodes are asked as jobs wait
+        self.hands_over_at = inf  # during a flush: until then, free workers may offer places
         # All nodes have a demand for a job that excludes these members. None: some have none.
         self.all_asked_without: frozenset[GroupMember] | None = None
 
@@ -182,7 +183,15 @@ class Pool:
     def ask_all_by(self, at: float) -> None:
         self.asks_all_at = min(self.asks_all_at, at)
 
+    def hand_over_by(self, at: float) -> None:
+        self.asks_all_at = -inf
+        self.hands_over_at = min(self.hands_over_at, at)
+
+    def on_flush_ended(self) -> None:
+        self.hands_over_at = inf
+
     def on_idle(self) -> None:
+        self.hands_over_at = inf
         self.asks_all_at = inf
         self.deadline = inf
         self.unserved_since = inf

@@ -115,6 +115,11 @@ class WaitingJobs:
         state = self._scopes.get(name.scope)
         return () if state is None else state.router.workers(name.channel, name.group)
 
+    def _linked_nodes(self, pool: Pool) -> list[NodeId]:
+        """Return the peers that have workers of a pool, and a link."""
+        owners = dict.fromkeys([owner for _, owner in self._workers(pool.name)])
+        return [owner for owner in owners if self._sender.link_of(owner) is not None]
+
     def _review_soon(self, pool: Pool) -> None:
         self._to_review[pool] = None
         self.has_work = True
@@ -224,9 +229,13 @@ class WaitingJobs:
         counts = Counter[NodeId]()
         for pool in self._timers:
             if pool.name.group and (count := sum([job.since <= until for job in pool.jobs])):
-                _, owner = next(iter(self._workers(pool.name)), ("", self._engine.me))
-                counts[owner] += count
+                owners = self._linked_nodes(pool) or [x for _, x in self._workers(pool.name)]
+                counts[owners[0] if owners else self._engine.me] += count
         return counts
+
+    def possible_takers(self) -> set[NodeId]:
+        """Return the linked peers whose workers could get a waiting job."""
+        return {node_id for pool in self._timers for node_id in self._linked_nodes(pool)}
 
     def count(self) -> int:
         return sum([len(pool.jobs) for pool in self._timers])
@@ -298,6 +307,12 @@ class WaitingJobs:
             self._to_hand_over.add(pool)
             self._review_soon(pool)
         self.advance()
+
+    def before_leave(self, scope: str, channel: str, client: str) -> None:
+        """Hand the jobs over to a local worker that leaves, if they have no other worker."""
+        pools = self.pools.get((scope, channel), {}).values()
+        only_worker = ((client, self._engine.me),)
+        self.hand_over([pool.name for pool in pools if self._workers(pool.name) == only_worker])
 
     def pools_of(self, scope: str, channel: str, group: str | None) -> list[PoolName]:
         """Return the pools of a member: that of its queue group, and that of waiting requests."""
@@ -431,12 +446,14 @@ class WaitingJobs:
     def _review(self, pool: Pool) -> None:
         scope, channel, _ = pool.name
         now = self._sender.clock()
-        hand_over_until = self._hand_over_until(pool)
+        is_urgent = pool in self._to_hand_over
+        self._to_hand_over.discard(pool)
         if (state := self._scopes.get(scope)) is None:
             self._lose(pool, pool.take_all(lambda _job: True))
         elif pool.jobs and not self._awaits_returns(pool, now):
             self._push_changes(scope)
-            self._hand_overs.hand_over(pool, state.router, hand_over_until)
+            until = inf if is_urgent else self._flushed_until(pool, now)
+            self._hand_overs.hand_over(pool, state.router, until)
             if (job := self._next_job(pool)) is not None:
                 self._ask(pool, job, state.router, now)
         if not pool.jobs:
@@ -447,6 +464,7 @@ class WaitingJobs:
             max(pool.deadline, now + SCAN_PAUSE_S * len(pool.jobs)),
             pool.unserved_since + self._sender.config.resume_s,
             pool.asks_all_at if pool.asks_all_at > now else inf,
+            pool.hands_over_at if pool.hands_over_at > now else inf,
             pool.returns_due_at if pool.last_entries else inf,
             self._timers.get(pool, inf),
         )
@@ -456,14 +474,21 @@ class WaitingJobs:
         self._timers[pool] = check_at
         self._engine.set_alarm(check_at)
 
-    def _hand_over_until(self, pool: Pool) -> float:
-        """Return the time of publication up to which the jobs of a pool must not wait."""
-        if pool in self._to_hand_over:
-            self._to_hand_over.remove(pool)
-            return inf
+    def _flushed_until(self, pool: Pool, now: float) -> float:
+        """Return the time of publication up to which a flush now hands the jobs over."""
         if pool.name.group == NO_GROUP:  # a flush does not wait for requests
             return -inf
-        return max([backlog.until for backlog in self._sender.outbound.backlogs], default=-inf)
+        until = max([backlog.until for backlog in self._sender.outbound.backlogs], default=-inf)
+        if pool.jobs[0].since > until:
+            pool.on_flush_ended()
+            return -inf
+        # Free workers go first, or the only job of a script might wait behind a long one.
+        if linked := self._linked_nodes(pool):
+            distance_s = 2 * max(map(self._engine.cluster.round_trips.to, linked))
+            pool.hand_over_by(now + ASK_ALL_S + distance_s)
+            if now < pool.hands_over_at:
+                return -inf
+        return until
 
     def _on_idle(self, pool: Pool) -> None:
         for node_id in [*pool.asked]:
