@@ -26,12 +26,16 @@ def exceeded_prefetch(history: History, outages: Outages) -> Violations:
             for queued in worker.deliveries[index + prefetch : index + first.received.queued]:
                 excess.setdefault(queued.call, first.at)
         for call, at in excess.items():
-            if call.target in POOLS and not _may_be_handed_over(call, at):
+            if call.target in POOLS and not _may_be_handed_over(call, worker, at):
                 yield at, f"{worker} with prefetch={prefetch} had queued {call}"
 
 
-def _may_be_handed_over(job: Call, by: float) -> bool:
-    """guarantees.md: "`flush`, `drain`, `close` and a normal exit hand the waiting jobs over"."""
+def _may_be_handed_over(job: Call, worker: Subscription, by: float) -> bool:
+    """guarantees.md: "`flush`, `drain`, `close` and a normal exit hand the waiting jobs over", and
+    so does "the leave of the publisher's own last one".
+    """
+    if worker.process is job.process and worker.left_at <= by:
+        return True
     return any(
         call.operation in ("flush", "drain", "close") and call.at < by and job.at < call.ended_at
         for call in job.process.calls.values()
