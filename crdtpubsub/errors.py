@@ -157,7 +157,7 @@ class DrainError(CrdtPubSubError, RuntimeError):
 
     Attributes:
         publications: node id of a peer -> (its name, the number of messages that it has not
-            acknowledged).
+            acknowledged). Jobs that wait without any worker are listed under the caller's node.
     """
 
     def __init__(

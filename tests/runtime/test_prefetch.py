@@ -78,6 +78,7 @@ async def next_notice(events, kind):
 async def test_busy_worker_holds_only_its_prefetch(place, prefetch):
     async with crew(place, prefetch=prefetch) as (boss, worker):
         receipts = [await boss.publish("jobs", number) for number in range(10)]
+        await until(lambda: worker.client.pending >= prefetch)
         await until_waiting(boss, 10 - prefetch)
         assert worker.client.pending == prefetch
         assert receipts[-1].groups == {"g": Outcome.QUEUED}
