@@ -30,6 +30,7 @@ from typing import Final
 
 import zmq
 
+from crdtpubsub._transport.frame_calls import FrameCalls, frame_calls
 from crdtpubsub._transport.options import HANDSHAKE_S, OUTBOUND_OPTIONS, SEED_OPTIONS, needs_ipv6
 from crdtpubsub._transport.refusal import Address, address_of
 from crdtpubsub._transport.security import Security
@@ -37,8 +38,6 @@ from crdtpubsub._util.bounded import put_bounded
 from crdtpubsub._util.concurrency import native
 from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub._util.system import monotonic
-
-NO_WAIT: Final = int(zmq.NOBLOCK)
 
 # The events of a monitor.
 HANDSHAKE_SUCCEEDED: Final = int(zmq.EVENT_HANDSHAKE_SUCCEEDED)
@@ -98,6 +97,7 @@ class DialledSocket:
     is_seed: bool = False  # ZeroMQ redials a seed more often: once restarted, it knows no peers
     socket: zmq.Socket[bytes] = field(init=False)
     monitor: zmq.Socket[bytes] = field(init=False)
+    calls: FrameCalls = field(init=False)
     eager_until_s: float = field(default_factory=lambda: monotonic() + EAGER_S)
     """Until then, `EarlyDials` redials this link. 0.0 once a handshake has failed."""
     dialled: bool = False  # `socket` and `monitor` are open
@@ -148,6 +148,7 @@ class DialledSocket:
             self.monitor = open_monitor(context, self.socket, events)
             undo.callback(self.monitor.close, linger=0)
             self.socket.connect(self.at)
+            self.calls = frame_calls(self.socket)
             undo.pop_all()
         self.dialled = True
         self.failure_reported = self.checked = False
@@ -173,6 +174,7 @@ class DialledSocket:
     def hang_up(self, *, linger_ms: int) -> None:
         """Close the monitor and then the socket, so that the monitor never outlives it."""
         self.dialled = self.connected = False
+        self.calls.close()
         self.socket.monitor(None, 0)
         self.monitor.close(linger=0)
         self.socket.close(linger=linger_ms)
@@ -187,17 +189,10 @@ class DialledSocket:
 
     def send(self, frame: bytes) -> bool:
         """Hand `frame` to ZeroMQ, if there is room."""
-        try:
-            self.socket.send(frame, NO_WAIT)
-        except zmq.Again:
-            # `send` processes the mailbox only now and then, so it may have missed new room.
-            try:
-                if not self.has_room():
-                    return False
-                self.socket.send(frame, NO_WAIT)
-            except zmq.Again:
-                return False
-        return True
+        if self.calls.send(frame):
+            return True
+        # `send` processes the mailbox only now and then, so it may have missed new room.
+        return self.has_room() and self.calls.send(frame)
 
 
 def open_monitor(

@@ -56,6 +56,7 @@ from crdtpubsub._transport.base import (
     is_endpoint,
     new_stats,
 )
+from crdtpubsub._transport.frame_calls import frame_calls
 from crdtpubsub._transport.host_checks import RETRY_S, HostChecks
 from crdtpubsub._transport.ipc import PathLock, check_path, path_of
 from crdtpubsub._transport.link import (
@@ -64,7 +65,6 @@ from crdtpubsub._transport.link import (
     DISCONNECTED,
     HANDSHAKE_SUCCEEDED,
     NO_GREETING,
-    NO_WAIT,
     NOT_ZMTP,
     REFUSED,
     DialledSocket,
@@ -618,6 +618,7 @@ class InboundSocket:
         for option, value in INBOUND_OPTIONS:
             self.socket.setsockopt(option, value)
         security.prepare_inbound(self.socket)
+        self._calls = frame_calls(self.socket)
         self._selector = selector
         self._stats = stats
         self.fd = int(self.socket.FD)
@@ -661,8 +662,6 @@ class InboundSocket:
 
     def _read_rest(self, out: list[bytes], bytes_max: int) -> bool:
         """Append the waiting frames; return False if they exceed `bytes_max`, or more may wait."""
-        if not self.has_frames():
-            return True
         size = self._read_all(out)
         return size <= bytes_max and not self._may_have_more
 
@@ -678,10 +677,6 @@ class InboundSocket:
                 self._may_have_more = False
                 break
             size += len(out[-1])
-            # A shortcut for a lone frame: `has_frames` is quicker than a `recv` that fails.
-            if frames == 1 and not self.has_frames():
-                self._may_have_more = False
-                break
             if size >= DRAIN_BYTES_MAX or monotonic() >= until:
                 break
         return size
@@ -691,10 +686,10 @@ class InboundSocket:
 
         Each part of a multipart message counts as a frame of its own.
         """
-        try:
-            out.append(data := self.socket.recv(NO_WAIT))
-        except zmq.Again:
+        data = self._calls.receive()
+        if data is None:
             return True
+        out.append(data)
         self._stats["frames_in"] += 1
         self._stats["bytes_in"] += len(data)
         return len(data) <= bytes_max
@@ -703,6 +698,7 @@ class InboundSocket:
         """Close the socket, discarding unread frames."""
         if not self._lent:
             self._selector.unregister(self.fd)
+        self._calls.close()
         self.socket.close(linger=0)
 
 

@@ -15,12 +15,15 @@ class FairLock:
     """A roughly fair mutex that is safe against a KeyboardInterrupt at any moment.
 
     With a plain `Lock`, a thread that works in slices reacquires the lock before the woken thread
-    runs: a second thread waited 133 ms at the median and 4.4 s at worst. Here a thread must pass a
-    second lock, the *turnstile*, and holds it while it waits for the mutex:
+    runs: a second thread waited 133 ms at the median and 4.4 s at worst. Here a thread holds a
+    second lock, the *turnstile*, while it waits for the mutex, and others queue behind it:
 
         A holds the mutex    B takes the turnstile, and waits for the mutex
         A releases it        A wants it again, but waits at the turnstile
-        B gets the mutex     B releases the turnstile, and A is next
+        B gets the mutex     B releases the turnstile, and may lock again until A has the GIL
+
+    The last step prevents a lock convoy. If A and B took strict turns, each turn would release the
+    GIL, and a computing thread would then keep it for 5 ms.
 
     A signal handler or finalizer may find the lock held by its own thread. Such reentrant code
     enters at once and must only read. It queues changes in `postponed`, which the next thread to
@@ -30,6 +33,7 @@ class FairLock:
     __slots__ = (
         "__exit__",
         "_catch_up",
+        "_is_wanted",
         "_turnstile",
         "awaited_here",
         "held_here",
@@ -52,6 +56,7 @@ class FairLock:
     def __init__(self, run_postponed: Callable[[], object]) -> None:
         """Each holder first calls `run_postponed` if `postponed` is not empty."""
         self._turnstile = RLock()  # reentrant: a signal handler may run in the thread that holds it
+        self._is_wanted = False  # the holder of the turnstile waits for the mutex
         self.mutex = RLock()  # a caller that does not wait may try it directly
         self.__exit__ = self.mutex.__exit__
         self.held_here = owner_check(self.mutex)
@@ -79,8 +84,11 @@ class FairLock:
                 raise
             return True
         try:
-            with self._turnstile:
-                self.mutex.acquire()
+            if self._is_wanted or not self.mutex.acquire(False):
+                with self._turnstile:
+                    self._is_wanted = True  # after an interrupt, the next thread resets it
+                    self.mutex.acquire()
+                    self._is_wanted = False
             if self.unread[0]:
                 self._catch_up()
             if self.postponed:

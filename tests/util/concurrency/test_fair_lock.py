@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import statistics
+import sys
 import threading
 import time
+from itertools import groupby
 from typing import Self
 
 import pytest
@@ -51,6 +53,28 @@ def test_second_thread_gets_the_lock_after_a_slice_or_two() -> None:
     # Counted in slices, which no load on the machine changes. The reader may lose the
     # processor between counting and asking; a plain lock has it wait for a hundred slices.
     assert statistics.median(waited) <= 2
+
+
+@pytest.mark.skipif(not getattr(sys, "_is_gil_enabled", lambda: True)(), reason="there is no GIL")
+def test_two_busy_threads_do_not_take_strict_turns():
+    """Each turn releases the GIL, which a computing thread would keep for 5 ms."""
+    lock, holders = FairLock(lambda: None), []
+
+    def work(name):
+        for _ in range(200):
+            with lock:
+                holders.append(name)
+
+    other, interval_s = threading.Thread(target=work, args=["other"]), sys.getswitchinterval()
+    sys.setswitchinterval(100.0)  # so a thread runs until it blocks
+    try:
+        with lock:
+            other.start()  # it keeps the GIL until it waits for the lock
+        work("main")
+        other.join()
+    finally:
+        sys.setswitchinterval(interval_s)
+    assert [name for name, _ in groupby(holders)] == ["other", "main"]
 
 
 def test_lock_admits_one_thread_at_a_time() -> None:

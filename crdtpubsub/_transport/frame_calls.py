@@ -1,0 +1,125 @@
+"""Sends and receives the frames of a ZeroMQ socket without releasing the GIL.
+
+pyzmq releases the GIL in each call, even in one that cannot block. Beside a computing thread, the
+caller then waits a whole switch interval, 5 ms, to get it back. That limits a node to 200 frames a
+second, and to 30 if its process has a tenth of a core. So these calls go to pyzmq's own libzmq
+through `ctypes.PyDLL`, which keeps the GIL. None of them blocks.
+
+pyzmq's calls remain where that library is not accessible, as on Windows, whose wheels link it
+statically.
+"""
+
+from __future__ import annotations
+
+import errno
+import sys
+from collections.abc import Callable
+from typing import Final, Protocol
+
+import zmq
+
+NO_WAIT: Final = int(zmq.NOBLOCK)
+
+_MESSAGE_WORDS: Final = 8
+"""The size of a `zmq_msg_t`, in 64-bit words."""
+
+
+class FrameCalls(Protocol):
+    """The calls of one socket. Like the socket, they are for one thread at a time."""
+
+    def send(self, frame: bytes) -> bool:
+        """Queue a frame, or return False if the socket has no room."""
+
+    def receive(self) -> bytes | None:
+        """Return the next frame, or None if none waits."""
+
+    def close(self) -> None:
+        """Call this before the socket is closed."""
+
+
+class _PyzmqCalls:
+    def __init__(self, socket: zmq.Socket[bytes]) -> None:
+        self._socket = socket
+
+    def send(self, frame: bytes) -> bool:
+        try:
+            self._socket.send(frame, NO_WAIT)
+        except zmq.Again:
+            return False
+        return True
+
+    def receive(self) -> bytes | None:
+        try:
+            return self._socket.recv(NO_WAIT)
+        except zmq.Again:
+            return None
+
+    def close(self) -> None:
+        pass
+
+
+class _Libzmq:
+    """The functions of the libzmq that pyzmq has loaded."""
+
+    def __init__(self) -> None:
+        import ctypes  # noqa: PLC0415  (some builds of Python lack it)
+
+        # A lookup in the extension module also searches the libraries that it depends on.
+        library = ctypes.PyDLL(sys.modules[zmq.backend.Socket.__module__].__file__, use_errno=True)
+        self.get_errno = ctypes.get_errno
+        self.pointer = ctypes.c_void_p
+        self.message_type = ctypes.c_uint64 * _MESSAGE_WORDS
+        self.send = library.zmq_send
+        self.send.argtypes = ctypes.c_void_p, ctypes.c_char_p, ctypes.c_size_t, ctypes.c_int
+        self.init_message = library.zmq_msg_init
+        self.receive = library.zmq_msg_recv
+        self.data_of = library.zmq_msg_data
+        self.data_of.restype = ctypes.POINTER(ctypes.c_char)
+        self.close_message = library.zmq_msg_close
+
+
+class _LibzmqCalls:
+    __slots__ = ("_handle", "_libzmq", "_message", "_socket")
+
+    def __init__(self, libzmq: _Libzmq, socket: zmq.Socket[bytes]) -> None:
+        self._libzmq = libzmq
+        self._socket = socket  # a socket that is collected would be closed
+        self._handle = libzmq.pointer(socket.underlying)
+        self._message = libzmq.message_type()  # has the last frame, until the next `receive`
+        libzmq.init_message(self._message)
+
+    def send(self, frame: bytes) -> bool:
+        while self._libzmq.send(self._handle, frame, len(frame), NO_WAIT) < 0:
+            if self._would_block():
+                return False
+        return True
+
+    def receive(self) -> bytes | None:
+        libzmq = self._libzmq
+        while (size := libzmq.receive(self._message, self._handle, NO_WAIT)) < 0:
+            if self._would_block():
+                return None
+        frame: bytes = libzmq.data_of(self._message)[:size]
+        return frame
+
+    def _would_block(self) -> bool:
+        """Return whether the last call has failed with EAGAIN, and False if a signal ended it."""
+        code = self._libzmq.get_errno()
+        if code not in (errno.EAGAIN, errno.EINTR):
+            raise zmq.ZMQError(code)
+        return code == errno.EAGAIN
+
+    def close(self) -> None:
+        self._handle.value = None  # libzmq rejects a null pointer, and would crash on a freed one
+        self._libzmq.close_message(self._message)
+
+
+def _choose_calls() -> Callable[[zmq.Socket[bytes]], FrameCalls]:
+    try:
+        libzmq = _Libzmq()
+    except (ImportError, OSError, AttributeError):
+        return _PyzmqCalls
+    return lambda socket: _LibzmqCalls(libzmq, socket)
+
+
+frame_calls: Final = _choose_calls()

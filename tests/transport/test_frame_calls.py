@@ -1,0 +1,80 @@
+"""Both ways to send and receive a frame behave alike, and only pyzmq's releases the GIL."""
+
+import sys
+import threading
+import time
+
+import pytest
+import zmq
+
+from crdtpubsub._transport import frame_calls as module
+from crdtpubsub._transport.frame_calls import frame_calls
+from tests.support.systems import needs_linux
+
+each_way = pytest.mark.parametrize("calls_of", [frame_calls, module._PyzmqCalls])
+
+
+@pytest.fixture
+def pair():
+    with zmq.Context() as context, context.socket(zmq.PAIR) as a, context.socket(zmq.PAIR) as b:
+        a.linger = b.linger = 0
+        a.sndhwm = b.rcvhwm = 4
+        a.bind("inproc://pair")
+        b.connect("inproc://pair")
+        yield a, b
+
+
+@each_way
+def test_frames_of_any_size_arrive_unchanged(pair, calls_of):
+    sender, receiver = map(calls_of, pair)
+    frames = [b"", b"\0", b"a\0b" * 11, bytes(range(256)) * 4096]
+    assert all(map(sender.send, frames))
+    assert [receiver.receive() for _ in frames] == frames
+    assert receiver.receive() is None
+
+
+@each_way
+def test_full_socket_refuses_a_frame(pair, calls_of):
+    sender = calls_of(pair[0])
+    assert [sender.send(b"x") for _ in range(9)] == [True] * 8 + [False]
+
+
+@each_way
+def test_closed_socket_raises(pair, calls_of):
+    calls = calls_of(pair[0])
+    calls.close()
+    pair[0].close()
+    with pytest.raises(zmq.ZMQError):
+        calls.send(b"x")
+    with pytest.raises(zmq.ZMQError):
+        calls.receive()
+
+
+def test_python_without_ctypes_uses_pyzmq(monkeypatch):
+    monkeypatch.setitem(sys.modules, "ctypes", None)
+    assert module._choose_calls() is module._PyzmqCalls
+
+
+@needs_linux("a libzmq that ctypes can reach")
+@pytest.mark.skipif(not getattr(sys, "_is_gil_enabled", lambda: True)(), reason="there is no GIL")
+def test_no_other_thread_runs_between_frames(pair):
+    sender, receiver = map(frame_calls, pair)
+    turns, is_over = [], threading.Event()
+
+    def take_turns():
+        while not is_over.is_set():
+            turns.append(time.sleep(0.0001))
+
+    other, interval_s = threading.Thread(target=take_turns), sys.getswitchinterval()
+    sys.setswitchinterval(100.0)  # so the other thread runs only if this one releases the GIL
+    try:
+        other.start()
+        turns_before = len(turns)
+        for _ in range(20_000):
+            sender.send(b"x")
+            receiver.receive()
+        assert len(turns) == turns_before
+    finally:
+        sys.setswitchinterval(interval_s)
+        is_over.set()
+        other.join()
