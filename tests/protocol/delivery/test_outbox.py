@@ -162,13 +162,19 @@ def test_own_delay_never_opens_the_window(bytes_per_s: int) -> None:
     assert line.longest_s * bytes_per_s < 2.5 * WINDOW_MIN_BYTES
 
 
-@pytest.mark.parametrize(("rtt_s", "mean_max_s"), [(0.15, 5.0), (0.3, 7.5)])
-def test_pauses_of_a_distant_peer_do_not_keep_the_window_small(
-    rtt_s: float, mean_max_s: float
-) -> None:
+@pytest.mark.parametrize(("rtt_s", "mean_max_s"), [(0.001, 2.5), (0.15, 3.5), (0.3, 5.0)])
+def test_pauses_of_a_peer_do_not_keep_the_window_small(rtt_s: float, mean_max_s: float) -> None:
     lines = [LinkToBusyPeer(500 * MIB, rtt_s, 0.25, seed) for seed in range(20)]
-    # This takes 11.7 and 15.9 s if the pauses count as queueing.
+    # This takes 5.7, 11.7 and 15.9 s if the pauses count as queueing.
     assert mean(line.seconds_to_send(2 * MIB) for line in lines) < mean_max_s
+
+
+def test_window_of_a_peer_that_needs_seconds_for_each_turn_stays_small():
+    line = LinkToBusyPeer(500 * MIB, 0.001, 0.25, seed=1)
+    line.wakes_at = [2.0 * n for n in range(100)]
+    line.box.add_if_room(publication(bytes(2 * MIB)))
+    line.run(until=10.0)
+    assert line.box.window.bytes <= 2 * WINDOW_MIN_BYTES
 
 
 @pytest.mark.parametrize(("rtt_s", "mean_max_s"), [(0.001, 0.45), (0.3, 0.8)])

@@ -4,7 +4,9 @@ Data in ZeroMQ, TCP or the network delays every probe behind it, and a late prob
 peer a suspect. So the window follows the time that the peer takes to acknowledge frames.
 
 That time also has causes that a smaller window does not remove. `_Measurement` detects a steady
-one, such as a longer route, and `_Pauses` a varying one, such as a peer that waits for a CPU.
+one, such as a longer route. The other is a *busy* peer, which waits for a CPU or for the GIL. A
+slow line delivers frame by frame, and each frame is acknowledged by itself. A busy peer finds all
+frames waiting, and acknowledges them together, so it needs a large window to keep up.
 """
 
 from __future__ import annotations
@@ -33,38 +35,23 @@ probes for seconds."""
 REMAINING_SHARE: Final = 0.85
 """A measurement counts if this share of the round trip remains. On a slow link about half does."""
 
-PAUSE_MAX_S: Final = 0.3
-PAUSE_MAX_ROUND_TRIPS: Final = 2
-"""The limits of the delay that is attributed to pauses. A slow line may queue that much more data.
-A near link, where a small window costs the least, therefore gets almost no such allowance."""
+BUSY_WAIT_LOW_S: Final = 1.0
+BUSY_WAIT_HIGH_S: Final = 1.5
+"""The same thresholds for a busy peer. They stay below the shortest suspicion of 2 s."""
 
-PAUSE_DECAY: Final = 0.9
-"""The share of an earlier pause that still counts one window later."""
+BUSY_SHARE: Final = 0.6
+"""A peer counts as busy if one acknowledgement covers this share of the data in flight. A single
+frame has at most half of a full window."""
+
+WHOLE_WINDOWS_FIRST: Final = 3
+WHOLE_WINDOWS_AGAIN: Final = 20
+"""Growing needs more proof, since a peer behind a slow line may pause too: it must acknowledge this
+many whole windows in a row. The second number applies once a late window has arrived in parts."""
 
 
-class _Pauses:
-    """Estimates how much of the delay comes from pauses of the two nodes.
-
-    A slow line delivers a window frame by frame. If a single acknowledgement covers a whole window,
-    the frames have instead waited to be read. Two such windows are compared: the time to process
-    them grows with their size, so any further delay of the earlier one was a pause.
-    """
-
-    __slots__ = ("_last_bytes", "_last_waited_s", "_pause_s")
-
-    def __init__(self) -> None:
-        self._last_bytes = 0
-        self._last_waited_s = 0.0
-        self._pause_s = 0.0
-
-    def add_window(self, size_bytes: int, waited_s: float, distance_s: float) -> float:
-        """Record a window that was acknowledged at once; return the length of recent pauses."""
-        explained_s = waited_s * max(self._last_bytes / size_bytes, 1.0)
-        pause_s = max(self._last_waited_s - explained_s, PAUSE_DECAY * self._pause_s)
-        self._pause_s = min(pause_s, PAUSE_MAX_S, PAUSE_MAX_ROUND_TRIPS * distance_s)
-        self._last_bytes = size_bytes
-        self._last_waited_s = waited_s
-        return self._pause_s
+def _wait_high_s(released_bytes: int, used_bytes: int) -> float:
+    is_peer_busy = released_bytes >= max(BUSY_SHARE * used_bytes, WINDOW_MIN_BYTES)
+    return BUSY_WAIT_HIGH_S if is_peer_busy else WAIT_HIGH_S
 
 
 class _Measurement:
@@ -97,12 +84,11 @@ class SendWindow:
     __slots__ = (
         "_best_rtt_s",
         "_delay_remained",
-        "_distance_s",
         "_measure_at",
         "_measured_at",
         "_measurement",
-        "_pauses",
         "_shrink_at",
+        "_whole_windows_due",
         "bytes",
         "bytes_max",
     )
@@ -111,35 +97,37 @@ class SendWindow:
         self.bytes_max = bytes_max
         self.bytes = WINDOW_MIN_BYTES
         self._best_rtt_s = inf  # a measurement may raise it
-        self._distance_s = inf  # the shortest round trip of the connection
         self._shrink_at = -inf  # the window does not shrink again before this time
         self._measure_at = inf
         self._measured_at = -inf
         self._measurement: _Measurement | None = None
         self._delay_remained = False  # in the last measurement
-        self._pauses = _Pauses()
+        self._whole_windows_due = WHOLE_WINDOWS_FIRST
 
     def reset(self) -> None:
         """Start again on a new connection, which may take another path."""
         self.bytes = WINDOW_MIN_BYTES
         self._best_rtt_s = inf
-        self._distance_s = inf
         self._measure_at = inf
         self._measurement = None
         self._delay_remained = False
-        self._pauses = _Pauses()
+        self._whole_windows_due = WHOLE_WINDOWS_FIRST
 
     def adapt(self, released_bytes: int, in_flight_bytes: int, rtt_s: float, now: float) -> None:
         """Grow or shrink by the queueing delay, after the peer acknowledged `released_bytes`."""
-        self._distance_s = min(self._distance_s, rtt_s)
         if self._best_rtt_s == inf:
             self._best_rtt_s = rtt_s
             return  # no baseline yet: on a slow link the first sample may be mostly queueing
         self._best_rtt_s = min(self._best_rtt_s, rtt_s)
         used_bytes = in_flight_bytes + released_bytes
         waited_s = rtt_s - self._best_rtt_s
-        if in_flight_bytes == 0 and released_bytes >= self.bytes:
-            waited_s -= self._pauses.add_window(released_bytes, waited_s, self._distance_s)
+        low_s = WAIT_LOW_S
+        if used_bytes >= self.bytes and not in_flight_bytes:
+            self._whole_windows_due -= 1
+            if self._whole_windows_due <= 0:
+                low_s = BUSY_WAIT_LOW_S
+        elif used_bytes >= self.bytes and waited_s >= WAIT_LOW_S:
+            self._whole_windows_due = WHOLE_WINDOWS_AGAIN
         if self._measurement is not None:
             self._measurement.add_sample(rtt_s)
             if self._measurement.ends_with(sent_at=now - rtt_s):
@@ -147,13 +135,13 @@ class SendWindow:
             return
         if rtt_s >= now - self._measured_at:
             return  # the frame met the short queue of the last measurement
-        if waited_s < WAIT_LOW_S:
+        if waited_s < low_s:
             if USED_PARTS * used_bytes >= self.bytes:
                 self.bytes = min(self.bytes + released_bytes, self.bytes_max)  # doubles in an RTT
-        elif waited_s > WAIT_HIGH_S and now >= self._shrink_at:
+        elif waited_s > _wait_high_s(released_bytes, used_bytes) and now >= self._shrink_at:
             self.bytes = max(self.bytes // 2, WINDOW_MIN_BYTES)
             self._shrink_at = now + rtt_s  # frames already in flight will show the same delay
-        if used_bytes >= self.bytes and waited_s >= WAIT_LOW_S:
+        if used_bytes >= self.bytes and waited_s >= low_s:
             self._measure_when_due(rtt_s, now)
         else:
             self._measure_at = inf
