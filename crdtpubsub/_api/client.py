@@ -503,7 +503,7 @@ class Subscription:
                 await self._join_in_batches()
             if wait:
                 for awaited in self._rounds:
-                    await wait_for_round(self._runtime, awaited)
+                    await wait_for_round(self._runtime, awaited, self._mailbox)
         except BaseException:  # such as a cancellation: leave all and free the id
             if first:
                 await self.close()

@@ -13,7 +13,7 @@ from typing import Final, Literal, NamedTuple
 from crdtpubsub._api.suspending import run_steps, wait_for_members
 from crdtpubsub._api.validation import check_flag, check_timeout, check_wait
 from crdtpubsub._crdt.delta import INVISIBLE, UNLISTED
-from crdtpubsub._protocol.waits.changes import seen_by_all, seen_by_some
+from crdtpubsub._protocol.waits.changes import join_seen
 from crdtpubsub._protocol.wire.payload import pack, unpack
 from crdtpubsub._runtime.clients.inbox import Inbox
 from crdtpubsub._runtime.runtime import Runtime
@@ -93,10 +93,7 @@ class Joining:
         if wait is None:
             return
         token = runtime.consistency.membership_token(self.scope, channel, owner, client)
-        if wait == "all":
-            await run_steps(runtime, seen_by_all(runtime.dispatcher, token, timeout))
-        else:
-            await run_steps(runtime, seen_by_some(runtime.dispatcher, token, wait, timeout))
+        await run_steps(runtime, join_seen(runtime.dispatcher, token, wait, timeout))
 
     # ---------------------------------------------------------------- metadata
 

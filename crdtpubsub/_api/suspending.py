@@ -22,6 +22,7 @@ from crdtpubsub._protocol.waits.changes import seen_unless_silent
 from crdtpubsub._protocol.waits.members import MEMBERS, MemberWait
 from crdtpubsub._protocol.waits.removal import MemberName, RemovalCall
 from crdtpubsub._protocol.waits.steps import CONTINUE, Steps, deadline
+from crdtpubsub._runtime.clients.inbox import Inbox
 from crdtpubsub._runtime.operations.memberships import Round
 from crdtpubsub._runtime.runtime import CLOSE_WAIT_MAX_S, Runtime
 from crdtpubsub._util.concurrency import threads as blocking
@@ -198,18 +199,32 @@ async def wait_until_unneeded(runtime: Runtime, scope: str) -> None:
                 return
 
 
-async def wait_for_round(runtime: Runtime, awaited: Round | None) -> None:
+async def wait_for_round(
+    runtime: Runtime, awaited: Round | None, subscriber: Inbox | None = None
+) -> None:
     """Wait until the peers have acknowledged a subscriber's joins, or else give it a gap."""
-    status = runtime.status
     if awaited is None:
         return
-    if status.cannot_wait():
+    if runtime.status.cannot_wait():
         awaited.abandon()
         return
     if awaited.done:  # as by pipes. A loop of such calls must not starve other tasks and threads
         if can_pause():
             await (pause() if awaited.number % ROUNDS_PER_GIL_YIELD else yield_gil())
-        return
+    else:
+        await _wait_until_done(runtime, awaited)
+    if (
+        awaited.was_overtaken
+        and subscriber is not None
+        and subscriber.client in awaited.exact_clients
+    ):
+        # Only this subscriber waits behind the backlog, and not all that share its round.
+        with contextlib.suppress(ClosedError, WouldBlockError):
+            await wait_until_replicated(runtime, subscriber.scope)
+
+
+async def _wait_until_done(runtime: Runtime, awaited: Round) -> None:
+    status = runtime.status
 
     def is_over() -> bool:
         return awaited.done or status.closing or status.forked

@@ -77,14 +77,20 @@ class Delta:
 
     def starting_at(self, first: int) -> Delta:
         """Return the part with the seqs from `first` on."""
-        if first <= self.ranges[0]:
-            return self
+        return self if first <= self.ranges[0] else self._without(1, first)
+
+    def ending_before(self, beyond: int) -> Delta:
+        """Return the part with the seqs below `beyond`."""
+        return self if beyond >= self.ranges[-1] else self._without(beyond, self.ranges[-1])
+
+    def _without(self, first: int, beyond: int) -> Delta:
+        omitted = range(first, beyond)
         entries: dict[str, dict[str, int]] = {}
         for channel, clients in self.entries.items():
-            if later := {client: seq for client, seq in clients.items() if seq >= first}:
-                entries[channel] = later
-        extras = {seq: extra for seq, extra in self.extras.items() if seq >= first}
-        return Delta(self.owner, difference(self.ranges, (1, first)), entries, extras)
+            if kept := {client: seq for client, seq in clients.items() if seq not in omitted}:
+                entries[channel] = kept
+        extras = {seq: extra for seq, extra in self.extras.items() if seq not in omitted}
+        return Delta(self.owner, difference(self.ranges, (first, beyond)), entries, extras)
 
     def slices(self, seqs_max: int) -> Iterator[Delta]:
         """Split the delta into parts of at most `seqs_max` live seqs, lowest first.

@@ -12,8 +12,8 @@ def begin(world, i, channel, client="reader", *, scope="default", group="", meta
     def command(writer):
         writer.join(scope, channel, client, group, meta)
         seq = writer.scopes[scope].reliances.on_subscribed(channel, client)
-        is_exact = writer.scopes[scope].deferred.has_unconfirmed_change(channel)
-        rounds.append(writer.join_acks.request(scope, seq, is_exact=is_exact, **options))
+        exact_client = client if writer.scopes[scope].may_list_departed(channel) else None
+        rounds.append(writer.join_acks.request(scope, seq, exact_client=exact_client, **options))
 
     world.slots[i].merge_pipe()
     with world.checks.joining(world.slots[i], scope, channel, client):

@@ -57,7 +57,7 @@ async def join_and_wait(
     awaited = runtime.memberships.subscribe(
         mailbox, rows, queue, listed=True, needs_answers=needs_answers
     )
-    await wait_for_round(runtime, awaited)
+    await wait_for_round(runtime, awaited, mailbox)
 
 
 def begin_join(client: Client, channel: str) -> None:
@@ -86,7 +86,7 @@ async def invite_and_wait(scope: ScopeBase, channel: str, address: Address) -> N
     token = runtime.consistency.membership_token(
         name_of(scope), channel, owner=address.node, client=address.client
     )
-    await run_steps(runtime, seen_unless_silent(runtime.dispatcher, token))
+    await run_steps(runtime, seen_unless_silent(runtime.dispatcher, token, overtakes=True))
 
 
 async def wait_for_owner(scope: ScopeBase, node_id: NodeId, timeout_s: float) -> None:

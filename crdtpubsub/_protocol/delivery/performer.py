@@ -213,7 +213,10 @@ class Performer:
             return
         encoded = sender.encoder.record(record)
         queueing = QUEUEING[type(record)]
-        if effect.urgent or queueing is URGENT:
+        if effect.is_copy:
+            for endpoint in effect.endpoints:
+                sender.put_copy(endpoint, encoded)
+        elif effect.urgent or queueing is URGENT:
             for endpoint in effect.endpoints:
                 sender.put_urgent(endpoint, encoded)
         elif queueing is LEGACY:  # rare: a confirmed message for a release before 0.3

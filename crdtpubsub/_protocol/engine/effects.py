@@ -194,6 +194,7 @@ class Send:
     endpoints: tuple[str, ...]  # sorted, so that the same receivers give an equal effect
     record: Record
     urgent: bool = False  # it skips the queue as a probe does, so a full queue does not drop it
+    is_copy: bool = False  # it skips the queue too, but may be dropped: see `overtaking.py`
 
 
 # ---------------------------------------------------------------- towards the pipes of this host

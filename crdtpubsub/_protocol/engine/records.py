@@ -127,6 +127,14 @@ class RecordHandler:
                 # may still have to be resent, a query ignores the yes, and asks again.
                 overtakes = late or self._cluster.inbound.has_hole(sender)
                 self._seen_tokens.on_seen(record, sender, now, overtakes=overtakes)
+            case msg.AskAhead():
+                self._replication.overtaking.on_ask(record, sender, now)
+            case msg.SeenAhead():
+                self._seen_tokens.on_seen_ahead(record, sender, now)
+            case msg.DigestRequest():
+                self._replication.on_digest_request(record, sender, now)
+            case msg.DigestAhead():
+                self._replication.overtaking.on_digest(record, sender)
             case msg.Probe():
                 liveness.on_probe(record, sender, clock.now)
             case msg.Ack():

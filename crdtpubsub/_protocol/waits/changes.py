@@ -11,10 +11,12 @@ latest time at which to resume it, and is also resumed whenever its condition ma
     seen_here            `publish(after=token)`, first
     ahead_of_messages    `publish(after=token)`, next, unless the message carries the changes itself
     all_changes_seen     `synced()`
-    seen_by_all          `synced(token)` and `join(wait="all")`
-    seen_by_some         `join(wait=count)`
+    seen_by_all          `synced(token)`
+    join_seen            `join(wait=...)`
     seen_by_linked       `converged`, for this node's removals
     seen_unless_silent   mainly the joins and removals of the integrations
+
+With `overtakes`, the token names one join, and the wait does not queue behind messages.
 
 `seen_tokens.awaitable` returns a token without the joins and updates of owners that are hidden or
 gone. A node that has never met such an owner cannot learn its members, and would never confirm.
@@ -26,16 +28,17 @@ from collections.abc import Callable
 from contextlib import closing
 from functools import partial
 from math import inf
-from typing import Final
+from typing import Final, Literal
 
 from crdtpubsub._crdt.token import Token
 from crdtpubsub._protocol.delivery.dispatcher import Dispatcher
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer
-from crdtpubsub._protocol.engine.replication.queries import Query
+from crdtpubsub._protocol.engine.replication.queries import AskAheadOf, Query, ask_in_order
 from crdtpubsub._protocol.waits.members import NODES, MemberWait
 from crdtpubsub._protocol.waits.steps import Steps, deadline, yield_until
 from crdtpubsub.errors import NotSeenError
+from crdtpubsub.names import NodeId
 
 NO_LINK: Final = "alive, but not connected, so it cannot be asked"
 NOT_HERE: Final = "the changes have not arrived here yet"
@@ -87,7 +90,15 @@ def seen_here(dispatcher: Dispatcher, token: Token, timeout_s: float | None) -> 
     return _confirmed(dispatcher, token.scope, missing, timeout_s)
 
 
-def seen_by_all(dispatcher: Dispatcher, token: Token, timeout_s: float | None) -> Steps:
+def _ask_ahead(engine: Engine, token: Token, *, overtakes: bool) -> AskAheadOf | None:
+    """Return what copies the question about a join. An update never overtakes messages."""
+    has_update = any(part.updates for part in token.writes)
+    return engine.replication.overtaking.ask if overtakes and not has_update else None
+
+
+def seen_by_all(
+    dispatcher: Dispatcher, token: Token, timeout_s: float | None, *, overtakes: bool = False
+) -> Steps:
     """Wait until this node and each live peer have seen a token, or raise `NotSeenError`.
 
     A new node first discovers its peers.
@@ -108,7 +119,8 @@ def seen_by_all(dispatcher: Dispatcher, token: Token, timeout_s: float | None) -
         return _missing_peers(query.update_lacking()) | _missing_here(engine, query.token)
 
     awaitable = engine.seen_tokens.awaitable(token)
-    with closing(engine.queries.open(awaitable, engine.cluster.up())) as query:
+    ask_ahead = _ask_ahead(engine, token, overtakes=overtakes)
+    with closing(engine.queries.open(awaitable, engine.cluster.up(), ask_ahead=ask_ahead)) as query:
         yield from _confirmed(dispatcher, token.scope, missing, left_s)
 
 
@@ -131,7 +143,12 @@ def all_changes_seen(dispatcher: Dispatcher, scope: str, timeout_s: float | None
 
 
 def seen_by_some(
-    dispatcher: Dispatcher, token: Token, count: int, timeout_s: float | None
+    dispatcher: Dispatcher,
+    token: Token,
+    count: int,
+    timeout_s: float | None,
+    *,
+    overtakes: bool = False,
 ) -> Steps:
     """Wait until `count` peers have seen a token, or raise `NotSeenError`."""
 
@@ -145,8 +162,20 @@ def seen_by_some(
         return _missing_peers(query.update_lacking()) or too_few
 
     # Without a list of peers, the query also asks those that appear during the wait.
-    with closing(dispatcher.engine.queries.open(token, peers=None)) as query:
+    ask_ahead = _ask_ahead(dispatcher.engine, token, overtakes=overtakes)
+    with closing(dispatcher.engine.queries.open(token, peers=None, ask_ahead=ask_ahead)) as query:
         yield from _confirmed(dispatcher, token.scope, missing, timeout_s)
+
+
+def join_seen(
+    dispatcher: Dispatcher, token: Token, wait: Literal["all"] | int, timeout_s: float | None
+) -> Steps:
+    """Wait for `join(wait=...)`, which also covers this node's earlier leaves and updates."""
+    overtakes = dispatcher.engine.replication.scopes[token.scope].has_only_joins_unconfirmed()
+    if wait == "all":
+        yield from seen_by_all(dispatcher, token, timeout_s, overtakes=overtakes)
+    else:
+        yield from seen_by_some(dispatcher, token, wait, timeout_s, overtakes=overtakes)
 
 
 def seen_by_linked(dispatcher: Dispatcher, token: Token, timeout_s: float | None) -> Steps:
@@ -156,12 +185,14 @@ def seen_by_linked(dispatcher: Dispatcher, token: Token, timeout_s: float | None
         yield from _confirmed(dispatcher, token.scope, partial(_missing_linked, query), timeout_s)
 
 
-def seen_unless_silent(dispatcher: Dispatcher, token: Token) -> Steps:
+def seen_unless_silent(dispatcher: Dispatcher, token: Token, *, overtakes: bool = False) -> Steps:
     """Wait until each live peer has seen a token, or is skipped as `subscribe` would skip it."""
     engine = dispatcher.engine
     # The engine adds a peer to this set if it leaves the query unanswered for a short time.
     silent = engine.replication.silent.ids
-    with closing(engine.queries.open(token, engine.cluster.up(), skips_silent=True)) as query:
+    ask_ahead = _ask_ahead(engine, token, overtakes=overtakes)
+    query = engine.queries.open(token, engine.cluster.up(), skips_silent=True, ask_ahead=ask_ahead)
+    with closing(query):
 
         def only_silent_peers_lack_it() -> bool:
             return {peer.node for peer in query.update_lacking()} <= silent
@@ -173,7 +204,7 @@ def ahead_of_messages(dispatcher: Dispatcher, token: Token, confirm_s: float | N
     """Ensure that each peer sees a token before it gets this node's next messages.
 
     This waits for the connected peers: for `confirm_s`, or else as long as `publish` would wait for
-    a slow peer. Each node that has not confirmed by then gets a barrier.
+    a slow peer, but not behind a backlog. Each node that has not confirmed by then gets a barrier.
 
     Raises:
         NotSeenError: a connected peer has not confirmed within `confirm_s`.
@@ -181,8 +212,14 @@ def ahead_of_messages(dispatcher: Dispatcher, token: Token, confirm_s: float | N
     engine = dispatcher.engine
     until = dispatcher.clock() + (confirm_s or engine.config.publish_wait_max_s)
     awaitable = engine.seen_tokens.awaitable(token)
-    with closing(engine.queries.open(awaitable, engine.cluster.up())) as query:
-        yield from yield_until(dispatcher.clock, until, lambda: not _missing_linked(query))
+    query = engine.queries.open(awaitable, engine.cluster.up(), ask_ahead=ask_in_order)
+
+    def is_over() -> bool:
+        missing = map(NodeId, _missing_linked(query))
+        return all(confirm_s is None and engine.queries.has_backlog(x) for x in missing)
+
+    with closing(query):
+        yield from yield_until(dispatcher.clock, until, is_over)
         if confirm_s is not None and (missing := _missing_linked(query)):
             raise NotSeenError(missing=missing, waited_s=confirm_s)
         # The second argument has the peers that need no barrier. If `awaitable` left out the

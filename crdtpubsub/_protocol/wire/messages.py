@@ -332,6 +332,10 @@ KNOWS_PREFETCH: Final = 1 << 24
 """A bit of `Hello.capabilities`: the sender understands `DEMAND`, `OFFER`, `Returns.busy` and
 `Envelope.ignores_prefetch`."""
 
+KNOWS_OVERTAKING: Final = 1 << 25
+"""A bit of `Hello.capabilities`: the sender understands `AskAhead`, `SeenAhead`, `DigestRequest`
+and `DigestAhead`."""
+
 CAPABILITIES: Final = (
     KNOWS_AGE
     | KNOWS_RESUME
@@ -353,6 +357,7 @@ CAPABILITIES: Final = (
     | KNOWS_RETURNS
     | KNOWS_CLOSING
     | KNOWS_PREFETCH
+    | KNOWS_OVERTAKING
 )
 """The capabilities of this release."""
 
@@ -780,6 +785,46 @@ class Seen:
 
 
 @fast_dataclass
+class AskAhead:
+    """A copy of an `Ask` that overtakes messages: are an owner's joins below `top` known?"""
+
+    scope: str
+    id: int
+    top: int
+    joins: Delta  # the receiver merges only those that are new to it
+
+
+@fast_dataclass
+class SeenAhead:
+    """Answers an `AskAhead`, or copies a positive `Seen`. It overtakes messages."""
+
+    scope: str
+    id: int
+    seen: bool
+    # After a no: whose joins the sender knows, and below which sequence number.
+    owner: NodeId
+    known_below: int
+
+
+@fast_dataclass
+class DigestRequest:
+    """Asks for a `Digest` with this stamp. It overtakes messages."""
+
+    scope: str
+    stamp: int
+
+
+@fast_dataclass
+class DigestAhead:
+    """A copy of a requested `Digest` that overtakes messages. Its differences start no repair."""
+
+    scope: str
+    stamp: int
+    rows: tuple[DigestEntry, ...]
+    lasting: int  # as in `Summary`
+
+
+@fast_dataclass
 class PipeProbe:
     """Asks whether `nonce` has reached the receiver through its pipe and its shared memory."""
 
@@ -1051,6 +1096,10 @@ Record = (
     | Gossip
     | Ask
     | Seen
+    | AskAhead
+    | SeenAhead
+    | DigestRequest
+    | DigestAhead
     | PipeProbe
     | PipeProof
     | Batch
@@ -1154,3 +1203,7 @@ class Kind(IntEnum):
     RETURNS_ACK = 66
     CLOSING = 67
     RETURNS_BUSY = 68
+    ASK_AHEAD = 69
+    SEEN_AHEAD = 70
+    DIGEST_REQUEST = 71
+    DIGEST_AHEAD = 72

@@ -204,6 +204,8 @@ NODE: Final = Field(fields.node_id, bytes.fromhex)
 NODES: Final = Field(fields.node_ids, lambda node_ids: bytes.fromhex("".join(node_ids)))
 INFO: Final = Field(fields.read_info, fields.write_info)
 INFOS: Final = _list(fields.read_info, fields.write_info)
+DELTA: Final = Field(fields.read_delta, fields.write_delta)
+DIGEST_ROWS: Final = _list(fields.read_digest_entry, fields.write_digest_entry)
 DELTAS: Final = _list(fields.read_delta, fields.write_delta)
 RANGES: Final = Field(fields.ranges, fields.write_u64s)
 MARKS: Final = _bytes("sequence of marks", lambda size: size % 4 == 0)  # a mark has 4 bytes
@@ -257,7 +259,7 @@ _SUMMARY: Final = {"scope": SCOPE, "ranges": RANGES, "groups": MARKS}
 _DIGEST: Final = {
     "scope": SCOPE,
     "root": U64,
-    "rows": _optional(_list(fields.read_digest_entry, fields.write_digest_entry)),
+    "rows": _optional(DIGEST_ROWS),
     "reply": FLAG,
     "stamp": U32,
 }
@@ -394,6 +396,14 @@ LAYOUTS: Final[Mapping[int, Layout]] = {
         writes=_list(fields.read_writes, fields.write_writes),
     ),
     Kind.SEEN: Layout(msg.Seen, GOSSIP, CHEAP, scope=SCOPE, id=U32, seen=FLAG),
+    Kind.ASK_AHEAD: Layout(msg.AskAhead, URGENT, COSTLY, scope=SCOPE, id=U32, top=U64, joins=DELTA),
+    Kind.SEEN_AHEAD: Layout(
+        msg.SeenAhead, URGENT, COSTLY, scope=SCOPE, id=U32, seen=FLAG, owner=NODE, known_below=U64
+    ),
+    Kind.DIGEST_REQUEST: Layout(msg.DigestRequest, URGENT, COSTLY, scope=SCOPE, stamp=U32),
+    Kind.DIGEST_AHEAD: Layout(
+        msg.DigestAhead, URGENT, COSTLY, scope=SCOPE, stamp=U32, rows=DIGEST_ROWS, lasting=U64
+    ),
     Kind.PIPE_PROBE: Layout(msg.PipeProbe, GOSSIP, CHEAP, scope=SCOPE, nonce=U64, pushes=U64),
     Kind.PIPE_PROOF: Layout(
         msg.PipeProof,
@@ -441,7 +451,7 @@ LAYOUTS: Final[Mapping[int, Layout]] = {
         Rule(lambda x: x.delta.entries.keys() <= {x.channel}, "MEMBERS lists another channel"),
         scope=SCOPE,
         channel=CHANNEL,
-        delta=Field(fields.read_delta, fields.write_delta),
+        delta=DELTA,
         list_end=SEQ,
     ),
     # The messages of releases before 0.3, which know no BATCH; and AGE, which all releases use.

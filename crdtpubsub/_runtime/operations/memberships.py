@@ -103,11 +103,11 @@ class Memberships:
                 seq = state.members.clients(writer.me, channel).get(mailbox.client, 0)
             else:  # an older join of another client may already bring the messages to this node
                 seq = state.reliances.on_subscribed(channel, mailbox.client)
-                if state in writer.pipes.proved:
-                    is_exact |= state.deferred.has_unconfirmed_change(channel)
+                is_exact |= state.may_list_departed(channel)
             last_seq = max(last_seq, seq)
+        exact_client = mailbox.client if is_exact else None
         awaited = writer.join_acks.request(
-            mailbox.scope, last_seq, needs_answers=needs_answers, is_exact=is_exact
+            mailbox.scope, last_seq, needs_answers=needs_answers, exact_client=exact_client
         )
         self._core.perform()
         return awaited

@@ -369,6 +369,7 @@ _WARNINGS: Final = {
         "Times that a peer did not acknowledge a new subscriber without `on_gap` in time, so the "
         "subscriber may have missed messages."
     ),
+    "peer_behind": "Times that a peer stayed over 5 s behind the messages of this node for 15 s.",
     "met_incomplete": "Times that `met` returned without a further node that has not answered.",
     "pipe_revoked": (
         "Times that this node could not apply the changes in its pipe, and fetched them instead."

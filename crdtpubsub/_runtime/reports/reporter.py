@@ -57,6 +57,7 @@ REMEDIES: Final[Mapping[str, str]] = {
     "invites_full": "raise that limit",
     "key_without_owner": "wait for a member with wait_for before you publish with key=",
     "owner_full": "raise that limit",
+    "peer_behind": "check the CPU time of both processes and their network, or publish less",
     "peers_full": "raise that limit",
     "postponed_call_failed": "correct that call, which a signal handler or a finalizer has made",
     "receive_interrupted": "if a signal handler raises it, use loop.add_signal_handler",

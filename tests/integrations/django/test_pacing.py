@@ -13,10 +13,12 @@ from crdtpubsub._api.for_integrations.joining import silent_peers, wait_for_chan
 from crdtpubsub._protocol.engine.replication.pace import Pace
 from crdtpubsub._protocol.engine.replication.silent_peers import SILENT_S, SilentPeers
 from crdtpubsub._runtime.io.thread import IOThread
+from crdtpubsub.django import ChannelLayer
 from tests.integrations.django.helpers import HELLO, got, joined, server
+from tests.support.backlogs import flood, unacknowledging
 from tests.support.coroutines import async_test
 from tests.support.internals import io_thread_busy
-from tests.support.nodes import nodes, until
+from tests.support.nodes import PATIENT, WAIT_S, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -45,6 +47,23 @@ async def test_group_add_of_a_self_named_channel_waits_for_its_round():
     for number in range(3):
         await worker.group_add(f"room{number}", f"page{number}")
         assert await other.group_channels(f"room{number}") == [f"page{number}"]
+
+
+@pytest.mark.parametrize("owner_is_caller", [True, False])
+@async_test
+async def test_group_add_does_not_wait_for_the_messages_to_a_slow_process(owner_is_caller):
+    async with nodes(3, config=PATIENT) as made:
+        caller, other, slow = [ChannelLayer(node=node) for node in made]
+        owner = caller if owner_is_caller else other
+        consumer = await owner.new_channel()
+        await joined(slow, "lobby")
+        async with made[2].subscribe("bulk"), asyncio.timeout(WAIT_S):
+            with unacknowledging(made[2]):
+                for node in made[:2]:
+                    flood(node, "bulk")
+                await until(lambda: all(x.stats().counters["outbox_bytes"] for x in made[:2]))
+                await caller.group_add("room", consumer)
+                assert await slow.group_channels("room") == [consumer]
 
 
 @pytest.mark.slow

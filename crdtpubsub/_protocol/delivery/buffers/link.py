@@ -13,13 +13,18 @@ Release 0.1 is an exception: the outbox for such a peer gets no extra room when 
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from math import inf
+from typing import Final
 
 from crdtpubsub._protocol.delivery.buffers.budget import Budget
 from crdtpubsub._protocol.delivery.buffers.outbox import Outbox
 from crdtpubsub._protocol.engine.membership.round_trips import RoundTrips
 from crdtpubsub.config import Config
+
+COPIES_BYTES_MAX: Final = 64 * 1024
+"""Copies that overtake the queue may exceed the send window by this much."""
 
 
 class LinkSender:
@@ -42,6 +47,24 @@ class LinkSender:
         self.progress_at = 0.0  # when the peer last acknowledged, or held messages entered the link
         self.stalled = False  # publishers do not wait at the high-water mark
         self.publisher_waits = False  # until the outbox is below its high-water mark
+        # The unacknowledged copies: the link's number and the frame of each, and its size.
+        self._copies: deque[tuple[tuple[int, int], int]] = deque()
+        self._copies_bytes = 0
+
+    def take_copy_credit(self, size_bytes: int) -> bool:
+        """Count a copy that leaves with the next frame, or return False if too many are unread."""
+        outbox = self.outbox
+        copies = self._copies
+        while copies and copies[0][0] < (outbox.link_number, outbox.first_unacknowledged_seq):
+            _, acknowledged_bytes = copies.popleft()
+            self._copies_bytes -= acknowledged_bytes
+        if not copies:  # also after an interrupt between two of these steps
+            self._copies_bytes = 0
+        if self._copies_bytes + size_bytes > COPIES_BYTES_MAX:
+            return False
+        copies.append(((outbox.link_number, outbox.seq), size_bytes))
+        self._copies_bytes += size_bytes
+        return True
 
     def is_recent(self, at: float) -> bool:
         """Return whether progress at that time still keeps the link from stalling."""

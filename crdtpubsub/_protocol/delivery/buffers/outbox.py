@@ -529,6 +529,15 @@ class Outbox:
         last_seq, _, _, _, _ = self._unacked[-1]
         return self.link_number, last_seq + 1
 
+    @property
+    def first_unacknowledged_seq(self) -> int:
+        return self._unacked[0][0] if self._unacked else self.seq
+
+    @property
+    def is_window_full(self) -> bool:
+        """Whether a new record would have to wait for an acknowledgement."""
+        return self.in_flight_bytes + self.queued_bytes >= self.window.bytes
+
     def next_seq(self) -> int:
         """Allocate the sequence number of the frame that was just built."""
         seq = self.seq

@@ -404,6 +404,11 @@ class Queues:
             link.outbox.put_urgent(record)
             self.to_drain.add(endpoint)
 
+    def put_copy(self, endpoint: str, record: bytes) -> None:
+        link = self.links.get(endpoint)
+        if link is not None and link.take_copy_credit(len(record)):
+            self.put_urgent(endpoint, record)
+
     def request_acks(self) -> None:
         """Ask the peers to acknowledge at once: queue a request behind their pending messages."""
         self.seal()

@@ -28,6 +28,7 @@ from crdtpubsub._protocol.delivery.buffers.batch import (
     headers_bytes,
 )
 from crdtpubsub._protocol.delivery.buffers.entry import Audience, Unrouted
+from crdtpubsub._protocol.delivery.buffers.lag import BEHIND_S, LASTING_S, Lag
 from crdtpubsub._protocol.delivery.buffers.link import LinkSender
 from crdtpubsub._protocol.delivery.buffers.outbox import STAMP_EVERY_S
 from crdtpubsub._protocol.delivery.buffers.queues import STREAM_MESSAGES_MIN, Queues
@@ -90,6 +91,7 @@ class Sender(Queues):
         super().__init__(engine, cluster, encoder, clock, outbound)
         engine.queries.has_backlog = self.has_backlog
         engine.queries.holds_messages = self.holds_messages
+        engine.cluster.is_window_full = self.is_window_full
         self.backpressure = Backpressure(engine, self)
         self.lock = lock
         self.direct: Callable[[], FrameSink | None] = lambda: None
@@ -99,6 +101,7 @@ class Sender(Queues):
         from the rate limit."""
         self._overdue_at = 0.0  # when `overdue` next looks at the links
         self._used: dict[str, None] = {}  # the endpoints that may owe an acknowledgement
+        self._lags: dict[NodeId, Lag] = {}  # of the peers that owe an acknowledgement
         self._direct_at = -inf  # when the rate limit allows the next direct send
 
     def put(self, receivers: Receivers, row: Row, audience: Audience | None = None) -> bool:
@@ -156,7 +159,10 @@ class Sender(Queues):
             self.add_unlimited(node_id, entry)
 
     def overdue(self) -> list[str]:
-        """Return the endpoints whose acknowledgement is overdue, at most twice in `OVERDUE_S`."""
+        """Return the endpoints whose acknowledgement is overdue, at most twice in `OVERDUE_S`.
+
+        This also measures their lag.
+        """
         now = self.clock()
         if now < self._overdue_at:
             return []
@@ -164,15 +170,35 @@ class Sender(Queues):
         used = filter(None, map(self.links.get, self._used))
         waiting = [link for link in used if link.outbox.unacknowledged_since < inf]
         self._used = dict.fromkeys([link.endpoint for link in waiting])
+        self._report_lags(waiting, now)
         return [
             link.endpoint
             for link in waiting
             if max(link.outbox.unacknowledged_since, link.progress_at) <= now - OVERDUE_S
         ]
 
+    def _report_lags(self, waiting: list[LinkSender], now: float) -> None:
+        """Warn of the peers that stay behind. A peer that reads nothing is hidden instead."""
+        cluster = self._engine.cluster
+        outboxes = {link.outbox.stream.node_id: link.outbox for link in waiting}
+        visible = [node_id for node_id in outboxes if cluster.is_visible(node_id)]
+        self._lags = {node_id: self._lags.get(node_id) or Lag() for node_id in visible}
+        for node_id, lag in self._lags.items():
+            if (lag_s := lag.update(outboxes[node_id], now)) is not None:
+                peer = cluster.peers[node_id]
+                text = (
+                    f"{peer.name} at {peer.endpoint} is {lag_s:.0f} s behind this node's messages, "
+                    f"and has been over {BEHIND_S:g} s behind for {LASTING_S:g} s"
+                )
+                cluster.report("peer_behind", text, subject=node_id)
+
     def holds_messages(self, node_id: NodeId) -> bool:
         """Return whether messages for a node are held or in line, where gossip overtakes them."""
         return node_id in self.held or node_id in self.lines
+
+    def is_window_full(self, node_id: NodeId) -> bool:
+        link = self.link_of(node_id)
+        return link is not None and link.outbox.is_window_full
 
     def has_backlog(self, node_id: NodeId) -> bool:
         link = self.link_of(node_id)

@@ -16,7 +16,7 @@ from crdtpubsub._crdt.token import Token, Writes
 from crdtpubsub._protocol.engine.lasting.store import LastingStore
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer
-from crdtpubsub._protocol.engine.replication.queries import Queries, Query
+from crdtpubsub._protocol.engine.replication.queries import AskAheadOf, Queries, Query
 from crdtpubsub._protocol.wire.messages import KNOWS_CLOSING, KNOWS_LASTING, NO_LASTING, Closing
 from crdtpubsub.names import NodeId
 
@@ -85,7 +85,10 @@ class Confirmations:
     # ---------------------------------------------------------------- asking
 
     def ask_about_last_change(self, queries: Queries, writes: tuple[Writes, ...]) -> Asked:
-        return self._ask(queries, writes, self.live_holders(), first=self._own_changes)
+        """Ask about an add, which overtakes messages, or a deletion, which follows them."""
+        is_add = any(not part.removed for part in writes)
+        ask_ahead = self._cluster.send_ahead if is_add else None
+        return self._ask(queries, writes, self.live_holders(), self._own_changes, ask_ahead)
 
     def ask_about_all_changes(self, queries: Queries) -> Asked | None:
         """Ask the holders that may lack a change of this node; None if there are none."""
@@ -95,10 +98,17 @@ class Confirmations:
         return self._ask(queries, self._store.all_writes(), behind, first=1) if behind else None
 
     def _ask(
-        self, queries: Queries, writes: Iterable[Writes], peers: list[NodeId] | None, first: int
+        self,
+        queries: Queries,
+        writes: Iterable[Writes],
+        peers: list[NodeId] | None,
+        first: int,
+        ask_ahead: AskAheadOf | None = None,
     ) -> Asked:
         token = Token(self._store.wire_scope, tuple(writes))
-        query = queries.open(token, peers, skips_silent=True, concerns=self.may_hold)
+        query = queries.open(
+            token, peers, skips_silent=True, concerns=self.may_hold, ask_ahead=ask_ahead
+        )
         return Asked(query, first, self._own_changes)
 
     def update_lacking(self, asked: Asked) -> list[KnownPeer]:

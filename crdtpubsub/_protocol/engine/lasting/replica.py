@@ -46,20 +46,22 @@ class LastingChannels:
 
     def add(self, channel: str) -> tuple[Writes, ...]:
         self.confirmations.on_local_change()
-        return self._push(self.store.add(channel))
+        return self._push(self.store.add(channel), overtakes=True)
 
     def delete(self, channel: str) -> tuple[Writes, ...]:
         if not self.store.members.by_owner(channel):
             return ()
         self.confirmations.on_local_change()
-        return self._push(self.store.delete(channel))
+        return self._push(self.store.delete(channel), overtakes=False)
 
-    def _push(self, writes: tuple[Writes, ...]) -> tuple[Writes, ...]:
+    def _push(self, writes: tuple[Writes, ...], *, overtakes: bool) -> tuple[Writes, ...]:
         # One record, so that no peer gets the removals of a repeated add without the add.
         deltas = tuple([self.store.members.delta(part.owner, part.seqs) for part in writes])
-        peers = self._cluster.peers
-        targets = [x for x in self.confirmations.live_holders() if not peers[x].lagging]
-        self._cluster.send(targets, msg.Deltas(self.store.wire_scope, deltas))
+        record = msg.Deltas(self.store.wire_scope, deltas)
+        holders = self.confirmations.live_holders()
+        if overtakes:
+            self._cluster.send_ahead(holders, record)
+        self._cluster.send([x for x in holders if not self._cluster.peers[x].lagging], record)
         return writes
 
     def merge_stored(
@@ -146,9 +148,8 @@ class LastingChannels:
             case _:
                 self._cluster.count("scope_not_open")
 
-    def on_ask(self, ask: msg.Ask, sender: NodeId) -> None:
-        seen = tokens.seen(ask.writes, self.store.members)
-        self._cluster.send([sender], msg.Seen(ask.scope, ask.id, seen))
+    def has_seen(self, writes: tuple[Writes, ...]) -> bool:
+        return tokens.seen(writes, self.store.members)
 
     def _answer(self, peer: NodeId, replies: list[Record]) -> None:
         self._cluster.peers[peer].allowance.spend(cost(replies))

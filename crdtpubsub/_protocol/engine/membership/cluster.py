@@ -17,7 +17,7 @@ slower under overload. Observers get the monotonic time.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
 from itertools import filterfalse, takewhile
 from math import inf
@@ -59,7 +59,13 @@ from crdtpubsub._protocol.engine.membership.peers import (
 )
 from crdtpubsub._protocol.engine.messaging.accounting import Inbound
 from crdtpubsub._protocol.engine.rng import Rng
-from crdtpubsub._protocol.wire.messages import KNOWS_RESUME, NodeInfo, NodeInfos, Record
+from crdtpubsub._protocol.wire.messages import (
+    KNOWS_OVERTAKING,
+    KNOWS_RESUME,
+    NodeInfo,
+    NodeInfos,
+    Record,
+)
 from crdtpubsub.config import Config
 from crdtpubsub.names import NodeId, is_via
 
@@ -100,6 +106,8 @@ class Cluster:
         self.listener = listener
         self.watchers: tuple[LinkObserver, ...] = ()
         self.out: list[Effect] = []
+        # The engine cannot see the send buffers, so `Sender` replaces this function.
+        self.is_window_full: Callable[[NodeId], bool] = lambda _: False
         self.counters = counters
         self.clock = LocalClock(now)
         self.detector = Detector(config, rng, self.clock)
@@ -307,6 +315,25 @@ class Cluster:
         endpoints = sorted(filter(None, map(self.link_of, node_ids)))
         if endpoints:
             self.out.append(Send(tuple(endpoints), record))
+
+    def backlogged(self, node_ids: Iterable[NodeId]) -> list[NodeId]:
+        """Return the peers that accept copies, and for which a record would wait in the queue."""
+        peers = map(self.peers.get, filter(self.is_window_full, node_ids))
+        return sorted([x.node for x in peers if x is not None and x.knows(KNOWS_OVERTAKING)])
+
+    def send_ahead(self, node_ids: Iterable[NodeId], record: Record) -> None:
+        """Send the `backlogged` peers a copy of a record, which overtakes their queue."""
+        endpoints = sorted(filter(None, map(self.link_of, self.backlogged(node_ids))))
+        if endpoints:
+            self.out.append(Send(tuple(endpoints), record, is_copy=True))
+
+    def send_info(self, node_ids: Collection[NodeId]) -> None:
+        """Send this node's info before a question or an answer, and before the copy of that."""
+        info = NodeInfos((self.me,))
+        # Copies may be dropped one by one, so this one travels like a probe.
+        if endpoints := sorted(filter(None, map(self.link_of, self.backlogged(node_ids)))):
+            self.out.append(Send(tuple(endpoints), info, urgent=True))
+        self.send(node_ids, info)
 
     def broadcast(self, record: Record) -> None:
         """Send a record to every alive or suspect peer that has a link."""

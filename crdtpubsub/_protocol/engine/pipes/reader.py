@@ -66,8 +66,7 @@ class PipeReader:
         if probe.nonce in self._nonces and is_listed and has_room:
             self.writers.add(sender)
             self._pace.on_pipe_proved()
-            seen = members.seen(sender)
-            known_below = seen[1] if seen and seen[0] == 1 else 1
+            known_below = state.joins_known_below(sender)
             proof = PipeProof(probe.scope, probe.nonce, probe.pushes, self._generation, known_below)
             cluster.send([sender], proof)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from crdtpubsub._crdt.intervals import count, difference
 from crdtpubsub._protocol.engine.effects import Answered
@@ -19,6 +19,9 @@ class Answer(NamedTuple):
     stamp: int  # the number of that request; later requests have higher ones
     equal_stamp: int  # the last `stamp` at which both nodes had the same members, or 0
     ahead: list[DigestEntry]  # the peer's rows with changes that this node still lacked
+
+
+_NO_ANSWER: Final = Answer(stamp=0, equal_stamp=0, ahead=[])
 
 
 class DigestAnswers:
@@ -37,16 +40,23 @@ class DigestAnswers:
         the peer's row about itself shows that a change was lost. The digest exchange repairs that
         loss, and the waiting caller repeats its request.
         """
+        last = self.latest.get(peer, _NO_ANSWER)
         if equal:
-            self.latest[peer] = Answer(stamp, equal_stamp=stamp, ahead=[])
+            answer = Answer(stamp, equal_stamp=max(stamp, last.equal_stamp), ahead=[])
         elif all(self._is_current(row) for row in rows if row.owner == peer):
-            last = self.latest.get(peer)
-            equal_stamp = 0 if last is None else last.equal_stamp
             ahead = [row for row in rows if not self.covers(peer, row)]
-            self.latest[peer] = Answer(stamp, equal_stamp, ahead)
+            answer = Answer(stamp, last.equal_stamp, ahead)
         else:
             return
+        if stamp < last.stamp:  # the answer to a later request has overtaken this one
+            answer = last._replace(equal_stamp=answer.equal_stamp)
+        self.latest[peer] = answer
         self._cluster.out.append(Answered(self._gossip.scope, peer))
+
+    def on_answer_ahead(self, peer: NodeId, stamp: int, rows: Sequence[DigestEntry]) -> None:
+        """Record a digest that has overtaken messages, unless it has overtaken a change too."""
+        if all(row == self._gossip.entry(peer) for row in rows if row.owner == peer):
+            self.on_answer(peer, stamp, rows, equal=False)
 
     def _is_current(self, own_row: DigestEntry) -> bool:
         """Return False if an owner's row about itself shows that this node has lost a change.

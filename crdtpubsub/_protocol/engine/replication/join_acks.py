@@ -18,6 +18,7 @@ For example, with the peers B and C, of which C is paused:
     3.000 s   C resumes and answers     Ann, Bob and Eve get a gap
 
 A peer on this host is not asked while the joins go into its pipe: see `_protocol/engine/pipes/`.
+A peer behind a backlog of messages also gets a copy of the question: see `overtaking.py`.
 
 The rare cases are explained where they are handled:
 
@@ -46,11 +47,12 @@ from crdtpubsub._protocol.engine.membership.peers import KnownPeer, PeerView
 from crdtpubsub._protocol.engine.pipes.writer import PipeWriter
 from crdtpubsub._protocol.engine.replication import silent_peers
 from crdtpubsub._protocol.engine.replication.backoff import REPEAT_BUSY_S
+from crdtpubsub._protocol.engine.replication.overtaking import Overtaking
 from crdtpubsub._protocol.engine.replication.pace import Pace
 from crdtpubsub._protocol.engine.replication.pushes import Pushes
 from crdtpubsub._protocol.engine.replication.scopes import OpenScopes, ScopeState
 from crdtpubsub._protocol.engine.replication.skips import Skips
-from crdtpubsub._protocol.wire.messages import ROUND_IDS, Ask, NodeInfos, Seen
+from crdtpubsub._protocol.wire.messages import ROUND_IDS, Ask, Seen, SeenAhead
 from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.names import DECLARATION, DEFAULT_SCOPE, NodeId
 
@@ -99,11 +101,17 @@ class Round:
     unasked: set[NodeId] = field(default_factory=set)  # the peers whose pipes get the joins
     written: set[NodeId] = field(default_factory=set)  # those whose pipes have got them
     needs_answers: bool = False
-    is_exact: bool = False
+    # These subscribers also wait until the peers have applied the earlier leaves and updates.
+    exact_clients: set[str] = field(default_factory=set)
+    was_overtaken: bool = False  # a copy has answered, so a peer may still lack those
     is_shared: bool = False  # several subscribers wait for it
     is_in_loop: bool = False  # see `LOOP_S`
     done: bool = False  # callers read this without the lock
     is_abandoned: bool = False
+
+    @property
+    def is_exact(self) -> bool:
+        return bool(self.exact_clients)
 
     def abandon(self) -> None:
         """Have the subscribers get a gap when the round ends, because a caller waits no longer.
@@ -122,6 +130,7 @@ class _ScopeRounds:
     # The rounds that are not done, oldest first. The last one may be unsent.
     open: list[Round] = field(default_factory=list)
     done_below: int = 0  # the `top` of the latest round that is done; 0 if none is
+    ordered_below: int = 0  # the same, of the rounds that were not overtaken
     done_at: float = -inf
     acked: dict[NodeId, int] = field(default_factory=dict)  # peer -> the last round it acknowledged
     skipped: dict[NodeId, Skips] = field(default_factory=dict)  # the peers that will cause a gap
@@ -133,7 +142,7 @@ class _ScopeRounds:
 class JoinAcks:
     """Runs the rounds in which the peers acknowledge the joins of new subscribers."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         cluster: Cluster,
         scopes: OpenScopes,
@@ -142,6 +151,7 @@ class JoinAcks:
         *,
         pushes: Pushes,
         pipes: PipeWriter,
+        overtaking: Overtaking,
         send_digest: Callable[[ScopeState, KnownPeer], None],
         handles_gaps: Callable[[str], bool],
     ) -> None:
@@ -151,6 +161,7 @@ class JoinAcks:
         self._silent = silent
         self._pushes = pushes
         self._pipes = pipes
+        self._overtaking = overtaking
         self._send_digest = send_digest
         self._handles_gaps = handles_gaps
 
@@ -202,7 +213,9 @@ class JoinAcks:
     def on_removal(self, state: ScopeState, seqs: Ranges) -> None:
         """Signal a gap to the subscribers that rely on a member which another node has removed."""
         rounds = self._rounds.get(state.scope)
-        clients = state.reliances.on_removed(seqs, acked_below=rounds.done_below if rounds else 1)
+        # An answer that has overtaken this removal does not show which of the two came first.
+        acked_below = rounds.ordered_below if rounds else 1
+        clients = state.reliances.on_removed(seqs, acked_below=acked_below)
         # Only a full node can have stopped sending. Sharded peers route by marks, which only this
         # node changes.
         if clients and state.full_nodes(self._cluster.peers.values()):
@@ -213,13 +226,13 @@ class JoinAcks:
             self._signal_gap(clients)
 
     def request(
-        self, scope: str, seq: int, *, needs_answers: bool = False, is_exact: bool = False
+        self, scope: str, seq: int, *, needs_answers: bool = False, exact_client: str | None = None
     ) -> Round | None:
         """Return the round that acknowledges the local join `seq`, or None if it needs none.
 
         With `needs_answers`, which is for a join that is new, the round also asks the peers with
         pipes. An answer follows the messages that its peer had sent before it knew the join.
-        With `is_exact`, it asks those that may not have applied an earlier leave or update.
+        For an `exact_client`, it asks those that may not have applied an earlier leave or update.
         """
         state = self._scopes[scope]
         now = self._cluster.clock.monotonic
@@ -235,11 +248,13 @@ class JoinAcks:
             if seq < shared.top or not shared.number:
                 shared.is_shared = True
                 shared.needs_answers |= needs_answers
-                shared.is_exact |= is_exact
+                if exact_client is not None:
+                    shared.exact_clients.add(exact_client)
                 return shared
         new = Round(rounds.last_sent.top, now)  # it begins with the first join after the last round
         new.needs_answers = needs_answers
-        new.is_exact = is_exact
+        if exact_client is not None:
+            new.exact_clients.add(exact_client)
         follows_one_subscriber = not rounds.open and not rounds.last_sent.is_shared
         new.is_in_loop = follows_one_subscriber and now < rounds.done_at + LOOP_S
         rounds.open.append(new)
@@ -276,6 +291,8 @@ class JoinAcks:
             if oldest.is_abandoned:
                 self._signal_gap_for_abandoned(rounds.state, oldest)
             rounds.done_below = oldest.top
+            if not oldest.was_overtaken:
+                rounds.ordered_below = oldest.top
             rounds.done_at = now
             del rounds.open[0]
             self._cluster.out.append(JoinsAcked())
@@ -358,11 +375,19 @@ class JoinAcks:
         # The question names only `top`: no single joins, removals or updates.
         joins = Writes(cluster.me.node, rounds.last_sent.top, EMPTY, EMPTY, ())
         self._pipes.probe(rounds.state, peers)
-        cluster.send(with_scope, Ask(scope, ask_id, (joins,)))
+        ask = Ask(scope, ask_id, (joins,))
+        if backlogged := cluster.backlogged(with_scope):
+            if not rounds.done_below:  # the news of the scope may wait in the backlog too
+                cluster.send_info(backlogged)
+            oldest = rounds.open[0] if rounds.open else rounds.last_sent
+            self._overtaking.ask(backlogged, ask, oldest.first_seq)
+        cluster.send(with_scope, ask)
         if without_scope:
             # These peers may have missed that this node has opened the scope.
-            cluster.send(without_scope, NodeInfos((cluster.me,)))
-            cluster.send(without_scope, Ask(DEFAULT_SCOPE, ask_id + 1, ()))
+            cluster.send_info(without_scope)
+            scope_check = Ask(DEFAULT_SCOPE, ask_id + 1, ())
+            cluster.send_ahead(without_scope, scope_check)
+            cluster.send(without_scope, scope_check)
 
     # ---------------------------------------------------------------- pipes
 
@@ -401,14 +426,29 @@ class JoinAcks:
 
     # ---------------------------------------------------------------- answers
 
+    def _number_of(self, ask_id: int) -> int:
+        """Reverse the id of `_ask`: return the latest round whose number wraps to this value."""
+        wrapped_number = (ask_id - ROUND_IDS) // 2
+        rounds_ago = (self._last_round_number - wrapped_number) % _ROUND_NUMBERS
+        return self._last_round_number - rounds_ago
+
+    def on_seen_ahead(self, answer: SeenAhead, sender: NodeId, now: float) -> None:
+        """Handle a yes that may have overtaken messages, unless a round needs it behind them."""
+        rounds = self._rounds.get(answer.scope)
+        if rounds is not None and not _is_scope_check(answer.id):
+            number = self._number_of(answer.id)
+            answered = [x for x in rounds.open if 0 < x.number <= number and sender in x.pending]
+            if any(sent.needs_answers for sent in answered):
+                return
+            for sent in answered:
+                sent.was_overtaken = True
+        self._silent.forget(sender)
+        self.on_seen(Seen(answer.scope, answer.id, seen=True), sender, now)
+
     def on_seen(self, answer: Seen, sender: NodeId, now: float) -> None:
         """Handle a peer's answer to a round, or to a scope check."""
-        # Reverse the id of `_ask`: find the latest round whose number wraps to this value.
-        wrapped_number = (answer.id - ROUND_IDS) // 2
-        rounds_ago = (self._last_round_number - wrapped_number) % _ROUND_NUMBERS
-        number = self._last_round_number - rounds_ago
-        is_scope_check = answer.id % 2 == 1
-        if is_scope_check:
+        number = self._number_of(answer.id)
+        if _is_scope_check(answer.id):
             self._on_scope_checked(sender, number)
             return
         rounds = self._rounds.get(answer.scope)
@@ -675,6 +715,10 @@ class JoinAcks:
         if node_ids:
             self._pushes.push_pending(rounds.state.scope, node_ids)
             self._ask(rounds, [self._cluster.peers[node_id] for node_id in node_ids])
+
+
+def _is_scope_check(ask_id: int) -> bool:
+    return ask_id % 2 == 1
 
 
 def _clients_that_joined(state: ScopeState, first_seq: int, top: int) -> dict[str, list[str]]:

@@ -31,7 +31,7 @@ from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer
 from crdtpubsub._protocol.engine.replication.backoff import Backoff
 from crdtpubsub._protocol.engine.replication.silent_peers import SilentPeers
-from crdtpubsub._protocol.wire.messages import ORDERED_IDS, Ask, Seen
+from crdtpubsub._protocol.wire.messages import ORDERED_IDS, Ask, Seen, SeenAhead
 from crdtpubsub.names import NodeId
 
 REPEATS_IN_PATIENCE: Final = 5
@@ -43,6 +43,15 @@ PAUSE_MAX_S: Final = 1.0
 TICK_MIN_S: Final = 0.02
 """The shortest time between two ticks. A tick visits all open queries, so thousands of queries must
 not each cause their own tick."""
+
+
+AskAheadOf = Callable[[Iterable[NodeId], Ask], None]
+"""Sends a copy of a question to those of the peers that have a backlog: see `overtaking.py`."""
+
+
+def ask_in_order(node_ids: Iterable[NodeId], ask: Ask) -> None:
+    """Copy no question, for a query of which only the answers may overtake messages."""
+    del node_ids, ask
 
 
 class Query:
@@ -65,6 +74,7 @@ class Query:
         self.concerns = concerns or (lambda peer: token.scope in peer.info.scopes)
         self.since = cluster.clock.monotonic
         self.skips_silent = False
+        self.ask_ahead: AskAheadOf | None = None
         self._includes_new_peers = peers is None
         self.pending = dict.fromkeys(peers or (), 0)  # peer -> how many parts it has confirmed
         self.confirmed: set[NodeId] = set()  # the peers that have confirmed all parts
@@ -129,6 +139,7 @@ class Queries:
         is_ordered: bool = False,
         pause_min_s: float = 0.0,
         concerns: Callable[[KnownPeer], bool] | None = None,
+        ask_ahead: AskAheadOf | None = None,
     ) -> Query:
         """Ask these peers; with None, all, also those that come later.
 
@@ -136,6 +147,8 @@ class Queries:
         They stay `pending`, but the caller can then stop waiting for them, as `subscribe` does.
 
         `concerns` selects the peers that can answer: by default, those with the token's scope.
+
+        With `ask_ahead`, the question and its answers may overtake messages.
         """
         pause_s = self._silent.patience_s() / REPEATS_IN_PATIENCE
         pause_s = max(pause_min_s, pause_s + self._cluster.round_trips.longest_s())
@@ -149,6 +162,7 @@ class Queries:
         if self._next_id >= ORDERED_IDS // 2:
             self._next_id = 1
         query.skips_silent = skips_silent
+        query.ask_ahead = ask_ahead
         if query.is_open:
             self.ask(query, [peer.node for peer in query.update_lacking()])
             self.due_at = min(self.due_at, backoff.due_at)
@@ -169,7 +183,10 @@ class Queries:
         # The peers that are at the same part share one record.
         for index in sorted({query.pending[node_id] for node_id in node_ids}):
             asked = [node_id for node_id in node_ids if query.pending[node_id] == index]
-            self._cluster.send(asked, Ask(scope, query.ids[index], query.parts[index]))
+            ask = Ask(scope, query.ids[index], query.parts[index])
+            if query.ask_ahead is not None:
+                query.ask_ahead(asked, ask)
+            self._cluster.send(asked, ask)
 
     def ask_again(self, peer: KnownPeer) -> None:
         """Repeat the open questions to a peer whose link is new, or has dropped records."""
@@ -197,7 +214,9 @@ class Queries:
 
     # ---------------------------------------------------------------- answers
 
-    def asked_of(self, answer: Seen, sender: NodeId) -> tuple[Query, tuple[Writes, ...]] | None:
+    def asked_of(
+        self, answer: Seen | SeenAhead, sender: NodeId
+    ) -> tuple[Query, tuple[Writes, ...]] | None:
         """Return the query and the part that a peer answers; None for a stale answer."""
         query = self._by_id.get(answer.id)
         if query is None or not query.is_open or query.token.scope != answer.scope:

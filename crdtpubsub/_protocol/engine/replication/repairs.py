@@ -100,8 +100,18 @@ class Repairs:
         if get_whole:
             whole = state.gossip.digest(state.hashed_owners(), reply=False, stamp=stamp)
             state.lasting.send_with_root(get_whole, whole)
+        # The copy has no rows, which would make the peer pull the leaves that are still queued.
+        self._cluster.send_ahead(peers, msg.DigestRequest(scope, stamp))
         state.request_digests(stamp, peers, self._cluster.clock.monotonic)  # of the sharded peers
         return stamp
+
+    def on_digest_request(self, state: ScopeState, stamp: int, sender: NodeId) -> None:
+        if not state.shares(self._cluster.peers[sender]):
+            state.reply_with_digest(sender, stamp)
+            return
+        self._pushes.push_ahead(state, [sender])
+        reply = state.gossip.digest(state.hashed_owners(), reply=True, stamp=stamp)
+        self._answer_with_digest(state, sender, reply)
 
     def on_digest(
         self, state: ScopeState, digest: msg.Digest, sender: NodeId, now: float, *, gap_free: bool

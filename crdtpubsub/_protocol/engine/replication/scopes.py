@@ -20,6 +20,7 @@ from crdtpubsub._crdt.intervals import (
     difference,
     from_seqs,
     intersection,
+    top,
     union,
 )
 from crdtpubsub._crdt.marks import GROUPS, mark_of, marks_scope, pack_marks
@@ -42,7 +43,7 @@ from crdtpubsub._protocol.engine.replication.replacements import Replacements
 from crdtpubsub._protocol.engine.replication.unknown import Need, Unknown
 from crdtpubsub._protocol.engine.replication.unsynced import Unsynced
 from crdtpubsub._protocol.wire.limits import SCOPES_MAX
-from crdtpubsub._protocol.wire.messages import KNOWS_GROUPS, Deltas, Summary
+from crdtpubsub._protocol.wire.messages import KNOWS_GROUPS, Deltas, DigestEntry, Summary
 from crdtpubsub.errors import ClosedError, ConfigError
 from crdtpubsub.names import NodeId
 
@@ -166,6 +167,12 @@ class ScopeState:
     def send_digest(self, peer: NodeId) -> None:
         """Send a digest to a peer in `sharded_peers`."""
 
+    def on_joins_ahead(self, joins: Delta, now: float) -> None:
+        """Record the joins of a peer in `sharded_peers` that have overtaken its messages."""
+
+    def reply_with_digest(self, peer: NodeId, stamp: int) -> None:
+        """Answer a request for a digest by a peer in `sharded_peers`."""
+
     def request_members(self, now: float) -> None:
         """Send the requests for members of followed channels that are due."""
 
@@ -282,6 +289,38 @@ class ScopeState:
             return False
         first, beyond = known[:2]  # the first range must have all those numbers
         return first == 1 and beyond >= top
+
+    def joins_known_below(self, owner: NodeId) -> int:
+        """Return the first sequence number of an owner that this node does not know."""
+        seen = self.members.seen(owner)
+        return seen[1] if seen and seen[0] == 1 else 1
+
+    def first_join_in_order(self, joins: Delta) -> int:
+        """Return the first of these new joins that must not overtake messages, or their end.
+
+        That is a rejoin, which would end the client's old membership ahead of the messages before
+        its leave. No list or watch shows the end of an unlisted one.
+        """
+        first = top(joins.ranges)
+        for channel, clients in joins.entries.items():
+            old_seqs = self.members.clients(joins.owner, channel)
+            unlisted = self.members.unlisted(joins.owner, channel)
+            for client, seq in clients.items():
+                if old_seqs.get(client, seq) < seq and client not in unlisted:
+                    first = min(first, seq)
+        return first
+
+    def may_list_departed(self, channel: str) -> bool:
+        """Return whether a peer may lack a leave or an update of a local member of the channel."""
+        return self.deferred.has_unconfirmed_change(channel)
+
+    def has_only_joins_unconfirmed(self) -> bool:
+        return not any(part.removed or part.updates for part in self.all_changes())
+
+    def digest_rows(self, peer: NodeId) -> tuple[DigestEntry, ...]:
+        """Return the rows that `met` at this peer waits for."""
+        del peer
+        return tuple(map(self.gossip.entry, self.hashed_owners()))
 
     def token(self) -> tuple[Writes, ...] | None:
         """Return the unconfirmed changes, or only the latest if they are too many for a token.

@@ -24,7 +24,14 @@ from crdtpubsub._crdt.token import Token, Writes
 from crdtpubsub._protocol.engine.membership.discovery import patience_s
 from crdtpubsub._protocol.engine.replication.replication import Replication
 from crdtpubsub._protocol.engine.sharding.state import ShardedState
-from crdtpubsub._protocol.wire.messages import ORDERED_IDS, ROUND_IDS, Ask, Deltas, NodeInfos, Seen
+from crdtpubsub._protocol.wire.messages import (
+    ORDERED_IDS,
+    ROUND_IDS,
+    Ask,
+    Deltas,
+    Seen,
+    SeenAhead,
+)
 from crdtpubsub._util.bounded import put_bounded
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 
@@ -143,7 +150,7 @@ class SeenTokens:
         """Answer a peer's question: a query, a round, or a scope check."""
         if (state := self._replication.scopes.get(ask.scope)) is None:
             if (state := self._replication.scopes.with_lasting(ask.scope)) is not None:
-                state.lasting.on_ask(ask, sender)
+                self._answer(ask, sender, seen=state.lasting.has_seen(ask.writes))
             return
         cluster = self._replication.cluster
         if ask.id < ROUND_IDS:  # a query
@@ -159,13 +166,31 @@ class SeenTokens:
         else:
             # A scope check: the sender runs a round in a scope that it thinks is not open here.
             # This node may just have opened it, so send the node info, which lists the scopes.
-            cluster.send([sender], NodeInfos((cluster.me,)))
+            cluster.send_info([sender])
             seen = True
         if not seen:
             # In a sharded scope, the changes may be in a member list whose request, a FOLLOW, is
             # due but not sent yet. Send it ahead of the answer.
             state.request_members(self._replication.now)
-        cluster.send([sender], Seen(ask.scope, ask.id, seen))
+        self._answer(ask, sender, seen=seen)
+
+    def _answer(self, ask: Ask, sender: NodeId, *, seen: bool) -> None:
+        if seen:
+            self._replication.overtaking.confirm(ask, sender)
+        self._replication.cluster.send([sender], Seen(ask.scope, ask.id, seen))
+
+    def on_seen_ahead(self, answer: SeenAhead, sender: NodeId, now: float) -> None:
+        """Record an answer that may have overtaken messages, if its question allows that."""
+        replication = self._replication
+        if not answer.seen:
+            replication.overtaking.on_no(answer, sender, now)
+        elif answer.id >= ROUND_IDS:
+            replication.join_acks.on_seen_ahead(answer, sender, now)
+        elif (asked := replication.queries.asked_of(answer, sender)) is not None:
+            query, _ = asked
+            if query.ask_ahead is not None:
+                replication.silent.forget(sender)
+                replication.queries.confirm(query, sender)
 
     def on_seen(self, answer: Seen, sender: NodeId, now: float, *, overtakes: bool) -> None:
         """Record a peer's answer, and start a repair if the answer is no.

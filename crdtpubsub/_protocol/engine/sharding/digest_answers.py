@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from crdtpubsub._crdt.intervals import top
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.replication.antientropy import AntiEntropy
@@ -19,6 +21,12 @@ class ShardedAnswers(DigestAnswers):
         super().__init__(gossip, cluster)
         self._interests = interests
         self._follows = follows
+
+    def on_answer_ahead(self, peer: NodeId, stamp: int, rows: Sequence[DigestEntry]) -> None:
+        if peer in self._interests.peers:  # the version in its row covers all its changes
+            self.on_answer(peer, stamp, rows, equal=False)
+        else:
+            super().on_answer_ahead(peer, stamp, rows)
 
     def covers(self, peer: NodeId, row: DigestEntry) -> bool:
         if (known := self._interests.peers.get(peer)) is None:

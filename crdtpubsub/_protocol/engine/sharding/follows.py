@@ -36,6 +36,7 @@ from heapq import heapify, heappop, heappush
 from math import ceil, floor, inf
 from typing import Final, NamedTuple
 
+from crdtpubsub._crdt.admission import SEQS_END
 from crdtpubsub._crdt.delta import Delta, OwnerChange
 from crdtpubsub._crdt.followed import Followed, narrowed, parts_of, tally_of
 from crdtpubsub._crdt.intervals import EMPTY, Ranges, top, union
@@ -84,14 +85,17 @@ class Follows:
         members: Followed,
         owners_of: Callable[[str], Iterable[NodeId]],
         send: Callable[[Iterable[NodeId], Follow | Renewals], None],
+        *,
         knows_renewals: Callable[[NodeId], bool] = lambda _owner: False,
         round_trip_to: Callable[[NodeId], float] = lambda _: 0.0,
+        send_ahead: Callable[[Iterable[NodeId], Follow], None] = lambda *_: None,
     ) -> None:
         self._marks_scope = marks_scope
         self._members = members
         self._owners_of = owners_of
         self._knows_renewals = knows_renewals
         self._round_trip_to = round_trip_to
+        self._send_ahead = send_ahead
         self._send = send
 
         self._follows: dict[str, _FollowedChannel] = {}
@@ -189,8 +193,10 @@ class Follows:
 
     def is_current(self, owner: NodeId, version: int) -> bool:
         """Return whether no list is known to lack changes of `owner` up to that version."""
-        outdated = self._outdated.get(owner, {})
-        return all(current_until >= version for current_until in outdated.values())
+        return self.current_until(owner) >= version
+
+    def current_until(self, owner: NodeId) -> int:
+        return min(self._outdated.get(owner, {}).values(), default=SEQS_END)
 
     def forget(self, owner: NodeId) -> None:
         self._windows.pop(owner, None)
@@ -301,8 +307,10 @@ class Follows:
                     to_renew.append(owner)
                     ask_at = self._renewal_time(owner, now)
                 else:
-                    entry = self._digest_entry(channel, owner)
-                    self._send([owner], Follow(self._marks_scope, channel, entry))
+                    request = Follow(self._marks_scope, channel, self._digest_entry(channel, owner))
+                    if awaits_answer:
+                        self._send_ahead([owner], request)
+                    self._send([owner], request)
                     ask_at = self._answer_due_at(owner, now) if awaits_answer else now + REPEAT_S
                 follow.ask_at[owner] = ask_at
             due = min(due, ask_at)
@@ -360,10 +368,12 @@ class Followers:
         members: MemberSet,
         part_size: int,
         send: Callable[[Iterable[NodeId], Members], None],
+        send_ahead: Callable[[Iterable[NodeId], Members], None] = lambda *_: None,
     ) -> None:
         self._marks_scope = marks_scope
         self._members = members
         self._members_per_part = part_size
+        self._send_ahead = send_ahead
         self._send = send
 
         self._until: dict[str, dict[NodeId, float]] = {}  # channel -> follower -> when it expires
@@ -375,8 +385,12 @@ class Followers:
     def __bool__(self) -> bool:
         return bool(self._until)
 
+    def __contains__(self, channel: str) -> bool:
+        return channel in self._until
+
     def take(self, request: Follow, sender: NodeId, now: float) -> None:
         """Register or renew a follower, and start sending the members that it lacks."""
+        is_new = sender not in self._until.get(request.channel, ())
         self._register(sender, request.channel, now)
         row = request.row  # the follower's `_digest_entry`
         is_prefix = len(row.ranges) == 2 and row.ranges[0] == 1
@@ -384,7 +398,8 @@ class Followers:
         first = self._first_missing(request.channel, known_below, (row.count, row.sum))
         self._queue_list(sender, request.channel, first)
         self._transfers.move_to_end((sender, request.channel), last=False)
-        self.work()
+        # A new follower lists none of these members, so its list removes none, and may overtake.
+        self.work(overtakes=is_new and not row.count)
 
     def renew(self, renewals: Renewals, sender: NodeId, now: float) -> None:
         """Extend the follows, and queue what the follower lacks."""
@@ -440,11 +455,14 @@ class Followers:
     def busy(self) -> bool:
         return bool(self._transfers)
 
-    def work(self) -> None:
-        """Send the next part of one queued member list."""
+    def work(self, *, overtakes: bool = False) -> None:
+        """Send the next part of one queued member list. Only a list of one part overtakes."""
         (peer, channel), transfer = self._transfers.popitem(last=False)
         delta, more = next(transfer.parts)
-        self._send([peer], Members(self._marks_scope, channel, delta, transfer.list_end))
+        part = Members(self._marks_scope, channel, delta, transfer.list_end)
+        if overtakes and not more:
+            self._send_ahead([peer], part)
+        self._send([peer], part)
         if more:
             self._transfers[peer, channel] = transfer
 

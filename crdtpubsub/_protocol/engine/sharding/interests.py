@@ -25,6 +25,7 @@ from typing import Final
 
 from crdtpubsub._crdt.intervals import top
 from crdtpubsub._crdt.marks import ARRAYS, MARK_BYTES, NUMBERS_MAX, MarkTable, read_marks
+from crdtpubsub._protocol.engine.sharding.marks_ahead import MarksAhead
 from crdtpubsub._protocol.wire.messages import DigestEntry, Marks
 from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.names import NodeId
@@ -84,6 +85,7 @@ class Interests:
         self.peers: dict[NodeId, PeerMarks] = {}
         self.unknown: dict[NodeId, None] = {}
         self.table = MarkTable()
+        self.ahead = MarksAhead()
         self._loading: dict[NodeId, None] = {}  # the peers whose lists are loading, in turn
         self._mutating = False  # set during a change, to detect an interrupt
 
@@ -120,6 +122,7 @@ class Interests:
         self._mutating = True
         state = self.peers.pop(peer)
         self.unknown.pop(peer, None)
+        self.ahead.forget(peer)
         self._loading.pop(peer, None)
         self._retire(state.number)
         if state.loading is not None:
@@ -129,7 +132,8 @@ class Interests:
     def owners(self, mark: int) -> list[NodeId]:
         """Return the peers that have that mark, in no particular order."""
         owners = self._owners  # omits the numbers that are loading or retired
-        return [owners[number] for number in self.table.owners(mark) if number in owners]
+        announced = [owners[number] for number in self.table.owners(mark) if number in owners]
+        return [*dict.fromkeys(announced + self.ahead.owners(mark))] if self.ahead else announced
 
     # ---------------------------------------------------------------- receiving
 
@@ -197,6 +201,7 @@ class Interests:
                 state.sum -= mark
         version_before = state.version
         state.version = marks.version
+        self.ahead.on_announced(peer, state.version)
         self._changed(peer, version_before, (*present, *absent))
         return True
 
@@ -251,6 +256,7 @@ class Interests:
         state.count = loading.distinct
         state.sum = sum(loading.marks)
         self._owners[number] = peer
+        self.ahead.on_announced(peer, state.version)
         self.unknown.pop(peer, None)
         self._changed(peer, 0, None)
         for marks in loading.later_updates:

@@ -76,7 +76,7 @@ class MarkRepairs:
             [peer], Digest(self._marks_scope, self._root(peer), rows=None, reply=False)
         )
 
-    def _own_entry(self) -> DigestEntry:
+    def own_entry(self) -> DigestEntry:
         me = self._state.members.me
         marks = self._announcer.marks
         return DigestEntry(me, (1, marks.version + 1), len(marks), marks.sum & U64_MAX)
@@ -91,18 +91,22 @@ class MarkRepairs:
         return root_hash(text)
 
     def _digest_pair(self, peer: NodeId) -> Sequence[DigestEntry]:
-        return sorted((self._own_entry(), self._peer_entry(peer)), key=lambda entry: entry.owner)
+        return sorted((self.own_entry(), self._peer_entry(peer)), key=lambda entry: entry.owner)
 
     def send_digest(self, peer: NodeId, *, reply: bool = False, stamp: int = 0) -> None:
         """Send the peer digest entries for this node's marks and for the copy of the peer's."""
         rows = tuple(self._digest_pair(peer))
         self._cluster.send([peer], Digest(self._marks_scope, self._root(peer), rows, reply, stamp))
 
+    def reply(self, peer: NodeId, stamp: int) -> None:
+        self.send_digest(peer, reply=True, stamp=stamp if self._are_lists_current(peer) else 0)
+
+    def _are_lists_current(self, owner: NodeId) -> bool:
+        """Return False if a followed member list is known to lack any change of the owner."""
+        return self._follows.is_current(owner, SEQS_END)  # that is above every version
+
     def on_digest(self, digest: Digest, sender: NodeId, now: float) -> None:
         """Compare a peer's digest, pull the marks that are missing here, and reply."""
-        # True unless a followed member list is known to lack a change of the sender. `SEQS_END` is
-        # above every version, so any change counts.
-        lists_are_current = self._follows.is_current(sender, SEQS_END)
         # Send this node's changed marks ahead of its reply. If a caller waits, ignore their rate
         # limit, and also send the requests for member lists that are due.
         if digest.stamp:
@@ -126,9 +130,9 @@ class MarkRepairs:
             if not equal:
                 self.send_digest(sender)
         elif not digest.reply:  # step 2 has arrived
-            self.send_digest(sender, reply=True, stamp=digest.stamp if lists_are_current else 0)
+            self.reply(sender, digest.stamp)
         elif digest.stamp:  # step 3 has arrived, and a local caller waits for it
-            agrees = equal and lists_are_current
+            agrees = equal and self._are_lists_current(sender)
             self._state.answers.on_answer(sender, digest.stamp, senders_rows, equal=agrees)
 
     def pull(self, peer: NodeId, now: float, *, whole: bool = False) -> None:

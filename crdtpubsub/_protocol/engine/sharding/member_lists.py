@@ -44,6 +44,7 @@ class MemberLists:
             send=cluster.send,
             knows_renewals=self._knows_renewals,
             round_trip_to=cluster.round_trips.to,
+            send_ahead=cluster.send_ahead,
         )
         self._state = state
         self._members = members

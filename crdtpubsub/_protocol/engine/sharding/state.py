@@ -23,13 +23,14 @@ it makes the receiver ask for its followed lists again.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Final
 
 from crdtpubsub._crdt import token as tokens
-from crdtpubsub._crdt.followed import ShardedMembers
-from crdtpubsub._crdt.intervals import EMPTY, from_seqs, top
-from crdtpubsub._crdt.marks import GROUPS, PATTERNS, mark_of, marks_scope
+from crdtpubsub._crdt.delta import PATTERN, PLAIN, Delta
+from crdtpubsub._crdt.followed import ShardedMembers, narrowed
+from crdtpubsub._crdt.intervals import EMPTY, difference, from_seqs, top
+from crdtpubsub._crdt.marks import DECLARED, GROUPS, MEMBERS, PATTERNS, mark_of, marks_scope
 from crdtpubsub._crdt.token import Writes
 from crdtpubsub._protocol.engine.effects import Cause, Changed, Learned
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
@@ -49,6 +50,7 @@ from crdtpubsub._protocol.engine.sharding.router import ShardedRouter
 from crdtpubsub._protocol.wire.messages import (
     KNOWS_RESUME,
     Digest,
+    DigestEntry,
     Follow,
     Marks,
     Members,
@@ -57,7 +59,7 @@ from crdtpubsub._protocol.wire.messages import (
     Renewals,
     Summary,
 )
-from crdtpubsub.names import NodeId
+from crdtpubsub.names import DECLARATION, NodeId
 
 SLICE_EXPIRED: Final = 1000
 """Members of expired follows that are freed per slice."""
@@ -94,7 +96,11 @@ class ShardedState(ScopeState):
         self.lists = MemberLists(self, members, cluster, self._routes)
         self.follows = self.lists.follows
         self._followers = Followers(
-            self.marks_scope_name, members, part_size=config.transfer_births, send=cluster.send
+            self.marks_scope_name,
+            members,
+            part_size=config.transfer_births,
+            send=cluster.send,
+            send_ahead=cluster.send_ahead,
         )
         self.announcer = Announcer(self, cluster, self._routes, self._followers)
         self.answers = ShardedAnswers(self.gossip, cluster, self.interests, self.follows)
@@ -353,6 +359,19 @@ class ShardedState(ScopeState):
     def send_digest(self, peer: NodeId) -> None:
         self._repairs.send_digest(peer)
 
+    def digest_rows(self, peer: NodeId) -> tuple[DigestEntry, ...]:
+        if peer not in self.interests.peers:
+            return super().digest_rows(peer)
+        if self._followers:  # a leave raises no version by itself, and may wait behind messages
+            self.raise_version()
+            self.announce(self._cluster.clock.monotonic)
+        return (self._repairs.own_entry(),)
+
+    def reply_with_digest(self, peer: NodeId, stamp: int) -> None:
+        if peer in self.interests.peers:
+            self.announce(self._cluster.clock.monotonic)
+            self._repairs.reply(peer, stamp)
+
     def request_digests(self, stamp: int, peers: Collection[NodeId], now: float) -> None:
         """Ask the sharded `peers` for digests, for `met` or `converged`. Replies repeat `stamp`."""
         self.announce(now)
@@ -504,6 +523,43 @@ class ShardedState(ScopeState):
             return True  # it gets all messages until one does, and that list will cover `top`
         return top <= known.version and self.follows.is_current(owner, top)
 
+    def joins_known_below(self, owner: NodeId) -> int:
+        if (known := self.interests.peers.get(owner)) is None:
+            return super().joins_known_below(owner)
+        announced_below = min(known.version, self.follows.current_until(owner))
+        return max(announced_below, self.interests.ahead.known_below(owner))
+
+    def first_join_in_order(self, joins: Delta) -> int:
+        """Also stop at a sharded peer's pattern, because those travel in a list of their own."""
+        first = super().first_join_in_order(joins)
+        if joins.owner not in self.interests.peers:
+            return first
+        return min([first, *[seq for seq, (_, _, meta) in joins.extras.items() if meta == PATTERN]])
+
+    def on_joins_ahead(self, joins: Delta, now: float) -> None:
+        """Route by the marks of these joins, and list those in the followed channels."""
+        owner = joins.owner
+        if owner not in self.interests.peers or not self.interests.ahead.has_room(owner):
+            return
+        marks: list[int] = []
+        for channel, clients in joins.entries.items():
+            marks += [mark_of(channel, kind) for kind in _kinds_of(clients, joins)]
+            if channel in self.follows:
+                new_seqs = difference(joins.ranges, self.members.followed.known(channel, owner))
+                update = Members(
+                    self.marks_scope_name, channel, narrowed(joins, channel, new_seqs), list_end=0
+                )
+                self.lists.on_members(update, owner, now)
+        self._routes.marks_changed(marks)
+        self.interests.ahead.add(owner, marks, top(joins.ranges))
+
+    def may_list_departed(self, channel: str) -> bool:
+        """No ledger tracks the changes that a follower lacks, so assume that it lacks some."""
+        return channel in self._followers or super().may_list_departed(channel)
+
+    def has_only_joins_unconfirmed(self) -> bool:
+        return not self._followers and super().has_only_joins_unconfirmed()
+
     def _seen_of_peer(self, part: Writes) -> bool:
         """Return whether this node has seen these writes of a sharded peer.
 
@@ -527,3 +583,15 @@ class ShardedState(ScopeState):
         # A member that is not live here was removed, or is in a channel that is not followed.
         has_updates = all(versions.get(seq, needed) >= needed for seq, needed in part.updates)
         return has_updates and not followed.any_live(owner, part.removed)
+
+
+def _kinds_of(clients: Mapping[str, int], joins: Delta) -> list[int]:
+    """Return the kinds of marks that these members of one channel cause."""
+    kinds: set[int] = set()
+    for client, seq in clients.items():
+        _, group, _ = joins.extras.get(seq, PLAIN)
+        if client == DECLARATION:
+            kinds.add(DECLARED)
+        else:
+            kinds.add(GROUPS if group else MEMBERS)
+    return sorted(kinds)

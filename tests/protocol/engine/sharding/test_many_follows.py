@@ -37,7 +37,7 @@ class Site:
             self.copy,
             self.owners,
             lambda _, x: self.requests.append(x),
-            lambda _: knows_renewals,
+            knows_renewals=lambda _: knows_renewals,
         )
         self.vacated = set()
         for room in self.rooms:

@@ -1,0 +1,60 @@
+"""A peer that stays behind is named in one warning. Bursts, pauses and old jobs cause none."""
+
+from crdtpubsub._protocol.delivery.buffers.lag import BEHIND_S, LASTING_S
+from tests.sim.backlogs import flood, slow_world
+
+
+def warnings(world, i=0):
+    return [note for note in world.slots[i].notes if note.kind == "peer_behind"]
+
+
+def keep_behind(world, lag_s, seconds):
+    """Queue `lag_s` of messages from node 0 to node 1, and then as many as that link carries."""
+    flood(world, [(0, 1)], seconds=lag_s)
+    for _ in range(round(seconds)):
+        world.run_for(1.0)
+        flood(world, [(0, 1)], seconds=1.0)
+
+
+def test_peer_that_stays_behind_is_named_once_with_its_lag():
+    world = slow_world()
+    keep_behind(world, lag_s=8.0, seconds=BEHIND_S + LASTING_S - 1)
+    assert not warnings(world)
+    keep_behind(world, lag_s=0.0, seconds=20.0)
+    (warning,) = warnings(world)
+    slow = world.slots[1].engine.info
+    assert warning.subject == slow.node
+    assert warning.text.startswith(tuple(f"{slow.name} at {slow.endpoint} is {x} s" for x in "789"))
+    assert not warnings(world, 1) + warnings(world, 2)
+
+
+def test_peer_that_falls_behind_again_is_reported_again():
+    world = slow_world()
+    for count in (1, 2):
+        keep_behind(world, lag_s=8.0, seconds=25.0)
+        world.run_for(15.0)
+        assert len(warnings(world)) == count
+
+
+def test_steady_lag_of_a_few_seconds_is_silent():
+    world = slow_world()
+    keep_behind(world, lag_s=3.0, seconds=40.0)
+    assert not warnings(world)
+
+
+def test_bursts_that_the_peer_works_off_are_silent():
+    world = slow_world()
+    for _ in range(3):
+        flood(world, [(0, 1)], seconds=12.0)
+        world.run_for(16.0)
+    assert not warnings(world)
+
+
+def test_paused_peer_is_not_reported_as_behind():
+    world = slow_world()
+    world.pause(1)
+    flood(world, [(0, 1)])
+    world.run_for(40.0)
+    world.resume(1)
+    world.run_for(20.0)
+    assert not warnings(world)

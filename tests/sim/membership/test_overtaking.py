@@ -1,0 +1,445 @@
+"""Questions and joins overtake a backlog of messages. Leaves, updates and `synced` do not."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from crdtpubsub._crdt.delta import INVISIBLE, PATTERN
+from crdtpubsub._protocol.delivery.buffers.link import COPIES_BYTES_MAX
+from crdtpubsub._protocol.delivery.buffers.window import WINDOW_MIN_BYTES
+from crdtpubsub._protocol.engine.membership.cluster import Cluster
+from crdtpubsub._protocol.engine.replication import join_acks
+from crdtpubsub._protocol.engine.replication.digest_answers import DigestAnswers
+from crdtpubsub._protocol.engine.replication.scopes import ScopeState
+from crdtpubsub._protocol.engine.sharding.marks_ahead import MarksAhead
+from crdtpubsub._protocol.waits import changes as waits
+from crdtpubsub._protocol.waits.digests import CatchUp
+from crdtpubsub._protocol.waits.lasting import LastingCall
+from crdtpubsub._protocol.wire.messages import CAPABILITIES, KNOWS_OVERTAKING
+from crdtpubsub.sim import World
+from crdtpubsub.sim.script import run_world
+from tests.conftest import NIGHTLY, scaled
+from tests.sim.backlogs import APP, BACKLOG_S, MODES, ROUND_TRIP_S, flood, slow_world
+from tests.sim.helpers import changes, first_seeds
+from tests.sim.subscribers import begin, subscribe
+
+QUICK_S = 2.5 * ROUND_TRIP_S
+DIRECTIONS = {"question": [(0, 1)], "answer": [(1, 0)], "both": [(0, 1), (1, 0)]}
+
+each_mode = pytest.mark.parametrize("mode", MODES)
+each_direction = pytest.mark.parametrize("direction", DIRECTIONS)
+
+
+def seconds_for(world, i, steps):
+    began_at, call = world.now, world.slots[i].call(steps)
+    while not call.is_done:
+        assert world.now - began_at < 3 * BACKLOG_S
+        world.run_for(0.01)
+    assert call.error is None
+    return world.now - began_at
+
+
+def got(world, i, channel):
+    return [payload for _, name, payload in world.slots[i].delivered if name == channel]
+
+
+def follow(world, i, channel):
+    world.slots[i].feed(lambda writer: writer.follow(APP, channel))
+
+
+def membership(world, i, channel, owner, client):
+    tokens = world.slots[i].engine.seen_tokens
+    return tokens.membership(APP, channel, world.slots[owner].node, client)
+
+
+@each_mode
+@each_direction
+@pytest.mark.parametrize("group", ["", "workers"])
+def test_subscribe_does_not_wait_for_a_backlog_and_misses_nothing(mode, direction, group):
+    world = slow_world(mode)
+    flood(world, DIRECTIONS[direction])
+    for n in range(3):
+        subscribe(world, 0, f"room{n}", scope=APP, group=group, limit_s=QUICK_S)
+        world.publish(1, f"room{n}", b"hello", scope=APP)
+    world.run_for(3 * BACKLOG_S)
+    assert [got(world, 0, f"room{n}") for n in range(3)] == [[b"hello"]] * 3
+    assert not world.slots[0].gap_times
+
+
+@each_direction
+@pytest.mark.parametrize("peer_has_scope", [False, True])
+def test_first_subscriber_of_a_new_scope_does_not_wait(direction, peer_has_scope):
+    world = slow_world()
+    if peer_has_scope:
+        world.open_scope(1, "new")
+        world.run_for(1.0)
+    flood(world, DIRECTIONS[direction])
+    world.open_scope(0, "new")
+    subscribe(world, 0, "room", scope="new", limit_s=QUICK_S)
+    world.open_scope(1, "new")
+    world.publish(1, "room", b"hello", scope="new")
+    world.run_for(3 * BACKLOG_S)
+    assert got(world, 0, "room") == [b"hello"]
+
+
+@each_mode
+@pytest.mark.parametrize(("count", "meta"), [(1500, None), (20, bytes(4000))])
+def test_joins_that_exceed_one_copy_follow_in_further_ones(mode, count, meta):
+    world = slow_world(mode)
+    flood(world, [(0, 1)])
+    for n in range(count):
+        world.join(0, "crowd", f"c{n}", meta=meta, scope=APP)
+    subscribe(world, 0, "room", scope=APP, limit_s=10 * ROUND_TRIP_S)
+
+
+@each_mode
+def test_subscribe_does_not_wait_for_a_peer_whose_buffer_has_dropped_gossip(mode):
+    world = slow_world(mode)
+    flood(world, [(0, 1)])
+    outbox = world.slots[0].sender.bound[world.slots[1].node].outbox
+    outbox.bytes_max = outbox.queued_bytes // 4
+    for n in range(3):
+        subscribe(world, 0, f"room{n}", scope=APP, limit_s=QUICK_S)
+        assert outbox.lagging
+        world.publish(1, f"room{n}", b"hello", scope=APP)
+    world.run_for(1.0)
+    assert [got(world, 0, f"room{n}") for n in range(3)] == [[b"hello"]] * 3
+
+
+@each_mode
+@pytest.mark.parametrize("change", ["left", "updated"])
+def test_leave_and_update_stay_behind_the_messages(mode, change):
+    world = slow_world(mode)
+    follow(world, 1, "first")
+    world.run_for(1.0)
+    changes(world, 1)
+    before_last_message = []
+    world.slots[1].on_delivery = lambda _: before_last_message.extend(changes(world, 1, "first"))
+    flood(world, [(0, 1)])
+    if change == "left":
+        world.leave(0, "first", "ann", scope=APP)
+    else:
+        world.join(0, "first", "ann", meta=b"new", scope=APP)
+    world.join(0, "first", "bob", scope=APP)
+    subscribe(world, 0, "room", scope=APP, limit_s=QUICK_S)
+    assert world.members(1, "first", scope=APP) == {"ann@0", "bob@0"}
+    world.run_for(2 * BACKLOG_S)
+    assert before_last_message == [("joined", "first", "bob@0")]
+    assert changes(world, 1, "first") == [(change, "first", "ann@0")]
+
+
+@each_mode
+def test_rejoin_and_the_joins_after_it_stay_behind_the_messages(mode):
+    world = slow_world(mode)
+    follow(world, 1, "first")
+    world.run_for(1.0)
+    flood(world, [(0, 1)])
+    world.leave(0, "first", "ann", scope=APP)
+    world.join(0, "first", "ann", meta=b"new", scope=APP)
+    copies_before = world.slots[0].sent["AskAhead"]
+    assert subscribe(world, 0, "room", scope=APP, limit_s=2 * BACKLOG_S) > BACKLOG_S / 2
+    assert world.slots[0].sent["AskAhead"] - copies_before < 3 * BACKLOG_S / ROUND_TRIP_S
+
+
+def test_rejoin_of_an_unlisted_member_overtakes():
+    world = slow_world()
+    subscribe(world, 0, "topic", "pages", scope=APP, meta=INVISIBLE)
+    flood(world, [(0, 1)])
+    world.leave(0, "topic", "pages", scope=APP)
+    subscribe(world, 0, "topic", "pages", scope=APP, meta=INVISIBLE, limit_s=QUICK_S)
+
+
+@each_mode
+def test_subscriber_to_a_second_pattern_misses_nothing(mode):
+    world = slow_world(mode)
+    subscribe(world, 0, "old.*", scope=APP, meta=PATTERN, limit_s=1.0)
+    world.run_for(1.0)
+    flood(world, [(0, 1)])
+    subscribe(world, 0, "new.*", scope=APP, meta=PATTERN, limit_s=2 * BACKLOG_S)
+    world.publish(1, "new.room", b"hello", scope=APP)
+    world.run_for(1.0)
+    assert got(world, 0, "new.room") == [b"hello"]
+
+
+@each_mode
+def test_successor_in_a_channel_is_marked_to_wait_for_the_leave_and_delays_no_other(mode):
+    world = slow_world(mode)
+    follow(world, 1, "first")
+    world.run_for(1.0)
+    flood(world, [(0, 1)])
+    world.leave(0, "first", "ann", scope=APP)
+    successor = begin(world, 0, "first", "bob", scope=APP)
+    subscribe(world, 0, "room", scope=APP, limit_s=QUICK_S)
+    assert successor.done
+    assert successor.was_overtaken
+    assert successor.exact_clients == {"bob"}
+
+
+@each_direction
+def test_round_that_needs_answers_stays_behind_the_messages_of_both_nodes(direction):
+    world = slow_world()
+    flood(world, DIRECTIONS[direction])
+    awaited = begin(world, 0, "logouts", scope=APP, needs_answers=True)
+    begin(world, 0, "room", scope=APP)
+    assert world.run_until(lambda: awaited.done, within=3 * BACKLOG_S) > BACKLOG_S / 2
+
+
+def test_answer_that_overtakes_a_removal_does_not_hide_the_gap_of_a_second_subscriber():
+    world = slow_world()
+    flood(world, [(1, 0)])
+    world.remove(1, "first", world.slots[0].node, "ann", scope=APP)
+    assert begin(world, 0, "first", "bob", scope=APP) is None  # it relies on Ann
+    world.publish(1, "first", b"missed", scope=APP)
+    subscribe(world, 0, "room", scope=APP, limit_s=QUICK_S)
+    world.run_for(2 * BACKLOG_S)
+    assert not got(world, 0, "first")
+    assert world.slots[0].gap_times
+
+
+def test_sharded_follower_lists_a_new_worker_at_once_but_confirms_no_token_early():
+    world = slow_world("sharded")
+    follow(world, 1, "first")
+    world.run_for(1.0)
+    flood(world, [(0, 1)])
+    world.leave(0, "first", "ann", scope=APP)
+    token = world.slots[0].engine.seen_tokens.token(APP)
+    subscribe(world, 0, "first", "bob", scope=APP, group="workers", limit_s=QUICK_S)
+    assert "bob@0" in world.members(1, "first", scope=APP)
+    assert not world.slots[1].engine.seen_tokens.seen(token)
+    world.run_for(2 * BACKLOG_S)
+    assert world.slots[1].engine.seen_tokens.seen(token)
+    assert not world.slots[1].engine.sharded_state(APP).interests.ahead
+
+
+@each_direction
+def test_first_member_list_of_a_sharded_channel_does_not_wait(direction):
+    world = slow_world("sharded")
+    world.join(1, "room", "bob", scope=APP)
+    world.run_for(1.0)
+    flood(world, DIRECTIONS[direction])
+    follow(world, 0, "room")
+    world.run_until(lambda: world.slots[0].engine.replication.followed(APP, "room"), within=QUICK_S)
+    assert world.members(0, "room", scope=APP) == {"bob@1"}
+
+
+@each_mode
+@each_direction
+def test_met_does_not_wait_for_a_backlog(mode, direction):
+    world = slow_world(mode)
+    flood(world, DIRECTIONS[direction])
+    if mode != "sharded":
+        world.join(1, "room", "bob", scope=APP)
+    catch_up = CatchUp(world.slots[0].dispatcher)
+    assert seconds_for(world, 0, catch_up.met(2, None)) < QUICK_S
+    if mode != "sharded":
+        assert world.members(0, "room", scope=APP) == {"bob@1"}
+
+
+@each_mode
+@pytest.mark.parametrize("change", ["left", "updated", "both"])
+def test_met_still_covers_a_change_that_waits_behind_messages(mode, change):
+    world = slow_world(mode)
+    for client in ("bob", "eve"):
+        world.join(1, "room", client, scope=APP)
+    follow(world, 0, "room")
+    world.run_for(1.0)
+    flood(world, [(1, 0)])
+    if change != "updated":
+        world.leave(1, "room", "eve", scope=APP)
+        world.run_for(0.1)
+        flood(world, [(1, 0)], seconds=1.0)
+    if change != "left":
+        world.join(1, "room", "bob", meta=b"new", scope=APP)
+    seconds_for(world, 0, CatchUp(world.slots[0].dispatcher).met(2, None))
+    listed = [[*x.engine.member_set(APP).listing(world.slots[1].node)] for x in world.slots[:2]]
+    assert listed[0] == listed[1]
+
+
+@each_mode
+@each_direction
+@pytest.mark.parametrize("wait", ["all", 2])
+def test_join_with_wait_overtakes_unless_a_leave_is_unconfirmed(mode, direction, wait):
+    world = slow_world(mode)
+    dispatcher = world.slots[0].dispatcher
+    flood(world, DIRECTIONS[direction])
+    world.join(0, "other", "eve", scope=APP)
+    world.join(0, "room", "bob", scope=APP)
+    token = membership(world, 0, "room", 0, "bob")
+    assert seconds_for(world, 0, waits.join_seen(dispatcher, token, wait, None)) < QUICK_S
+    if mode != "sharded":
+        world.leave(0, "other", "eve", scope=APP)
+        world.join(0, "room", "joe", scope=APP)
+        token = membership(world, 0, "room", 0, "joe")
+        seconds_for(world, 0, waits.join_seen(dispatcher, token, wait, None))
+        assert not world.members(1, "other", scope=APP)
+
+
+@each_direction
+def test_synced_stays_behind_the_messages(direction):
+    world = slow_world()
+    flood(world, DIRECTIONS[direction])
+    subscribe(world, 0, "room", scope=APP, limit_s=QUICK_S)
+    synced = waits.all_changes_seen(world.slots[0].dispatcher, APP, None)
+    assert seconds_for(world, 0, synced) > BACKLOG_S / 2
+
+
+def test_join_of_another_nodes_client_does_not_wait_for_a_slow_third_node():
+    world = slow_world()
+    flood(world, [(0, 1), (2, 1)])
+    world.join(2, "other", "eve", scope=APP)
+    world.join(2, "room", "bob", scope=APP)
+    world.run_for(ROUND_TRIP_S)
+    token = membership(world, 0, "room", 2, "bob")
+    wait = waits.seen_unless_silent(world.slots[0].dispatcher, token, overtakes=True)
+    assert seconds_for(world, 0, wait) < QUICK_S
+    assert world.members(1, "room", scope=APP) == {"bob@2"}
+
+
+@each_direction
+def test_adding_a_lasting_channel_does_not_wait(direction):
+    world = slow_world()
+    flood(world, DIRECTIONS[direction])
+    for _ in range(2):  # the second add also removes the first
+        call = LastingCall(world.slots[0].dispatcher, APP, "lobby")
+        assert seconds_for(world, 0, call.add_and_wait()) < QUICK_S
+        assert "lobby" in world.channels(1, scope=APP)
+
+
+@each_direction
+def test_message_with_a_token_delays_neither_its_caller_nor_the_healthy_peer(direction):
+    world = slow_world("sharded")
+    for i in (1, 2):
+        world.join(i, "news", scope=APP)
+    follow(world, 1, "room")
+    world.run_for(1.0)
+    flood(world, DIRECTIONS[direction])
+    world.run_for(1.0)
+    world.join(0, "room", "bob", scope=APP)
+    token = world.slots[0].engine.seen_tokens.token(APP)
+    wait = waits.ahead_of_messages(world.slots[0].dispatcher, token, None)
+    assert seconds_for(world, 0, wait) < 2 * QUICK_S  # node 1 first fetches the members
+    world.publish(0, "news", b"hello", scope=APP)
+    world.run_until(lambda: got(world, 2, "news"), within=QUICK_S)
+    within_s = QUICK_S if direction == "answer" else 2 * BACKLOG_S
+    world.run_until(lambda: got(world, 1, "news"), within=within_s)
+    assert world.slots[1].engine.seen_tokens.seen(token)
+
+
+class BesideRelease08(World):
+    def _capabilities(self, node):
+        return CAPABILITIES & (KNOWS_OVERTAKING - 1) if len(self.processes) == 1 else CAPABILITIES
+
+
+@each_direction
+def test_earlier_release_gets_and_sends_no_copies(direction):
+    world = slow_world(world_type=BesideRelease08)
+    flood(world, DIRECTIONS[direction])
+    assert subscribe(world, 0, "room", scope=APP, limit_s=3 * BACKLOG_S) > BACKLOG_S / 2
+    assert not any(x.sent["AskAhead"] or x.sent["SeenAhead"] for x in world.slots)
+
+
+def test_copies_for_a_paused_peer_are_bounded():
+    world = slow_world()
+    flood(world, [(0, 1)])
+    world.pause(1)
+    for n in range(100):
+        begin(world, 0, f"room{n}", scope=APP, meta=bytes(4000))
+        world.run_for(0.01)
+    unread = [x for x in world.slots[1]._inbox if isinstance(x, bytes)]
+    assert COPIES_BYTES_MAX / 2 < sum(map(len, unread)) < 2 * WINDOW_MIN_BYTES + COPIES_BYTES_MAX
+
+
+@each_mode
+@pytest.mark.parametrize("seed", first_seeds(scaled(50) if NIGHTLY else 2))
+def test_subscribers_miss_nothing_beside_random_backlogs(mode, seed):
+    rng = Random(seed)
+    world = slow_world(mode, seed)
+    rooms = [f"room{n}" for n in range(12)]
+    owed = []
+    for n in range(60):
+        i, j = rng.sample(range(3), 2)
+        flood(world, [rng.sample(range(3), 2)], seconds=rng.choice((0.0, 0.0, 0.5, 2.0)))
+        follow(world, j, rng.choice(rooms))
+        world.join(
+            i, rng.choice(rooms), f"plain{rng.randrange(3)}", meta=rng.randbytes(1), scope=APP
+        )
+        if rng.random() < 0.5:
+            world.leave(i, rng.choice(rooms), f"plain{rng.randrange(3)}", scope=APP)
+        room = rng.choice((rng.choice(rooms), f"own{n}"))
+        subscribe(world, i, room, f"c{n}", scope=APP, limit_s=30.0)
+        world.publish(j, room, b"%d" % n, scope=APP)
+        owed.append((i, (f"c{n}", room, b"%d" % n)))
+        world.run_for(rng.choice((0.0, 0.01, 0.3)))
+    world.run_for(30.0)
+    assert not [each for i, each in owed if each not in world.slots[i].delivered]
+    assert sum(x.sent["AskAhead"] for x in world.slots) > 5
+    for room in rooms:
+        for i in range(3):
+            follow(world, i, room)
+    world.run_for(1.0)
+    for room in rooms:
+        assert len({tuple(x.engine.members(APP, room)) for x in world.slots}) == 1
+
+
+class CopyingWorld(World):
+    """Each link counts as backlogged at random, and half of the joins are subscriptions."""
+
+    def _create(self, index, node, **options):
+        process = super()._create(index, node, **options)
+        dice = Random(node)
+        process.engine.cluster.is_window_full = lambda _: dice.random() < 0.5
+        return process
+
+    def join(self, i, channel, client=None, *, scope="default", **options):
+        joined = super().join(i, channel, client, scope=scope, **options)
+        if joined and self.rng.random() < 0.5:
+            seq = self.slots[i].engine.member_set(scope).next_seq - 1
+            self.slots[i].feed(lambda writer: writer.join_acks.request(scope, seq))
+        return joined
+
+
+@pytest.mark.parametrize("seed", first_seeds(scaled(200) if NIGHTLY else 6))
+def test_random_worlds_with_copies_keep_all_invariants(seed):
+    assert run_world(seed, world_type=CopyingWorld).failure == ""
+
+
+def accept_any_digest(self, peer, stamp, rows):
+    self.on_answer(peer, stamp, rows, equal=False)
+
+
+@pytest.mark.parametrize(
+    ("bug", "test", "arguments"),
+    [
+        (
+            (Cluster, "backlogged", lambda *_: []),
+            test_subscribe_does_not_wait_for_a_backlog_and_misses_nothing,
+            ["full", "answer", ""],
+        ),
+        (
+            (MarksAhead, "owners", lambda *_: []),
+            test_subscribe_does_not_wait_for_a_backlog_and_misses_nothing,
+            ["sharded", "question", ""],
+        ),
+        (
+            (ScopeState, "first_join_in_order", lambda _, joins: joins.ranges[-1]),
+            test_rejoin_and_the_joins_after_it_stay_behind_the_messages,
+            ["full"],
+        ),
+        (
+            (join_acks.Round, "was_overtaken", property(lambda _: False, lambda *_: None)),
+            test_answer_that_overtakes_a_removal_does_not_hide_the_gap_of_a_second_subscriber,
+            [],
+        ),
+        (
+            (DigestAnswers, "on_answer_ahead", accept_any_digest),
+            test_met_still_covers_a_change_that_waits_behind_messages,
+            ["full", "both"],
+        ),
+    ],
+)
+def test_planted_bug_is_found(monkeypatch, bug, test, arguments):
+    monkeypatch.setattr(*bug)
+    with pytest.raises(AssertionError):
+        test(*arguments)
