@@ -86,6 +86,7 @@ class Welcomes:
     last_own_info: NodeInfo | None = None
     admissions_named: int = 0  # the peers that were admitted later are named once the link is up
     owed: dict[NodeId, int] = field(default_factory=dict)  # sender of a HELLO -> its nonce
+    hellos_received: int = 0  # while the link had a connection
     _second_began_at: float = -inf
     _count: int = 0
 
@@ -116,6 +117,7 @@ class Welcomes:
         Copies of one HELLO pile up while this node is paused. Their `repeated` answers have a lower
         limit, so that they leave room for the answer to a new HELLO.
         """
+        self.hellos_received += 1
         if now - self._second_began_at >= 1.0:
             self._second_began_at = now
             self._count = 0

@@ -121,6 +121,8 @@ class Repairs:
         The digest is `gap_free` if no frame before it was lost.
         """
         gossip = state.gossip
+        if digest.reply:
+            state.unsynced.on_digest_reply(sender)
         own_stamp = digest.stamp if digest.reply else 0
         lasting_agrees = state.lasting.compare_root(sender, digest.lasting, own_stamp)
         is_partial = digest.root == PARTIAL and digest.rows is not None

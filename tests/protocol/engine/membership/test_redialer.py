@@ -11,6 +11,7 @@ from crdtpubsub._protocol.engine.membership.redialer import (
     Redialer,
 )
 from crdtpubsub._protocol.engine.membership.view_exchange import ViewExchange
+from tests.protocol.engine.crowd import at, node_id
 from tests.protocol.engine.helpers import PEER, PEER_ENDPOINT, engine
 from tests.protocol.engine.membership.helpers import known_peer
 
@@ -61,6 +62,39 @@ def test_hello_is_repeated_until_it_is_answered_with_one_warning(cluster, greete
     link.on_verified(PEER)
     assert times_of(Report, range(5, 10)) == []
     assert greeted == [link] * 5
+
+
+@pytest.fixture
+def first_greeting(cluster):
+    """An unanswered first connection of a node with 20 peers."""
+    for number in range(20):
+        cluster.peers[node_id(number)] = known_peer(node_id(number), at(number))
+    link = cluster.links.connect(PEER_ENDPOINT)
+    link.on_connected(1, nonce=9, now=0, monotonic=0)
+    link.welcomes.reserve(0, repeated=False)  # even a starved node sends its first HELLO
+    return link
+
+
+@pytest.mark.usefixtures("first_greeting")
+def test_silent_new_node_gets_a_second_for_each_peer_before_a_redial(times_of):
+    assert times_of(Redial, range(25)) == [20]
+
+
+def test_new_node_that_repeats_its_hello_is_redialled_early(first_greeting, times_of):
+    first_greeting.welcomes.reserve(1, repeated=True)
+    assert times_of(Redial, range(10)) == [PATIENCE_MIN_S]
+
+
+@pytest.mark.usefixtures("first_greeting")
+def test_silent_seed_is_redialled_early(cluster, times_of):
+    cluster.links.seeds = (PEER_ENDPOINT,)
+    assert times_of(Redial, range(10)) == [PATIENCE_MIN_S]
+
+
+def test_link_that_has_worked_before_is_redialled_early(first_greeting, times_of):
+    first_greeting.on_verified(PEER)
+    first_greeting.on_connected(2, nonce=11, now=0, monotonic=0)
+    assert times_of(Redial, range(10)) == [PATIENCE_MIN_S]
 
 
 def test_frames_of_a_hidden_peer_cause_rare_dials_on_trial(cluster, redialer, times_of):
