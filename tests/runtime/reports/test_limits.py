@@ -172,8 +172,8 @@ async def frames_malformed(here: Node, there: Node) -> str:
 async def over_budget(here: Node, there: Node) -> str:
     core = core_of(here)
     with core.lock:
-        allowance = cluster_of(core.engine).peers[there.id].allowance
-        allowance.refill(monotonic())
+        allowance = cluster_of(core.engine).peers[there.id].transfer_allowance
+        allowance.refill(monotonic(), lambda: 0)
         allowance.spend(10 * BURST)
     receive_frame(here, there.id, msg.Pull(DEFAULT_SCOPE, here.id, (1, 2), 1))
     return there.id

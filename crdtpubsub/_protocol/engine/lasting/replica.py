@@ -112,7 +112,7 @@ class LastingChannels:
             self._cluster.count("scope_not_open")
             return
         is_request = not isinstance(record, msg.Deltas | msg.Closing)
-        if is_request and not self._cluster.check_allowance(sender, now):
+        if is_request and not self._cluster.check_transfer_allowance(sender, now):
             return
         match record:
             case msg.Deltas():
@@ -152,7 +152,7 @@ class LastingChannels:
         return tokens.seen(writes, self.store.members)
 
     def _answer(self, peer: NodeId, replies: list[Record]) -> None:
-        self._cluster.peers[peer].allowance.spend(cost(replies))
+        self._cluster.peers[peer].transfer_allowance.spend(cost(replies))
         for record in replies:
             self._cluster.send([peer], record)
 

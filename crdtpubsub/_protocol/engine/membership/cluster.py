@@ -454,6 +454,13 @@ class Cluster:
             self.report("over_budget", subject=node_id)
         return allowed
 
+    def check_transfer_allowance(self, node_id: NodeId, now: float) -> bool:
+        """Like `check_allowance`, for a request that is answered with members or their repairs."""
+        allowed = self.peers[node_id].transfer_allowance.refill(now, self.listener.load_cost)
+        if not allowed:
+            self.report("over_budget", subject=node_id)
+        return allowed
+
     def may_dial(self, endpoint: str) -> bool:
         """Return whether an endpoint learned from another node may be dialled.
 
@@ -582,6 +589,9 @@ class MembershipObserver(Protocol):
 
     def group_marks(self) -> bytes | None:
         """Return the marks of the channels with known queue groups, or None if too many."""
+
+    def load_cost(self) -> int:
+        """Return what a transfer of all stored members costs, in the units of an allowance."""
 
     def info_changed(self, peer: KnownPeer, old: NodeInfo, now: float) -> None:
         """A peer announced new node info."""

@@ -21,7 +21,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from crdtpubsub._crdt.marks import GROUPS, mark_of, read_marks
-from crdtpubsub._protocol.engine.membership.allowance import Allowance
+from crdtpubsub._protocol.engine.membership.allowance import Allowance, TransferAllowance
 from crdtpubsub._protocol.wire.messages import (
     KNOWS_VIEW,
     VIEW_INCOMPLETE,
@@ -257,6 +257,7 @@ class KnownPeer:
     cooldowns: Cooldowns = field(default_factory=Cooldowns)
     rechecked_at: dict[NodeId, float] = field(default_factory=dict)  # by reporter
     allowance: Allowance = field(default_factory=Allowance)
+    transfer_allowance: TransferAllowance = field(default_factory=TransferAllowance)
 
     @property
     def name(self) -> str:

@@ -14,9 +14,9 @@ There are four forms of digest:
 A new peer usually gets no digest. It gets this node's members, and a *summary*: a record with the
 sequence numbers of this node's joins, from which the peer knows when it has them all.
 
-Each peer has an *allowance*, a token bucket that limits the work that it can cause here. A peer
-causes digests by asking, and also by reconnecting or losing frames, so this module charges those to
-it. `request_digests` charges nothing, because a local caller has caused it.
+Each peer has an *allowance*, which limits the work that it can cause here. A peer causes digests
+by asking, and also by reconnecting or losing frames, so this module charges those to it.
+`request_digests` charges nothing, because a local caller has caused it.
 """
 
 from __future__ import annotations
@@ -171,8 +171,8 @@ class Repairs:
             self.send_own_rows(state, self._cluster.peers[sender])
 
     def answer(self, peer: NodeId, replies: list[Record]) -> None:
-        """Send replies, or other records that a peer has caused, and charge its allowance."""
-        self._cluster.peers[peer].allowance.spend(cost(replies))
+        """Send replies, or other records that a peer has caused, and charge it for a transfer."""
+        self._cluster.peers[peer].transfer_allowance.spend(cost(replies))
         for record in replies:
             self._cluster.send([peer], record)
 

@@ -111,6 +111,15 @@ def test_invitations_of_a_peer_are_limited(here: Receiving) -> None:
     assert here.node.counters["over_budget"] == 90
 
 
+def test_peer_that_is_limited_for_its_pulls_can_still_invite(here: Receiving) -> None:
+    for number in range(1600):
+        here.node.writer(0.2).join(DEFAULT_SCOPE, "hall", f"user-{number}")
+    pulls = [msg.Pull(DEFAULT_SCOPE, here.node.cluster.me.node, (1, 1601), 1)] * 400
+    here.receive(*pulls)
+    assert here.node.counters["over_budget"] > 0
+    assert [value for _, value in here.receive(invite(1))] == [1]
+
+
 def test_reply_is_delivered_once_and_not_answered(here: Receiving) -> None:
     reply = single(REPLY_ENVELOPE, 7, data=b"data")
     assert here.receive(reply) == here.receive(reply, resent=True) == []
