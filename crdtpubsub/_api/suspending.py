@@ -18,7 +18,7 @@ from functools import partial
 from math import inf
 from typing import Any, Final
 
-from crdtpubsub._protocol.waits.changes import seen_unless_silent
+from crdtpubsub._protocol.waits.changes import leaves_seen, seen_unless_silent
 from crdtpubsub._protocol.waits.members import MEMBERS, MemberWait
 from crdtpubsub._protocol.waits.removal import MemberName, RemovalCall
 from crdtpubsub._protocol.waits.steps import CONTINUE, Steps, deadline
@@ -220,7 +220,7 @@ async def wait_for_round(
     ):
         # Only this subscriber waits behind the backlog, and not all that share its round.
         with contextlib.suppress(ClosedError, WouldBlockError):
-            await wait_until_replicated(runtime, subscriber.scope)
+            await run_steps(runtime, leaves_seen(runtime.dispatcher, subscriber.scope))
 
 
 async def _wait_until_done(runtime: Runtime, awaited: Round) -> None:

@@ -34,12 +34,22 @@ lets `_rebuild` recompute the indexes from the first three tables.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from itertools import chain, filterfalse, repeat
 from typing import Final
 
 from crdtpubsub._crdt.admission import JUMP_MAX, RANGES_MAX, SEQS_END, admissible, dense_keys
-from crdtpubsub._crdt.delta import PATTERN, PLAIN, UNLISTED, VERSION, Delta, Extra, OwnerChange
+from crdtpubsub._crdt.delta import (
+    PATTERN,
+    PLAIN,
+    UNLISTED,
+    VERSION,
+    Delta,
+    Extra,
+    MemberRow,
+    OwnerChange,
+)
 from crdtpubsub._crdt.intervals import (
     EMPTY,
     Ranges,
@@ -113,9 +123,14 @@ class MemberSet:
         self.watched: Container[str] | None = None
         """When many members join at once, `OwnerChange.joined` gets rows only for these channels,
         and `OwnerChange.channels` names the others. None means that all channels get rows."""
+        self.ended: deque[MemberRow] = deque(maxlen=0)
+        """This node's latest memberships that have ended: see `remember_ended`."""
         # If this node had the scope open before, the seqs issued then count as removed.
         self._mine = self.add_owner(me)
         self._mine.seen = (1, first_seq) if first_seq > 1 else EMPTY
+
+    def remember_ended(self, count: int) -> None:
+        self.ended = deque(maxlen=count)
 
     # ---------------------------------------------------------------- reading
 
@@ -735,6 +750,8 @@ class MemberSet:
         if extra is not PLAIN:
             state.drop_extra(channel, client, seq)
         state.seqs.remove(seq, extra[VERSION])
+        if state is self._mine:
+            self.ended.append((channel, client, seq, extra))
         return extra
 
     def repair(self, owner: NodeId) -> None:

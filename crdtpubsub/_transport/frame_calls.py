@@ -6,7 +6,7 @@ second, and to 30 if its process has a tenth of a core. So these calls go to pyz
 through `ctypes.PyDLL`, which keeps the GIL. None of them blocks.
 
 pyzmq's calls remain where that library is not accessible, as on Windows, whose wheels link it
-statically.
+statically, or where the process has a second one.
 """
 
 from __future__ import annotations
@@ -66,6 +66,11 @@ class _Libzmq:
 
         # A lookup in the extension module also searches the libraries that it depends on.
         library = ctypes.PyDLL(sys.modules[zmq.backend.Socket.__module__].__file__, use_errno=True)
+        # A host such as uWSGI may have loaded another libzmq first, which pyzmq then calls instead.
+        global_send = getattr(ctypes.PyDLL(None), "zmq_send", library.zmq_send)
+        addresses = {ctypes.cast(x, ctypes.c_void_p).value for x in (global_send, library.zmq_send)}
+        if len(addresses) > 1:
+            raise OSError("this process has two copies of libzmq")
         self.get_errno = ctypes.get_errno
         self.pointer = ctypes.c_void_p
         self.message_type = ctypes.c_uint64 * _MESSAGE_WORDS
@@ -117,7 +122,7 @@ class _LibzmqCalls:
 def _choose_calls() -> Callable[[zmq.Socket[bytes]], FrameCalls]:
     try:
         libzmq = _Libzmq()
-    except (ImportError, OSError, AttributeError):
+    except (ImportError, OSError, AttributeError, TypeError):
         return _PyzmqCalls
     return lambda socket: _LibzmqCalls(libzmq, socket)
 

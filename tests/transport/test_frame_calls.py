@@ -1,8 +1,11 @@
 """Both ways to send and receive a frame behave alike, and only pyzmq's releases the GIL."""
 
+import os
+import subprocess
 import sys
 import threading
 import time
+from pathlib import Path
 
 import pytest
 import zmq
@@ -53,6 +56,18 @@ def test_closed_socket_raises(pair, calls_of):
 def test_python_without_ctypes_uses_pyzmq(monkeypatch):
     monkeypatch.setitem(sys.modules, "ctypes", None)
     assert module._choose_calls() is module._PyzmqCalls
+
+
+@needs_linux("LD_PRELOAD")
+def test_process_with_a_second_libzmq_uses_pyzmq(tmp_path):
+    """uWSGI's ZeroMQ plugins cause that. A copy of the library is another library to the loader."""
+    maps = Path("/proc/self/maps").read_text().split()
+    library = Path(next(word for word in maps if "/libzmq" in word))
+    renamed = library.read_bytes().replace(library.name.encode(), library.name.upper().encode())
+    (tmp_path / "other.so").write_bytes(renamed)
+    program = "import crdtpubsub._transport.frame_calls as m; assert m.frame_calls is m._PyzmqCalls"
+    variables = {"LD_PRELOAD": str(tmp_path / "other.so"), "LD_LIBRARY_PATH": str(library.parent)}
+    subprocess.run([sys.executable, "-c", program], env=os.environ | variables, check=True)
 
 
 @needs_linux("a libzmq that ctypes can reach")

@@ -15,6 +15,7 @@ latest time at which to resume it, and is also resumed whenever its condition ma
     join_seen            `join(wait=...)`
     seen_by_linked       `converged`, for this node's removals
     seen_unless_silent   mainly the joins and removals of the integrations
+    leaves_seen          an exact subscriber, if its round has overtaken messages
 
 With `overtakes`, the token names one join, and the wait does not queue behind messages.
 
@@ -34,7 +35,7 @@ from crdtpubsub._crdt.token import Token
 from crdtpubsub._protocol.delivery.dispatcher import Dispatcher
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer
-from crdtpubsub._protocol.engine.replication.queries import AskAheadOf, Query, ask_in_order
+from crdtpubsub._protocol.engine.replication.queries import AskAheadOf, Query
 from crdtpubsub._protocol.waits.members import NODES, MemberWait
 from crdtpubsub._protocol.waits.steps import Steps, deadline, yield_until
 from crdtpubsub.errors import NotSeenError
@@ -200,6 +201,13 @@ def seen_unless_silent(dispatcher: Dispatcher, token: Token, *, overtakes: bool 
         yield from yield_until(dispatcher.clock, inf, only_silent_peers_lack_it)
 
 
+def leaves_seen(dispatcher: Dispatcher, scope: str) -> Steps:
+    """Wait as `seen_unless_silent` does for this node's leaves and updates, if it has any."""
+    engine = dispatcher.engine
+    if not engine.replication.scopes[scope].has_only_joins_unconfirmed():
+        yield from seen_unless_silent(dispatcher, engine.seen_tokens.all_changes(scope))
+
+
 def ahead_of_messages(dispatcher: Dispatcher, token: Token, confirm_s: float | None) -> Steps:
     """Ensure that each peer sees a token before it gets this node's next messages.
 
@@ -212,7 +220,7 @@ def ahead_of_messages(dispatcher: Dispatcher, token: Token, confirm_s: float | N
     engine = dispatcher.engine
     until = dispatcher.clock() + (confirm_s or engine.config.publish_wait_max_s)
     awaitable = engine.seen_tokens.awaitable(token)
-    query = engine.queries.open(awaitable, engine.cluster.up(), ask_ahead=ask_in_order)
+    query = engine.queries.open(awaitable, engine.cluster.up(), accepts_early_answers=True)
 
     def is_over() -> bool:
         missing = map(NodeId, _missing_linked(query))

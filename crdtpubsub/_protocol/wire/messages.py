@@ -801,7 +801,7 @@ class SeenAhead:
     scope: str
     id: int
     seen: bool
-    # After a no: whose joins the sender knows, and below which sequence number.
+    # Whose joins the sender knows, and below which sequence number; 0 in a copy of a `Seen`.
     owner: NodeId
     known_below: int
 
@@ -816,7 +816,7 @@ class DigestRequest:
 
 @fast_dataclass
 class DigestAhead:
-    """A copy of a requested `Digest` that overtakes messages. Its differences start no repair."""
+    """A copy of a requested `Digest` that overtakes messages. Its rows start no repair."""
 
     scope: str
     stamp: int

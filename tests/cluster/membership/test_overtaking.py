@@ -40,6 +40,7 @@ async def test_waits_overtake_a_backlog_but_synced_does_not(kind, sharded, queue
             await until(lambda: sender.node.stats().counters["outbox_bytes"])
             room = await here.subscribe("room", on_gap=pytest.fail)
             await peer.publish("room", "hello")
+            worker = await here.subscribe("jobs", queue="workers")
             await here.node.met(2)
             await here.client().join("other", wait="all")
             await here.node.add_channel("lobby", outlives_node=True)
@@ -47,6 +48,7 @@ async def test_waits_overtake_a_backlog_but_synced_does_not(kind, sharded, queue
             with pytest.raises(NotSeenError):
                 await here.synced(timeout=0.05)
         assert (await room.get()).data == "hello"
+        await worker.close()
         for _ in range(count):
             await bulk.get()
 

@@ -58,3 +58,13 @@ def test_paused_peer_is_not_reported_as_behind():
     world.resume(1)
     world.run_for(20.0)
     assert not warnings(world)
+
+
+def test_outage_that_hides_no_peer_is_not_reported_as_lag(monkeypatch):
+    world = slow_world()
+    process = world.slots[0]
+    flood(world, [(0, 1)])
+    monkeypatch.setattr(process.sender, "on_acknowledged", lambda *_: None)
+    world.run_for(30.0)
+    assert process.engine.is_visible(world.slots[1].node)
+    assert not warnings(world)

@@ -7,6 +7,7 @@ from random import Random
 import pytest
 
 from crdtpubsub._crdt.delta import INVISIBLE, PATTERN
+from crdtpubsub._crdt.memberset import MemberSet
 from crdtpubsub._protocol.delivery.buffers.link import COPIES_BYTES_MAX
 from crdtpubsub._protocol.delivery.buffers.window import WINDOW_MIN_BYTES
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
@@ -15,14 +16,14 @@ from crdtpubsub._protocol.engine.replication.digest_answers import DigestAnswers
 from crdtpubsub._protocol.engine.replication.scopes import ScopeState
 from crdtpubsub._protocol.engine.sharding.marks_ahead import MarksAhead
 from crdtpubsub._protocol.waits import changes as waits
-from crdtpubsub._protocol.waits.digests import CatchUp
+from crdtpubsub._protocol.waits.digests import CatchUp, Convergence
 from crdtpubsub._protocol.waits.lasting import LastingCall
-from crdtpubsub._protocol.wire.messages import CAPABILITIES, KNOWS_OVERTAKING
+from crdtpubsub._protocol.wire.messages import CAPABILITIES, KNOWS_OVERTAKING, AskAhead
 from crdtpubsub.sim import World
 from crdtpubsub.sim.script import run_world
 from tests.conftest import NIGHTLY, scaled
 from tests.sim.backlogs import APP, BACKLOG_S, MODES, ROUND_TRIP_S, flood, slow_world
-from tests.sim.helpers import changes, first_seeds
+from tests.sim.helpers import changes, first_seeds, sent_messages
 from tests.sim.subscribers import begin, subscribe
 
 QUICK_S = 2.5 * ROUND_TRIP_S
@@ -131,6 +132,68 @@ def test_leave_and_update_stay_behind_the_messages(mode, change):
 
 
 @each_mode
+def test_member_that_joins_and_leaves_behind_the_backlog_is_listed_until_its_leave(mode):
+    world = slow_world(mode)
+    follow(world, 1, "first")
+    world.run_for(1.0)
+    flood(world, [(0, 1)])
+    world.join(0, "first", "eve", meta=b"meta", scope=APP)
+    world.run_for(0.1)
+    world.leave(0, "first", "eve", scope=APP)
+    subscribe(world, 0, "room", scope=APP, limit_s=QUICK_S)
+    assert world.members(1, "first", scope=APP) == {"ann@0", "eve@0"}
+    world.run_for(2 * BACKLOG_S)
+    assert world.members(1, "first", scope=APP) == {"ann@0"}
+
+
+@each_mode
+def test_second_subscriber_misses_nothing_if_the_first_leaves_during_their_round(mode):
+    world = slow_world(mode)
+    flood(world, [(0, 1)])
+    for n in range(6):  # so that the first subscriber is in a later copy
+        world.join(0, "crowd", f"c{n}", meta=bytes(4000), scope=APP)
+    begin(world, 0, "room", "ann", scope=APP)
+    world.run_for(0.02)
+    second = begin(world, 0, "room", "bob", scope=APP)
+    world.leave(0, "room", "ann", scope=APP)
+    world.run_until(lambda: second.done, within=2 * QUICK_S)
+    world.publish(1, "room", b"hello", scope=APP)
+    world.run_for(1.0)
+    assert got(world, 0, "room") == [b"hello"]
+
+
+@each_mode
+def test_concurrent_joins_with_wait_all_overtake(mode):
+    world = slow_world(mode)
+    flood(world, [(0, 1)])
+    world.join(0, "other", "eve", scope=APP)
+    calls = []
+    for client in "abcd":
+        world.join(0, "room", client, scope=APP)
+        token = membership(world, 0, "room", 0, client)
+        wait = waits.join_seen(world.slots[0].dispatcher, token, "all", None)
+        calls.append(world.slots[0].call(wait))
+    world.run_for(QUICK_S)
+    assert all(call.is_done for call in calls)
+
+
+@each_mode
+@pytest.mark.parametrize("change", ["left", "joined"])
+def test_converged_still_covers_a_change_that_waits_behind_messages(mode, change):
+    world = slow_world(mode)
+    world.join(0, "first", "bob", scope=APP)
+    follow(world, 1, "first")
+    world.run_for(2.0)
+    flood(world, [(0, 1)])
+    if change == "left":
+        world.leave(0, "first", "ann", scope=APP)
+    else:
+        world.join(0, "first", "joe", scope=APP)
+    seconds_for(world, 0, Convergence(world.slots[0].dispatcher).converged(None))
+    assert world.members(1, "first", scope=APP) == world.members(0, "first", scope=APP)
+
+
+@each_mode
 def test_rejoin_and_the_joins_after_it_stay_behind_the_messages(mode):
     world = slow_world(mode)
     follow(world, 1, "first")
@@ -141,6 +204,21 @@ def test_rejoin_and_the_joins_after_it_stay_behind_the_messages(mode):
     copies_before = world.slots[0].sent["AskAhead"]
     assert subscribe(world, 0, "room", scope=APP, limit_s=2 * BACKLOG_S) > BACKLOG_S / 2
     assert world.slots[0].sent["AskAhead"] - copies_before < 3 * BACKLOG_S / ROUND_TRIP_S
+
+
+@pytest.mark.parametrize("has_rejoin", [False, True])
+def test_repeated_questions_do_not_repeat_their_joins(monkeypatch, has_rejoin):
+    world = slow_world()
+    flood(world, [(0, 1)])
+    if has_rejoin:
+        world.leave(0, "first", "ann", scope=APP)
+        world.join(0, "first", "ann", scope=APP)
+    for n in range(1000):
+        world.join(0, "crowd", f"c{n}", scope=APP)
+    records = sent_messages(monkeypatch)
+    subscribe(world, 0, "room", scope=APP, limit_s=2 * BACKLOG_S)
+    copied = sum(len([*x.joins.seqs()]) for x in records if isinstance(x, AskAhead))
+    assert 400 <= copied <= 1600
 
 
 def test_rejoin_of_an_unlisted_member_overtakes():
@@ -431,6 +509,11 @@ def accept_any_digest(self, peer, stamp, rows):
             (join_acks.Round, "was_overtaken", property(lambda _: False, lambda *_: None)),
             test_answer_that_overtakes_a_removal_does_not_hide_the_gap_of_a_second_subscriber,
             [],
+        ),
+        (
+            (MemberSet, "remember_ended", lambda *_: None),
+            test_second_subscriber_misses_nothing_if_the_first_leaves_during_their_round,
+            ["full"],
         ),
         (
             (DigestAnswers, "on_answer_ahead", accept_any_digest),

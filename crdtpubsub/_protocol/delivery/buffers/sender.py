@@ -178,9 +178,10 @@ class Sender(Queues):
         ]
 
     def _report_lags(self, waiting: list[LinkSender], now: float) -> None:
-        """Warn of the peers that stay behind. A peer that reads nothing is hidden instead."""
+        """Warn of the peers that stay behind. Pauses and outages have warnings of their own."""
         cluster = self._engine.cluster
-        outboxes = {link.outbox.stream.node_id: link.outbox for link in waiting}
+        reading = [link.outbox for link in waiting if link.progress_at > now - BEHIND_S]
+        outboxes = {outbox.stream.node_id: outbox for outbox in reading}
         visible = [node_id for node_id in outboxes if cluster.is_visible(node_id)]
         self._lags = {node_id: self._lags.get(node_id) or Lag() for node_id in visible}
         for node_id, lag in self._lags.items():

@@ -26,7 +26,7 @@ from crdtpubsub._protocol.delivery.buffers.entry import Barrier
 from crdtpubsub._protocol.delivery.buffers.queues import Queues
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer
-from crdtpubsub._protocol.engine.replication.queries import Query, ask_in_order
+from crdtpubsub._protocol.engine.replication.queries import Query
 from crdtpubsub._protocol.wire.limits import SCOPES_MAX
 from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.names import NodeId
@@ -145,7 +145,7 @@ class TokenBarriers:
             if state.shares(peer):
                 state.send_changes(peer.node, {x.owner: x.seqs for x in writes})
             queries = engine.writer(now).queries
-            unconfirmed.query = queries.open(token, [peer.node], ask_ahead=ask_in_order)
+            unconfirmed.query = queries.open(token, [peer.node], accepts_early_answers=True)
         return unconfirmed.query
 
     def _stop_asking(self, unconfirmed: _UnconfirmedToken) -> None:

@@ -52,7 +52,7 @@ from crdtpubsub._protocol.engine.replication.pace import Pace
 from crdtpubsub._protocol.engine.replication.pushes import Pushes
 from crdtpubsub._protocol.engine.replication.scopes import OpenScopes, ScopeState
 from crdtpubsub._protocol.engine.replication.skips import Skips
-from crdtpubsub._protocol.wire.messages import ROUND_IDS, Ask, Seen, SeenAhead
+from crdtpubsub._protocol.wire.messages import ROUND_IDS, Ask, Seen
 from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.names import DECLARATION, DEFAULT_SCOPE, NodeId
 
@@ -432,7 +432,7 @@ class JoinAcks:
         rounds_ago = (self._last_round_number - wrapped_number) % _ROUND_NUMBERS
         return self._last_round_number - rounds_ago
 
-    def on_seen_ahead(self, answer: SeenAhead, sender: NodeId, now: float) -> None:
+    def on_seen_ahead(self, answer: Seen, sender: NodeId, now: float) -> None:
         """Handle a yes that may have overtaken messages, unless a round needs it behind them."""
         rounds = self._rounds.get(answer.scope)
         if rounds is not None and not _is_scope_check(answer.id):
@@ -443,7 +443,7 @@ class JoinAcks:
             for sent in answered:
                 sent.was_overtaken = True
         self._silent.forget(sender)
-        self.on_seen(Seen(answer.scope, answer.id, seen=True), sender, now)
+        self.on_seen(answer, sender, now)
 
     def on_seen(self, answer: Seen, sender: NodeId, now: float) -> None:
         """Handle a peer's answer to a round, or to a scope check."""

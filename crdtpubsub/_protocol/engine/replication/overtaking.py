@@ -16,13 +16,17 @@ rejoins never overtake, as in a pipe: see `docs/dev/pipes.md`.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import field
+from math import inf
+from operator import itemgetter
 from typing import Final, NamedTuple
 
-from crdtpubsub._crdt.delta import Delta
-from crdtpubsub._crdt.intervals import EMPTY, top
+from crdtpubsub._crdt.delta import PLAIN, Delta, Extra
+from crdtpubsub._crdt.intervals import EMPTY, difference, from_seqs, top
 from crdtpubsub._crdt.memberset import MemberSet
 from crdtpubsub._protocol.engine.effects import Send
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
+from crdtpubsub._protocol.engine.replication.backoff import REPEAT_BUSY_S
 from crdtpubsub._protocol.engine.replication.scopes import OpenScopes, ScopeState
 from crdtpubsub._protocol.wire.messages import (
     ROUND_IDS,
@@ -31,10 +35,18 @@ from crdtpubsub._protocol.wire.messages import (
     DigestAhead,
     SeenAhead,
 )
+from crdtpubsub._util.bounded import put_bounded
+from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.names import NodeId
 
 JOINS_BYTES_MAX: Final = 16 * 1024
-"""The size of the joins in one copy, counting characters as bytes. The rest follows the answer."""
+"""A copy ends once its joins have this size, counting characters as bytes."""
+
+QUESTIONS_MAX: Final = 1024
+"""The most unanswered questions of one exchange. Older ones wait for their originals."""
+
+_SEQ: Final = 2
+"""The index of the sequence number in a `MemberRow`."""
 
 _NO_QUERY: Final = 0
 """The id of a question that only transfers joins."""
@@ -49,6 +61,17 @@ class _Question(NamedTuple):
     top: int
 
 
+@mutable_dataclass
+class _Exchange:
+    """The copies to one peer about one owner's joins. Only the highest question is continued."""
+
+    id: int = _NO_QUERY  # of that question
+    top: int = 0
+    continued_from: int = 0
+    continued_at: float = -inf
+    tops: dict[int, int] = field(default_factory=dict)  # of the unanswered questions, by their id
+
+
 class Overtaking:
     def __init__(
         self,
@@ -60,11 +83,14 @@ class Overtaking:
         self._cluster = cluster
         self._scopes = scopes
         self._merge = merge
-        # The latest question to each peer, by scope and by owner.
-        self._questions: dict[NodeId, dict[tuple[str, NodeId], _Question]] = {}
+        self._exchanges: dict[
+            NodeId, dict[tuple[str, NodeId], _Exchange]
+        ] = {}  # by scope and owner
 
     def forget(self, node_id: NodeId) -> None:
-        self._questions.pop(node_id, None)
+        self._exchanges.pop(node_id, None)
+        for peer, exchanges in self._exchanges.items():
+            self._exchanges[peer] = {key: x for key, x in exchanges.items() if node_id not in key}
 
     # ---------------------------------------------------------------- joins
 
@@ -80,12 +106,22 @@ class Overtaking:
             (joins,) = ask.writes
             first = first_seq or joins.written[0]
             question = _Question(ask.id, joins.owner, first, max(joins.top, top(joins.written)))
-            self._send(state, node_id, question)
+            self._begin(state, node_id, question)
 
-    def _send(self, state: ScopeState, node_id: NodeId, question: _Question) -> None:
+    def _begin(self, state: ScopeState, node_id: NodeId, question: _Question) -> None:
+        """Send a question, with only those joins that no earlier one has covered."""
         if not state.members.holds(question.owner):
             return
-        self._questions.setdefault(node_id, {})[state.scope, question.owner] = question
+        exchanges = self._exchanges.setdefault(node_id, {})
+        exchange = exchanges.setdefault((state.scope, question.owner), _Exchange())
+        first = max(question.first, exchange.top)
+        if question.top >= exchange.top:
+            exchange.id = question.id
+            exchange.top = question.top
+        put_bounded(exchange.tops, question.id, question.top, QUESTIONS_MAX)
+        self._send(state, node_id, question._replace(first=first))
+
+    def _send(self, state: ScopeState, node_id: NodeId, question: _Question) -> None:
         joins = _first_joins(state.members, question, self._cluster.config.transfer_births)
         self._send_ahead(node_id, AskAhead(state.scope, question.id, question.top, joins))
 
@@ -120,15 +156,33 @@ class Overtaking:
         elif new.owner == sender:  # only a sharded node itself reports its members
             state.on_joins_ahead(new, now)
 
-    def on_no(self, answer: SeenAhead, sender: NodeId, now: float) -> None:
-        """Ask again from the first join that the peer lacks, unless it has just refused that."""
+    def on_answer(self, answer: SeenAhead, sender: NodeId, now: float) -> list[int]:
+        """Return the ids of the questions that this answer confirms, and continue with the rest."""
+        confirmed = [answer.id] if answer.seen else []
         state = self._scopes.get(answer.scope)
-        question = self._questions.get(sender, {}).get((answer.scope, answer.owner))
-        if state is None or question is None or answer.known_below == question.first:
+        exchange = self._exchanges.get(sender, {}).get((answer.scope, answer.owner))
+        if state is None or exchange is None:
+            return confirmed
+        confirmed += [x for x, beyond in exchange.tops.items() if beyond <= answer.known_below]
+        for ask_id in confirmed:
+            exchange.tops.pop(ask_id, None)
+        if not answer.seen and answer.known_below < exchange.top:
+            self._continue(state, sender, exchange, answer, now)
+        return [*dict.fromkeys(confirmed)]
+
+    def _continue(
+        self, state: ScopeState, peer: NodeId, exchange: _Exchange, answer: SeenAhead, now: float
+    ) -> None:
+        """Ask again from the first join that the peer lacks, unless it has just refused that."""
+        cluster = self._cluster
+        first = max(answer.known_below, 1)
+        if first == exchange.continued_from and now < exchange.continued_at + REPEAT_BUSY_S:
             return
-        if answer.known_below < question.top and self._cluster.check_allowance(sender, now):
-            self._cluster.peers[sender].allowance.spend(self._cluster.config.transfer_births)
-            self._send(state, sender, question._replace(first=max(answer.known_below, 1)))
+        if cluster.check_transfer_allowance(peer, now):
+            cluster.peers[peer].transfer_allowance.spend(cluster.config.transfer_births)
+            exchange.continued_from = first
+            exchange.continued_at = now
+            self._send(state, peer, _Question(exchange.id, answer.owner, first, exchange.top))
 
     def confirm(self, ask: Ask, sender: NodeId) -> None:
         """Copy the yes to a question that has arrived in order, if the way back is backlogged."""
@@ -145,7 +199,7 @@ class Overtaking:
         if state.shares(cluster.peers[node_id]):
             beyond = state.members.next_seq
             first = max(beyond - cluster.config.transfer_births, 1)
-            self._send(state, node_id, _Question(_NO_QUERY, cluster.me.node, first, beyond))
+            self._begin(state, node_id, _Question(_NO_QUERY, cluster.me.node, first, beyond))
         rows = state.digest_rows(node_id)
         reply = DigestAhead(state.scope, stamp, rows, state.lasting.store.root())
         cluster.send_ahead((node_id,), reply)
@@ -157,15 +211,37 @@ class Overtaking:
 
 
 def _first_joins(members: MemberSet, question: _Question, count_max: int) -> Delta:
-    """Return as many of a question's joins as fit into one copy; at least one."""
+    """Return the first joins of a question that fit into one copy.
+
+    A member that has left since is listed too. A delta that omitted it would be its leave, and the
+    peer would send nothing for a subscriber that relies on it.
+    """
+    owner = question.owner
     seqs = (question.first, question.top) if question.first < question.top else EMPTY
-    while True:
-        delta = members.delta(question.owner, members.prefix(question.owner, seqs, count_max))
-        if count_max == 1 or _size_bytes(delta) <= JOINS_BYTES_MAX:
-            return delta
-        count_max //= 2
-
-
-def _size_bytes(delta: Delta) -> int:
-    names = sum([len(name) + sum(map(len, clients)) for name, clients in delta.entries.items()])
-    return names + sum([len(group) + len(meta) for _, group, meta in delta.extras.values()])
+    live = members.delta(owner, members.prefix(owner, seqs, count_max))
+    if not live.ranges:
+        return live
+    first, beyond = live.ranges[:2]
+    rows = [
+        (channel, client, seq, live.extras.get(seq, PLAIN))
+        for channel, clients in live.entries.items()
+        for client, seq in clients.items()
+    ]
+    if owner == members.me:
+        rows += [row for row in members.ended if first <= row[_SEQ] < beyond]
+    elif ended := difference((first, beyond), from_seqs(live.seqs())):
+        beyond = ended[0]  # only their owner remembers those members
+    entries: dict[str, dict[str, int]] = {}
+    extras: dict[int, Extra] = {}
+    size_bytes = 0
+    for channel, client, seq, extra in sorted(rows, key=itemgetter(_SEQ)):
+        is_rejoin = client in entries.get(channel, ())  # a delta lists each client once
+        if seq >= beyond or is_rejoin or size_bytes >= JOINS_BYTES_MAX:
+            beyond = min(beyond, seq)
+            break
+        entries.setdefault(channel, {})[client] = seq
+        if extra != PLAIN:
+            extras[seq] = extra
+        _, group, meta = extra
+        size_bytes += len(channel) + len(client) + len(group) + len(meta)
+    return Delta(owner, (first, beyond) if first < beyond else EMPTY, entries, extras)

@@ -31,7 +31,7 @@ from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer
 from crdtpubsub._protocol.engine.replication.backoff import Backoff
 from crdtpubsub._protocol.engine.replication.silent_peers import SilentPeers
-from crdtpubsub._protocol.wire.messages import ORDERED_IDS, Ask, Seen, SeenAhead
+from crdtpubsub._protocol.wire.messages import ORDERED_IDS, Ask, Seen
 from crdtpubsub.names import NodeId
 
 REPEATS_IN_PATIENCE: Final = 5
@@ -47,11 +47,6 @@ not each cause their own tick."""
 
 AskAheadOf = Callable[[Iterable[NodeId], Ask], None]
 """Sends a copy of a question to those of the peers that have a backlog: see `overtaking.py`."""
-
-
-def ask_in_order(node_ids: Iterable[NodeId], ask: Ask) -> None:
-    """Copy no question, for a query of which only the answers may overtake messages."""
-    del node_ids, ask
 
 
 class Query:
@@ -75,6 +70,7 @@ class Query:
         self.since = cluster.clock.monotonic
         self.skips_silent = False
         self.ask_ahead: AskAheadOf | None = None
+        self.accepts_early_answers = False
         self._includes_new_peers = peers is None
         self.pending = dict.fromkeys(peers or (), 0)  # peer -> how many parts it has confirmed
         self.confirmed: set[NodeId] = set()  # the peers that have confirmed all parts
@@ -140,6 +136,7 @@ class Queries:
         pause_min_s: float = 0.0,
         concerns: Callable[[KnownPeer], bool] | None = None,
         ask_ahead: AskAheadOf | None = None,
+        accepts_early_answers: bool = False,
     ) -> Query:
         """Ask these peers; with None, all, also those that come later.
 
@@ -148,7 +145,8 @@ class Queries:
 
         `concerns` selects the peers that can answer: by default, those with the token's scope.
 
-        With `ask_ahead`, the question and its answers may overtake messages.
+        With `accepts_early_answers`, a yes may overtake the peer's messages. With `ask_ahead`, the
+        question overtakes those of this node too.
         """
         pause_s = self._silent.patience_s() / REPEATS_IN_PATIENCE
         pause_s = max(pause_min_s, pause_s + self._cluster.round_trips.longest_s())
@@ -163,6 +161,7 @@ class Queries:
             self._next_id = 1
         query.skips_silent = skips_silent
         query.ask_ahead = ask_ahead
+        query.accepts_early_answers = accepts_early_answers or ask_ahead is not None
         if query.is_open:
             self.ask(query, [peer.node for peer in query.update_lacking()])
             self.due_at = min(self.due_at, backoff.due_at)
@@ -214,9 +213,7 @@ class Queries:
 
     # ---------------------------------------------------------------- answers
 
-    def asked_of(
-        self, answer: Seen | SeenAhead, sender: NodeId
-    ) -> tuple[Query, tuple[Writes, ...]] | None:
+    def asked_of(self, answer: Seen, sender: NodeId) -> tuple[Query, tuple[Writes, ...]] | None:
         """Return the query and the part that a peer answers; None for a stale answer."""
         query = self._by_id.get(answer.id)
         if query is None or not query.is_open or query.token.scope != answer.scope:

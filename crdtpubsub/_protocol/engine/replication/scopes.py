@@ -57,6 +57,9 @@ numbers may be scattered, so each may take a range, and a peer stores only 64 ra
 SENT_AHEAD_MAX: Final = 65_536
 """The most members in one `send_changes`, since they are read under the lock."""
 
+ENDED_MAX: Final = 1024
+"""A join can overtake messages for this many leaves after its own: see `overtaking.py`."""
+
 LARGE: Final = 1_000_000
 """Above this many memberships (130 MB on each node), a scope should be sharded."""
 
@@ -78,6 +81,7 @@ class ScopeState:
     def __init__(self, scope: str, members: MemberSet, cluster: Cluster) -> None:
         self.scope = scope
         self.members = members
+        members.remember_ended(ENDED_MAX)
         self._cluster = cluster
         self.gossip = AntiEntropy(
             scope, members, config=cluster.config, rng=cluster.rng, count_path=cluster.count

@@ -182,15 +182,15 @@ class SeenTokens:
     def on_seen_ahead(self, answer: SeenAhead, sender: NodeId, now: float) -> None:
         """Record an answer that may have overtaken messages, if its question allows that."""
         replication = self._replication
-        if not answer.seen:
-            replication.overtaking.on_no(answer, sender, now)
-        elif answer.id >= ROUND_IDS:
-            replication.join_acks.on_seen_ahead(answer, sender, now)
-        elif (asked := replication.queries.asked_of(answer, sender)) is not None:
-            query, _ = asked
-            if query.ask_ahead is not None:
-                replication.silent.forget(sender)
-                replication.queries.confirm(query, sender)
+        for ask_id in replication.overtaking.on_answer(answer, sender, now):
+            yes = Seen(answer.scope, ask_id, seen=True)
+            if ask_id >= ROUND_IDS:
+                replication.join_acks.on_seen_ahead(yes, sender, now)
+            elif (asked := replication.queries.asked_of(yes, sender)) is not None:
+                query, _ = asked
+                if query.accepts_early_answers:
+                    replication.silent.forget(sender)
+                    replication.queries.confirm(query, sender)
 
     def on_seen(self, answer: Seen, sender: NodeId, now: float, *, overtakes: bool) -> None:
         """Record a peer's answer, and start a repair if the answer is no.

@@ -362,10 +362,14 @@ class ShardedState(ScopeState):
     def digest_rows(self, peer: NodeId) -> tuple[DigestEntry, ...]:
         if peer not in self.interests.peers:
             return super().digest_rows(peer)
-        if self._followers:  # a leave raises no version by itself, and may wait behind messages
-            self.raise_version()
-            self.announce(self._cluster.clock.monotonic)
+        self._announce_for_digests((peer,), self._cluster.clock.monotonic)
         return (self._repairs.own_entry(),)
+
+    def _announce_for_digests(self, peers: Collection[NodeId], now: float) -> None:
+        # A leave raises no version by itself, so a digest that overtakes it would not show it.
+        if self._followers and self._cluster.backlogged(peers):
+            self.raise_version()
+        self.announce(now)
 
     def reply_with_digest(self, peer: NodeId, stamp: int) -> None:
         if peer in self.interests.peers:
@@ -374,7 +378,7 @@ class ShardedState(ScopeState):
 
     def request_digests(self, stamp: int, peers: Collection[NodeId], now: float) -> None:
         """Ask the sharded `peers` for digests, for `met` or `converged`. Replies repeat `stamp`."""
-        self.announce(now)
+        self._announce_for_digests(peers, now)
         for peer in peers:
             if peer in self.interests.peers:
                 self._repairs.send_digest(peer, stamp=stamp)
