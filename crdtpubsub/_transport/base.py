@@ -172,6 +172,10 @@ class Transport(Protocol):
     def stats(self) -> dict[str, int]:
         """Counters since the start. The dict is live: copy it for a snapshot."""
 
+    @property
+    def slept_s(self) -> float:
+        """How long `poll` has waited for its descriptors so far. The rest of it is work."""
+
     def bind(self, endpoint: str) -> str:
         """Listen at `endpoint`; return the actual one (`tcp://127.0.0.1:*` takes a free port).
 

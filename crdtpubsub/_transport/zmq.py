@@ -201,6 +201,10 @@ class ZmqTransport:
         return bound
 
     @property
+    def slept_s(self) -> float:
+        return self._sleep.slept_s
+
+    @property
     def lacks_descriptors(self) -> bool:
         return self._acceptor.paused
 
@@ -711,6 +715,7 @@ class Sleep:
 
     def __init__(self, selector: selectors.BaseSelector) -> None:
         self.asleep = False
+        self.slept_s = 0.0
         # Both locks are reentrant, because a finalizer or signal handler may take them again.
         self.gate = RLock()
         self._selector = selector
@@ -726,9 +731,11 @@ class Sleep:
         """Wait until a descriptor is ready, `wake` is called, or the timeout expires."""
         with self.gate:
             self.asleep = True
+        began_at = monotonic()
         try:
             return self._selector.select(timeout_s)
         finally:
+            self.slept_s += monotonic() - began_at
             with self.gate:
                 self.asleep = False
 

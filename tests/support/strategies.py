@@ -33,6 +33,7 @@ from crdtpubsub._protocol.wire.messages import (
     Ask,
     AskAhead,
     Batch,
+    Busy,
     Chunk,
     Closing,
     Copies,
@@ -288,6 +289,7 @@ messages_by_kind: dict[type[Record], st.SearchStrategy[Record]] = {
     DigestAhead: st.builds(
         DigestAhead, names, u32s, st.lists(_rows(), max_size=3).map(tuple), u64s
     ),
+    Busy: st.builds(Busy, u32s),
     Closing: st.builds(Closing, names, u64s),
     HiddenNodes: st.builds(HiddenNodes, _infos),
     View: st.builds(View, st.booleans(), _infos),

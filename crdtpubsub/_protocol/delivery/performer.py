@@ -18,6 +18,7 @@ from collections.abc import Callable
 from math import inf
 
 from crdtpubsub._protocol.delivery.buffers.sender import FrameSink, Sender
+from crdtpubsub._protocol.delivery.buffers.window import BUSY_TURN_S
 from crdtpubsub._protocol.delivery.dispatcher import Dispatcher
 from crdtpubsub._protocol.delivery.driver import Driver
 from crdtpubsub._protocol.delivery.pipes import PipeCarrier, PipeEnds
@@ -25,7 +26,8 @@ from crdtpubsub._protocol.delivery.receiver import Receiver
 from crdtpubsub._protocol.engine import effects as ef
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.events import LinkDrained, LinkLagging
-from crdtpubsub._protocol.wire.messages import Addressed, FrameAck, Resend
+from crdtpubsub._protocol.wire.limits import U32_MAX
+from crdtpubsub._protocol.wire.messages import KNOWS_OVERTAKING, Addressed, Busy, FrameAck, Resend
 from crdtpubsub._protocol.wire.records import LEGACY, QUEUEING, URGENT
 from crdtpubsub.names import NodeId
 
@@ -150,6 +152,9 @@ class Performer:
                     dispatcher.questions.on_answer(
                         effect.node, effect.number, effect.outcome, effect.clients
                     )
+                case ef.PeerBusy():
+                    if (link := sender.link_of(effect.node_id)) is not None:
+                        link.outbox.window.on_busy(effect.turn_s)
                 case ef.Alarm():
                     dispatcher.tick()
                 case _:
@@ -184,8 +189,16 @@ class Performer:
             node_id = None if link is None else link.outbox.node_id
             # The returns count only now, because the engine acknowledges before it delivers.
             if node_id is not None and returns.may_acknowledge(node_id):
+                if self._sender.turn_s >= BUSY_TURN_S:
+                    self._report_busy(endpoint, node_id)
                 record = returns.with_returns(node_id, ack)
                 self._sender.put_urgent(endpoint, self._sender.encoder.record(record))
+
+    def _report_busy(self, endpoint: str, node_id: NodeId) -> None:
+        sender = self._sender
+        if self._engine.knows(node_id, KNOWS_OVERTAKING):
+            turn_ms = min(int(1000 * sender.turn_s), U32_MAX)
+            sender.put_urgent(endpoint, sender.encoder.record(Busy(turn_ms)))
 
     def drain(self, transport: FrameSink, on_error: Callable[[str, Exception], object]) -> bool:
         """Send the queued frames. The caller does not hold the lock.

@@ -156,6 +156,14 @@ class FlagGap:
 
 
 @fast_dataclass
+class PeerBusy:
+    """The peer's next acknowledgement is late, because it reads only once in `turn_s`."""
+
+    node_id: NodeId
+    turn_s: float
+
+
+@fast_dataclass
 class FramesAcked:
     """The peer at `endpoint` has acknowledged frames, so the driver can free them."""
 
@@ -401,6 +409,7 @@ Effect = (
     | BlockLinks
     | FlagGap
     | FramesAcked
+    | PeerBusy
     | Returned
     | LastingChanged
     | Send

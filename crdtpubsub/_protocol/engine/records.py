@@ -6,7 +6,7 @@ node is a *stranger*.
 
 from __future__ import annotations
 
-from crdtpubsub._protocol.engine.effects import GapCause, Returned, Surveyed
+from crdtpubsub._protocol.engine.effects import GapCause, PeerBusy, Returned, Surveyed
 from crdtpubsub._protocol.engine.legacy.protocol import Legacy
 from crdtpubsub._protocol.engine.membership import departures, hidden_reports
 from crdtpubsub._protocol.engine.membership.allowance import STATS_COST
@@ -158,6 +158,8 @@ class RecordHandler:
                 liveness.on_frame_ack(record, sender, clock.now)
             case msg.Returns():
                 self._on_returns(record, sender, late=late)
+            case msg.Busy():
+                self._cluster.out.append(PeerBusy(sender, record.turn_ms / 1000))
             case msg.ReturnsAck():
                 self._returns.on_confirmed(sender, record.below)
             case msg.View():  # a starting node asks for the nodes that a peer knows, or is answered

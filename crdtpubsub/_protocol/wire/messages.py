@@ -333,8 +333,8 @@ KNOWS_PREFETCH: Final = 1 << 24
 `Envelope.ignores_prefetch`."""
 
 KNOWS_OVERTAKING: Final = 1 << 25
-"""A bit of `Hello.capabilities`: the sender understands `AskAhead`, `SeenAhead`, `DigestRequest`
-and `DigestAhead`."""
+"""A bit of `Hello.capabilities`: the sender understands `AskAhead`, `SeenAhead`, `DigestRequest`,
+`DigestAhead` and `Busy`."""
 
 CAPABILITIES: Final = (
     KNOWS_AGE
@@ -617,6 +617,13 @@ class Returns:
     bitmap: bytes  # little-endian
     closed_at: int | None  # no client gets the messages from this number on
     busy: bytes = b""  # a second such bitmap: those of the messages whose workers were only busy
+
+
+@fast_dataclass
+class Busy:
+    """Precedes an acknowledgement that is late because its sender reads only this often."""
+
+    turn_ms: int
 
 
 @fast_dataclass
@@ -1089,6 +1096,7 @@ Record = (
     | Resend
     | Returns
     | ReturnsAck
+    | Busy
     | HiddenNodes
     | View
     | Dials
@@ -1207,3 +1215,4 @@ class Kind(IntEnum):
     SEEN_AHEAD = 70
     DIGEST_REQUEST = 71
     DIGEST_AHEAD = 72
+    BUSY = 73

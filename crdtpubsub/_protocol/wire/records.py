@@ -315,6 +315,7 @@ LAYOUTS: Final[Mapping[int, Layout]] = {
     Kind.RETURNS: Layout(msg.Returns, OWN_PATH, CHEAP, **_RETURNS),
     Kind.RETURNS_BUSY: Layout(msg.Returns, OWN_PATH, CHEAP, **_RETURNS, busy=BITMAP),
     Kind.RETURNS_ACK: Layout(msg.ReturnsAck, URGENT, CHEAP, below=U64),
+    Kind.BUSY: Layout(msg.Busy, URGENT, CHEAP, turn_ms=U32),
     Kind.VIEW: Layout(msg.View, GOSSIP, CHEAP, complete=FLAG, known=INFOS),
     Kind.DIALS: Layout(
         msg.Dials, GOSSIP, CHEAP, reply=FLAG, awaited=ENDPOINTS, given_up=ENDPOINTS, known=INFOS

@@ -114,6 +114,7 @@ class IOThread:
         and `Runtime.healthy` would take that for a thread that is infinitely late.
         """
         self._polled_at = monotonic()
+        self._slept_s = 0.0  # the transport's total at that time
         self._tick_backoff_s = 0.0  # after a failed tick
         self._expire_at = inf  # when `_expire_calls` is due; finite only during a backlog
         self._next_link_number = 0
@@ -188,7 +189,12 @@ class IOThread:
             core.wakeups.sleep_until = deadline
             if core.wakeups.mid_frame:  # process the backlog before polling again
                 return deadline
-            now = self._polled_at = monotonic()
+            now = monotonic()
+            slept_s = core.transport.slept_s
+            turn_s = now - self._polled_at - (slept_s - self._slept_s)
+            sender.turn_s = (sender.turn_s + turn_s) / 2
+            self._polled_at = now
+            self._slept_s = slept_s
             # In a burst, callers publish faster than frames leave (`streaming`). Or a batch of
             # several RPCs has just arrived (`concurrent_until`), so the responses are batched too.
             is_burst = sender.streaming or now < core.receiver.concurrent_until

@@ -114,6 +114,10 @@ class BrokerTransport:
         self._borrowed: list[bytes] | None = None  # takes the frames while a borrower reads
         self._pid = os.getpid()
 
+    @property
+    def slept_s(self) -> float:
+        return self._host.slept_s
+
     # ---------------------------------------------------------------- the connection
 
     def open(self, endpoint: str, closing: Callable[[], bool]) -> bool:
@@ -459,6 +463,10 @@ class _NoMesh:
         self._sleep = Sleep(self.selector)
         self.wake = self._sleep.wake
         self.waking_here = self._sleep.waking_here
+
+    @property
+    def slept_s(self) -> float:
+        return self._sleep.slept_s
 
     def poll(self, timeout_s: float | None) -> list[TransportEvent]:
         for key, _events in self._sleep.until(timeout_s):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from time import monotonic
+from time import monotonic, sleep
 from unittest.mock import patch
 
 import pytest
@@ -33,7 +33,10 @@ from crdtpubsub._transport.base import (
 )
 from crdtpubsub.names import DEFAULT_SCOPE
 from tests.protocol.engine.helpers import batch
+from tests.support.coroutines import async_test
 from tests.support.frames import header_bytes
+from tests.support.internals import core_of
+from tests.support.nodes import nodes, until
 
 SENDER = NodeId("0" * 32)
 PEER = NodeId("2" * 32)
@@ -131,6 +134,8 @@ class SteppedNode:
 
     def waking_here(self) -> bool:
         return False
+
+    slept_s = 0.0
 
 
 def test_link_that_drains_while_the_node_closes_gets_the_goodbye(
@@ -264,3 +269,14 @@ def test_frames_overtake_a_broken_link_but_not_the_return_of_the_broker(breaks_a
         assert [*here.loop._events] == [before, broken, is_back, after]
     else:
         assert [*here.loop._events] == [before, is_back, after, broken]
+
+
+@pytest.mark.net
+@async_test
+async def test_turn_counts_the_work_of_the_thread_but_not_its_sleep():
+    async with nodes(1) as (node,):
+        core, turns_s = core_of(node), []
+        poll = core.transport.poll
+        core.transport.poll = lambda *x: turns_s.append(core.sender.turn_s) or poll(*x)
+        core.wakeups.call_soon("notes", partial(sleep, 0.2), wake=True)
+        await until(lambda: turns_s and max(turns_s) >= 0.1 and turns_s[-1] < 0.05)

@@ -1,7 +1,12 @@
-"""A peer that stays behind is named in one warning. Bursts, pauses and old jobs cause none."""
+"""A peer that stays behind is named in one warning, and a busy one gets a large send window."""
+
+import pytest
 
 from crdtpubsub._protocol.delivery.buffers.lag import BEHIND_S, LASTING_S
+from crdtpubsub._protocol.delivery.buffers.window import WINDOW_MIN_BYTES
+from crdtpubsub.sim import Weather, World
 from tests.sim.backlogs import flood, slow_world
+from tests.sim.helpers import roomy
 
 
 def warnings(world, i=0):
@@ -68,3 +73,20 @@ def test_outage_that_hides_no_peer_is_not_reported_as_lag(monkeypatch):
     world.run_for(30.0)
     assert process.engine.is_visible(world.slots[1].node)
     assert not warnings(world)
+
+
+@pytest.mark.parametrize("busy", [None, 0, 1])
+def test_long_turns_of_either_node_do_not_count_as_a_slow_line(busy):
+    world = World(1, 2, settle=True)
+    roomy(world.slots[0])
+    world.join(1, "bulk1")
+    world.run_for(1.0)
+    flood(world, [(0, 1)], seconds=0.1)  # measures the round trip without load
+    world.run_for(1.0)
+    world.network.weather = Weather(delay_s=0.3, jitter_s=0.02)
+    if busy is not None:
+        world.slots[busy].sender.turn_s = 0.3
+    flood(world, [(0, 1)], seconds=10.0)
+    world.run_for(2.0)
+    window = world.slots[0].sender.bound[world.slots[1].node].outbox.window
+    assert (window.bytes >= 4 * WINDOW_MIN_BYTES) == (busy is not None)

@@ -6,7 +6,8 @@ peer a suspect. So the window follows the time that the peer takes to acknowledg
 That time also has causes that a smaller window does not remove. `_Measurement` detects a steady
 one, such as a longer route. The other is a *busy* peer, which waits for a CPU or for the GIL. A
 slow line delivers frame by frame, and each frame is acknowledged by itself. A busy peer finds all
-frames waiting, and acknowledges them together, so it needs a large window to keep up.
+frames waiting, and acknowledges them together, so it needs a large window to keep up. It also
+reports how long its *turns* take, from one read to the next, but misses a pause in its sleep.
 """
 
 from __future__ import annotations
@@ -37,7 +38,16 @@ REMAINING_SHARE: Final = 0.85
 
 BUSY_WAIT_LOW_S: Final = 1.0
 BUSY_WAIT_HIGH_S: Final = 1.5
-"""The same thresholds for a busy peer. They stay below the shortest suspicion of 2 s."""
+"""The same for a peer that only looks busy. They stay below the shortest suspicion of 2 s."""
+
+BUSY_TURN_S: Final = 0.05
+"""A node that needs this long between two reads reports that with each acknowledgement."""
+
+TURNS_IN_ROUND_TRIP: Final = 2
+"""A frame waits for the end of one turn, and is acknowledged at the end of the next."""
+
+TURNS_MAX_S: Final = 4.0
+"""The most delay that turns explain. A smaller window would not shorten them."""
 
 BUSY_SHARE: Final = 0.6
 """A peer counts as busy if one acknowledgement covers this share of the data in flight. A single
@@ -47,11 +57,6 @@ WHOLE_WINDOWS_FIRST: Final = 3
 WHOLE_WINDOWS_AGAIN: Final = 20
 """Growing needs more proof, since a peer behind a slow line may pause too: it must acknowledge this
 many whole windows in a row. The second number applies once a late window has arrived in parts."""
-
-
-def _wait_high_s(released_bytes: int, used_bytes: int) -> float:
-    is_peer_busy = released_bytes >= max(BUSY_SHARE * used_bytes, WINDOW_MIN_BYTES)
-    return BUSY_WAIT_HIGH_S if is_peer_busy else WAIT_HIGH_S
 
 
 class _Measurement:
@@ -83,6 +88,7 @@ class SendWindow:
 
     __slots__ = (
         "_best_rtt_s",
+        "_busy_s",
         "_delay_remained",
         "_measure_at",
         "_measured_at",
@@ -97,6 +103,7 @@ class SendWindow:
         self.bytes_max = bytes_max
         self.bytes = WINDOW_MIN_BYTES
         self._best_rtt_s = inf  # a measurement may raise it
+        self._busy_s = 0.0  # the part of the next round trip that turns explain
         self._shrink_at = -inf  # the window does not shrink again before this time
         self._measure_at = inf
         self._measured_at = -inf
@@ -113,6 +120,10 @@ class SendWindow:
         self._delay_remained = False
         self._whole_windows_due = WHOLE_WINDOWS_FIRST
 
+    def on_busy(self, turn_s: float) -> None:
+        """Note that the next acknowledgement is late, because either node has such long turns."""
+        self._busy_s = min(max(TURNS_IN_ROUND_TRIP * turn_s, self._busy_s), TURNS_MAX_S)
+
     def adapt(self, released_bytes: int, in_flight_bytes: int, rtt_s: float, now: float) -> None:
         """Grow or shrink by the queueing delay, after the peer acknowledged `released_bytes`."""
         if self._best_rtt_s == inf:
@@ -121,11 +132,15 @@ class SendWindow:
         self._best_rtt_s = min(self._best_rtt_s, rtt_s)
         used_bytes = in_flight_bytes + released_bytes
         waited_s = rtt_s - self._best_rtt_s
-        low_s = WAIT_LOW_S
+        low_s = WAIT_LOW_S + self._busy_s
+        high_s = WAIT_HIGH_S + self._busy_s
+        self._busy_s = 0.0
+        if released_bytes >= BUSY_SHARE * used_bytes and released_bytes >= WINDOW_MIN_BYTES:
+            high_s = max(high_s, BUSY_WAIT_HIGH_S)
         if used_bytes >= self.bytes and not in_flight_bytes:
             self._whole_windows_due -= 1
             if self._whole_windows_due <= 0:
-                low_s = BUSY_WAIT_LOW_S
+                low_s = max(low_s, BUSY_WAIT_LOW_S)
         elif used_bytes >= self.bytes and waited_s >= WAIT_LOW_S:
             self._whole_windows_due = WHOLE_WINDOWS_AGAIN
         if self._measurement is not None:
@@ -138,7 +153,7 @@ class SendWindow:
         if waited_s < low_s:
             if USED_PARTS * used_bytes >= self.bytes:
                 self.bytes = min(self.bytes + released_bytes, self.bytes_max)  # doubles in an RTT
-        elif waited_s > _wait_high_s(released_bytes, used_bytes) and now >= self._shrink_at:
+        elif waited_s > high_s and now >= self._shrink_at:
             self.bytes = max(self.bytes // 2, WINDOW_MIN_BYTES)
             self._shrink_at = now + rtt_s  # frames already in flight will show the same delay
         if used_bytes >= self.bytes and waited_s >= low_s:
