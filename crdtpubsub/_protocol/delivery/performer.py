@@ -154,7 +154,7 @@ class Performer:
                     )
                 case ef.PeerBusy():
                     if (link := sender.link_of(effect.node_id)) is not None:
-                        link.outbox.window.on_busy(effect.turn_s)
+                        link.outbox.window.on_peer_busy(effect.turn_s)
                 case ef.Alarm():
                     dispatcher.tick()
                 case _:

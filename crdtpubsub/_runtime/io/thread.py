@@ -25,6 +25,7 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from math import inf
 
+from crdtpubsub._protocol.delivery.buffers.window import BUSY_TURN_S
 from crdtpubsub._protocol.delivery.slicing import slices
 from crdtpubsub._protocol.engine import effects as ef
 from crdtpubsub._protocol.engine import events as ev
@@ -66,6 +67,9 @@ GOODBYE_S = 0.25
 
 TURN_S = 0.001
 """Time budget in one iteration for transport events, and again for the work in `Wakeups.soon`."""
+BUSY_BUDGET_S = 0.25
+"""The budget for events on a busy node. An iteration wakes readers, which releases the GIL. Beside
+a computing thread, this thread would otherwise run for only 1 ms in 10."""
 OVERRUN_S = 0.1
 """By how much the thread may exceed a budget while the cluster forms. Nodes that start together
 compete for the CPU, and with fewer, longer iterations they need a tenth less of it."""
@@ -132,7 +136,7 @@ class IOThread:
             self._back_off_or_raise(error)
             return
         self._polls_failed = 0
-        self._process_for(TURN_S)
+        self._process_for(TURN_S if core.sender.turn_s < BUSY_TURN_S else BUSY_BUDGET_S)
         if core.lock.unread[0]:
             attempt("pipes", core.read, lambda: None)  # taking the lock merges the pipe
         if core.receiver.answers_due:  # before waking readers, which may delay this thread

@@ -4,6 +4,8 @@ import pytest
 
 from crdtpubsub._protocol.delivery.buffers.lag import BEHIND_S, LASTING_S
 from crdtpubsub._protocol.delivery.buffers.window import WINDOW_MIN_BYTES
+from crdtpubsub._protocol.delivery.outgoing import Outgoing
+from crdtpubsub._protocol.engine.messaging.accounting import ACK_LATEST_S
 from crdtpubsub.sim import Weather, World
 from tests.sim.backlogs import flood, slow_world
 from tests.sim.helpers import roomy
@@ -90,3 +92,20 @@ def test_long_turns_of_either_node_do_not_count_as_a_slow_line(busy):
     world.run_for(2.0)
     window = world.slots[0].sender.bound[world.slots[1].node].outbox.window
     assert (window.bytes >= 4 * WINDOW_MIN_BYTES) == (busy is not None)
+
+
+@pytest.mark.parametrize(("turn_s", "is_collected"), [(0.1, False), (0.3, True)])
+def test_small_messages_are_collected_for_a_very_busy_peer(turn_s, is_collected):
+    world = World(1, 2, settle=True)
+    roomy(world.slots[0])
+    world.join(1, "room")
+    world.slots[1].sender.turn_s = turn_s
+    world.run_for(1.0)
+    outbox = world.slots[0].sender.bound[world.slots[1].node].outbox
+    for _ in range(300):
+        world.slots[0].publish(Outgoing("default", "room", b"x"))
+        world.run_for(0.01)
+    assert (outbox.seq < 150) == is_collected
+    world.run_for(2 * ACK_LATEST_S + 0.1)
+    assert not outbox.has_messages
+    assert outbox.outbound.acknowledged == 300

@@ -68,6 +68,11 @@ STAMP_EVERY_S: Final = 0.01
 RESENDS_MAX: Final = 8
 """After this many resends without progress, the first entry is given up as undeliverable."""
 
+COLLECT_AFTER_MESSAGES: Final = 4
+COLLECTED_BYTES: Final = 64 * 1024
+"""While a very busy peer owes the acknowledgement of this many messages, further ones wait for that
+or for a full frame (Nagle's algorithm). It saves that peer two fifths of its time for a message."""
+
 URGENT_MAX: Final = 1024
 URGENT_BYTES_MAX: Final = 2 * 1024 * 1024
 """Nearly all urgent records are short, but a complete `Answers` can take 200 kB."""
@@ -187,7 +192,14 @@ class Outbox:
             return False
         if self._urgent:
             return True
-        return bool(self._records) and self.in_flight_bytes < self.window.bytes
+        return bool(self._records) and self._may_send()
+
+    def _may_send(self) -> bool:
+        """Return whether the send window takes another frame."""
+        window = self.window
+        if window.collects and self.stream.in_flight >= COLLECT_AFTER_MESSAGES:
+            return self.queued_bytes >= COLLECTED_BYTES and self.in_flight_bytes < window.bytes
+        return self.in_flight_bytes < window.bytes
 
     def connected(self, link_number: int) -> None:
         """Start a connection after a handshake: reset the numbering and drop older records."""
@@ -342,7 +354,7 @@ class Outbox:
             urgent_bytes += len(self._urgent[0])
             records.append(self._urgent.popleft())
         size = messages = publications = 0
-        if self._records and self.in_flight_bytes < self.window.bytes:
+        if self._records and self._may_send():
             limit = min(frame_bytes, self.window.bytes // 2)
             size, messages, publications, needs_terms = self._fill(records, limit, now)
             if needs_terms:  # only for a release before 0.3
@@ -480,7 +492,7 @@ class Outbox:
         """Whether a bound outbox is empty and within its send window, and sends batches."""
         if self._records or self._urgent or self._greetings or self.translate:
             return False
-        return self.in_flight_bytes < self.window.bytes
+        return self.in_flight_bytes < self.window.bytes and not self.window.collects
 
     def record_direct_send(self, entry: QueueEntry, now: float) -> tuple[int, int, int]:
         """Account for one message that bypasses the queue of an `idle` outbox.
@@ -536,7 +548,7 @@ class Outbox:
     @property
     def is_window_full(self) -> bool:
         """Whether a new record would have to wait for an acknowledgement."""
-        return self.in_flight_bytes + self.queued_bytes >= self.window.bytes
+        return self.in_flight_bytes + self.queued_bytes >= self.window.bytes or not self._may_send()
 
     def next_seq(self) -> int:
         """Allocate the sequence number of the frame that was just built."""

@@ -63,7 +63,7 @@ from crdtpubsub._protocol.delivery.buffers.old_wire import OldWire
 from crdtpubsub._protocol.delivery.buffers.outbox import ACK_REQUEST_ENTRY, GAP_ENTRY, Outbox
 from crdtpubsub._protocol.delivery.buffers.replay import ReplayLog
 from crdtpubsub._protocol.delivery.buffers.streams import Outbound, Stream
-from crdtpubsub._protocol.delivery.buffers.window import BUSY_TURN_S, SendWindow
+from crdtpubsub._protocol.delivery.buffers.window import SendWindow
 from crdtpubsub._protocol.delivery.driver import Waiter
 from crdtpubsub._protocol.engine.effects import Guesses
 from crdtpubsub._protocol.engine.engine import Engine
@@ -131,9 +131,7 @@ class Queues:
         self.open_batch: OpenBatch | None = None  # being filled; ordered after all queued records
         self.appended = 0  # total of the publications that joined a batch without the lock
         self.streaming = False  # callers send faster than frames can leave; the driver resets this
-        self.turn_s = (
-            0.0  # how long this node has lately needed between two reads; the driver sets it
-        )
+        self.turn_s = 0.0  # this node's recent time between two reads; the driver sets it
         self._engine = engine
         self._old_wire = OldWire(engine.legacy, encoder)
         self._ends_to = partial(pack_ends, cluster, engine.me)
@@ -429,8 +427,7 @@ class Queues:
         """
         if (link := self.links.get(endpoint)) is not None:
             link.progress_at = now = self.clock()
-            if self.turn_s >= BUSY_TURN_S:  # this node has read the acknowledgement late
-                link.outbox.window.on_busy(self.turn_s)
+            link.outbox.window.on_acknowledged(self.turn_s)
             link.outbox.on_acknowledged(number, seq, now, resend_from)
             if link.stalled and link.outbox.queued_bytes <= self.config.outbox_high_water_bytes:
                 link.stalled = False

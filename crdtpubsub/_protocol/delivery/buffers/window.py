@@ -49,6 +49,10 @@ TURNS_IN_ROUND_TRIP: Final = 2
 TURNS_MAX_S: Final = 4.0
 """The most delay that turns explain. A smaller window would not shorten them."""
 
+COLLECTING_TURN_S: Final = 0.25
+"""Small frames are collected for a peer with such turns. Any peer may delay an acknowledgement by
+as much, so collecting would slow a quicker one down."""
+
 BUSY_SHARE: Final = 0.6
 """A peer counts as busy if one acknowledgement covers this share of the data in flight. A single
 frame has at most half of a full window."""
@@ -88,22 +92,26 @@ class SendWindow:
 
     __slots__ = (
         "_best_rtt_s",
-        "_busy_s",
         "_delay_remained",
         "_measure_at",
         "_measured_at",
         "_measurement",
+        "_peer_turn_s",
         "_shrink_at",
+        "_turns_s",
         "_whole_windows_due",
         "bytes",
         "bytes_max",
+        "collects",
     )
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.bytes = WINDOW_MIN_BYTES
         self._best_rtt_s = inf  # a measurement may raise it
-        self._busy_s = 0.0  # the part of the next round trip that turns explain
+        self.collects = False  # the peer is so busy that it should get few, full frames
+        self._peer_turn_s = 0.0  # as reported with the next acknowledgement
+        self._turns_s = 0.0  # the part of the latest round trip that turns explain
         self._shrink_at = -inf  # the window does not shrink again before this time
         self._measure_at = inf
         self._measured_at = -inf
@@ -114,15 +122,23 @@ class SendWindow:
     def reset(self) -> None:
         """Start again on a new connection, which may take another path."""
         self.bytes = WINDOW_MIN_BYTES
+        self.collects = False
         self._best_rtt_s = inf
         self._measure_at = inf
         self._measurement = None
         self._delay_remained = False
         self._whole_windows_due = WHOLE_WINDOWS_FIRST
 
-    def on_busy(self, turn_s: float) -> None:
-        """Note that the next acknowledgement is late, because either node has such long turns."""
-        self._busy_s = min(max(TURNS_IN_ROUND_TRIP * turn_s, self._busy_s), TURNS_MAX_S)
+    def on_peer_busy(self, turn_s: float) -> None:
+        """Note that the next acknowledgement is late, because the peer has such long turns."""
+        self._peer_turn_s = turn_s
+
+    def on_acknowledged(self, own_turn_s: float) -> None:
+        """Take the turns of both nodes into account for this acknowledgement."""
+        self.collects = self._peer_turn_s >= COLLECTING_TURN_S
+        turn_s = max(self._peer_turn_s, own_turn_s if own_turn_s >= BUSY_TURN_S else 0.0)
+        self._turns_s = min(TURNS_IN_ROUND_TRIP * turn_s, TURNS_MAX_S)
+        self._peer_turn_s = 0.0
 
     def adapt(self, released_bytes: int, in_flight_bytes: int, rtt_s: float, now: float) -> None:
         """Grow or shrink by the queueing delay, after the peer acknowledged `released_bytes`."""
@@ -132,9 +148,8 @@ class SendWindow:
         self._best_rtt_s = min(self._best_rtt_s, rtt_s)
         used_bytes = in_flight_bytes + released_bytes
         waited_s = rtt_s - self._best_rtt_s
-        low_s = WAIT_LOW_S + self._busy_s
-        high_s = WAIT_HIGH_S + self._busy_s
-        self._busy_s = 0.0
+        low_s = WAIT_LOW_S + self._turns_s
+        high_s = WAIT_HIGH_S + self._turns_s
         if released_bytes >= BUSY_SHARE * used_bytes and released_bytes >= WINDOW_MIN_BYTES:
             high_s = max(high_s, BUSY_WAIT_HIGH_S)
         if used_bytes >= self.bytes and not in_flight_bytes:
