@@ -67,9 +67,9 @@ GOODBYE_S = 0.25
 
 TURN_S = 0.001
 """Time budget in one iteration for transport events, and again for the work in `Wakeups.soon`."""
-BUSY_BUDGET_S = 0.25
-"""The budget for events on a busy node. An iteration wakes readers, which releases the GIL. Beside
-a computing thread, this thread would otherwise run for only 1 ms in 10."""
+BUSY_OVERRUN_S = 0.25
+"""By how much a busy node may exceed the budget for events, except within a costly frame. Waking
+readers releases the GIL, so beside a computing thread this one would run for only 1 ms in 10."""
 OVERRUN_S = 0.1
 """By how much the thread may exceed a budget while the cluster forms. Nodes that start together
 compete for the CPU, and with fewer, longer iterations they need a tenth less of it."""
@@ -136,7 +136,7 @@ class IOThread:
             self._back_off_or_raise(error)
             return
         self._polls_failed = 0
-        self._process_for(TURN_S if core.sender.turn_s < BUSY_TURN_S else BUSY_BUDGET_S)
+        self._process_for(TURN_S)
         if core.lock.unread[0]:
             attempt("pipes", core.read, lambda: None)  # taking the lock merges the pipe
         if core.receiver.answers_due:  # before waking readers, which may delay this thread
@@ -333,9 +333,14 @@ class IOThread:
                 self._slices = None
                 self.failures.note(label, error)
             is_done = not events and self._slices is None
-            if not is_done and monotonic() >= until and not self._may_overrun(until):
+            if not is_done and monotonic() >= until and not self._may_read_on(until):
                 return
         self.core.wakeups.mid_frame = False
+
+    def _may_read_on(self, until: float) -> bool:
+        if self._slices is None and self.core.sender.turn_s >= BUSY_TURN_S:
+            return monotonic() < until + BUSY_OVERRUN_S
+        return self._may_overrun(until)
 
     def _may_overrun(self, until: float) -> bool:
         core = self.core

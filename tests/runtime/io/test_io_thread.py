@@ -51,7 +51,7 @@ class SteppedNode:
         self.happened: list[TransportEvent] = []
         self.sent: list[msg.Record] = []
         self.room = True
-        self.stats: dict[str, int] = {}
+        self.stats: dict[str, int] = {"bytes_in": 0}
         self.runtime = Runtime(
             bind="tcp://127.0.0.1:1",
             seeds=(),
@@ -198,6 +198,7 @@ def test_timeout_of_a_caller_does_not_wait_for_a_long_backlog(
     monkeypatch.setattr(loop, "monotonic", lambda: clock[0])
     monkeypatch.setattr(core.sender, "clock", lambda: clock[0])
     monkeypatch.setattr(loop, "TURN_S", 0.0)
+    monkeypatch.setattr(loop, "BUSY_OVERRUN_S", 0.0)  # the jump of the clock looks like a long turn
     clock[0] = monotonic()
     if kind == "request":
         here.runtime.requests.ask(waiter := PendingRequest(), message, (), 0.05)
@@ -210,6 +211,21 @@ def test_timeout_of_a_caller_does_not_wait_for_a_long_backlog(
     clock[0] += 2 * loop.BACKLOG_S
     here.turn()
     assert (waiter.ready, here.left()) == (True, True)
+
+
+@pytest.mark.parametrize("turn_s", [0.0, 1.0])
+def test_busy_node_reads_all_messages_in_one_iteration_but_slices_a_transfer(turn_s, monkeypatch):
+    here, now = SteppedNode(), monotonic()
+    monkeypatch.setattr(loop, "monotonic", lambda: now)
+    monkeypatch.setattr(loop, "TURN_S", 0.0)
+    monkeypatch.setattr(loop, "OVERRUN_S", 0.0)
+    here.runtime.core.sender.turn_s = turn_s
+    here.turn(*[here.frame_of(batch(b"")) for _ in range(10)])
+    assert here.left() == (not turn_s)
+    here.finish()
+    here.runtime.core.sender.turn_s = turn_s
+    here.turn(here.frame_of(*here.large_deltas))
+    assert here.left()
 
 
 def test_forming_cluster_gets_long_iterations_unless_something_waits(
