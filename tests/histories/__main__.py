@@ -24,8 +24,9 @@ def main(arguments: list[str] | None = None) -> int:
         return max(_judge_again(directory, options.examples) for directory in options.judge)
     if options.tamper:
         return _tamper(options.tamper)
+    profile = {"is_distant": options.distant, "is_throttled": options.throttled}
     plans = [
-        make_plan(transport, seed, options.seconds, options.faults, is_distant=options.distant)
+        make_plan(transport, seed, options.seconds, options.faults, **profile)
         for transport in options.transport
         for seed in options.seeds
     ]
@@ -76,6 +77,7 @@ def _parse(arguments: list[str] | None) -> argparse.Namespace:
     add("--seeds", type=_seeds, default=[1], help="such as 1-20 or 3,7")
     add("--transport", nargs="+", choices=TRANSPORTS, default=["mesh"])
     add("--distant", action="store_true", help="with a round trip of 150 ms, and a secret")
+    add("--throttled", action="store_true", help="one service has a tenth of a core")
     add("--jobs", type=int, default=1, help="runs at a time; each needs two cores")
     add("--seconds", type=float, default=SECONDS, help="of faults")
     add("--faults", nargs="+", choices=faults, default=(), help="default: a few for each seed")

@@ -22,7 +22,6 @@ from tests.histories.settings import (
     KEYS,
     NEWS,
     POOLS,
-    RESUME_S,
     SHIFTS,
     TASKS,
     UPLINK,
@@ -171,6 +170,14 @@ def overflow_queue_silently(history: History) -> None:
         _remove_all(history, subscription.process, records.GapSignalled)
 
 
+@noticed_by("silent_loss", without_faults=True)
+def drop_broadcast_in_backlog_of_throttled_subscriber(history: History) -> None:
+    lost = _last_pair(history, ALL, ALL, before_s=5)[0]
+    _drop(history, lost)
+    _remove_all(history, lost.subscription.process, records.GapSignalled)
+    _add_backlog(history, lost.subscription.process, lost.call.at)
+
+
 @noticed_by("late_gap", without_faults=True)
 def signal_gap_after_next_message(history: History) -> None:
     lost, following = _last_pair(history, ALL, ALL, before_s=5)
@@ -248,11 +255,18 @@ def report_too_few_jobs(history: History) -> None:
 
 
 @noticed_by("silent_job_loss", without_faults=True)
-def report_job_too_late(history: History) -> None:
+def report_job_before_it_is_sent(history: History) -> None:
     job = _last_delivery(history, JOBS, before_s=7)
     _drop_silently(history, job)
-    lost = records.Event("Lost", job.subscription.process.node_id, at=job.at + 3 * RESUME_S)
+    lost = records.Event("Lost", job.subscription.process.node_id, at=job.call.at - 0.1)
     _add(history, job.call.process, lost)
+
+
+@noticed_by("silent_job_loss", without_faults=True)
+def drop_job_in_backlog_of_throttled_worker(history: History) -> None:
+    job = _last_delivery(history, JOBS, before_s=7)
+    _drop_silently(history, job)
+    _add_backlog(history, job.subscription.process, job.call.at)
 
 
 @noticed_by("silent_job_loss", without_faults=True)
@@ -555,6 +569,14 @@ def warn_without_cause(history: History) -> None:
     _add(history, history.survivors[0], warning)
 
 
+@noticed_by("false_peer_behind", without_faults=True)
+def call_healthy_peer_behind(history: History) -> None:
+    delivery = _last_delivery(history, NEWS)
+    text = f"{delivery.subscription.process} is 6 s behind"
+    warning = records.Logged(logging.WARNING, text, "peer_behind", at=delivery.at)
+    _add(history, delivery.call.process, warning)
+
+
 # ---------------------------------------------------------------- finding and changing records
 
 
@@ -703,6 +725,14 @@ def _add_short_outage(history: History, process: Process, around: float) -> reco
     outage = records.Fault("short_outage", around - 0.5, ways=ways, host=host, at=around + 0.5)
     history.records[DRIVER].append(outage)
     return outage
+
+
+def _add_backlog(history: History, process: Process, since: float) -> None:
+    """Throttle the process, and let it read everything 5 s later from then on."""
+    history.records[DRIVER].append(records.Throttled(process.name, at=since))
+    for received in process.all(records.Received):
+        if received.at > since:
+            received.at += 5
 
 
 def _replace_by_gap(history: History, delivery: Delivery, at: float) -> None:

@@ -18,16 +18,19 @@ from typing import Final
 
 from tests.chaos.arena import Arena
 from tests.chaos.schedule import Step
-from tests.cluster.cluster import Gone, until
+from tests.cluster.cluster import Gone, Process, until
 from tests.histories import records
 from tests.histories.arenas import create_arena
 from tests.histories.local import LocalCluster
 from tests.histories.plan import FAILOVERS, RESTART_MIN_S, Plan
-from tests.histories.settings import BROKERS, HOSTS, SCRIPTS, SETTLE_S, UPLINK
+from tests.histories.settings import BROKERS, HOSTS, SCRIPTS, SETTLE_S, THROTTLED_CORES, UPLINK
 
 PATIENCE_S: Final = 60.0
 """For the answer to a command, which may have to outlast a pause."""
+CATCH_UP_S: Final = 120.0
 AGREEMENT_S: Final = 20.0
+"""Counted from the end of all backlogs."""
+THROTTLE_PERIOD_S: Final = 0.1
 SCRIPT_LOADING_S: Final = 4.0
 SECRET: Final = "a secret for this test only"
 
@@ -80,11 +83,20 @@ class _Driver:
         self._serving: set[str] = set()
         """The hosts whose service has started, and is not about to end."""
         self._pauses: Counter[int] = Counter()
+        self._throttled_name = ""
+        """The last service of the throttled host. The next one loads at full speed."""
         self._broker_lock = asyncio.Lock()
         self._outage_locks = {host: asyncio.Lock() for host in HOSTS}
         self._began_at = 0.0
 
     async def run(self) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            throttle = tasks.create_task(self._throttle())
+            await self._run_steps()
+            await self._end_run()
+            throttle.cancel()
+
+    async def _run_steps(self) -> None:
         plan = self._plan
         await asyncio.gather(*map(self._load, HOSTS))
         self._began_at = time.monotonic() + RESTART_MIN_S
@@ -97,12 +109,19 @@ class _Driver:
                 tasks.create_task(self._perform(step))
         # The workload continues without faults: later messages reveal the loss of earlier ones.
         await asyncio.sleep(SETTLE_S)
+
+    async def _end_run(self) -> None:
         await self._ask_all("stop_working")
+        with suppress(AssertionError):  # the judge reports what has not arrived
+            await until(self._has_no_backlog, timeout=CATCH_UP_S, poll_s=1)
         with suppress(AssertionError):  # the judge reports how the views differ
             await until(self._views_agree, timeout=AGREEMENT_S, poll_s=1)
         await self._ask_all("report")
         self._record(records.RunEnded())
         await asyncio.gather(*[self._finish(host, "drain") for host in HOSTS])
+
+    async def _has_no_backlog(self) -> bool:
+        return False not in await self._ask_all("catch_up")
 
     async def _views_agree(self) -> bool:
         views = await self._ask_all("report")
@@ -110,6 +129,35 @@ class _Driver:
             return True  # a service has crashed, so waiting would not help
         lists = [(view["online"], view["sharded_members"]) for view in views]
         return lists.count(lists[0]) == len(lists) and sum(view["leads"] for view in views) == 1
+
+    async def _throttle(self) -> None:
+        """Stop and continue the service of the throttled host. A cgroup would need root."""
+        host = self._plan.throttled_host
+        while host:
+            process = self._hosts[host]
+            continued_at = time.monotonic()
+            await asyncio.sleep(THROTTLE_PERIOD_S * THROTTLED_CORES)
+            if self._names.get(host) != self._throttled_name or not process.running:
+                continue
+            # The proxies share this loop, so the process may have run for longer than planned.
+            period_s = (time.monotonic() - continued_at) / THROTTLED_CORES
+            async with self._stopped(process):
+                await asyncio.sleep(min(period_s, 2 * THROTTLE_PERIOD_S) * (1 - THROTTLED_CORES))
+
+    @asynccontextmanager
+    async def _stopped(self, process: Process) -> AsyncIterator[None]:
+        """Stop a process. It continues when the last of overlapping blocks ends."""
+        pid = process.pid
+        self._pauses[pid] += 1
+        with suppress(ProcessLookupError):  # it has just exited
+            process.signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self._pauses[pid] -= 1
+            if not self._pauses[pid] and process.running and process.pid == pid:
+                with suppress(ProcessLookupError):
+                    process.signal(signal.SIGCONT)
 
     # ---------------------------------------------------------------- steps
 
@@ -166,14 +214,9 @@ class _Driver:
         await self._serve(host)
 
     async def _pause_service(self, host: str, lasting_s: float) -> None:
-        since, process, name = time.monotonic(), self._hosts[host], self._names[host]
-        pid = process.pid
-        self._pauses[pid] += 1
-        process.signal(signal.SIGSTOP)
-        await asyncio.sleep(lasting_s)
-        self._pauses[pid] -= 1
-        if not self._pauses[pid] and process.running and process.pid == pid:
-            process.signal(signal.SIGCONT)
+        since, name = time.monotonic(), self._names[host]
+        async with self._stopped(self._hosts[host]):
+            await asyncio.sleep(lasting_s)
         self._record(records.Fault("pause", since, name))
 
     async def _break_network(self, step: Step) -> None:
@@ -276,6 +319,9 @@ class _Driver:
     async def _serve(self, host: str) -> None:
         await self._hosts[host].proxy.listen()
         self._serving.add(host)
+        if host == self._plan.throttled_host:
+            self._throttled_name = self._names[host]
+            self._record(records.Throttled(self._throttled_name))
         await self._ask(host, "serve")
 
     async def _finish(self, host: str, last_command: str, **arguments: object) -> None:

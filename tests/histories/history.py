@@ -24,6 +24,7 @@ class Process:
     name: str
     started: records.Started
     killed_at: float
+    is_throttled: bool
     by_type: dict[type, list] = field(repr=False)
     calls: dict[int, Call] = field(default_factory=dict, repr=False)
     subscriptions: dict[int, Subscription] = field(default_factory=dict, repr=False)
@@ -35,6 +36,7 @@ class Process:
         self.closing_at = min((closing.at for closing in self.all(records.Closing)), default=inf)
         self.gone_at = min(self.killed_at, self.closing_at)
         self.last_record_at = max(each[-1].at for each in self.by_type.values())
+        self.ended_at = self.killed_at if self.was_killed else self.last_record_at
 
     def __str__(self) -> str:
         return self.name
@@ -196,10 +198,13 @@ class History:
         self.faults: list[records.Fault] = driver.get(records.Fault, [])
         self.processes: dict[str, Process] = {}
         killed_at = {fault.process: fault.since for fault in self.faults if fault.name == "kill"}
+        throttled = {each.process for each in driver.get(records.Throttled, [])}
         for name, own_records in all_records.items():
             by_type = _by_type(own_records)
             for started in by_type.get(records.Started, []):
-                self.processes[name] = Process(name, started, killed_at.get(name, inf), by_type)
+                self.processes[name] = Process(
+                    name, started, killed_at.get(name, inf), name in throttled, by_type
+                )
         self._by_id = {process.node_id: process for process in self.processes.values()}
         self.invented: list[tuple[Process, records.Received]] = []
         """Received messages that no process has sent."""

@@ -8,6 +8,7 @@ from typing import Final
 
 from tests.histories import records
 from tests.histories.history import History
+from tests.histories.lags import Starvation
 from tests.histories.outages import Outages
 from tests.histories.rules import (
     calls,
@@ -43,6 +44,9 @@ class Verdict:
     """By the name of the rule. A rule that holds is absent."""
     stalls: list[records.Fault]
     """The waits for a CPU. A run with any is starved: the judge has excused more than usual."""
+    starvations: list[Starvation]
+    """The periods in which most messages were late. They too make a run starved."""
+    backlogs: list[records.Fault]
     short_outages: list[records.Fault]
     """Those that no other fault overlaps, and that therefore have to be harmless."""
 
@@ -50,7 +54,9 @@ class Verdict:
         history = self.history
         counts = ", ".join(f"{rule} {len(found)}" for rule, found in self.violations.items())
         distant = "distant " if history.run.round_trip_s else ""
-        line = f"{distant}{history.run.transport} seed {history.run.seed}: "
+        throttled = [each.name for each in history.processes.values() if each.is_throttled]
+        line = "throttled " if throttled else ""
+        line += f"{distant}{history.run.transport} seed {history.run.seed}: "
         line += f"FAILED ({counts})" if counts else "ok"
         deliveries = sum(len(each.deliveries) for each in history.subscriptions())
         entries = len(list(history.all(records.EntryRead)))
@@ -66,6 +72,13 @@ class Verdict:
         for _, load in history.all(records.OtherLoad):
             if load.cores >= NOTABLE_CORES:
                 line += f"; SHARED the machine with programs that used {load.cores:.1f} cores"
+        if throttled:
+            lags_s = [x.at - x.since for x in self.backlogs if x.process in throttled]
+            line += f"; {' and '.join(throttled)} lagged by up to {max(lags_s, default=0):.0f} s"
+        if self.starvations:
+            lasted_s = sum(each.at - each.since for each in self.starvations)
+            lag_s = max(each.lag_s for each in self.starvations)
+            line += f"; STARVED for {lasted_s:.0f} s, with a median lag of up to {lag_s:.1f} s"
         if self.stalls:
             longest_s = max(stall.at - stall.since for stall in self.stalls)
             line += f"; STARVED of CPU {len(self.stalls)} times, for up to {longest_s:.1f} s"
@@ -80,6 +93,9 @@ class Verdict:
             affected = fault.process or fault.host or " ".join(ways)
             period = f"{fault.since - zero:6.2f} to {fault.at - zero:5.2f}"
             lines.append(f"  {period}  {fault.name} {affected}")
+        for each in self.starvations:
+            period = f"{each.since - zero:6.2f} to {each.at - zero:5.2f}"
+            lines.append(f"  {period}  median lag of {each.lag_s:.1f} s")
         for _, deleted in history.all(records.DirectoryDeleted):
             lines.append(f"  {deleted.at - zero:6.2f}  the directory is deleted")
         lines.append("processes:")
@@ -98,4 +114,6 @@ def judge(all_records: records.Records, rules: Iterable[str] = RULES) -> Verdict
     outages = Outages(history)
     found = {name: list(RULES[name](history, outages)) for name in rules}
     violations = {name: each for name, each in found.items() if each}
-    return Verdict(history, violations, outages.stalls, outages.short)
+    return Verdict(
+        history, violations, outages.stalls, outages.starvations, outages.backlogs, outages.short
+    )

@@ -11,10 +11,13 @@ from typing import Final
 
 from crdtpubsub import Config
 from tests.histories import records
+from tests.histories.arrivals import Arrivals
 from tests.histories.history import History, Process
+from tests.histories.lags import Lag, find_backlogs, find_starvation, measure_lags
 from tests.histories.records import DRIVER, Fault
 from tests.histories.settings import (
     CONNECTION_ROUND_TRIPS,
+    IN_FLIGHT_S,
     OUTAGES_APART_S,
     OUTBOX_BYTES,
     PROPAGATION_S,
@@ -27,10 +30,8 @@ from tests.histories.settings import (
     kill_detection_s,
 )
 
-IN_FLIGHT_S: Final = 1.0
-"""A fault can affect a message that was sent this long before it."""
 READ_S: Final = 2.0
-"""Without a fault, a worker has read a message this long after it was sent."""
+"""A running worker has read a message this long after it arrived at its node."""
 STALL_S: Final = Config().publish_stall_s
 HARMLESS_PAUSE_S: Final = 1.5
 """No node is hidden, and no leader resigns, during a pause of up to this length."""
@@ -76,11 +77,50 @@ class Outages:
         self.connect_s = CONNECTION_ROUND_TRIPS * self.round_trip_s
         """How long a connection to a peer or the broker takes: 0 unless the run is distant."""
         faults = [_until_reconnected(fault, self.connect_s) for fault in faults]
+        faults = [_cut_if_throttled(fault, history) for fault in faults]
         self.all = [_cut_unless_alone(x, faults + self.stalls, self.connect_s) for x in faults]
         """Everything that kept running nodes from communicating."""
         self.short = [fault for fault in self.all if is_short(fault)]
         self.all += [stall for stall in self.stalls if stall.at - stall.since > HARMLESS_PAUSE_S]
         self._spans: dict[tuple[Process, Process], list[tuple[float, float]]] = {}
+        self.arrivals = Arrivals(history)
+        lags = [self._after_faults(lag) for lag in measure_lags(history)]
+        self.starvations = find_starvation([*filter(self._is_undisturbed, lags)], self.round_trip_s)
+        self.backlogs = find_backlogs(lags, self.starvations)
+        """They excuse the lateness of their process. They are no outages, so they lose nothing."""
+
+    def _after_faults(self, lag: Lag) -> Lag:
+        """Return the part of the lag that follows all injected faults."""
+        ends = [min(fault.at, lag.at) for fault in self._faults_near(lag, after_s=0)]
+        return replace(lag, since=max([lag.since, *ends]))
+
+    def _faults_near(self, lag: Lag, after_s: float) -> list[Fault]:
+        faults = [x for x in self.between(lag.sender, lag.receiver) if x.name != "stall"]
+        return near(faults, lag.since, lag.at, after_s)
+
+    def _is_undisturbed(self, lag: Lag) -> bool:
+        """Whether only the machine can have delayed the message."""
+        sender, receiver = lag.sender, lag.receiver
+        if sender.is_throttled or receiver.is_throttled:
+            return False
+        is_known = sender.has_discovered(receiver, lag.since)
+        return is_known and not self._faults_near(lag, RECONNECT_S)
+
+    def is_behind(self, since: float, until: float, *processes: Process) -> bool:
+        """Whether one of the processes had a backlog in the period. Without any, all count."""
+        return bool(self._backlogs_near(since, until, processes))
+
+    def caught_up_at(self, at: float, *processes: Process) -> float:
+        """Return `at`, or when the processes had worked off the backlog that they had then."""
+        return max([at, *[backlog.at for backlog in self._backlogs_near(at, at, processes)]])
+
+    def _backlogs_near(
+        self, since: float, until: float, processes: Iterable[Process]
+    ) -> list[Fault]:
+        """The messages that show a backlog are up to about `IN_FLIGHT_S` apart."""
+        names = {process.name for process in processes}
+        backlogs = [x for x in self.backlogs if not names or x.process in names]
+        return near(backlogs, since, until + IN_FLIGHT_S, IN_FLIGHT_S)
 
     def finds_running_peer(self, process: Process, since: float, until: float) -> bool:
         """Whether a process first discovers a peer in this time, more than 1 s after both ran."""
@@ -160,21 +200,29 @@ class Outages:
         return None
 
     def healed_at(self, one: Process, other: Process, at: float) -> float:
-        """Return `at`, or the end of the outage around it if that is later."""
+        """Return `at`, or the end of the outage and backlog around it if that is later."""
         span = self.around(one, other, at)
-        return max(at, span[1]) if span else at
+        return self.caught_up_at(max(at, span[1]) if span else at, one, other)
+
+    def arrived_by(self, sender: Process, receiver: Process, at: float) -> float:
+        """Return the time by which a message that is sent `at` had arrived, unless it was lost.
+
+        Order decides that, and no deadline. If the sender is killed first, the result is `inf`.
+        """
+        if sender is receiver:
+            return at
+        arrived_by = self.arrivals.proven_at(sender, receiver, at)
+        if sender.was_killed:
+            return arrived_by
+        exited_at = max(at, sender.last_record_at)  # no later message can follow
+        return min(arrived_by, self.healed_at(sender, receiver, exited_at))
 
     def read_by(self, sender: Process, receiver: Process, at: float) -> float:
-        """Return the time by which a running receiver has read a message that is sent `at`."""
-        if span := self.long_outage_around(sender, receiver, at):
-            return max(at, span[1]) + RECONNECT_S
-        is_new = sender is not receiver and not sender.has_discovered(receiver, at)
-        is_starved = near(self.stalls, at, at + READ_S, READ_S)
-        if is_new or is_starved or sent_much(sender, at - RECONNECT_S, at):
-            return at + RECONNECT_S
-        if span := self.around(sender, receiver, at):
-            return max(at + READ_S, span[1] + RECOVERY_S)
-        return at + READ_S
+        """Like `arrived_by`, for the time by which the receiver had read it from any queue."""
+        arrived_by = self.caught_up_at(self.arrived_by(sender, receiver, at), receiver)
+        pauses = [x for x in self.all + self.stalls if x.process == receiver.name]
+        resumed_at = [pause.at for pause in near(pauses, arrived_by, arrived_by + READ_S, 0)]
+        return max([arrived_by, *resumed_at]) + READ_S
 
     def dead_at(self, process: Process) -> float:
         """Return when a killed process had surely ended, which is just after `killed_at`."""
@@ -197,7 +245,8 @@ class Outages:
             return True
         span = self.long_outage_around(sender, receiver, at)
         ends_at = min(sender.gone_at, receiver.gone_at)
-        if near(self.stalls, at, ends_at, 0) and ends_at < at + SETTLE_S:
+        is_slow = near(self.stalls, at, ends_at, 0) or self.is_behind(at, ends_at, sender, receiver)
+        if is_slow and ends_at < self.arrived_by(sender, receiver, at):
             return True
         if span is not None:
             return ends_at < span[1] + RECONNECT_S
@@ -210,14 +259,17 @@ class Outages:
         span = self.around(sender, receiver, at)
         is_new = at < max(sender.started.at, receiver.started.at) + RECONNECT_S
         is_starved = near(self.stalls, at, at + RECONNECT_S, RECONNECT_S)
-        if span is None and not (is_new or is_starved or _was_stalled(sender, receiver, at)):
-            return False
         since, until = span or (at - RECONNECT_S, at)
+        if self.is_behind(at, at, sender, receiver):
+            since = min(since, self.arrivals.unread_since(sender, receiver, at))
+        elif span is None and not (is_new or is_starved or _was_stalled(sender, receiver, at)):
+            return False
         return sent_much(sender, since - 2 * IN_FLIGHT_S, until + RECONNECT_S)
 
     def is_calm(self, since: float, until: float = inf, after_s: float = SETTLE_S) -> bool:
-        """Whether no fault of any kind was near the period."""
-        return not near(self.all + self.endings + self.stalls, since, until, after_s)
+        """Whether no fault of any kind was near the period, and no backlog in it."""
+        faults = near(self.all + self.endings + self.stalls, since, until, after_s)
+        return not faults and not self.is_behind(since, until)
 
 
 def sent_much(sender: Process, since: float, until: float) -> bool:
@@ -241,12 +293,14 @@ def _was_stalled(sender: Process, receiver: Process, at: float) -> bool:
 
 
 def _is_starvation(name: str, stall: records.Stalled, history: History) -> bool:
-    """Whether the stall delayed a running node or the proxies, and was not an injected pause."""
+    """Whether the stall delayed a running node or the proxies, and was not injected."""
     if name == DRIVER:
         return stall.at > history.run.at
     process, faults = history.processes.get(name), near(history.faults, stall.since, stall.at, 0)
     is_paused = any(fault.name == "pause" and fault.process == name for fault in faults)
-    return process is not None and stall.at > process.started.since and not is_paused
+    if process is None or process.is_throttled or is_paused:
+        return False
+    return stall.at > process.started.since
 
 
 def _until_detected(ending: Fault, history: History) -> Fault:
@@ -261,6 +315,12 @@ def _until_reconnected(fault: Fault, reconnect_s: float) -> Fault:
     if is_short(fault) or fault.name == "broker_restart":
         return replace(fault, at=fault.at + reconnect_s)
     return fault
+
+
+def _cut_if_throttled(fault: Fault, history: History) -> Fault:
+    """A throttled process reconnects slowly, so none of its outages is short."""
+    hosts = {process.host for process in history.processes.values() if process.is_throttled}
+    return replace(fault, name="cut") if is_short(fault) and fault.host in hosts else fault
 
 
 def _cut_unless_alone(fault: Fault, faults: list[Fault], reconnect_s: float) -> Fault:

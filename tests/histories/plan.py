@@ -59,6 +59,7 @@ class Plan:
     seed_hosts: tuple[str, ...]
     steps: tuple[Step, ...]
     round_trip_s: float
+    throttled_host: str | None
     bug: str = ""
     """The name of one of `PLANTED`, which all processes then have."""
 
@@ -75,6 +76,7 @@ def make_plan(
     faults: Sequence[str] = (),
     *,
     is_distant: bool = False,
+    is_throttled: bool = False,
 ) -> Plan:
     """Without `faults`, the seed chooses a few kinds, because faults can mask each other. For the
     same reason, a plan with proxies then begins with short outages that no other fault overlaps.
@@ -103,7 +105,10 @@ def make_plan(
             at_s = first_at_s + share * (seconds - first_at_s)
             planner.add_fault(rng.choice(FAILOVERS), at_s, rng.uniform(3, 8))
     steps = sorted(planner.steps, key=lambda step: step.at_s)
-    return Plan(transport, seed, seconds, planner.seed_hosts, tuple(steps), round_trip_s)
+    throttled_host = rng.choice(HOSTS) if is_throttled else None
+    return Plan(
+        transport, seed, seconds, planner.seed_hosts, tuple(steps), round_trip_s, throttled_host
+    )
 
 
 class _Planner:

@@ -59,6 +59,13 @@ class Fault(Record):
 
 
 @dataclass
+class Throttled(Record):
+    """From now on, the process has `THROTTLED_CORES`. That is no `Fault`, and excuses no loss."""
+
+    process: str
+
+
+@dataclass
 class DirectoryDeleted(Record):
     """The driver is about to delete the files of local discovery. That excuses no loss."""
 
@@ -113,6 +120,8 @@ class Stalled(Record):
 class Logged(Record):
     level: int
     text: str
+    name: str = ""
+    """The `crdtpubsub_kind` of the log record."""
 
 
 @dataclass

@@ -16,6 +16,8 @@ CONNECTION_ROUND_TRIPS: Final = 12
 outage", so in a distant run a short outage or a restart of the broker ends that much later."""
 FORMING_ROUND_TRIPS: Final = 20
 """A new node needs two first connections in a row: to its seed, and to the peers named there."""
+THROTTLED_CORES: Final = 0.1
+"""In a throttled run: what the services of one host get."""
 
 RESUME_S: Final = 18.0
 OUTBOX_BYTES: Final = 2**20
@@ -40,6 +42,10 @@ SETTLE_S: Final = 12.0
 """A fault has no effects later than this after its end."""
 PROPAGATION_S: Final = 1.0
 """A change is visible on other nodes "shortly afterwards"."""
+IN_FLIGHT_S: Final = 1.0
+"""A fault can affect a message that was sent this long before it."""
+STARVED_LAG_S: Final = 0.25
+"""On a machine with enough CPU time, most messages take a small fraction of this."""
 STREAM_TIMEOUT_S: Final = 5.0
 
 SCOPES: Final = ("default", "full", "sharded")

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
-from itertools import count
+from itertools import count, product
+from math import inf
 from typing import Final
 
 from tests.histories import records
@@ -38,10 +39,11 @@ POOL_WORKER: Final = 6
 
 
 class Builder:
-    """Five idle services in a mesh. Each name, such as `h1`, is also the host and the node id."""
+    """Five idle services. Each name, such as `h1`, is also the host and the node id."""
 
-    def __init__(self, round_trip_s: float = 0.0) -> None:
-        began = records.RunBegan("mesh", 0, ["h0"], round_trip_s, at=0.0)
+    def __init__(self, round_trip_s: float = 0.0, transport: str = "mesh") -> None:
+        seed_hosts = ["h0"] if transport == "mesh" else []
+        began = records.RunBegan(transport, 0, seed_hosts, round_trip_s, at=0.0)
         self._records: Records = {DRIVER: [began]}
         self._numbers = count(10)
         for host in HOSTS:
@@ -83,6 +85,40 @@ class Builder:
 
     def pause(self, process: str, since: float, until: float) -> None:
         self.add(DRIVER, records.Fault("pause", since, process, at=until))
+
+    def throttle(self, process: str) -> None:
+        self.add(DRIVER, records.Throttled(process, at=0.0))
+
+    def lag(self, process: str, since: float, until: float) -> None:
+        """Add a broadcast of `h4` that this process alone reads only at `until`."""
+        number = self.send("h4", ALL, since, lost_at=[process])
+        self.add(process, records.Received(INBOX, "h4", number, at=until))
+
+    def starve(self, since: float, lag_s: float) -> None:
+        """Add a broadcast of each service that all read late."""
+        for host in HOSTS:
+            self.send(host, ALL, since, delay_s=lag_s)
+
+    def add_traffic(self, lagging: str = "", until: float = 0) -> None:
+        """Let each service broadcast once a second, as in a real run. Call this after the faults.
+
+        The host `lagging` reads nothing from 10 s to `until`.
+        """
+        faults = [x for x in self._records[DRIVER] if isinstance(x, records.Fault)]
+        ends_at = {x.process: x.since for x in faults if x.name in ("kill", "drain")}
+        pauses = [(x.process, x.since, x.at) for x in faults if x.name == "pause"]
+
+        def runs_at(host: str, at: float, stops: list[tuple]) -> float:
+            return max([at, *[end for name, start, end in stops if name == host and start <= at]])
+
+        for sender, second in product(HOSTS, range(1, int(END_S))):
+            at = second + 0.25
+            if runs_at(sender, at, pauses) == at < ends_at.get(sender, inf):
+                number = self.call(sender, "broadcast", at, {"target": ALL})
+                for host in HOSTS:
+                    read_at = runs_at(host, at, [*pauses, (lagging, 10, until)]) + 0.01
+                    if read_at < min(ends_at.get(host, inf), ends_at.get(sender, inf)):
+                        self.add(host, records.Received(INBOX, sender, number, at=read_at))
 
     def short_outage(self, host: str, since: float, until: float) -> None:
         ways = [[host, UPLINK], [UPLINK, host]]
@@ -159,8 +195,8 @@ class Builder:
         )
         return number
 
-    def warn(self, process: str, text: str, at: float) -> None:
-        self.add(process, records.Logged(logging.WARNING, text, at=at))
+    def warn(self, process: str, text: str, at: float, kind: str = "") -> None:
+        self.add(process, records.Logged(logging.WARNING, text, kind, at=at))
 
     def invite(self, process: str, channel: str, owner: str, at: float) -> None:
         self.call(process, "invite", at, {"target": channel, "node_ids": [owner]})
@@ -216,6 +252,9 @@ def healthy_history() -> Records:
     builder.call("h3", "flush", 49.0)
     _add_request(builder, at=50.0)
     _add_stream(builder, at=60.0)
+    for host in HOSTS:  # these prove that all earlier messages were due
+        for at in (52.0, 53.0, 54.0, 55.0):
+            builder.send(host, NEWS, at)
     return builder.build()
 
 

@@ -36,6 +36,7 @@ from tests.histories.synthetic import (
     INBOX,
     POOL,
     POOL_WORKER,
+    SHARDED_INBOX,
     SHIFT,
     Builder,
     healthy_history,
@@ -49,7 +50,8 @@ def broken_rules(builder: Builder) -> set[str]:
     return set(judge(builder.build()).violations)
 
 
-def broken_job_rules(builder: Builder) -> set[str]:
+def broken_job_rules(builder: Builder, **backlog) -> set[str]:
+    builder.add_traffic(**backlog)
     return set(judge(builder.build(), ["silent_job_loss", "needless_job_loss"]).violations)
 
 
@@ -170,7 +172,7 @@ def test_first_sharded_job_must_survive_a_short_pause() -> None:
     builder = Builder()
     builder.pause("h2", 30, 33)
     builder.send("h1", TASKS["h2"], 30.5, to=[])
-    assert broken_rules(builder) == {"silent_job_loss"}
+    assert broken_job_rules(builder) == SILENT
 
 
 def test_sharded_job_is_not_due_at_a_node_without_workers() -> None:
@@ -202,29 +204,42 @@ def test_kill_excuses_only_a_job_that_was_on_its_way(killed, pause_s, killed_aft
     assert broken_job_rules(builder) == expected
 
 
-@pytest.mark.parametrize(
-    ("waited_s", "has_arrived", "killed_at", "expected"),
-    [
-        (1, False, 15, set()),
-        (0.1, False, 15, SILENT),
-        (1, True, 15, SILENT),
-        (1, False, 18, SILENT),
-    ],
-)
-def test_kill_excuses_a_job_behind_an_unconfirmed_token(waited_s, has_arrived, killed_at, expected):
+@pytest.mark.parametrize("killed", ["h1", "h2"])
+@pytest.mark.parametrize(("caught_up_at", "expected"), [(50, set()), (30, SILENT)])
+def test_kill_excuses_a_job_in_a_backlog_unless_it_was_overtaken(killed, caught_up_at, expected):
     builder = Builder()
-    builder.add("h1", records.Called(1, "broadcast", 10, target=ALL, token="token", at=10))
-    builder.add("h1", records.Returned(1, at=10 + waited_s))
-    if has_arrived:
-        builder.add("h2", records.Received(INBOX, "h1", 1, at=11.5))
     lose_jobs(builder, 12)
-    builder.kill("h1", killed_at)
+    builder.kill(killed, 45)
+    assert broken_job_rules(builder, lagging="h2", until=caught_up_at) == expected
+
+
+@pytest.mark.parametrize(
+    ("error", "is_hidden", "expected"),
+    [("", False, SILENT), ("", True, set()), ("DrainError", False, set())],
+)
+def test_flush_proves_that_a_job_had_left_its_killed_publisher(error, is_hidden, expected):
+    builder = Builder()
+    lose_jobs(builder, 12)
+    if is_hidden:
+        builder.add("h1", records.Event("PeerDown", "h2", at=12.5))
+    builder.call("h1", "flush", 13, error=error)
+    builder.kill("h1", 45)
+    assert broken_job_rules(builder, lagging="h2", until=50) == expected
+
+
+@pytest.mark.parametrize(("killed_at", "expected"), [(31, set()), (45, SILENT)])
+def test_exit_of_a_script_proves_that_its_job_had_arrived(killed_at, expected):
+    builder = Builder()
+    builder.start("script0", at=30)
+    builder.call("script0", "job", 30.1, {"target": JOBS}, owners={"h2": "queued"})
+    builder.add("script0", records.Closing(at=30.2))
+    builder.kill("h2", killed_at)
     assert broken_job_rules(builder) == expected
 
 
 @pytest.mark.parametrize(
     ("reported_at", "publisher_killed_at", "expected"),
-    [(33, None, set()), (None, None, SILENT), (70, None, SILENT), (None, 20, set())],
+    [(33, None, set()), (None, None, SILENT), (70, None, set()), (None, 20, set())],
 )
 def test_job_for_a_dead_worker_needs_a_report(reported_at, publisher_killed_at, expected):
     builder = Builder()
@@ -337,16 +352,6 @@ def test_warning_of_a_returned_message_needs_a_service_that_closes(drains, is_al
     assert ("needless_warning" not in broken_rules(builder)) == is_allowed
 
 
-@pytest.mark.parametrize(("paused", "expected"), [("h1", set()), ("h3", SILENT)])
-def test_pause_of_the_publisher_postpones_its_report(paused, expected):
-    builder = Builder()
-    builder.kill("h2", 4)
-    lose_jobs(builder, 5)
-    builder.pause(paused, 14, 40)
-    builder.add("h1", records.Event("Lost", "h2", at=5 + RESUME_S + 26))
-    assert broken_job_rules(builder) == expected
-
-
 @pytest.mark.parametrize("disconnected", ["h1", "h2"])
 def test_drain_misses_no_job_because_of_a_short_outage(disconnected):
     builder = Builder()
@@ -363,14 +368,14 @@ def test_drain_misses_no_job_because_of_a_short_outage(disconnected):
         ([("Lost", 90, 1)], SILENT),
         ([("Lost", 30, 1)], SILENT),
         ([("Lost", 30, 49)], SILENT),
-        ([("Lost", 90, 50)], SILENT),
+        ([("Lost", 90, 50)], set()),
         ([("Lost", 10.5, 50)], SILENT),
         ([("Refused", 30, 50)], SILENT),
         ([("Lost", 30, 50)], set()),
         ([("Lost", 30, 20), ("Lost", 31, 30)], set()),
     ],
 )
-def test_events_must_count_the_lost_jobs_in_time(reports, expected):
+def test_events_must_count_the_lost_jobs(reports, expected):
     builder = Builder()
     builder.pause("h2", 10, 35)
     lose_jobs(builder, 11, count=50)
@@ -870,3 +875,217 @@ def test_only_an_accepted_job_may_move_to_a_node_that_was_refused(other, expecte
     number = builder.call("h3", "job", 30, {"target": POOL}, owners=owners)
     builder.add("h1", records.Received(POOL_WORKER, "h3", number, at=30.5))
     assert set(judge(builder.build(), ["refused_but_arrived"]).violations) == expected
+
+
+# ---------------------------------------------------------------- backlogs
+
+
+def with_backlog(cause: str, until: float = 50) -> Builder:
+    """`h2` reads a message of 29 s only at `until`, unless the cause is `no lag`."""
+    builder = Builder()
+    if cause in ("throttle", "no lag"):
+        builder.throttle("h2")
+    if cause == "starvation":
+        builder.starve(28, lag_s=0.5)
+    if cause != "no lag":
+        builder.lag("h2", 29, until)
+    return builder
+
+
+def breaks(rule: str, builder: Builder) -> bool:
+    return bool(judge(builder.build(), [rule]).violations)
+
+
+only_in_a_backlog = pytest.mark.parametrize(
+    ("cause", "is_allowed"),
+    [("throttle", True), ("starvation", True), ("no lag", False), ("unexplained", False)],
+)
+
+
+@only_in_a_backlog
+@pytest.mark.parametrize(
+    ("rule", "operation", "target"),
+    [
+        ("endless_wait", "met", ""),
+        ("endless_wait", "synced", ""),
+        ("needless_failure", "flush", ""),
+        ("needless_failure", "list", NEWS),
+        ("needless_failure", "request", "h2"),
+    ],
+)
+def test_call_times_out_only_in_a_backlog(rule, operation, target, cause, is_allowed):
+    builder = with_backlog(cause)
+    builder.call("h1", operation, 35, {"target": target}, error="TimeoutError")
+    assert breaks(rule, builder) != is_allowed
+
+
+@pytest.mark.parametrize(("target", "at"), [("h3", 35), ("h2", 55)])
+def test_backlog_excuses_no_call_to_another_node_or_at_another_time(target, at):
+    builder = with_backlog("throttle")
+    builder.call("h1", "request", at, {"target": target}, error="TimeoutError")
+    assert breaks("needless_failure", builder)
+
+
+@only_in_a_backlog
+@pytest.mark.parametrize("took_s", [RESUME_S, RESUME_S + 4])
+def test_subscribe_waits_up_to_resume_s_only_in_a_backlog(took_s, cause, is_allowed):
+    builder = with_backlog(cause)
+    builder.add("h1", records.Called(1, "subscribe", 5, at=30), records.Returned(1, at=30 + took_s))
+    assert breaks("hang", builder) != (is_allowed and took_s == RESUME_S)
+
+
+@pytest.mark.parametrize(
+    ("size_bytes", "has_gap", "expected"),
+    [
+        (OUTBOX_BYTES, True, set()),
+        (OUTBOX_BYTES, False, {"silent_loss"}),
+        (0, True, {"needless_loss"}),
+    ],
+)
+def test_long_backlog_loses_a_message_only_from_a_full_buffer(size_bytes, has_gap, expected):
+    builder = with_backlog("throttle", until=60)
+    builder.send("h1", ALL, 30, size_bytes=size_bytes, delay_s=30, to=["h2"])
+    builder.send("h1", ALL, 50, lost_at=["h2"])
+    builder.send("h1", ALL, 61)
+    if has_gap:
+        builder.add("h2", records.GapSignalled(INBOX, at=60.1))
+    violations = judge(builder.build(), ["silent_loss", "needless_loss"]).violations
+    assert {rule for rule, found in violations.items() if 50 in dict(found)} == expected
+
+
+@pytest.mark.parametrize(("caught_up_at", "is_allowed"), [(50, True), (20, False)])
+def test_subscriber_may_leave_before_its_backlog_arrives(caught_up_at, is_allowed):
+    builder = Builder()
+    builder.add("h2", records.Subscribed(7, 1, ["room0"], at=1), records.Unsubscribing(7, at=40))
+    builder.call("h1", "broadcast", 12, {"target": "room0"})
+    builder.add_traffic(lagging="h2", until=caught_up_at)
+    assert breaks("silent_loss", builder) != is_allowed
+
+
+@only_in_a_backlog
+@pytest.mark.parametrize("warns", [True, False])
+def test_script_gives_up_on_a_peer_only_in_a_backlog_and_with_a_warning(warns, cause, is_allowed):
+    builder = with_backlog(cause)
+    builder.start("script0", at=35)
+    builder.send("script0", ALL, 35.1, lost_at=["h2"])
+    builder.call("script0", "job", 35.1, {"target": JOBS}, owners={"h2": "queued"})
+    builder.add("script0", records.Closing(at=35.2))
+    if warns:
+        builder.warn("script0", "closed, and dropped messages: 2 for h2", 39)
+    expected = {"needless_loss", "needless_job_loss"} if warns else {"silent_loss", *SILENT}
+    found = broken_rules(builder) - {"needless_warning"}
+    assert found == (set() if warns and is_allowed else expected)
+
+
+@only_in_a_backlog
+@pytest.mark.parametrize("error", ["", "DrainError"])
+def test_drain_misses_a_job_only_if_it_times_out_in_a_backlog(error, cause, is_allowed):
+    builder = with_backlog(cause, until=39)
+    lose_jobs(builder, 35)
+    builder.drain("h2", 40)
+    builder.call("h2", "drain", 40, error=error)
+    builder.add("h1", records.Event("Lost", "h2", at=45))
+    builder.call("h1", "flush", 46)
+    assert breaks("needless_job_loss", builder) != (is_allowed and bool(error))
+
+
+@pytest.mark.parametrize(("caught_up_at", "is_allowed"), [(50, True), (20, False)])
+def test_reply_is_lost_only_if_a_later_message_has_arrived(caught_up_at, is_allowed):
+    builder = Builder()
+    builder.add("h2", records.Called(1, "request", 20, "h1", wait_s=20, at=12))
+    builder.add("h2", records.Returned(1, error="TimeoutError", at=32))
+    builder.add("h1", records.Replying("h2", 1, at=12.1))
+    builder.add_traffic(lagging="h2", until=caught_up_at)
+    assert breaks("lost_reply", builder) != is_allowed
+
+
+@only_in_a_backlog
+def test_backlog_delays_a_join_a_waiting_job_and_a_stream(cause, is_allowed):
+    builder = with_backlog(cause)
+    builder.start("script0", at=31)
+    builder.add("script0", records.Subscribed(7, 32, [NEWS], at=32), records.Closing(at=60))
+    builder.call("h2", "list", 40, {"target": NEWS}, members=list(HOSTS))
+    builder.send_to_pool("h2", 30, read_at=35)
+    builder.add("h1", records.StreamOpened("s", at=30))
+    builder.add("h2", records.ReadBegan(5, "s", 0, at=31), records.ReadEnded(5, "lost", at=36))
+    builder.warn("h1", "a worker has read a request after its caller's timeout", 50)
+    rules = {"partial_list", "job_waits_for_free_worker", "needless_stream_error"}
+    assert broken_rules(builder) == (set() if is_allowed else {*rules, "needless_warning"})
+
+
+@only_in_a_backlog
+def test_request_fails_in_a_short_outage_only_in_a_backlog(cause, is_allowed):
+    builder = with_backlog(cause)
+    builder.short_outage("h1", 40, 41)
+    builder.call("h1", "request", 40.5, {"target": "h2", "wait_s": 12}, error="TimeoutError")
+    assert breaks("request_failed_in_short_outage", builder) != is_allowed
+
+
+@pytest.mark.parametrize(("throttled", "is_allowed"), [("h2", True), ("h3", False)])
+def test_no_outage_of_a_throttled_node_is_short(throttled, is_allowed):
+    builder = Builder()
+    builder.throttle(throttled)
+    builder.short_outage("h2", 30, 31)
+    builder.add("h1", records.Event("PeerDown", "h2", at=32))
+    assert breaks("hidden_in_short_outage", builder) != is_allowed
+
+
+@only_in_a_backlog
+@pytest.mark.parametrize("token", ["token", ""])
+def test_only_a_token_passes_a_backlog_on_to_its_publisher(token, cause, is_allowed):
+    builder = with_backlog(cause)
+    number = builder.call("h1", "broadcast", 35, {"target": NEWS, "token": token})
+    builder.add("h3", records.Received(SHARDED_INBOX, "h1", number, at=45))
+    builder.call("h1", "request", 40, {"target": "h3"}, error="TimeoutError")
+    assert breaks("needless_failure", builder) != (is_allowed and bool(token))
+
+
+@pytest.mark.parametrize(("key", "is_allowed"), [(7, True), (None, False)])
+def test_job_with_a_key_may_wait_for_a_peer_that_was_just_found(key, is_allowed):
+    builder = Builder()
+    builder.start("script0", at=25)
+    builder.add("h1", records.Event("PeerUp", "script0", at=30))
+    builder.add("h1", records.Called(1, "job", 10, KEYS, key=key, at=30.1))
+    builder.add("h1", records.Returned(1, owners={"h2": "queued"}, at=31))
+    builder.add("h2", records.Received(INBOX, "h1", 1, at=31.01))
+    builder.send("h1", ALL, 30.5)
+    assert breaks("wrong_order", builder) != is_allowed
+
+
+@pytest.mark.parametrize(
+    ("took_s", "warns", "is_allowed"), [(10, True, True), (10, False, False), (2, True, False)]
+)
+def test_removal_is_incomplete_without_a_fault_only_after_ten_seconds(took_s, warns, is_allowed):
+    builder, channel = Builder(), meeting("full", "script0")
+    builder.start("script0", at=30)
+    builder.add("script0", records.Called(1, "leave", 20, channel, node_ids=["h2"], at=30.1))
+    builder.add("script0", records.Returned(1, count=0, at=30.1 + took_s), records.Closing(at=50))
+    if warns:
+        builder.warn("script0", "removal_incomplete", 30.1 + took_s)
+    assert breaks("missing_exit", builder) != is_allowed
+
+
+@pytest.mark.parametrize(
+    ("named", "caught_up_at", "warns_at", "is_allowed"),
+    [
+        ("h2", 50, 31, True),
+        ("h3", 50, 31, False),
+        ("nobody", 50, 31, False),
+        ("h2", 50, 20, False),
+        ("h2", 22, 31, False),
+    ],
+)
+def test_peer_behind_must_name_a_peer_that_has_lagged(named, caught_up_at, warns_at, is_allowed):
+    builder = Builder()
+    builder.throttle(named)
+    builder.add_traffic(lagging="h2", until=caught_up_at)
+    builder.warn("h1", f"h1: {named} at tcp://x is 20 s behind", warns_at, "peer_behind")
+    assert broken_rules(builder) == (set() if is_allowed else {"false_peer_behind"})
+
+
+@pytest.mark.parametrize(("started_at", "is_allowed"), [(0.05, True), (30, False)])
+def test_key_may_lack_an_owner_at_a_broker_only_without_members(started_at, is_allowed):
+    builder = Builder(transport="redis")
+    builder.start("script0", at=started_at)
+    builder.warn("script0", "key_without_owner", started_at + 0.02)
+    assert breaks("needless_warning", builder) != is_allowed

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.histories.plan import FAULTS, SECONDS, SHORT_OUTAGES, TRANSPORTS, make_plan
+from tests.histories.settings import HOSTS
 
 STEPS = {"start", "script", "pause", "kill", "drain", "flood", "end_meetings"}
 PROXY_STEPS = {"reset", "cut", "send_work", *SHORT_OUTAGES}
@@ -32,3 +35,10 @@ def test_each_plan_with_proxies_begins_with_short_outages_and_a_drain(
         assert {step.kind for step in faults[:2]} <= {*SHORT_OUTAGES}
         assert faults[2].kind == "short_outage_and_drain"
         assert all(0.1 <= step.lasting_s <= 1.5 for step in faults[:3])
+
+
+def test_throttled_plan_differs_only_in_its_throttled_host() -> None:
+    plans = {seed: make_plan("mesh", seed, is_throttled=True) for seed in range(1, 21)}
+    assert {plan.throttled_host for plan in plans.values()} == {*HOSTS}
+    for seed, plan in plans.items():
+        assert replace(plan, throttled_host=None) == make_plan("mesh", seed)

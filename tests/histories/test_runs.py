@@ -17,6 +17,11 @@ from tests.histories.planted import PLANTED
 
 pytestmark = [pytest.mark.net, pytest.mark.nightly, pytest.mark.timeout(300)]
 
+PROFILE_RUNS = [
+    *[("mesh", seed) for seed in range(1, 1 + scaled(2))],
+    *[("redis", seed) for seed in range(1, 1 + scaled(1))],
+]
+
 
 def check_run(plan: Plan, directory: Path) -> None:
     run_plan(plan, directory)
@@ -30,13 +35,12 @@ def test_run_obeys_all_rules(transport: str, seed: int, tmp_path: Path) -> None:
     check_run(make_plan(transport, seed), tmp_path)
 
 
-@pytest.mark.parametrize(
-    ("transport", "seed"),
-    [
-        *[("mesh", seed) for seed in range(1, 1 + scaled(2))],
-        *[("redis", seed) for seed in range(1, 1 + scaled(1))],
-    ],
-)
+@pytest.mark.parametrize(("transport", "seed"), PROFILE_RUNS)
+def test_throttled_run_obeys_all_rules(transport: str, seed: int, tmp_path: Path) -> None:
+    check_run(make_plan(transport, seed, is_throttled=True), tmp_path)
+
+
+@pytest.mark.parametrize(("transport", "seed"), PROFILE_RUNS)
 @pytest.mark.usefixtures("private_network")
 def test_distant_run_obeys_all_rules(transport: str, seed: int, tmp_path: Path) -> None:
     check_run(make_plan(transport, seed, is_distant=True), tmp_path)

@@ -24,6 +24,7 @@ def hang(history: History, outages: Outages) -> Violations:
     """Enforces the timeout of each call, and "Backpressure is bounded."
 
     failures.md, on full buffers: "Calls wait for room [...] up to their timeout or `resume_s`".
+    On overload: "`subscribe` waits for a slow peer for up to `resume_s`".
     """
     for call in history.calls():
         process, limit_s = call.process, call.called.limit_s
@@ -31,6 +32,8 @@ def hang(history: History, outages: Outages) -> Violations:
         if until - call.at <= limit_s + LATENESS_S:
             continue
         if not call.wait_s and call.target and sent_much(process, call.at - RESUME_S, call.at):
+            limit_s = RESUME_S
+        if call.operation == "subscribe" and outages.is_behind(call.at, until):
             limit_s = RESUME_S
         stopped_s = sum(
             max(0, min(stall.at, until) - max(stall.since, call.at))
@@ -68,9 +71,8 @@ def lost_reply(history: History, outages: Outages) -> Violations:
                 continue
             if healed_at > reply.at and outages.outlasts_resume(worker, caller, reply.at):
                 continue
-            due_at = healed_at + RECONNECT_S
-            was_awaited = min(call.ended_at, caller.gone_at, worker.gone_at) > due_at
-            if was_awaited and not near(outages.stalls, reply.at, due_at, 0):
+            due_at = outages.read_by(worker, caller, healed_at)
+            if min(call.ended_at, caller.gone_at, worker.gone_at) > due_at:
                 yield call.at, f"{worker} answered {reply.at - call.at:.2f} s after {call}"
 
 
@@ -82,7 +84,7 @@ def needless_failure(history: History, outages: Outages) -> Violations:
             continue
         if call.called.limit_s < AMPLE_TIMEOUT_S or call.ended_at > history.ended_at:
             continue
-        if may_find_full_buffer(call):
+        if may_find_full_buffer(call) or _has_met_backlog(call, outages):
             continue
         if call.receiver is None:
             faults = outages.all + outages.endings
@@ -94,6 +96,16 @@ def needless_failure(history: History, outages: Outages) -> Violations:
         faults = near([*faults, *outages.stalls], call.at, call.ended_at, RESUME_S)
         if not faults and not near([cluster_start], call.at, call.at, RECONNECT_S):
             yield call.at, str(call)
+
+
+def _has_met_backlog(call: Call, outages: Outages) -> bool:
+    """failures.md: calls wait for an overloaded peer "up to their timeout"."""
+    peers = [call.receiver] if call.receiver else []
+    if call.operation == "request":
+        peers = peers or call.receivers
+    if not peers:
+        return outages.is_behind(call.at, call.ended_at)
+    return outages.is_behind(call.at, call.ended_at, call.process, *peers)
 
 
 def false_flush(history: History, outages: Outages) -> Violations:

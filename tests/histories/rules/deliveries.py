@@ -79,11 +79,13 @@ def precedes(first: Call, second: Call, outages: Outages) -> bool:
     process = first.process
     if not process.started.is_asyncio or first.called.number >= second.called.number:
         return False
-    if first.wait_s and outages.finds_running_peer(process, first.at, second.at):
+    needs_members = first.wait_s or first.called.key is not None
+    if needs_members and outages.finds_running_peer(process, first.at, second.at):
         return False
     formed_at = process.started.at + FORMING_ROUND_TRIPS * outages.round_trip_s
     start_faults = near(outages.all + outages.seed_absences, process.started.at, formed_at)
-    new_until = max([process.started.at, *[fault.at for fault in start_faults]]) + SETTLE_S
+    new_until = max([process.started.at, *[fault.at for fault in start_faults]])
+    new_until = outages.caught_up_at(new_until) + SETTLE_S
     return first.at > new_until and not is_sharded(first.target) and not first.called.token
 
 

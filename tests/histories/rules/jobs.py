@@ -9,17 +9,15 @@ from functools import partial
 from math import inf
 from typing import Final
 
-from crdtpubsub import Config
 from tests.histories.history import Call, History, Process, Subscription
 from tests.histories.outages import Outages, is_short, near
 from tests.histories.rules import Violations
 from tests.histories.rules.logs import REPEAT_S
-from tests.histories.rules.loss_reports import LossReports, report_deadline
+from tests.histories.rules.loss_reports import LossReports
 from tests.histories.rules.losses import was_hidden_at_start
 from tests.histories.rules.prefetch import may_find_full_buffer
 from tests.histories.settings import KEYS, POOLS, PROPAGATION_S, RECONNECT_S, RESUME_S, SETTLE_S
 
-TOKEN_WAIT_S: Final = Config().publish_wait_max_s
 MOVES_MAX: Final = 2
 """How many moves of a job the judge allows time for. Each may meet an outage."""
 SENDING_STEP_S: Final = 1.0
@@ -59,15 +57,13 @@ class LostJob:
 
 def silent_job_loss(history: History, outages: Outages) -> Violations:
     """Enforces "One member of each queue group receives a message", and "Losses are reported as
-    events: `Lost` or `Refused` at the publisher". The reports must count each job, and be timely.
+    events: `Lost` or `Refused` at the publisher". The reports must count each job.
 
     failures.md: if all workers are hidden, "jobs are held for the first worker that returns".
     "A killed publisher loses its waiting jobs", but only those that it had not handed over.
     """
     for job in _lost_jobs(history, outages):
-        if job.is_reported or _had_no_reachable_worker(job, outages):
-            continue
-        if not _was_killed_before_reporting(job, outages):
+        if not job.is_reported and not _had_no_reachable_worker(job, outages):
             yield job.call.at, str(job)
 
 
@@ -87,7 +83,7 @@ def needless_job_loss(history: History, outages: Outages) -> Violations:
 def _lost_jobs(history: History, outages: Outages) -> list[LostJob]:
     """Return the lost jobs. The oldest ones use up the counts in the publishers' reports first."""
     jobs = sorted(_undelivered_jobs(history, outages), key=lambda job: job.call.at)
-    reports = LossReports(history, outages)
+    reports = LossReports(history)
     for job in jobs:
         outcomes = [job.call.outcomes.get(worker, "") for worker in job.workers]
         is_refused = any(outcome.startswith("refused") for outcome in outcomes)
@@ -154,14 +150,18 @@ def _with_workers(call: Call, history: History, outages: Outages) -> LostJob:
 
 def _add_moves(job: LostJob, outages: Outages) -> None:
     """If a worker may have returned the job, add the possible times and targets of its moves."""
-    call = job.call
+    call, publisher = job.call, job.call.process
     moved_by = call.ended_at
     for _ in range(MOVES_MAX):
-        read_by = partial(outages.read_by, call.process, at=moved_by)
-        returned_by = [read_by(x) for x in job.possible_workers if _has_left(x, read_by(x), job)]
+        arrived_by = partial(outages.arrived_by, publisher, at=moved_by)
+        returned_by = [
+            outages.arrived_by(worker, publisher, min(arrived_by(worker), worker.last_record_at))
+            for worker in job.possible_workers
+            if _has_left(worker, arrived_by(worker), job)
+        ]
         if not returned_by:
             return
-        moved_by = max(returned_by)
+        moved_by = max(moved_by, min(max(returned_by), publisher.ended_at))
         job.sendings = [_sent(call, call.at, moved_by), _sent(call, moved_by, moved_by)]
         if call.called.key is not None:
             return
@@ -193,8 +193,7 @@ def _handed_over_by(job: LostJob, outages: Outages) -> float:
         if overlapping := near(faults, call.at, flushed_at, RECONNECT_S):
             returned_by = max(fault.at for fault in overlapping) + RECONNECT_S
             flushed_at = max(flushed_at, _next_flush_end(publisher, returned_by))
-    ended_at = publisher.killed_at if publisher.was_killed else publisher.last_record_at
-    return max(call.ended_at, min(flushed_at, ended_at))
+    return max(call.ended_at, min(flushed_at, publisher.ended_at))
 
 
 def _next_flush_end(publisher: Process, after: float) -> float:
@@ -223,20 +222,7 @@ def _sent(call: Call, at: float, ended_at: float) -> Call:
 
 def _was_unsent_at_kill(call: Call, worker: Process, outages: Outages) -> bool:
     """guarantees.md: "A killed publisher loses its unsent messages"."""
-    read_by = outages.read_by(call.process, worker, call.ended_at)
-    return call.process.killed_at < read_by or _was_behind_token_at_kill(call, worker)
-
-
-def _was_behind_token_at_kill(call: Call, worker: Process) -> bool:
-    """If `publish(after=)` stops waiting for a slow node, later messages wait for its answer."""
-    publisher = call.process
-    return any(
-        earlier.called.token
-        and earlier.at + TOKEN_WAIT_S <= earlier.ended_at <= call.ended_at
-        and publisher.killed_at < earlier.ended_at + RECONNECT_S
-        and worker not in earlier.receivers
-        for earlier in publisher.calls.values()
-    )
+    return call.process.killed_at < outages.read_by(call.process, worker, call.ended_at)
 
 
 def _may_have_died_with(worker: Process, call: Call, outages: Outages) -> bool:
@@ -246,15 +232,6 @@ def _may_have_died_with(worker: Process, call: Call, outages: Outages) -> bool:
     """
     read_by = outages.read_by(call.process, worker, call.ended_at)
     return call.at < outages.dead_at(worker) and worker.killed_at < read_by
-
-
-def _was_killed_before_reporting(job: LostJob, outages: Outages) -> bool:
-    """Whether the publisher was killed while it still held the job for a worker that had ended."""
-    return any(
-        _has_ended_first(worker, call, outages)
-        and call.process.killed_at < report_deadline(call, worker, outages)
-        for call, worker in job.ways
-    )
 
 
 def _had_no_owner(call: Call, outages: Outages) -> bool:
@@ -374,7 +351,7 @@ def _has_drained_in_fault(worker: Process, call: Call, outages: Outages) -> bool
     """Whether the worker may have drained without waiting for the job.
 
     failures.md allows that if its node drains "while it has no connection to the publisher". A
-    short outage of either node is no such case.
+    short outage of either node is no such case. A backlog is one only if `drain` has raised.
     """
     publisher, closing_at = call.process, worker.closing_at
     if closing_at > outages.read_by(publisher, worker, call.ended_at):
@@ -382,19 +359,25 @@ def _has_drained_in_fault(worker: Process, call: Call, outages: Outages) -> bool
     faults = outages.between(publisher, worker) + outages.of_discovery(publisher, worker)
     faults = [fault for fault in faults if not is_short(fault)]
     since = min(call.at, closing_at)
-    return bool(near(faults + outages.stalls, since, worker.last_record_at, RECONNECT_S))
+    if near(faults + outages.stalls, since, worker.last_record_at, RECONNECT_S):
+        return True
+    has_timed_out = any(x.operation == "drain" and x.error for x in worker.calls.values())
+    return has_timed_out and outages.is_behind(since, worker.last_record_at, publisher, worker)
 
 
 def _exited_while_disconnected(call: Call, worker: Process, outages: Outages) -> bool:
     """guarantees.md: "So does a publisher that exits while disconnected, but it logs a warning."
 
-    A closing node waits for longer than a short outage.
+    A closing node waits for longer than a short outage. failures.md: it also gives up on a peer
+    that "accepts them slowly".
     """
     publisher = call.process
     if publisher.closing_at > outages.read_by(publisher, worker, call.ended_at):
         return False
-    is_starved = bool(near(outages.stalls, call.at, publisher.last_record_at, 0))
-    return is_starved or outages.long_outage_around(publisher, worker, call.at) is not None
+    period = call.at, publisher.last_record_at
+    if near(outages.stalls, *period, 0) or outages.is_behind(*period, publisher, worker):
+        return True
+    return outages.long_outage_around(publisher, worker, call.at) is not None
 
 
 # ---------------------------------------------------------------- what the publisher knew

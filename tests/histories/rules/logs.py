@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import logging
+import re
 from math import inf
 from typing import Final
 
 from tests.histories import records
 from tests.histories.history import History, Process
-from tests.histories.outages import Outages, near, sent_much
+from tests.histories.outages import IN_FLIGHT_S, Outages, near, sent_much
 from tests.histories.rules import Violations
-from tests.histories.settings import RESUME_S
+from tests.histories.settings import KEYS, PROPAGATION_S, RECONNECT_S, RESUME_S
 
 REPEAT_S: Final = 60.0
 """monitoring.md: "A warning about one client or peer is repeated at most once a minute"."""
+BEHIND_S: Final = 5.0
+BEHIND_FOR_S: Final = 15.0
+"""`peer_behind` is about a peer that has stayed `BEHIND_S` behind for this long."""
 
 
 def crash(history: History, outages: Outages) -> Violations:
@@ -32,10 +36,12 @@ def needless_warning(history: History, outages: Outages) -> Violations:
     restarts."
     """
     kills = [fault for fault in outages.endings if fault.name == "kill"]
-    causes = outages.all + outages.stalls + kills
+    causes = outages.all + outages.stalls + outages.backlogs + kills
     deleted_at = min((each.at for _, each in history.all(records.DirectoryDeleted)), default=inf)
     for name, log in history.all(records.Logged):
-        if log.level != logging.WARNING or near(causes, log.at, log.at, RESUME_S + REPEAT_S):
+        if log.level != logging.WARNING or log.name == "peer_behind":  # see `false_peer_behind`
+            continue
+        if near(causes, log.at, log.at, RESUME_S + REPEAT_S):
             continue
         process = history.processes.get(name)
         if process and sent_much(process, log.at - REPEAT_S, log.at):
@@ -44,10 +50,24 @@ def needless_warning(history: History, outages: Outages) -> Violations:
             continue
         if "was deleted, and is restored" in log.text and deleted_at < log.at:
             continue
-        if "key_without_owner" in log.text and near(outages.seed_absences, log.at, log.at):
+        if "key_without_owner" in log.text and _may_lack_owner(process, log.at, history, outages):
             continue
         if not (process and _is_documented_at_exit(process, log, outages)):
             yield log.at, f"{name}: {log.text}"
+
+
+def _may_lack_owner(publisher: Process, at: float, history: History, outages: Outages) -> bool:
+    """failures.md: a new node drops a message with a key if no seed runs, or if it finds no other
+    node at its broker. Over a broker, the judge demands that there was no member to find.
+    """
+    if not history.run.has_broker:
+        return bool(near(outages.seed_absences, at, at))
+    known_at = at - PROPAGATION_S - outages.connect_s
+    has_owner = any(
+        each.groups.get(KEYS, inf) < known_at and at < each.left_at
+        for each in history.subscriptions()
+    )
+    return at < publisher.started.at + RECONNECT_S and not has_owner
 
 
 def _is_about_late_request(log: records.Logged, history: History) -> bool:
@@ -75,6 +95,29 @@ def _is_documented_at_exit(process: Process, log: records.Logged, outages: Outag
     return bool(near(outages.seed_absences, process.started.since, log.at, 0))
 
 
+def false_peer_behind(history: History, outages: Outages) -> Violations:
+    """Enforces reference/warnings.md on `peer_behind`: the named peer has lagged all that time."""
+    for process in history.processes.values():
+        for log in process.all(records.Logged):
+            if log.name == "peer_behind":
+                words = re.findall(r"[\w-]+", log.text)
+                peers = [x for x in history.processes.values() if x.name in words]
+                if not any(_has_lagged(x, process, log.at, outages) for x in peers):
+                    yield log.at, f"{process}: {log.text}"
+
+
+def _has_lagged(peer: Process, process: Process, until: float, outages: Outages) -> bool:
+    """A node sees a lag by its acknowledgements, so both directions count."""
+
+    def lag_s(at: float) -> float:
+        ways = (process, peer), (peer, process)
+        return sum(at - outages.arrivals.unread_since(*way, at) for way in ways)
+
+    since = until - BEHIND_FOR_S + IN_FLIGHT_S
+    seconds = range(int(BEHIND_FOR_S - 2 * IN_FLIGHT_S) + 1)
+    return peer is not process and all(lag_s(since + x) > BEHIND_S - IN_FLIGHT_S for x in seconds)
+
+
 def unused_pipes(history: History, outages: Outages) -> Violations:
     """Enforces that "nodes on Linux without `bind`, seeds, a broker or a secret use pipes"."""
     if history.run.transport == "local":
@@ -83,4 +126,4 @@ def unused_pipes(history: History, outages: Outages) -> Violations:
                 yield history.ended_at, f"{process} has written to no pipe"
 
 
-RULES: Final = (crash, needless_warning, unused_pipes)
+RULES: Final = (crash, needless_warning, false_peer_behind, unused_pipes)

@@ -7,8 +7,6 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from tests.histories.history import Call, History, Process
-from tests.histories.outages import Outages
-from tests.histories.settings import RECONNECT_S, RESUME_S, kill_detection_s
 
 COUNT_FOR_PEER: Final = re.compile(
     r"(\d+) (?:(?:job\(s\) or direct )?message\(s\) for|for|by) ([^\s,;]+)"
@@ -50,22 +48,20 @@ def _claim_one_of(reports: list[Report], tried: set[Report]) -> bool:
 
 
 class LossReports:
-    def __init__(self, history: History, outages: Outages) -> None:
+    def __init__(self, history: History) -> None:
         self._history = history
-        self._outages = outages
         self._reports: dict[tuple[Process, Process], list[Report]] = {}
 
     def claim(self, call: Call, receivers: list[Process]) -> bool:
-        """Count one message in a timely report. Return whether there was one with room."""
-        timely = []
+        """Count one message in a later report, however late. Return whether one had room."""
+        later = []
         for receiver in receivers:
-            deadline = report_deadline(call, receiver, self._outages)
             for report in self._about(call.process, receiver):
                 # `Refused` is about messages that "were not queued".
                 is_contradicted = report.is_refusal and receiver in call.outcomes
-                if call.at < report.at <= deadline and not is_contradicted:
-                    timely.append(report)
-        return _claim_one_of(timely, tried=set())
+                if call.at < report.at and not is_contradicted:
+                    later.append(report)
+        return _claim_one_of(later, tried=set())
 
     def _about(self, publisher: Process, receiver: Process) -> list[Report]:
         if (publisher, receiver) not in self._reports:
@@ -98,21 +94,3 @@ class LossReports:
             if name == receiver.name or (is_nameless and name not in self._history.processes):
                 counts.append(int(count))
         return max(counts, default=0)
-
-
-def report_deadline(call: Call, receiver: Process, outages: Outages) -> float:
-    """Return the time by which a running publisher has to report the loss of a message.
-
-    deployment/broker.md: for a process that may only have lost its connection, the other nodes
-    "buffer its messages for 60 s". That time does not pass while the publisher is paused.
-    """
-    publisher = call.process
-    known_at = outages.read_by(publisher, receiver, call.ended_at)
-    if receiver.gone_at < known_at:
-        ended_at = max(known_at, receiver.last_record_at)
-        known_at = ended_at + kill_detection_s(outages.round_trip_s) + RESUME_S
-        pauses = [x for x in outages.all if x.name == "pause" and x.process == publisher.name]
-        for pause in sorted(pauses, key=lambda pause: pause.since):
-            if call.at < pause.since < known_at:
-                known_at += pause.at - pause.since
-    return outages.healed_at(publisher, receiver, known_at) + RECONNECT_S

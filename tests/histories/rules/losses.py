@@ -125,8 +125,7 @@ def warned_at_exit(call: Call, receiver: Process, history: History, outages: Out
     `close` then logs a warning, and `drain` raises.
     """
     sender = call.process
-    healed_at = outages.healed_at(sender, receiver, call.at)
-    if sender.closing_at > min(healed_at + SETTLE_S, history.ended_at):
+    if sender.closing_at > min(outages.read_by(sender, receiver, call.ended_at), history.ended_at):
         return False
     logs = [log for log in sender.all(records.Logged) if log.at > sender.closing_at]
     drains = [each for each in sender.calls.values() if each.operation == "drain"]
@@ -234,8 +233,12 @@ def _was_due(miss: Miss, history: History, outages: Outages) -> bool:
     # A skipped peer causes the gap when it "answers again or exits", maybe after its held messages.
     if miss.successors and not _may_have_skipped(miss, outages):
         return True
-    healed_at = outages.healed_at(miss.publisher, miss.subscriber, call.at)
-    return not miss.publisher.was_killed and left_at > min(healed_at + SETTLE_S, history.ended_at)
+    pair, settled_at = (miss.publisher, miss.subscriber), call.ended_at
+    if outages.around(*pair, call.at) or _may_have_skipped(miss, outages):
+        settled_at = outages.healed_at(*pair, call.at) + SETTLE_S
+    # The run ends when all backlogs have.
+    due_at = min(outages.read_by(*pair, settled_at), history.ended_at)
+    return not miss.publisher.was_killed and left_at > due_at
 
 
 def _was_confirmed_without_seeds(call: Call, history: History, outages: Outages) -> bool:

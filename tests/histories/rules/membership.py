@@ -70,7 +70,9 @@ def partial_list(history: History, outages: Outages) -> Violations:
 def _must_list(call: Call, inbox: Subscription, outages: Outages) -> bool:
     """Whether the join had reached the caller, and no fault can have hidden the member."""
     reader, owner = call.process, inbox.process
-    known_at = inbox.opened.at + (0 if inbox.opened.at < reader.started.since else PROPAGATION_S)
+    known_at = inbox.opened.at
+    if known_at >= reader.started.since:
+        known_at = outages.caught_up_at(known_at, reader, owner) + PROPAGATION_S
     if call.at < known_at or owner.gone_at < call.ended_at:
         return False
     faults = outages.between(reader, owner) + outages.touching(owner) + outages.touching(reader)
@@ -90,9 +92,10 @@ def _must_list(call: Call, inbox: Subscription, outages: Outages) -> bool:
 def endless_wait(history: History, outages: Outages) -> Violations:
     """Enforces "Later joins and leaves do not delay them": changing members fail no wait."""
     for call in history.calls("token", "synced", "met"):
-        if call.error not in ("", "ClosedError") and (
-            call.operation == "token" or _is_calm(call, history, outages)
-        ):
+        if call.error in ("", "ClosedError"):
+            continue
+        is_calm = _is_calm(call, history, outages) and not outages.is_behind(call.at, call.ended_at)
+        if call.operation == "token" or is_calm:
             yield call.at, str(call)
 
 

@@ -152,7 +152,8 @@ def _must_find(member: Membership, history: History, outages: Outages) -> bool:
         return True
     is_hidden = was_hidden_at_start(owner, remover, removal.at, outages)
     since, until = removal.at - WARN_AGAIN_S, removal.ended_at + IN_FLIGHT_S
-    is_silent = is_hidden or _may_be_unreachable(owner, removal, outages)
+    has_timed_out = removal.ended_at >= removal.at + ACKNOWLEDGE_S - IN_FLIGHT_S
+    is_silent = has_timed_out or is_hidden or _may_be_unreachable(owner, removal, outages)
     if is_silent and remover.warnings("removal_incomplete", since, until):
         return False
     if not is_hidden or remover.has_discovered(owner, removal.at):

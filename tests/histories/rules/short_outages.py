@@ -74,7 +74,7 @@ def _must_be_listed(worker: Process, job: Call, outages: Outages) -> bool:
     known_at = job.at - 2 * PROPAGATION_S
     until = job.deliveries[0].at
     joins = [each for each in worker.all(records.JoinedGroup) if each.channel == KEYS]
-    has_joined = any(join.at < known_at for join in joins)
+    has_joined = any(outages.caught_up_at(x.at, publisher, worker) < known_at for x in joins)
     is_discovered = publisher is worker or publisher.has_discovered(worker, known_at)
     faults = [fault for fault in outages.all if not is_short(fault)] + outages.stalls
     is_calm = not near(faults, job.at, until, RECONNECT_S)
@@ -119,6 +119,8 @@ def _owes_reply(worker: Process, request: Call, outage: Fault, outages: Outages)
     if outage.host not in (caller.host, worker.host):
         return False
     if not caller.has_discovered(worker, outage.since):
+        return False
+    if outages.is_behind(request.at, request.ended_at, caller, worker):
         return False
     if outages.may_overflow(caller, worker, request.at):
         return False

@@ -58,7 +58,8 @@ def needless_stream_error(history: History, outages: Outages) -> Violations:
         if read.ended is None:
             until = min(read.reader.gone_at, history.ended_at)
             since = until - STREAM_TIMEOUT_S - SETTLE_S
-            if began_at < since and not near(outages.all + outages.stalls, since, until, 0):
+            faults = near(outages.all + outages.stalls, since, until, 0)
+            if began_at < since and not faults and not outages.is_behind(since, until):
                 yield began_at, f"{read}: it hangs"
         elif not _is_explained(read, history, outages):
             yield began_at, str(read)

@@ -9,10 +9,13 @@ import traceback
 from itertools import count
 from pathlib import Path
 from random import Random
+from typing import Final
 
 from crdtpubsub import ClosedError, Config, CrdtPubSubError, Member, Message, Receipt
 from tests.histories import records, settings
 from tests.histories.workload.pace import Pace
+
+FAILED: Final = object()
 
 
 class Actor:
@@ -67,7 +70,9 @@ class Actor:
                 return
 
     async def flush(self, timeout_s):
-        await self.call("flush", timeout_s, lambda _: self.node.flush(timeout=timeout_s))
+        """Return whether the call has succeeded."""
+        flushed = await self.call("flush", timeout_s, lambda _: self.node.flush(timeout=timeout_s))
+        return flushed is not FAILED
 
     async def drain(self):
         self._begin_closing()
@@ -97,7 +102,7 @@ class Actor:
     async def call(self, operation, limit_s, function, *, cancel_after_s=None, **details):
         """Call `function(number)`, and record the call and its result or documented error.
 
-        Return the result, or None after an error.
+        Return the result, or `FAILED` after an error.
         """
         number = next(self.numbers)
         self.record(records.Called(number, operation, limit_s, **details))
@@ -110,7 +115,7 @@ class Actor:
         except (CrdtPubSubError, TimeoutError) as error:
             name = type(error).__name__ if str(error) else "cancelled"
             self.record(records.Returned(number, error=name, text=str(error)))
-            return None
+            return FAILED
         self.record(records.Returned(number, **_describe(result)))
         return result
 
@@ -126,7 +131,9 @@ class Actor:
         logging.basicConfig(filename=path, format="%(asctime)s %(levelname)s %(message)s")
         logging.getLogger("crdtpubsub").setLevel(logging.INFO)
         handler = logging.Handler(logging.WARNING)
-        handler.emit = lambda line: self.record(records.Logged(line.levelno, handler.format(line)))
+        handler.emit = lambda line: self.record(
+            records.Logged(line.levelno, handler.format(line), getattr(line, "crdtpubsub_kind", ""))
+        )
         logging.getLogger().addHandler(handler)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from tests.histories.settings import ALL, CROWD, SHARDED_CROWD
+from tests.histories.workload.actor import FAILED
 
 USERS: Final = 300
 CHANGES_PER_S: Final = 30
@@ -62,7 +63,7 @@ async def meet(actor):
     """Call `met`, and then list the inboxes, which stay."""
     node = actor.node
     wait_s = WAIT_S + actor.distance_s
-    if await actor.call("met", wait_s, lambda _: node.met(0, timeout=wait_s)) is not None:
+    if await actor.call("met", wait_s, lambda _: node.met(0, timeout=wait_s)) is not FAILED:
         await actor.call("members", 0, lambda _: _in_style(actor, lambda: node.members(ALL)))
 
 

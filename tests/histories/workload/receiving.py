@@ -18,7 +18,7 @@ RELAY_SHARE: Final = 0.08
 
 
 def describe_message(subscription, message):
-    origin, call, size_bytes, pad = message.data
+    origin, call, _sent_at, size_bytes, pad = message.data
     return records.Received(subscription, origin, call, pad == b"x" * size_bytes)
 
 
@@ -107,6 +107,9 @@ class Receiver:
                     actor.spawn(tokens.relay(actor, self._sender, message))
                 received.at = time.monotonic()
             actor.record(received)
+            origin, _call, sent_at, *_ = message.data
+            if origin != actor.name and not is_slow:
+                actor.pace.note_lag(received.at - sent_at)
             if message.wants_reply:
                 actor.spawn(self.answer(message))
             if is_slow and actor.is_working:

@@ -1,4 +1,4 @@
-"""Sends every kind of message. The payload is `[process, number, size, padding]`."""
+"""Sends every kind of message. The payload is `[process, number, time, size, padding]`."""
 
 from __future__ import annotations
 
@@ -106,7 +106,9 @@ class Sender:
         await actor.call(
             operation,
             wait_s or UNCONFIRMED_LIMIT_S,
-            lambda number: method(target, [actor.name, number, len(pad), pad], **options),
+            lambda number: method(
+                target, [actor.name, number, time.monotonic(), len(pad), pad], **options
+            ),
             cancel_after_s=cancel_after_s,
             target=target if is_channel else target.node,
             wait_s=wait_s,

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import time
 from contextlib import AsyncExitStack
+from typing import Final
 
 from tests.histories import settings
 from tests.histories.workload import crowd, meetings, membership, pools, shifts, streaming, tokens
 from tests.histories.workload.receiving import Receiver
 from tests.histories.workload.sending import Sender
+
+CATCH_UP_STEP_S: Final = 20.0
 
 
 class Service:
@@ -71,8 +74,11 @@ class Service:
     async def stop_working(self):
         self._actor.is_working = False
 
+    async def catch_up(self):
+        """Return whether the peers have acknowledged all earlier messages in time."""
+        return await self._actor.flush(timeout_s=CATCH_UP_STEP_S)
+
     async def report(self):
-        await self._actor.flush(timeout_s=3)
         return await membership.record_final_view(self._actor, self._election)
 
     async def drain(self):
