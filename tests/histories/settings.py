@@ -44,8 +44,8 @@ PROPAGATION_S: Final = 1.0
 """A change is visible on other nodes "shortly afterwards"."""
 IN_FLIGHT_S: Final = 1.0
 """A fault can affect a message that was sent this long before it."""
-STARVED_LAG_S: Final = 0.25
-"""On a machine with enough CPU time, most messages take a small fraction of this."""
+STARVED_LAG_S: Final = 0.1
+"""Beyond the round trip. With enough CPU time, the median lag is a few milliseconds."""
 STREAM_TIMEOUT_S: Final = 5.0
 
 SCOPES: Final = ("default", "full", "sharded")

@@ -20,7 +20,7 @@ def test_other_load_is_reported_but_is_no_stall(cores: float, ending: str) -> No
 
 
 @pytest.mark.parametrize(
-    ("lag_s", "has_fault", "is_starved"), [(2, False, True), (0.1, False, False), (2, True, False)]
+    ("lag_s", "has_fault", "is_starved"), [(2, False, True), (0.05, False, False), (2, True, False)]
 )
 def test_general_lag_without_a_fault_is_reported_as_starvation(lag_s, has_fault, is_starved):
     builder = Builder()

@@ -27,7 +27,7 @@ class Actor:
         """What a call that must succeed adds to its timeout."""
         self.record = records.Journal(Path(directory), process).add
         self.numbers = count()
-        self.pace = Pace(style)
+        self.pace = Pace(style, round_trip_s)
         self.is_working = True
         """False once the process should begin no more work."""
         self.is_closing = False

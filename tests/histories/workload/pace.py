@@ -20,8 +20,9 @@ RECOVERY_PER_S: Final = 0.97
 
 
 class Pace:
-    def __init__(self, style):
+    def __init__(self, style, round_trip_s):
         self.slowdown = 1.0
+        self._starved_lag_s = STARVED_LAG_S + round_trip_s
         self._style = style
         self._lags_s = []
 
@@ -37,7 +38,7 @@ class Pace:
         await self._style.sleep(1)
         load = (time.process_time() - cpu_before_s) / CORES_PER_SERVICE
         # A starved process uses little CPU time, but even its quickest message is late.
-        if min(self._lags_s, default=0) > STARVED_LAG_S:
+        if min(self._lags_s, default=0) > self._starved_lag_s:
             load = max(load, STARVED_SLOWDOWN_PER_S)
         slowdown = self.slowdown * max(load, RECOVERY_PER_S)
         self.slowdown = min(max(slowdown, 1.0), SLOWDOWN_MAX)
