@@ -802,6 +802,17 @@ def test_killed_publisher_loses_only_jobs_that_may_wait(flush_error, is_worker_p
     assert broken_job_rules(builder) == expected
 
 
+@pytest.mark.parametrize(("hidden_at", "expected"), [(26, SILENT), (30.5, set())])
+def test_killed_publisher_holds_no_job_for_a_worker_that_it_had_hidden(hidden_at, expected):
+    builder = Builder()
+    builder.kill("h1", 25)
+    builder.add("h3", records.Event("PeerDown", "h1", at=hidden_at))
+    builder.send_to_pool("h3", 30)
+    builder.call("h3", "flush", 31)
+    builder.kill("h3", 50)
+    assert broken_job_rules(builder) == expected
+
+
 @pytest.mark.parametrize(("killed_at", "expected"), [(29, SILENT), (39, set()), (50, SILENT)])
 def test_waiting_job_dies_only_with_a_worker_that_may_have_had_it(killed_at, expected):
     builder = Builder()

@@ -111,6 +111,7 @@ def _undelivered_jobs(history: History, outages: Outages) -> Iterator[LostJob]:
         if job.workers and not any(
             _was_unsent_at_kill(sent, worker, outages) or _may_have_died_with(worker, sent, outages)
             for sent, worker in job.ways
+            if not _was_passed_over(worker, job, outages)
         ):
             yield job
 
@@ -218,6 +219,16 @@ def _sent(call: Call, at: float, ended_at: float) -> Call:
 
 
 # ---------------------------------------------------------------- losses that need no report
+
+
+def _was_passed_over(worker: Process, job: LostJob, outages: Outages) -> bool:
+    """Whether the worker had ended and was hidden before the call, while another was listed."""
+    downs = job.call.process.events("PeerDown", about=worker)
+    return (
+        worker in job.alternatives
+        and any(worker.ended_at < down.at < job.call.at for down in downs)
+        and any(_can_take(job, member, outages) for member in job.members)
+    )
 
 
 def _was_unsent_at_kill(call: Call, worker: Process, outages: Outages) -> bool:
