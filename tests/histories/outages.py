@@ -87,7 +87,7 @@ class Outages:
         lags = [self._after_faults(lag) for lag in measure_lags(history)]
         self.starvations = find_starvation([*filter(self._is_undisturbed, lags)], self.round_trip_s)
         self.backlogs = find_backlogs(lags, self.starvations)
-        """They excuse the lateness of their process. They are no outages, so they lose nothing."""
+        """They excuse the lateness of their process, but do not count as outages."""
 
     def _after_faults(self, lag: Lag) -> Lag:
         """Return the part of the lag that follows all injected faults."""

@@ -1032,6 +1032,38 @@ def test_request_fails_in_a_short_outage_only_in_a_backlog(cause, is_allowed):
     assert breaks("request_failed_in_short_outage", builder) != is_allowed
 
 
+@only_in_a_backlog
+def test_key_moves_in_a_short_outage_only_if_the_join_is_in_a_backlog(cause, is_allowed):
+    builder = with_backlog(cause)
+    builder.start("script0", at=30)
+    builder.add("script0", records.Subscribed(7, 30, [], at=30), records.Closing(at=90))
+    builder.add("script0", records.JoinedGroup(7, KEYS, at=30))
+    builder.add("h2", records.Event("PeerUp", "script0", at=30.1))
+    builder.short_outage("script0", 40, 41)
+    builder.send("h2", KEYS, 40.5, to=["h3"], key=7)
+    number = builder.send("h2", KEYS, 60, to=[], key=7)
+    builder.add("script0", records.Received(7, "h2", number, at=60.1))
+    assert breaks("key_moved_in_short_outage", builder) != is_allowed
+
+
+@only_in_a_backlog
+def test_stream_read_stays_open_only_in_a_backlog(cause, is_allowed):
+    builder = with_backlog(cause, until=95)
+    builder.add("h2", records.ReadBegan(5, "s", 0, at=31))
+    assert breaks("needless_stream_error", builder) != is_allowed
+
+
+@only_in_a_backlog
+def test_new_node_waits_longer_for_the_owner_of_a_key_only_in_a_backlog(cause, is_allowed):
+    builder = with_backlog(cause)
+    builder.start("script0", at=30)
+    builder.add("script0", records.Called(1, "job", 10, KEYS, key=7, at=45))
+    builder.add("script0", records.Returned(1, owners={"h3": "queued"}, at=51))
+    builder.add("h3", records.Received(INBOX, "script0", 1, at=51.01))
+    builder.send("script0", ALL, 46)
+    assert breaks("wrong_order", builder) != is_allowed
+
+
 @pytest.mark.parametrize(("throttled", "is_allowed"), [("h2", True), ("h3", False)])
 def test_no_outage_of_a_throttled_node_is_short(throttled, is_allowed):
     builder = Builder()

@@ -236,7 +236,7 @@ def _was_due(miss: Miss, history: History, outages: Outages) -> bool:
     pair, settled_at = (miss.publisher, miss.subscriber), call.ended_at
     if outages.around(*pair, call.at) or _may_have_skipped(miss, outages):
         settled_at = outages.healed_at(*pair, call.at) + SETTLE_S
-    # The run ends when all backlogs have.
+    # The driver ends the run only after all backlogs.
     due_at = min(outages.read_by(*pair, settled_at), history.ended_at)
     return not miss.publisher.was_killed and left_at > due_at
 
