@@ -96,7 +96,9 @@ def _is_documented_at_exit(process: Process, log: records.Logged, outages: Outag
 
 
 def false_peer_behind(history: History, outages: Outages) -> Violations:
-    """Enforces reference/warnings.md on `peer_behind`: the named peer has lagged all that time."""
+    """Enforces reference/warnings.md on `peer_behind`: "A peer has stayed over 5 s behind the
+    messages of this node for 15 s."
+    """
     for process in history.processes.values():
         for log in process.all(records.Logged):
             if log.name == "peer_behind":

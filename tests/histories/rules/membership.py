@@ -90,7 +90,10 @@ def _must_list(call: Call, inbox: Subscription, outages: Outages) -> bool:
 
 
 def endless_wait(history: History, outages: Outages) -> Violations:
-    """Enforces "Later joins and leaves do not delay them": changing members fail no wait."""
+    """Enforces "Later joins and leaves do not delay them": changing members fail no wait.
+
+    failures.md lets `synced` and `met` "wait behind the backlog" of an overloaded peer.
+    """
     for call in history.calls("token", "synced", "met"):
         if call.error in ("", "ClosedError"):
             continue
