@@ -945,6 +945,13 @@ def test_subscribe_waits_up_to_resume_s_only_in_a_backlog(took_s, cause, is_allo
     assert breaks("hang", builder) != (is_allowed and took_s == RESUME_S)
 
 
+@pytest.mark.parametrize(("caller", "is_allowed"), [("h2", True), ("h1", False)])
+def test_only_a_throttled_node_subscribes_slowly_without_a_backlog(caller, is_allowed):
+    builder = with_backlog("no lag")
+    builder.add(caller, records.Called(1, "subscribe", 5, at=30), records.Returned(1, at=40))
+    assert breaks("hang", builder) != is_allowed
+
+
 @pytest.mark.parametrize(
     ("size_bytes", "has_gap", "expected"),
     [

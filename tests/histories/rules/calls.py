@@ -24,7 +24,8 @@ def hang(history: History, outages: Outages) -> Violations:
     """Enforces the timeout of each call, and "Backpressure is bounded."
 
     failures.md, on full buffers: "Calls wait for room [...] up to their timeout or `resume_s`".
-    On overload: "`subscribe` waits for a slow peer for up to `resume_s`".
+    On overload: "`subscribe` waits for a slow peer for up to `resume_s`", and "Failure detection
+    takes up to eight times as long on a node that lacks CPU time", also in an outage.
     """
     for call in history.calls():
         process, limit_s = call.process, call.called.limit_s
@@ -33,7 +34,8 @@ def hang(history: History, outages: Outages) -> Violations:
             continue
         if not call.wait_s and call.target and sent_much(process, call.at - RESUME_S, call.at):
             limit_s = RESUME_S
-        if call.operation == "subscribe" and outages.is_behind(call.at, until):
+        is_overloaded = process.is_throttled or outages.is_behind(call.at, until)
+        if call.operation == "subscribe" and is_overloaded:
             limit_s = RESUME_S
         stopped_s = sum(
             max(0, min(stall.at, until) - max(stall.since, call.at))
