@@ -168,6 +168,8 @@ class Returned(Record):
     text: str = ""
     owners: dict[str, str] = field(default_factory=dict)
     held: list[str] = field(default_factory=list)
+    has_members: bool = True
+    """False if the receipt counts none. It may still name the nodes whose members are unknown."""
     reply: list[Any] | None = None
     """The process and the number of the request that the reply answers."""
     members: list[str] | None = None

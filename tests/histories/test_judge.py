@@ -175,6 +175,21 @@ def test_first_sharded_job_must_survive_a_short_pause() -> None:
     assert broken_job_rules(builder) == SILENT
 
 
+@pytest.mark.parametrize(
+    ("has_members", "joined_at", "expected"),
+    [(False, 30.1, set()), (True, 30.1, SILENT), (False, 20, SILENT)],
+)
+def test_receipt_without_members_promises_no_job_to_a_new_worker(has_members, joined_at, expected):
+    builder = Builder()
+    for host in ("h0", "h1"):
+        builder.drain(host, 10)
+    builder.work_shift("h2", joined_at, 50)
+    builder.short_outage("h3", 30, 31)
+    owners = {"h2": "queued"}
+    builder.call("h3", "job", 31.1, {"target": SHIFT}, owners=owners, has_members=has_members)
+    assert broken_job_rules(builder) == expected
+
+
 def test_sharded_job_is_not_due_at_a_node_without_workers() -> None:
     builder = Builder()
     builder.add(DRIVER, records.Fault("kill", 30.005, "h2", at=30.1))

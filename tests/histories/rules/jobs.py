@@ -133,6 +133,15 @@ def _with_workers(call: Call, history: History, outages: Outages) -> LostJob:
     ]
     candidates = [worker for worker in (*joined_at, *temporary) if _is_found_next(worker, call)]
     workers = call.chosen_workers
+    if not call.returned.has_members:  # it may name a node only because its patterns are unknown
+        candidates += workers
+        workers = [
+            x.process
+            for x in members
+            if x.process in workers
+            and x.left_at > call.at
+            and _join_is_known(x.process, x.groups[call.target], call, outages)
+        ]
     if not workers:
         joined = [worker for worker, at in joined_at.items() if at < call.at + RECONNECT_S]
         candidates += [worker for worker in joined if worker.gone_at > call.at]

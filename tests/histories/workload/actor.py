@@ -140,7 +140,8 @@ class Actor:
 def _describe(result):
     match result:
         case Receipt():
-            return {"owners": dict(result.owners), "held": list(result.held)}
+            nodes = {"owners": dict(result.owners), "held": list(result.held)}
+            return {**nodes, "has_members": result.members > 0}
         case Message():
             return {"reply": result.data[:2]}
         case tuple() if all(isinstance(member, Member) for member in result):
