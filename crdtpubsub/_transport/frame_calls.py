@@ -95,28 +95,28 @@ class _LibzmqCalls:
 
     def send(self, frame: bytes) -> bool:
         while self._libzmq.send(self._handle, frame, len(frame), NO_WAIT) < 0:
-            if self._would_block():
+            if (code := self._libzmq.get_errno()) == errno.EAGAIN:
                 return False
+            _raise_unless_interrupted(code)
         return True
 
     def receive(self) -> bytes | None:
         libzmq = self._libzmq
         while (size := libzmq.receive(self._message, self._handle, NO_WAIT)) < 0:
-            if self._would_block():
+            if (code := libzmq.get_errno()) == errno.EAGAIN:
                 return None
+            _raise_unless_interrupted(code)
         frame: bytes = libzmq.data_of(self._message)[:size]
         return frame
-
-    def _would_block(self) -> bool:
-        """Return whether the last call has failed with EAGAIN, and False if a signal ended it."""
-        code = self._libzmq.get_errno()
-        if code not in (errno.EAGAIN, errno.EINTR):
-            raise zmq.ZMQError(code)
-        return code == errno.EAGAIN
 
     def close(self) -> None:
         self._handle.value = None  # libzmq rejects a null pointer, and would crash on a freed one
         self._libzmq.close_message(self._message)
+
+
+def _raise_unless_interrupted(code: int) -> None:
+    if code != errno.EINTR:
+        raise zmq.ZMQError(code)
 
 
 def _choose_calls() -> Callable[[zmq.Socket[bytes]], FrameCalls]:
