@@ -671,16 +671,18 @@ class InboundSocket:
 
     def _read_all(self, out: list[bytes]) -> int:
         """Append waiting frames to `out`, up to the drain limits, and return their total size."""
-        frames_before = len(out)
         size = 0
         until = monotonic() + DRAIN_MAX_S
         self._may_have_more = True
-        for frames in range(1, DRAIN_FRAMES_MAX + 1):
-            self._read_first(out, FRAME_BYTES_MAX)
-            if len(out) < frames_before + frames:  # no frame was waiting
+        for _ in range(DRAIN_FRAMES_MAX):
+            data = self._calls.receive()
+            if data is None:
                 self._may_have_more = False
                 break
-            size += len(out[-1])
+            out.append(data)
+            self._stats["frames_in"] += 1
+            self._stats["bytes_in"] += len(data)
+            size += len(data)
             if size >= DRAIN_BYTES_MAX or monotonic() >= until:
                 break
         return size

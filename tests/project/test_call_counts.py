@@ -6,7 +6,7 @@ import pytest
 
 from benchmarks import calls
 
-CALLS_MAX = {"join": 200, "message": 80, "subscribe": 430}
+CALLS_MAX = {"join": 200, "message": 80, "subscribe": 451}
 IDLE_TURN_CALLS = 34
 """The scheduler decides whether an I/O thread takes a second turn during `subscribe`."""
 

@@ -192,14 +192,14 @@ class Outbox:
             return False
         if self._urgent:
             return True
-        return bool(self._records) and self._may_send()
+        if self.window.collects and self._is_collecting():
+            return False
+        return bool(self._records) and self.in_flight_bytes < self.window.bytes
 
-    def _may_send(self) -> bool:
-        """Return whether the send window takes another frame."""
-        window = self.window
-        if window.collects and self.stream.in_flight >= COLLECT_AFTER_MESSAGES:
-            return self.queued_bytes >= COLLECTED_BYTES and self.in_flight_bytes < window.bytes
-        return self.in_flight_bytes < window.bytes
+    def _is_collecting(self) -> bool:
+        """For a very busy peer, return whether the queue waits for more, or an acknowledgement."""
+        is_owed = self.stream.in_flight >= COLLECT_AFTER_MESSAGES
+        return is_owed and self.queued_bytes < COLLECTED_BYTES
 
     def connected(self, link_number: int) -> None:
         """Start a connection after a handshake: reset the numbering and drop older records."""
@@ -354,7 +354,8 @@ class Outbox:
             urgent_bytes += len(self._urgent[0])
             records.append(self._urgent.popleft())
         size = messages = publications = 0
-        if self._records and self._may_send():
+        is_collecting = self.window.collects and self._is_collecting()
+        if self._records and self.in_flight_bytes < self.window.bytes and not is_collecting:
             limit = min(frame_bytes, self.window.bytes // 2)
             size, messages, publications, needs_terms = self._fill(records, limit, now)
             if needs_terms:  # only for a release before 0.3
@@ -548,7 +549,9 @@ class Outbox:
     @property
     def is_window_full(self) -> bool:
         """Whether a new record would have to wait for an acknowledgement."""
-        return self.in_flight_bytes + self.queued_bytes >= self.window.bytes or not self._may_send()
+        if self.window.collects and self._is_collecting():
+            return True
+        return self.in_flight_bytes + self.queued_bytes >= self.window.bytes
 
     def next_seq(self) -> int:
         """Allocate the sequence number of the frame that was just built."""

@@ -318,8 +318,12 @@ class Cluster:
 
     def backlogged(self, node_ids: Iterable[NodeId]) -> list[NodeId]:
         """Return the peers that accept copies, and for which a record would wait in the queue."""
-        peers = map(self.peers.get, filter(self.is_window_full, node_ids))
-        return sorted([x.node for x in peers if x is not None and x.knows(KNOWS_OVERTAKING)])
+        found = []
+        for node_id in filter(self.is_window_full, node_ids):
+            peer = self.peers.get(node_id)
+            if peer is not None and peer.knows(KNOWS_OVERTAKING):
+                found.append(node_id)
+        return sorted(found)
 
     def send_ahead(self, node_ids: Iterable[NodeId], record: Record) -> None:
         """Send the `backlogged` peers a copy of a record, which overtakes their queue."""
