@@ -14,15 +14,22 @@ from __future__ import annotations
 import errno
 import sys
 from collections.abc import Callable
+from math import inf
 from typing import Final, Protocol
 
 import zmq
+
+from crdtpubsub._util.system import monotonic
 
 NO_WAIT: Final = int(zmq.NOBLOCK)
 
 RELEASING_BYTES: Final = 16 * 1024
 """Sending a frame of this size still releases the GIL. A publisher in a flood then fills the next
 batch meanwhile, which saves a third of the frames and 8 % of the CPU time."""
+
+COSTLY_RELEASE_S: Final = 0.02
+KEEPING_S: Final = 10.0
+"""After a release that took that long, as in a throttled process, there is none for this time."""
 
 _MESSAGE_WORDS: Final = 8
 """The size of a `zmq_msg_t`, in 64-bit words."""
@@ -91,13 +98,17 @@ class _LibzmqCalls(_PyzmqCalls):
     def __init__(self, libzmq: _Libzmq, socket: zmq.Socket[bytes]) -> None:
         super().__init__(socket)
         self._libzmq = libzmq
+        self._keeps_gil_until = -inf
         self._handle = libzmq.pointer(socket.underlying)
         self._message = libzmq.message_type()  # has the last frame, until the next `receive`
         libzmq.init_message(self._message)
 
     def send(self, frame: bytes) -> bool:
-        if len(frame) >= RELEASING_BYTES:
-            return super().send(frame)
+        if len(frame) >= RELEASING_BYTES and (began_at := monotonic()) >= self._keeps_gil_until:
+            is_sent = super().send(frame)
+            if monotonic() > began_at + COSTLY_RELEASE_S:
+                self._keeps_gil_until = began_at + KEEPING_S
+            return is_sent
         while self._libzmq.send(self._handle, frame, len(frame), NO_WAIT) < 0:
             if (code := self._libzmq.get_errno()) == errno.EAGAIN:
                 return False

@@ -93,3 +93,21 @@ def test_no_other_thread_runs_between_frames(pair):
         sys.setswitchinterval(interval_s)
         is_over.set()
         other.join()
+
+
+@needs_linux("a libzmq that ctypes can reach")
+def test_large_frames_release_the_gil_unless_that_was_costly_of_late(pair, monkeypatch):
+    sender, receiver = map(frame_calls, pair)
+    clock, costs_s = [0.0], [0.005, 0.05, 0.005]
+
+    def releasing_send(*_):
+        clock[0] += costs_s.pop(0)
+        return True
+
+    monkeypatch.setattr(module, "monotonic", lambda: clock[0])
+    monkeypatch.setattr(module._PyzmqCalls, "send", releasing_send)
+    frames = [bytes([number]) * module.RELEASING_BYTES for number in range(4)]
+    assert all(map(sender.send, frames[:3]))
+    clock[0] += module.KEEPING_S
+    assert sender.send(frames[3])
+    assert (receiver.receive(), receiver.receive(), costs_s) == (frames[2], None, [])
