@@ -54,8 +54,8 @@ PARTS: Final = {
     "growth": "growth --nodes 2 10 50 --idle-s 5 --simulated --channels --members --churn --cut 0",
     "sharded": "growth --sharded --simulated 100",
     "integrations": (
-        "workloads --cases django-group django-paced django-sync django-first socketio"
-        " socketio-paced socketio-first"
+        "workloads --cases django-stream django-real django-real-tokens django-group django-paced"
+        " django-sync django-first socketio socketio-paced socketio-first"
     ),
     "browsers": "browsers --repeat 5 --beside",
     "election": "election --samples 10",

@@ -9,10 +9,10 @@ Measures  For each operation, not each delivery: `cpu_us` of all threads of all 
           its numbered messages is wrong.
 Excludes  Imports. Except in the cases `*-first`: starting, connecting and subscribing.
 Compares  `nats`, `redis`, `redis-pipe` (pipelines of 100: Redis at its best in a flood), the layers
-          `redis-pubsub` and `redis-core` of Django, and for an option `ours-plain`: the case
-          `plain`. Where a rival lacks a feature, it does what its users would: see
-          `workload/shapes.py`. The promises differ: our `group_send`, `group_add` and write-only
-          `emit` wait for the other processes, and those of Redis for the broker at most.
+          `ours-pubsub`, `redis-pubsub` and `redis-core` of Django, and for an option `ours-plain`:
+          the case `plain`. Where a rival lacks a feature, it does what its users would: see
+          `workload/shapes.py`. The promises differ: the `group_send`, `group_add` and write-only
+          `emit` of `ours` wait for the other processes, and those of Redis for the broker at most.
 Run       python -m benchmarks.workloads --cases 'rpc*' queue --only nats
           python -m benchmarks.workloads --cases rooms --only ours --tree old=../clone
           python -m benchmarks.workloads --cases plain rpc --only nats-ours,redis-ours
@@ -39,7 +39,7 @@ from benchmarks.harness.output import (
 from benchmarks.harness.progress import steps
 from benchmarks.harness.question import Numbers, Question, available, names_of, run_case
 from benchmarks.systems.registry import OURS
-from benchmarks.workload.cases import CARRIERS, CASES, PLAIN, SYSTEMS
+from benchmarks.workload.cases import CARRIERS, CASES, OUR_PUBSUB, PLAIN, SYSTEMS
 from benchmarks.workload.run import measure
 
 COLUMNS: Final = "per_s p50_us p99_us cpu_us rank0_us broker_us frames sleeps calls"
@@ -103,7 +103,7 @@ def main() -> int:
     cli.add_argument("--calls", action="store_true", help="count Python calls; distorts all times")
     args = cli.parse_args()
     others = dict(args.tree)
-    trees = dict.fromkeys((OURS, PLAIN, *CARRIERS), ROOT) | others
+    trees = dict.fromkeys((OURS, OUR_PUBSUB, PLAIN, *CARRIERS), ROOT) | others
     known = SYSTEMS | {name: replace(SYSTEMS[OURS], name=name) for name in others}
     installed = available(args.only or SYSTEMS, SYSTEMS)
     carriers = [carrier for carrier in CARRIERS if args.only and carrier in installed]

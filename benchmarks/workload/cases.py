@@ -9,7 +9,7 @@ from typing import Final
 from benchmarks.systems import registry
 from benchmarks.systems.registry import OURS, System
 from benchmarks.workload import options
-from benchmarks.workload.integrations import django, emit
+from benchmarks.workload.integrations import django, django_consumer, emit
 from benchmarks.workload.presence import presence
 from benchmarks.workload.shapes import (
     blocking,
@@ -34,14 +34,16 @@ BATCHED: Final = (*NATS, "redis-pipe")
 FLOOD: Final = (*BOTH, "redis-pipe")
 CARRIERS: Final = ("nats-ours", "redis-ours")
 """This library over that broker. These run in any case, if `--only` names them."""
-PUBSUB: Final = ("redis-pubsub",)
+OUR_PUBSUB: Final = "ours-pubsub"
+"""Our `PubSubChannelLayer`. The system `ours` is our `ChannelLayer`."""
+PUBSUB: Final = (OUR_PUBSUB, "redis-pubsub")
 LAYERS: Final = (*PUBSUB, "redis-core")
 
 
 def _system(name: str) -> System:
     """Return a variant of the registered system whose name precedes the hyphen."""
     system = replace(registry.SYSTEMS[name.partition("-")[0]], name=name)
-    if name not in LAYERS:
+    if name not in LAYERS or name == OUR_PUBSUB:
         return system
     return replace(
         system,
@@ -97,6 +99,8 @@ CASES: Final = {
     # The window keeps the consumers' queues short.
     "django-stream": Case(django, 2, 1000, LAYERS, tasks=1, window=90),
     "django-stream-10": Case(django, 2, 1000, PUBSUB, tasks=1, window=90, copies=10),
+    "django-real": Case(django_consumer, 2, 1000, LAYERS, tasks=1, window=90),
+    "django-real-tokens": Case(django_consumer, 2, 400, LAYERS, per_s=200, window=90),
     "django-group": Case(django, 2, 1000, LAYERS, tasks=40, window=90, copies=100),
     "django-paced": Case(django, 2, 50, LAYERS, per_s=50, window=90, copies=100),
     "django-sync": Case(django, 2, 300, LAYERS, tasks=1, window=90, blocking=True),

@@ -19,6 +19,8 @@ than the default capacity of 100, and would then lose messages."""
 
 
 def _layer(worker: Worker) -> Any:
+    if worker.system == "ours-pubsub":
+        return import_module("crdtpubsub.django").PubSubChannelLayer(secret_key="workloads")
     if worker.is_ours:
         new_layer = import_module("crdtpubsub.django").ChannelLayer
         return new_layer(secret_key="workloads", capacity=CAPACITY)
@@ -65,6 +67,28 @@ async def django(worker: Worker, *, connect: bool = False) -> Operation:
     if worker.system == "redis-pubsub":
         await _wait_for_redis(worker, "asgi__group__chat", case.workers - 1)
     return visit if connect else lambda n: layer.group_send("chat", event(n))
+
+
+async def django_consumer(worker: Worker) -> Operation:
+    """As `django`, but the reader is a consumer class of Channels, which adds its dispatch loop."""
+    import_module("django.conf").settings.configure(SECRET_KEY="workloads")
+    layer = _layer(worker)
+    import_module("channels.layers").channel_layers.set("default", layer)
+    group = "chat" if worker.rank else "idle"
+
+    async def chat_message(_self: object, message: Any) -> None:
+        worker.record(message)
+
+    base = import_module("channels.generic.websocket").AsyncWebsocketConsumer
+    consumer = type("Chat", (base,), {"groups": [group], "chat_message": chat_message})
+    gc.freeze()  # as for the other imports: see `work`
+    from_browser, to_browser = asyncio.Queue[Any](), asyncio.Queue[Any]()
+    from_browser.put_nowait({"type": "websocket.connect"})
+    spawn(consumer.as_asgi()({"type": "websocket"}, from_browser.get, to_browser.put))
+    await to_browser.get()  # it has joined its group, and accepts
+    if worker.system == "redis-pubsub":
+        await _wait_for_redis(worker, "asgi__group__chat", worker.case.workers - 1)
+    return lambda n: layer.group_send("chat", event(n))
 
 
 async def emit(worker: Worker, *, write_only: bool = False) -> Operation:

@@ -384,11 +384,11 @@ class Core:
         return node_id in former.left or node_id in former.departed
 
     def _on_overflow(self, client: str, messages: int) -> None:
-        if client in self.clients.gap_mailboxes:
-            # The client handles the loss in its `on_gap`. So post a notice, but log no warning.
-            self.reporter.tallies.add("slow_consumer", client, messages)
-        else:
+        mailbox = self.clients.mailbox_of(client)
+        if mailbox is None or mailbox.logs_overflow:
             self.reporter.count("slow_consumer", client, messages)
+        else:  # only a notice
+            self.reporter.tallies.add("slow_consumer", client, messages)
 
     def _on_slow_watcher(self, feed: WatchFeed, changes: int) -> None:
         self.counters["watch_resyncs"] += 1

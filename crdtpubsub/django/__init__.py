@@ -2,25 +2,28 @@
 
     CHANNEL_LAYERS = {"default": {"BACKEND": "crdtpubsub.django.ChannelLayer"}}
 
-`ChannelLayer` is imported lazily, and needs the package `channels`. `get_user` needs only Django.
+`PubSubChannelLayer` is the variant for streams. The layers are imported lazily, and need the
+package `channels`. `get_user` needs only Django.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from importlib import import_module
+from typing import TYPE_CHECKING, Final
 
 from crdtpubsub.django.users import get_user
 
 if TYPE_CHECKING:
     from crdtpubsub.django.channel_layer import ChannelLayer
+    from crdtpubsub.django.pubsub_layer import PubSubChannelLayer
 
-__all__ = ["ChannelLayer", "get_user"]
+__all__ = ["ChannelLayer", "PubSubChannelLayer", "get_user"]
+
+_MODULES: Final = {"ChannelLayer": "channel_layer", "PubSubChannelLayer": "pubsub_layer"}
 
 
 def __getattr__(name: str) -> object:
-    if name == "ChannelLayer":
-        from crdtpubsub.django.channel_layer import ChannelLayer  # noqa: PLC0415
-
-        globals()[name] = ChannelLayer
-        return ChannelLayer
+    if name in _MODULES:
+        globals()[name] = layer = getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
+        return layer
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -75,6 +75,8 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
     """
 
     extensions: ClassVar = ["groups", "flush"]
+    _backend_name: ClassVar = "ChannelLayer"
+    _local_type: ClassVar[type[LocalLayer]] = LocalLayer
 
     if not hasattr(BaseChannelLayer, "require_valid_group_name"):  # older Channels has other names
         require_valid_channel_name = BaseChannelLayer.valid_channel_name
@@ -118,7 +120,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
             if name not in _NODE_OPTIONS:
                 known = f"valid keys are prefix, expiry, capacity, channel_capacity, {_OTHER_KEYS}"
                 raise InvalidChannelLayerError(
-                    f"CONFIG of crdtpubsub.django.ChannelLayer must not contain {name!r}: "
+                    f"CONFIG of crdtpubsub.django.{self._backend_name} must not contain {name!r}: "
                     f"{_HINTS.get(name, known)}"
                 )
         if isinstance(node, ShardedScope):  # the layer reads the members of groups from memory
@@ -144,7 +146,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         finalize(self, drop, self._locals).atexit = False
 
     def __repr__(self) -> str:
-        return f"ChannelLayer(prefix={self.prefix!r})"
+        return f"{self._backend_name}(prefix={self.prefix!r})"
 
     @property
     def client_prefix(self) -> str:
@@ -174,7 +176,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
             scope = self._given
         else:
             scope = node.scope(scope_name(self.prefix, self._secret_key))
-        new = LocalLayer(
+        new = self._local_type(
             scope,
             self._suffix,
             expiry_s=self.expiry,
@@ -299,7 +301,8 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
     async def group_send(self, group: str, message: Any) -> None:
         """Send a message to all consumers in a group; skip full ones, with a warning.
 
-        When this returns, the processes of the consumers have the message.
+        When this returns, the processes of the consumers have the message. For the exception, see
+        `PubSubChannelLayer`.
 
         Raises:
             MessageTooLarge, TypeError, ValueError: as for `send`.

@@ -45,8 +45,10 @@ class Inboxes:
     inbox that is half closed.
     """
 
-    def __init__(self, scope: Scope, expiry_s: float) -> None:
+    def __init__(self, scope: Scope, expiry_s: float, capacity_advice: str) -> None:
         self.by_name: dict[str, ChannelInbox] = {}
+        self.specific_count = 0  # how many of these names have a `!`
+        self._capacity_advice = capacity_advice
         self._scope = scope
         self._expiry_s = expiry_s
         self._lock = RLock()
@@ -70,6 +72,7 @@ class Inboxes:
                 inbox.note_use()  # or it could be closed before the caller has joined with it
                 return inbox
             inbox = self.by_name[channel] = self._create(channel, capacity)
+            self.specific_count += "!" in channel
             groups = self._rejoin(channel, inbox.client)
         if groups and self._throttle.allows("lapsed"):
             log.warning(
@@ -91,6 +94,7 @@ class Inboxes:
             # A consumer keeps its groups during a drain, so that its socket still gets a logout.
             # A draining node must refuse new consumers, and does so only without this option.
             outlives_drain=is_specific and not scope.node.draining,
+            logs_overflow=False,  # `report_losses` does, in the terms of Django
             max_pending=capacity,
             overflow="drop_newest",
             max_age_s=self._expiry_s,
@@ -160,6 +164,7 @@ class Inboxes:
             inbox = self.by_name.pop(channel, None)
             if inbox is None:
                 return []
+            self.specific_count -= "!" in channel
             run(inbox.client.close())
             if not self.by_name and self._gap_monitor is not None:
                 run(self._gap_monitor.close())
@@ -214,11 +219,11 @@ class Inboxes:
         """Log that `group_send` has skipped a full channel."""
         if self._throttle.allows("capacity"):
             log.warning(
-                "group_send skips %s, which has reached its capacity of %d unread messages; raise "
-                "capacity in the CONFIG of CHANNEL_LAYERS. A consumer reads no messages while one "
-                "of its methods runs",
+                "group_send skips %s, which has reached its capacity of %d unread messages or 16 "
+                "MiB; %s. A consumer reads no messages while one of its methods runs",
                 channel,
                 capacity,
+                self._capacity_advice,
                 extra=log_fields("channel_full", self._scope.node.name),
             )
 

@@ -22,11 +22,33 @@ class Kept(NamedTuple):
     data: bytes
 
 
-class KeptMessages:
-    """A queue for each channel name. Can be used in any thread."""
+class _Queue:
+    """The messages of one channel, and their size."""
 
     def __init__(self) -> None:
-        self._queues: dict[str, deque[Kept]] = {}
+        self.messages: deque[Kept] = deque()
+        self.size_bytes = 0
+
+    def append(self, message: Kept) -> None:
+        self.messages.append(message)
+        self.size_bytes += len(message.data)
+
+    def prepend(self, message: Kept) -> None:
+        self.messages.appendleft(message)
+        self.size_bytes += len(message.data)
+
+    def pop_oldest(self) -> Kept:
+        message = self.messages.popleft()
+        self.size_bytes -= len(message.data)
+        return message
+
+
+class KeptMessages:
+    """A queue for each channel name, of up to `bytes_max`. Can be used in any thread."""
+
+    def __init__(self, bytes_max: float) -> None:
+        self._bytes_max = bytes_max
+        self._queues: dict[str, _Queue] = {}
         self._forwarding: set[str] = set()  # the channels whose messages are being sent
         self._expired: set[str] = set()  # the channels in which messages have expired
         self._lock = RLock()
@@ -46,8 +68,9 @@ class KeptMessages:
         """Keep a message; False if the queue is full."""
         with self._lock:
             self._expire(channel)
-            queue = self._queues.setdefault(channel, deque())
-            if len(queue) >= capacity:
+            queue = self._queues.setdefault(channel, _Queue())
+            exceeds_bytes = queue.size_bytes + len(message.data) > self._bytes_max
+            if len(queue.messages) >= capacity or exceeds_bytes:
                 return False
             queue.append(message)
             return True
@@ -71,14 +94,16 @@ class KeptMessages:
             queue = self._queues.get(channel)
             if queue is None:
                 return None
-            message = queue.popleft()
+            message = queue.pop_oldest()
             self._expire(channel)  # also removes an empty queue
             return message
 
     def put_back(self, channel: str, messages: list[Kept]) -> None:
         """Put messages at the front of the queue, regardless of the capacity."""
         with self._lock:
-            self._queues.setdefault(channel, deque()).extendleft(reversed(messages))
+            queue = self._queues.setdefault(channel, _Queue())
+            for message in reversed(messages):
+                queue.prepend(message)
             self._expire(channel)
 
     def expire(self) -> None:
@@ -101,9 +126,11 @@ class KeptMessages:
 
     def _expire(self, channel: str) -> None:
         queue = self._queues.get(channel)
+        if queue is None:
+            return
         now = monotonic()
-        while queue and queue[0].until <= now:
-            queue.popleft()
+        while queue.messages and queue.messages[0].until <= now:
+            queue.pop_oldest()
             self._expired.add(channel)
-        if not queue:
-            self._queues.pop(channel, None)
+        if not queue.messages:
+            del self._queues[channel]

@@ -37,17 +37,25 @@ def blocking_version(node: Node) -> SyncNode:
 
 
 def open_client(
-    scope: ScopeBase, id: str | None = None, *, outlives_drain: bool, **options: Any
+    scope: ScopeBase,
+    id: str | None = None,
+    *,
+    outlives_drain: bool,
+    logs_overflow: bool = True,
+    **options: Any,
 ) -> Client:
     """Like `client`, with the option `outlives_drain` of `subscribe`.
 
     Messages that it leaves unread cause no warning: they were for a connection that has ended. Nor
-    do those that expire in its queue, which Django's layer reports in its own terms.
+    do those that expire in its queue, which Django's layer reports in its own terms. Without
+    `logs_overflow`, the same holds for those that find the queue full.
     """
     client = scope._open_client(id, ClientOptions(outlives_drain=outlives_drain, **options))
     _, mailbox = inside_client(client)
     if isinstance(mailbox, Mailbox):
         mailbox.stop_reporting_unread()
+        if not logs_overflow:
+            mailbox.stop_logging_overflow()
     return client
 
 

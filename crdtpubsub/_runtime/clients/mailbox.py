@@ -166,6 +166,7 @@ class Mailbox(Inbox):
         "expired",
         "gets_requests",
         "has_batch",
+        "logs_overflow",
         "max_age_s",
         "max_pending",
         "max_pending_bytes",
@@ -198,6 +199,7 @@ class Mailbox(Inbox):
         self.overflow: Overflow = options.overflow
         self.on_gap = options.on_gap
         self.reported_gap = OVERFLOW_GAP  # the gap for which `on_gap` was last called
+        self.logs_overflow = options.on_gap is None  # else the reader handles the loss
         self.reports_unread = True  # see `UnreadJobs`
         self.dropped = 0
         self.skipped = 0  # confirmed broadcasts that found the queue full
@@ -231,6 +233,9 @@ class Mailbox(Inbox):
 
     def stop_reporting_unread(self) -> None:
         self.reports_unread = False
+
+    def stop_logging_overflow(self) -> None:
+        self.logs_overflow = False
 
     def job_lister(self) -> Callable[[], list[Message]]:
         """Return a function that lists the unread jobs, even after this mailbox was collected."""

@@ -11,6 +11,8 @@ import pytest
 pytest.importorskip("channels", reason="channels is not installed: pip install -e '.[dev]'")
 
 
+from django.test import override_settings
+
 from crdtpubsub._runtime.clients import message as message_module
 from crdtpubsub.django import forwarder, inbox, inboxes, kept, listings, local
 
@@ -20,6 +22,17 @@ os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.integrations.django.setti
 @pytest.fixture(autouse=True)
 def _cluster(crdtpubsub_cluster: None) -> None:
     """Use the fixture that users have."""
+
+
+@pytest.fixture(params=["ChannelLayer", "PubSubChannelLayer"])
+def backend(request, monkeypatch):
+    """Run a test with each layer. In the test's own process, both have the same limits."""
+    monkeypatch.setenv("TEST_LAYER", request.param)
+    layer = {"BACKEND": f"crdtpubsub.django.{request.param}"}
+    if request.param == "PubSubChannelLayer":
+        layer["CONFIG"] = {"capacity": 100, "expiry": 60}
+    with override_settings(CHANNEL_LAYERS={"default": layer}):
+        yield request.param
 
 
 @pytest.fixture

@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
+from django.conf import settings
+from django.utils.module_loading import import_string
+
 from crdtpubsub.django import ChannelLayer
 from tests.cluster.cluster import until
 from tests.support.nodes import WAIT_S
@@ -17,9 +20,15 @@ _SAME: Final[tuple[dict[str, Any], ...]] = ({}, {"cluster": "default"}, {"insecu
 DAY_S: Final = 86_400.0
 
 
+def new_layer(**config):
+    """Return a layer of the backend under test: see the fixture `backend`."""
+    setting = settings.CHANNEL_LAYERS["default"]
+    return import_string(setting["BACKEND"])(**setting.get("CONFIG", {}) | config)
+
+
 def server(number: int = 0, **config: Any) -> ChannelLayer:
     """The layer of another process, as far as others can tell."""
-    return ChannelLayer(**_SAME[number], **config)
+    return new_layer(**_SAME[number], **config)
 
 
 async def joined(layer: ChannelLayer, group: str) -> str:

@@ -32,8 +32,14 @@ class Room(AsyncJsonWebsocketConsumer):  # type: ignore[misc]
         await self.accept()
         await self.send_json(os.getpid())
 
+    async def disconnect(self, code: int) -> None:
+        if self.groups == ["polite"]:
+            await self.channel_layer.group_send("room", {"type": "said", "text": "goodbye"})
+
     async def receive_json(self, content: Any, **_: Any) -> None:
-        await self.channel_layer.group_send("room", {"type": "said", "text": content})
+        is_stream = isinstance(content, dict) and "chunks" in content
+        for text in range(content["chunks"]) if is_stream else [content]:
+            await self.channel_layer.group_send("room", {"type": "said", "text": text})
 
     async def said(self, event: dict[str, Any]) -> None:
         await self.send_json(event["text"])

@@ -1,5 +1,7 @@
 """The settings of the Django project in these tests."""
 
+import os
+
 SECRET_KEY = "only for these tests, and 50 characters long: 123456"
 ALLOWED_HOSTS = ["127.0.0.1"]
 INSTALLED_APPS = [
@@ -12,5 +14,7 @@ INSTALLED_APPS = [
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}
 ROOT_URLCONF = "tests.integrations.django.server"
 ASGI_APPLICATION = "tests.integrations.django.server.application"
-CHANNEL_LAYERS = {"default": {"BACKEND": "crdtpubsub.django.ChannelLayer"}}
+CHANNEL_LAYERS = {
+    "default": {"BACKEND": "crdtpubsub.django." + os.environ.get("TEST_LAYER", "ChannelLayer")}
+}
 USE_TZ = True

@@ -27,13 +27,14 @@ from tests.integrations.django.helpers import (
     assert_queue_empty,
     got,
     joined,
+    new_layer,
     server,
     wait_until_empty,
 )
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, draining, forked, until
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.usefixtures("backend")]
 
 # ---------------------------------------------------------------- names
 
@@ -170,6 +171,7 @@ async def test_full_consumer_keeps_its_queued_messages(caplog, monkeypatch) -> N
     assert [(await got(here, full))["number"] for _ in range(3)] == [0, 1, 2]
     assert await assert_queue_empty(here, full)
     assert [(await got(here, other))["number"] for _ in range(2)] == ["for one"] * 2
+    await until(lambda: caplog.records)  # without a confirmation, the next sweep logs it
     [record] = caplog.records
     assert record.levelno == logging.WARNING
     assert f"skips {full}, which has reached its capacity of 3 " in record.getMessage()
@@ -306,10 +308,10 @@ async def test_a_group_can_contain_a_normal_channel() -> None:
 
 def test_unknown_settings_are_refused_by_name() -> None:
     with pytest.raises(InvalidChannelLayerError, match="'hosts': one host needs no server"):
-        ChannelLayer(hosts=[("localhost", 6379)])
+        new_layer(hosts=[("localhost", 6379)])
     with pytest.raises(InvalidChannelLayerError, match="'capacty': valid keys are prefix, expiry"):
-        ChannelLayer(capacty=3)
-    ChannelLayer(group_expiry=1, prefix="x")
+        new_layer(capacty=3)
+    new_layer(group_expiry=1, prefix="x")
     for wrong in (
         {"expiry": 0},
         {"expiry": "60"},
@@ -322,7 +324,7 @@ def test_unknown_settings_are_refused_by_name() -> None:
         {"channel_capacity": {"jobs": "7"}},
     ):
         with pytest.raises(InvalidChannelLayerError, match=next(iter(wrong))):
-            ChannelLayer(**wrong)
+            new_layer(**wrong)
 
 
 @async_test
@@ -380,7 +382,7 @@ def test_workers_of_a_host_can_share_a_port_in_the_settings(
 
 def test_a_layer_that_was_not_used_has_opened_nothing() -> None:
     before = set(threading.enumerate())
-    ChannelLayer()
+    new_layer()
     assert before.issuperset(threading.enumerate())
     assert not [*Path(os.environ["CRDTPUBSUB_RUNTIME_DIR"]).iterdir()]
 

@@ -38,7 +38,7 @@ from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S
 from tests.support.private_parts import renamed, task_without
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.usefixtures("backend")]
 
 EXPIRY_S: Final = 60.0
 

@@ -13,13 +13,13 @@ from django.core.management import CommandError, call_command
 
 from crdtpubsub import Node
 from crdtpubsub._transport.discovery.local import RUNTIME_DIR
-from crdtpubsub.django import ChannelLayer, local
+from crdtpubsub.django import local
 from crdtpubsub.testing import private_cluster
-from tests.integrations.django.helpers import HELLO, got, joined, server
+from tests.integrations.django.helpers import HELLO, got, joined, new_layer, server
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, until
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.usefixtures("backend")]
 
 
 def warnings_in(caplog: pytest.LogCaptureFixture) -> list[str]:
@@ -43,7 +43,7 @@ async def test_sender_that_is_apart_warns_once(
     config: dict[str, Any], cause: str, direct: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with Node(name="web") as node:
-        web, task = ChannelLayer(node=node), ChannelLayer(**config)
+        web, task = new_layer(node=node), new_layer(**config)
         channel = await joined(web, "room")
         for _ in range(3):
             await (task.send(channel, HELLO) if direct else task.group_send("room", HELLO))
@@ -72,7 +72,7 @@ async def test_empty_group_is_no_reason_to_warn_until_the_server_is_gone(caplog)
     task = server(1)
     for losses in (1, 2):
         async with Node() as node:
-            web = ChannelLayer(node=node)
+            web = new_layer(node=node)
             channel = await web.new_channel()
             await node.met(0, timeout=WAIT_S)
             await web.group_add("room", channel)
@@ -117,7 +117,7 @@ async def test_command_lists_whom_it_reaches_and_why_not_the_others() -> None:
         await check("--layer", "other")
     nodes = [await Node.shared(name=name) for name in ("web", "task", "old", "blog", "plain")]
     configs: list[dict[str, Any]] = [{}, {}, {"secret_key": "old"}, {"prefix": "blog"}]
-    layers = [ChannelLayer(node=node, **x) for node, x in zip(nodes, configs, strict=False)]
+    layers = [new_layer(node=node, **x) for node, x in zip(nodes, configs, strict=False)]
     await layers[0].new_channel()
     for layer in layers:
         await layer.group_channels("room")
@@ -137,6 +137,6 @@ async def test_command_lists_whom_it_reaches_and_why_not_the_others() -> None:
 async def test_command_escapes_the_names_of_processes() -> None:
     django.setup()
     output = StringIO()
-    await ChannelLayer(node=await Node.shared(name="web\u202e")).new_channel()
+    await new_layer(node=await Node.shared(name="web\u202e")).new_channel()
     await asyncio.to_thread(call_command, "check_channel_layer", stdout=output)
     assert r"web\u202e: " in output.getvalue()

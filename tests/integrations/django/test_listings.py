@@ -17,7 +17,15 @@ from channels.exceptions import ChannelFull
 from crdtpubsub import Node
 from crdtpubsub.django import ChannelLayer, channel_layer, forwarder, local
 from crdtpubsub.django.addressing import GROUP_OF_DIRECT, READERS
-from tests.integrations.django.helpers import DAY_S, HELLO, assert_queue_empty, got, server, swept
+from tests.integrations.django.helpers import (
+    DAY_S,
+    HELLO,
+    assert_queue_empty,
+    got,
+    new_layer,
+    server,
+    swept,
+)
 from tests.integrations.django.processes import SETUP
 from tests.integrations.django.running import DJANGO, WAIT_S
 from tests.integrations.pauses import paused, run_during_pause
@@ -27,7 +35,7 @@ from tests.support.nodes import until
 from tests.support.releases import RELEASES, ROOT, unpack_release
 from tests.support.systems import suspends
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.usefixtures("backend")]
 
 CALLS: Final = """
 import json, sys
@@ -62,11 +70,12 @@ class Remote:
 async def remote(code: Path = ROOT) -> AsyncIterator[Any]:
     """Yield the layer of a process that imports crdtpubsub from that directory."""
     check = f"import crdtpubsub; assert crdtpubsub.__file__.startswith({str(code)!r})"
+    old_layer = {} if code == ROOT else {"TEST_LAYER": "ChannelLayer"}
     process = await asyncio.create_subprocess_exec(
         *python(imports=DJANGO),
         *("-c", check + SETUP + CALLS),
         cwd=code,
-        env={**os.environ, "PYTHONPATH": str(ROOT)},
+        env={**os.environ, "PYTHONPATH": str(ROOT), **old_layer},
         stdin=PIPE,
         stdout=PIPE,
     )
@@ -203,7 +212,7 @@ async def test_sender_reaches_the_pages_of_a_paused_server(story, expected, is_n
     async with remote() as worker:
         await open_pages(worker, "page")
         async with Node() as node:
-            await wait_for_count(ChannelLayer(node=node), 1)
+            await wait_for_count(new_layer(node=node), 1)
         await run_during_pause(worker.process.pid, setup, story)
         assert await texts(worker, "page", len(expected)) == expected
         assert await assert_queue_empty(worker, "page")

@@ -13,14 +13,13 @@ from crdtpubsub._api.for_integrations.joining import silent_peers, wait_for_chan
 from crdtpubsub._protocol.engine.replication.pace import Pace
 from crdtpubsub._protocol.engine.replication.silent_peers import SILENT_S, SilentPeers
 from crdtpubsub._runtime.io.thread import IOThread
-from crdtpubsub.django import ChannelLayer
-from tests.integrations.django.helpers import HELLO, got, joined, server
+from tests.integrations.django.helpers import HELLO, got, joined, new_layer, server
 from tests.support.backlogs import flood, unacknowledging
 from tests.support.coroutines import async_test
 from tests.support.internals import io_thread_busy
 from tests.support.nodes import PATIENT, WAIT_S, nodes, until
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.usefixtures("backend")]
 
 
 @pytest.fixture
@@ -53,7 +52,7 @@ async def test_group_add_of_a_self_named_channel_waits_for_its_round():
 @async_test
 async def test_group_add_does_not_wait_for_the_messages_to_a_slow_process(owner_is_caller):
     async with nodes(3, config=PATIENT) as made:
-        caller, other, slow = [ChannelLayer(node=node) for node in made]
+        caller, other, slow = [new_layer(node=node) for node in made]
         owner = caller if owner_is_caller else other
         consumer = await owner.new_channel()
         await joined(slow, "lobby")

@@ -19,7 +19,14 @@ from crdtpubsub.django import ChannelLayer, local
 from crdtpubsub.django.addressing import GROUP, READERS
 from tests.cluster.cluster import suspend
 from tests.integrations.asgi.direct import await_in_thread
-from tests.integrations.django.helpers import HELLO, got, joined, server, wait_until_empty
+from tests.integrations.django.helpers import (
+    HELLO,
+    got,
+    joined,
+    new_layer,
+    server,
+    wait_until_empty,
+)
 from tests.integrations.django.processes import SETUP, receive_until_text, uvicorn
 from tests.integrations.django.running import WAIT_S, browser, next_text, running
 from tests.integrations.gaps import signal_gap
@@ -30,14 +37,14 @@ from tests.support.nodes import until, wait_until
 from tests.support.ports import free_port
 from tests.support.systems import suspends
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.usefixtures("backend")]
 
 
 @asynccontextmanager
 async def new_process(**config: object) -> AsyncIterator[ChannelLayer]:
     """Yield a layer on a node that has just started."""
     async with Node() as node:
-        yield ChannelLayer(node=node, **config)  # type: ignore[arg-type]
+        yield new_layer(node=node, **config)  # type: ignore[arg-type]
 
 
 async def connect_s(layer: ChannelLayer) -> float:
@@ -61,7 +68,7 @@ async def test_hung_worker_delays_a_connection_by_less_than_a_second(is_new: boo
             assert len(took_s) < 4, took_s
             async with Node() as other:
                 await other.met(timeout=WAIT_S)
-                layer = ChannelLayer(node=other)
+                layer = new_layer(node=other)
                 await layer.group_channels("room")
                 with paused(hung.pid):
                     async with new_process() as new:
@@ -75,7 +82,7 @@ async def test_hung_worker_delays_a_connection_by_less_than_a_second(is_new: boo
 @suspends
 @async_test
 async def test_stalled_server_gets_all_messages_in_order_after_it_was_declared_down() -> None:
-    port, layer = free_port(), ChannelLayer()
+    port, layer = free_port(), new_layer()
     async with running(*uvicorn(port), quiet=False) as stalled, browser(port) as (ann, _):
         (consumer,) = await layer.group_channels("room")
         await layer.group_send("room", {"type": "said", "text": "before"})
@@ -105,7 +112,7 @@ async_to_sync(layer.send)(consumer, {"type": "said", "text": ["end"]})
 @suspends
 @async_test
 async def test_group_discard_keeps_its_place_among_the_messages(is_new: bool) -> None:
-    port, third = free_port(), ChannelLayer()
+    port, third = free_port(), new_layer()
     async with running(*uvicorn(port), paused=True) as worker, browser(port) as (ann, _):
         (consumer,) = await third.group_channels("room")
         start = "" if is_new else "async_to_sync(layer.group_channels)('room')"
@@ -214,7 +221,7 @@ async def test_group_add_warns_if_a_visible_worker_does_not_answer(caplog, monke
     consumer = await joined(owner, "room")
     monkeypatch.setattr(core_of(owner._local.node).performer.receiver, "_answer", lambda *_: None)
     async with Node(config=Config(resume_s=1)) as node:
-        layer = ChannelLayer(node=node)
+        layer = new_layer(node=node)
         assert await layer.group_channels("room") == [consumer]
         await layer.group_add("other", consumer)
         assert await layer.group_channels("room") == [consumer]
@@ -226,7 +233,7 @@ async def test_group_add_warns_if_the_accepted_join_does_not_arrive(caplog) -> N
     owner = server()
     consumer = await joined(owner, "room")
     async with Node(config=Config(owner_members_max=1)) as node:
-        layer = ChannelLayer(node=node)
+        layer = new_layer(node=node)
         assert await layer.group_channels("room") == [consumer]
         await layer.group_add("other", consumer)
         assert await layer.group_channels("other") == []
@@ -243,7 +250,7 @@ async def test_group_add_warns_if_the_worker_is_hidden_before_its_accepted_join_
     owner = server()
     consumer = await joined(owner, "room")
     async with Node(config=Config(owner_members_max=1, suspicion_max_mult=1)) as node:
-        layer = ChannelLayer(node=node)
+        layer = new_layer(node=node)
         assert await layer.group_channels("room") == [consumer]
         adding = asyncio.create_task(layer.group_add("other", consumer))
         await until(lambda: owner._local.scope.count(GROUP + "other"))
@@ -258,7 +265,7 @@ async def test_group_add_warns_if_the_worker_is_hidden_before_its_accepted_join_
 @pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_group_add_warns_once_the_worker_of_its_consumer_is_hidden(caplog) -> None:
-    port, layer = free_port(), ChannelLayer()
+    port, layer = free_port(), new_layer()
     async with running(*uvicorn(port), quiet=False) as worker, browser(port):
         (consumer,) = await layer.group_channels("room")
         with paused(worker.pid):
@@ -291,7 +298,7 @@ async def test_group_discard_after_an_unfinished_group_add_holds() -> None:
 @suspends
 @async_test
 async def test_group_add_in_a_new_process_waits_for_a_paused_worker() -> None:
-    port, third = free_port(), ChannelLayer()
+    port, third = free_port(), new_layer()
     async with running(*uvicorn(port), paused=True) as worker, browser(port):
         (consumer,) = await third.group_channels("room")
         story = f"async_to_sync(layer.group_add)('other', {consumer!r})"
@@ -304,7 +311,7 @@ async def test_group_add_in_a_new_process_waits_for_a_paused_worker() -> None:
 @async_test
 async def test_group_add_warns_if_the_pause_outlasts_its_wait(caplog, monkeypatch) -> None:
     monkeypatch.setattr(local, "answers_due_within_s", lambda _: 0.1)
-    port, third = free_port(), ChannelLayer()
+    port, third = free_port(), new_layer()
     async with running(*uvicorn(port), paused=True) as worker, browser(port):
         (consumer,) = await third.group_channels("room")
         with paused(worker.pid):
@@ -323,7 +330,7 @@ async_to_sync(layer.receive)("jobs")
 @suspends
 @async_test
 async def test_loss_to_a_worker_that_is_killed_during_a_pause_is_logged(call: str, caplog) -> None:
-    port, layer = free_port(), ChannelLayer()
+    port, layer = free_port(), new_layer()
     async with (
         running(*uvicorn(port), quiet=False) as web,
         running("-c", SETUP + WORKER, quiet=False) as worker,

@@ -15,10 +15,10 @@ from channels.exceptions import ChannelFull
 from websockets.asyncio.client import ClientConnection
 
 from crdtpubsub._protocol.engine.replication.silent_peers import SILENT_S
-from crdtpubsub.django import ChannelLayer, peers
+from crdtpubsub.django import peers
 from tests.cluster.cluster import ROOT, suspend
 from tests.integrations.asgi.workers import answers
-from tests.integrations.django.helpers import HELLO, joined, server
+from tests.integrations.django.helpers import HELLO, joined, new_layer, server
 from tests.integrations.django.processes import APPLICATION, SETUP, receive_until_text, uvicorn
 from tests.integrations.django.running import WAIT_S, browser, fetched, next_text, running
 from tests.support.coroutines import async_test
@@ -26,7 +26,7 @@ from tests.support.nodes import until
 from tests.support.ports import free_port
 from tests.support.systems import WINDOWS, needs_unix, suspends
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.usefixtures("backend")]
 
 
 async def command(text: str, *, strict: bool = True, lossy: bool = False, code: int = 0) -> None:
@@ -150,7 +150,7 @@ say("done")
 @pytest.mark.nightly
 @async_test
 async def test_two_runworkers_do_each_job_once() -> None:
-    port, layer = free_port(), ChannelLayer()
+    port, layer = free_port(), new_layer()
     runworker = ("-m", "django", "runworker", "jobs", "--verbosity", "0")
     async with running(*uvicorn(port)), browser(port) as (ann, _):
         await layer.send("jobs", {"type": "work", "job": 0})  # waits for a worker
@@ -269,7 +269,7 @@ async def test_views_in_gevent_workers_send(preload: tuple[str, ...]) -> None:
 @needs_unix("SIGTERM")
 @async_test
 async def test_a_rolling_restart_loses_no_message_to_a_socket_that_stays() -> None:
-    layer, sent = ChannelLayer(), 0
+    layer, sent = new_layer(), 0
     async with AsyncExitStack() as stack:
 
         async def start() -> tuple[asyncio.subprocess.Process, ClientConnection]:

@@ -11,14 +11,14 @@ from channels.testing import WebsocketCommunicator
 
 from crdtpubsub import Lost, QueueFullError
 from crdtpubsub.django import ChannelLayer, inbox, peers
-from tests.integrations.django.helpers import HELLO, got, joined, swept
+from tests.integrations.django.helpers import HELLO, got, joined, new_layer, swept
 from tests.integrations.silence import silent_nodes
 from tests.runtime.pairs import pair_of
 from tests.support.coroutines import async_test
 from tests.support.internals import silence
 from tests.support.nodes import WAIT_S, until
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.usefixtures("backend")]
 
 
 class Chat(AsyncJsonWebsocketConsumer):
@@ -53,7 +53,7 @@ async def test_messages_for_a_consumer_that_ends_cause_no_report(
     ending, caplog, later, monkeypatch
 ):
     async with silent_nodes(3, caplog) as made:
-        sender, worker, other = (ChannelLayer(node=node) for node in made)
+        sender, worker, other = (new_layer(node=node) for node in made)
         stays = await joined(other, "room")
         socket, channel = await connect(worker, monkeypatch)
         await sender.send(channel, HELLO)
@@ -81,7 +81,7 @@ async def test_held_message_for_a_consumer_that_has_ended_causes_no_report(
     """To a hidden process, the layer sends without `confirm=`, and in the default scope."""
     async with pair_of("node") as pair:
         events = pair.here.events()
-        sender, worker = ChannelLayer(node=pair.here), ChannelLayer(node=pair.there)
+        sender, worker = new_layer(node=pair.here), new_layer(node=pair.there)
         stays = await joined(worker, "lobby")
         socket, channel = await connect(worker, monkeypatch)
         await sender.send(channel, HELLO)
@@ -109,7 +109,7 @@ async def test_send_to_a_consumer_that_is_known_to_have_ended_causes_no_report(
         raise QueueFullError("the layer then sends without confirm=")
 
     async with silent_nodes(3, caplog) as made:
-        sender, worker, other = (ChannelLayer(node=node) for node in made)
+        sender, worker, other = (new_layer(node=node) for node in made)
         stays = await joined(other, "room")
         owner = worker if ending == "worker" else sender
         socket, channel = await connect(owner, monkeypatch)
