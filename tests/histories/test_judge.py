@@ -190,6 +190,15 @@ def test_receipt_without_members_promises_no_job_to_a_new_worker(has_members, jo
     assert broken_job_rules(builder) == expected
 
 
+def test_refusal_in_the_receipt_reports_a_job_for_a_new_worker():
+    builder = Builder()
+    builder.work_shift("h2", 30.1, 50)
+    builder.short_outage("h3", 30, 31)
+    owners = {"h2": "refused: lagging"}
+    builder.call("h3", "job", 31.1, {"target": SHIFT}, owners=owners, has_members=False)
+    assert not breaks("silent_job_loss", builder)
+
+
 def test_sharded_job_is_not_due_at_a_node_without_workers() -> None:
     builder = Builder()
     builder.add(DRIVER, records.Fault("kill", 30.005, "h2", at=30.1))
@@ -1020,6 +1029,18 @@ def test_drain_misses_a_job_only_if_it_times_out_in_a_backlog(error, cause, is_a
     builder.add("h1", records.Event("Lost", "h2", at=45))
     builder.call("h1", "flush", 46)
     assert breaks("needless_job_loss", builder) != (is_allowed and bool(error))
+
+
+@only_in_a_backlog
+@pytest.mark.parametrize("was_routed", [False, True])
+def test_drain_misses_an_unrouted_sharded_job_only_in_a_backlog(was_routed, cause, is_allowed):
+    builder = with_backlog(cause, until=39)
+    receipt = {"owners": {"h2": "queued"}} if was_routed else {"held": ["h2"]}
+    builder.call("h1", "job", 35, {"target": TASKS["h2"]}, has_members=was_routed, **receipt)
+    builder.drain("h2", 40)
+    builder.add("h1", records.Event("Lost", "h2", at=45))
+    builder.call("h1", "flush", 46)
+    assert breaks("needless_job_loss", builder) != (is_allowed and not was_routed)
 
 
 @pytest.mark.parametrize(("caught_up_at", "is_allowed"), [(50, True), (20, False)])

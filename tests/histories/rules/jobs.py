@@ -16,7 +16,15 @@ from tests.histories.rules.logs import REPEAT_S
 from tests.histories.rules.loss_reports import LossReports
 from tests.histories.rules.losses import was_hidden_at_start
 from tests.histories.rules.prefetch import may_find_full_buffer
-from tests.histories.settings import KEYS, POOLS, PROPAGATION_S, RECONNECT_S, RESUME_S, SETTLE_S
+from tests.histories.settings import (
+    KEYS,
+    POOLS,
+    PROPAGATION_S,
+    RECONNECT_S,
+    RESUME_S,
+    SETTLE_S,
+    is_sharded,
+)
 
 MOVES_MAX: Final = 2
 """How many moves of a job the judge allows time for. Each may meet an outage."""
@@ -133,7 +141,8 @@ def _with_workers(call: Call, history: History, outages: Outages) -> LostJob:
     ]
     candidates = [worker for worker in (*joined_at, *temporary) if _is_found_next(worker, call)]
     workers = call.chosen_workers
-    if not call.returned.has_members:  # it may name a node only because its patterns are unknown
+    is_refused = any(outcome.startswith("refused") for outcome in call.outcomes.values())
+    if not (call.returned.has_members or is_refused):  # it may name a node for unknown patterns
         candidates += workers
         workers = [
             x.process
@@ -371,7 +380,8 @@ def _has_drained_in_fault(worker: Process, call: Call, outages: Outages) -> bool
     """Whether the worker may have drained without waiting for the job.
 
     failures.md allows that if its node drains "while it has no connection to the publisher". A
-    short outage of either node is no such case. A backlog is one only if `drain` has raised.
+    short outage of either node is no such case. A backlog is one only if `drain` has raised, or in
+    a sharded scope if the publisher "has not routed the job yet".
     """
     publisher, closing_at = call.process, worker.closing_at
     if closing_at > outages.read_by(publisher, worker, call.ended_at):
@@ -382,7 +392,9 @@ def _has_drained_in_fault(worker: Process, call: Call, outages: Outages) -> bool
     if near(faults + outages.stalls, since, worker.last_record_at, RECONNECT_S):
         return True
     has_timed_out = any(x.operation == "drain" and x.error for x in worker.calls.values())
-    return has_timed_out and outages.is_behind(since, worker.last_record_at, publisher, worker)
+    is_unrouted = is_sharded(call.target) and not call.returned.has_members
+    is_behind = outages.is_behind(since, worker.last_record_at, publisher, worker)
+    return is_behind and (has_timed_out or is_unrouted)
 
 
 def _exited_while_disconnected(call: Call, worker: Process, outages: Outages) -> bool:
