@@ -80,7 +80,7 @@ async def django_consumer(worker: Worker) -> Operation:
         worker.record(message)
 
     base = import_module("channels.generic.websocket").AsyncWebsocketConsumer
-    consumer = type("Chat", (base,), {"groups": [group], "chat_message": chat_message})
+    consumer: Any = type("Chat", (base,), {"groups": [group], "chat_message": chat_message})
     gc.freeze()  # as for the other imports: see `work`
     from_browser, to_browser = asyncio.Queue[Any](), asyncio.Queue[Any]()
     from_browser.put_nowait({"type": "websocket.connect"})
