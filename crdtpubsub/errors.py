@@ -122,7 +122,7 @@ class StorageError(CrdtPubSubError, OSError):
     Raised by `Node.start`; the node is then closed, and the file is unchanged. `add_channel` with
     `outlives_node` and `del_channel` raise it if they cannot save their change, as on a full disk.
     The message says whether the change is made in memory, and whether other nodes have it. The node
-    keeps trying to save it. `met` raises it if it cannot load the channels of a scope.
+    keeps trying to save it. `met` and `converged` raise it if they cannot load a scope's channels.
 
     Attributes:
         path: the file.

@@ -1,4 +1,4 @@
-"""Adds and deletes channels: waits for the peers, and then for the state directory."""
+"""Adds and deletes channels: makes the change, and then waits until it is saved."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from functools import partial
 from typing import TypeVar
 
 from crdtpubsub._api.suspending import remove, run_steps
-from crdtpubsub._protocol.waits.lasting import LastingCall
+from crdtpubsub._protocol.waits.lasting import LastingCall, with_outcome
 from crdtpubsub._runtime.runtime import Runtime
 from crdtpubsub.errors import ClosedError, StorageError, WouldBlockError
 
@@ -41,29 +41,15 @@ async def _change_and_save(
     """A caller that cannot wait, such as a signal handler, leaves the saving to the node."""
     runtime.status.check()
     keeper = runtime.keeper
-    if keeper is None:
-        return await change()
-    kept = keeper.find(scope)
-    if kept is None:  # the scope is sharded or closed
-        return await change()
-    try:
-        if not kept.is_current:  # a change affects only the adds that the node knows
-            with suppress(WouldBlockError):
-                call = LastingCall(runtime.dispatcher, scope, channel)
-                await run_steps(runtime, call.meet_holders())
-                await keeper.wait_until_loaded(kept)
-    except StorageError as error:
-        raise _with_outcome(error, "Nothing was changed") from None
+    kept = None if keeper is None else keeper.find(scope)  # None also for a sharded scope
     result = await change()
+    if keeper is None or kept is None:
+        return result
     try:
         with suppress(WouldBlockError):
             await keeper.wait_until_saved(kept, channel)
     except StorageError as error:
         others = "other nodes have it too" if kept.is_shared else "no other node has confirmed it"
         outcome = f"The change of {channel!r} is made in memory, and {others}"
-        raise _with_outcome(error, outcome) from None
+        raise with_outcome(error, outcome) from None
     return result
-
-
-def _with_outcome(error: StorageError, outcome: str) -> StorageError:
-    return StorageError(path=error.path, reason=error.reason, advice=f"{error.advice}. {outcome}")

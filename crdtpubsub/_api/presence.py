@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Container
-from math import inf
 
 from crdtpubsub._api.suspending import run_steps
 from crdtpubsub._api.types import Peer, peers_of
 from crdtpubsub._api.validation import check_timeout
 from crdtpubsub._protocol.waits.digests import CatchUp, Convergence
 from crdtpubsub._runtime.runtime import Runtime
-from crdtpubsub._util.system import monotonic
 from crdtpubsub.errors import ConfigError, short_repr
 from crdtpubsub.names import NodeId
 
@@ -28,9 +26,8 @@ async def wait_until_met(runtime: Runtime, count: int, timeout: float | None) ->
     if type(count) is not int or count < 0:
         raise ConfigError(f"count must be a non-negative integer, got {short_repr(count)}")
     catch_up = CatchUp(runtime.dispatcher)
-    until = inf if timeout is None else monotonic() + timeout
-    # This wait raises nothing at its timeout. It leaves the number of linked peers in `links`, and
-    # the peers whose members are still missing in `differing`.
+    # This wait raises only for the state directory. It leaves the number of linked peers in
+    # `links`, and the peers whose members are still missing in `differing`.
     await run_steps(runtime, catch_up.met(count, timeout))
     if (links := catch_up.links) < count:
         raise TimeoutError(
@@ -41,9 +38,6 @@ async def wait_until_met(runtime: Runtime, count: int, timeout: float | None) ->
     if catch_up.differing:
         names = _names(runtime, catch_up.differing)
         raise TimeoutError(f"the members of {names} have not arrived within {timeout:g} s")
-    if (keeper := runtime.keeper) is not None:
-        for kept in keeper.open_scopes():
-            await keeper.wait_until_loaded(kept, until)
     return tuple(peer for peer in peers_of(runtime) if peer.linked)
 
 

@@ -948,7 +948,7 @@ class ScopeBase:
         in neither list. Closing the scope removes all its channels.
 
         On a new node or in a new scope, the first read waits for the members and the lasting
-        channels of the other nodes. It gives up on a silent node as `watch` does.
+        channels of the other nodes and `state_dir`. It gives up on a silent node as `watch` does.
 
         Args:
             prefix: watch only names that start with this string.
@@ -986,7 +986,7 @@ class ScopeBase:
             if not await run_steps_within(runtime, steps, timeout_s, is_enough):
                 raise TimeoutError(
                     f"the watch had no first item within {timeout_s:g} s: this node is still "
-                    "waiting for the other nodes"
+                    "waiting for the other nodes, or for its state_dir"
                 )
 
     async def wait_for(
@@ -1124,7 +1124,8 @@ class ScopeBase:
 
         Raises:
             TimeoutError: fewer nodes answered; or the members of some have not arrived yet. `peers`
-                distinguishes the two.
+                distinguishes the two. Or `state_dir` was not read in time.
+            StorageError: `state_dir` cannot be read.
             ConfigError: `count` is not an integer.
             ClosedError, ForkedError: the node is not running in this process.
 
@@ -1140,6 +1141,8 @@ class ScopeBase:
         discovery. Memberships cannot become equal while a node has more members than the others
         accept (`Config.owner_members_max`), which `events` reports as `LimitReached`.
 
+        It includes the lasting channels in `state_dir`.
+
         In a sharded scope, it makes only this node's lists current, not those of the peers.
 
         Args:
@@ -1152,6 +1155,7 @@ class ScopeBase:
             TimeoutError: some peers have other members. The message names them, the peers that
                 could not be asked, and nodes with as many members as
                 `Config.owner_members_max` allows.
+            StorageError: `state_dir` cannot be read.
             ClosedError, ForkedError: the node is not running in this process.
 
         Cancelling this call changes nothing.

@@ -288,7 +288,11 @@ class Runtime:
             return False
         if state.unsynced.peers:
             return True
-        return with_lasting and bool(self.core.read(state.lasting.repairs.unsynced))
+        if not with_lasting:
+            return False
+        lasting = state.lasting
+        awaits_directory = lasting.loads is not None and not lasting.loads.has_tried
+        return awaits_directory or bool(self.core.read(lasting.repairs.unsynced))
 
     def call_soon(self, label: str, function: Callable[[], object]) -> None:
         """Have the I/O thread call `function`. Takes no lock."""

@@ -7,7 +7,7 @@ from itertools import count
 
 import pytest
 
-from crdtpubsub import ChannelChange, ClosedError, ConfigError, Node, Snapshot
+from crdtpubsub import ChannelChange, ClosedError, ConfigError, Node, Snapshot, StorageError
 from crdtpubsub._api.watch import WatchReader
 from crdtpubsub._protocol.engine.replication import silent_peers
 from crdtpubsub._runtime.clients import watchers
@@ -189,16 +189,16 @@ async def test_first_item_of_a_new_node_has_the_channels_of_its_peers(monkeypatc
 
 
 @async_test
-async def test_channels_from_the_state_directory_wake_the_reader(tmp_path, monkeypatch):
+async def test_channels_of_a_repeated_load_wake_the_reader(tmp_path, monkeypatch):
     async with nodes(1, state_dir=tmp_path) as (node,):
         await node.scope("side").add_channel("stored", outlives_node=True)
     async with nodes(1, state_dir=tmp_path) as (node,):
-        loop = asyncio.get_running_loop()
         may_load = asyncio.Event()
         load = StoredScope.load
 
         def load_late(stored):
-            asyncio.run_coroutine_threadsafe(may_load.wait(), loop).result(WAIT_S)
+            if not may_load.is_set():
+                raise StorageError(path="", reason="a test", advice="")
             return load(stored)
 
         monkeypatch.setattr(StoredScope, "load", load_late)

@@ -175,7 +175,10 @@ class FramesAcked:
 
 @fast_dataclass
 class LastingChanged:
-    """The lasting channels of a scope have changed. These names may have appeared or vanished."""
+    """The lasting channels of a scope have changed. These names may have appeared or vanished.
+
+    Without names, it only wakes the disk thread, for a load.
+    """
 
     scope: str
     channels: Sequence[str]

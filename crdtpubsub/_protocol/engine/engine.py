@@ -154,12 +154,23 @@ class Engine:
 
     def take(self) -> list[Effect]:
         """Return and clear the pending effects, in order."""
+        if self.replication.meeting and self.info.endpoint:  # without one, nobody is dialled yet
+            self._request_last_loads()
         effects, self.cluster.out = self.cluster.out, []
         # This flag makes the driver call `take` and set its timer anew after a write that has moved
         # the next push, even if the write has no effects.
         self.replication.pushes.rescheduled = False
         self._deadline = None
         return effects
+
+    def _request_last_loads(self) -> None:
+        meeting = self.replication.meeting
+        for scope, loads in [*meeting.items()]:
+            repairs = self.replication.scopes[scope].lasting.repairs
+            awaits_peers = self.unknown(scope).awaited or repairs.unsynced()
+            if not awaits_peers or self._clock.monotonic >= loads.meeting_ends_at:
+                loads.on_peers_met()
+                del meeting[scope]
 
     def writer(self, now: float) -> LocalWriter:
         """Advance the clock for a local command, and return the part that applies writes.

@@ -17,6 +17,7 @@ from crdtpubsub._protocol.delivery.dispatcher import Dispatcher
 from crdtpubsub._protocol.engine.membership import unmet
 from crdtpubsub._protocol.engine.replication.backoff import Backoff
 from crdtpubsub._protocol.waits.changes import seen_by_linked
+from crdtpubsub._protocol.waits.directory import directory_loaded
 from crdtpubsub._protocol.waits.steps import Steps, deadline
 from crdtpubsub._protocol.wire.messages import DigestEntry
 from crdtpubsub.errors import ClosedError
@@ -27,6 +28,9 @@ CATCH_UP_S: Final = 1.0
 
 LAST_CHANCE_S: Final = 0.02
 """The peers get this long and two round trips to answer, even at the end of the timeout."""
+
+LOAD_S: Final = 1.0
+"""The state directory gets this long after the peers, unless the whole timeout is shorter."""
 
 _NAMES_MAX: Final = 8
 
@@ -116,7 +120,7 @@ class CatchUp:
             yield min(backoff.due_at, until)
 
     def met(self, count: int, timeout_s: float | None) -> Steps:
-        """Wait for `count` links, and for the unanswered dials. Then catch up.
+        """Wait for `count` links, and for the unanswered dials. Then catch up, and load.
 
         If the timeout ends with too few links, just return. The caller checks `links`.
         """
@@ -139,6 +143,13 @@ class CatchUp:
             if any(peer.node not in self._asked for peer in cluster.reachable()):
                 yield from self._catch_up(until)
         self._warn_of(given_up & unmet.unmet(cluster))
+        if not self.differing:
+            # The dials may have used up the timeout, which is no fault of the disk.
+            yield from self._load_directory(max(until, clock() + min(until - began_at, LOAD_S)))
+
+    def _load_directory(self, until: float) -> Steps:
+        until = max(until, self._dispatcher.clock() + LAST_CHANCE_S)
+        return directory_loaded(self._dispatcher, self._engine.scopes(), until)
 
     def _wait_for_links(
         self, count: int, since: float, *, dials_until: float, until: float
@@ -177,13 +188,14 @@ class Convergence(CatchUp):
         return answer is None or answer.equal_stamp < self._stamps[scope]
 
     def converged(self, timeout_s: float | None) -> Steps:
-        """Have the peers confirm this node's recent removals; then compare digests.
+        """Load the directory, and have the peers confirm recent removals; then compare digests.
 
         Digests do not show a removal of another node's members if either of the nodes is sharded.
         """
         clock = self._dispatcher.clock
         scopes = self._engine.replication.scopes
         until = deadline(clock, timeout_s)
+        yield from self._load_directory(until)
         for scope in self._engine.scopes():
             if scope not in scopes:  # it was closed during the wait for an earlier scope
                 continue

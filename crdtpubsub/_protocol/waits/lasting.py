@@ -1,7 +1,8 @@
 """The waits of a call that adds or deletes a lasting channel.
 
-Both change only the adds that this node has seen, so a new node first learns its peers' channels.
-Both then wait until the peers have the change, so that the process may end.
+Both change only the adds that this node has seen, so a new node first learns the channels of its
+peers and of its state directory. Both then wait until the peers have the change, so that the
+process may end.
 """
 
 from __future__ import annotations
@@ -11,9 +12,10 @@ from typing import Final
 
 from crdtpubsub._crdt.token import Writes
 from crdtpubsub._protocol.delivery.dispatcher import Dispatcher
+from crdtpubsub._protocol.waits.directory import directory_loaded
 from crdtpubsub._protocol.waits.members import HOLDERS, MemberWait
 from crdtpubsub._protocol.waits.steps import Steps, yield_until
-from crdtpubsub.errors import ConfigError
+from crdtpubsub.errors import ConfigError, StorageError
 from crdtpubsub.names import NodeId
 
 WAIT_MAX_S: Final = 10.0
@@ -32,11 +34,12 @@ class LastingCall:
 
     def add_and_wait(self) -> Steps:
         self.check_add()
-        yield from self.meet_holders()
+        yield from self._meet_holders()
+        yield from self.load("Nothing was changed")
         self.add()
         yield from self.confirm(WAIT_MAX_S)
 
-    def meet_holders(self) -> Steps:
+    def _meet_holders(self) -> Steps:
         until = self._dispatcher.clock() + WAIT_MAX_S
         discovery = MemberWait(self._dispatcher, HOLDERS, self._scope)
         yield from discovery.steps(WAIT_MAX_S)
@@ -50,6 +53,12 @@ class LastingCall:
             clock = self._dispatcher.clock
             yield from yield_until(clock, until, lambda: awaited.isdisjoint(repairs.unsynced()))
             self._unlearned = sorted(awaited.intersection(repairs.unsynced()))
+
+    def load(self, outcome_of_failure: str) -> Steps:
+        try:
+            yield from directory_loaded(self._dispatcher, [self._scope])
+        except StorageError as error:
+            raise with_outcome(error, outcome_of_failure) from None
 
     def check_add(self) -> None:
         if self._engine.sharded_state(self._scope) is not None:
@@ -90,3 +99,7 @@ class LastingCall:
                     f"{self._channel!r}; it gets the change later, from any node that has it"
                 )
                 self._engine.cluster.report("lasting_unconfirmed", text, subject=peer.node)
+
+
+def with_outcome(error: StorageError, outcome: str) -> StorageError:
+    return StorageError(path=error.path, reason=error.reason, advice=f"{error.advice}. {outcome}")

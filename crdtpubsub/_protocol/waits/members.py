@@ -29,6 +29,7 @@ from crdtpubsub._protocol.delivery.dispatcher import Dispatcher
 from crdtpubsub._protocol.engine.membership.doubts import OPTIONAL_WAITS
 from crdtpubsub._protocol.engine.messaging.queue_groups import NO_GROUP, GroupMember
 from crdtpubsub._protocol.engine.replication.unknown import Need, Unknown
+from crdtpubsub._protocol.waits.directory import first_load_tried
 from crdtpubsub._protocol.waits.steps import Steps, deadline
 from crdtpubsub.names import NodeId
 
@@ -124,8 +125,10 @@ def members_unless_silent(
 
     `subscribe` gives up on a node that is silent for a short time; `awaited_until` says when. That
     time counts from `since`, so that a series of calls waits for a silent node only once.
-    `with_lasting` also waits for the lasting channels.
+    `with_lasting` also waits for the lasting channels, of the peers and of the state directory.
     """
+    if with_lasting:
+        yield from first_load_tried(dispatcher, scope)
     wait = MemberWait(dispatcher, MEMBERS, scope)
     awaited_until = dispatcher.engine.replication.silent.awaited_until
     while True:

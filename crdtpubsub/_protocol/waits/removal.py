@@ -141,6 +141,10 @@ class RemovalCall:
         if self._learn_s:
             learn_s = self._learn_s if self._can_wait else 0.0
             yield from call.learn(until=self._dispatcher.clock() + learn_s)
+            if self._can_wait:
+                yield from call.load(
+                    f"The members of {self.channel!r} are removed, but a lasting channel stays"
+                )
         call.delete()
         self.is_sent = True
         if self._can_wait:

@@ -3,21 +3,20 @@
 The rule: only this thread touches the disk, and never under the node's lock. So a stalled disk
 delays only the callers that wait for it. For each open scope, the thread
 
-    loads      merges the directory's channels: when the scope opens, and again when the node has
-               met its peers. A process that ended in between has left its changes only there
+    loads      merges the directory's channels, whenever the engine's `Loads` asks for that
     saves      appends the unsaved changes: at once for a caller, and otherwise in batches
     compacts   after a load or a save that has found the rows too many
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
 from pathlib import Path
 from typing import Final
 
+from crdtpubsub._protocol.engine.lasting.loads import Loads
 from crdtpubsub._protocol.engine.lasting.replica import LastingChannels
 from crdtpubsub._protocol.engine.lasting.unsaved import Unsaved
 from crdtpubsub._runtime.core import Core
@@ -43,35 +42,28 @@ NOTE_S: Final = 60.0
 CLOSE_MAX_S: Final = 4.0
 """How long a closing node waits for its last write."""
 
-MEETING_MAX_S: Final = 10.0
-"""How long the last load waits for the peers' channels."""
-
 STOP_CHECK_S: Final = 0.05
 
 
 class Kept:
     """One opening of a scope. Only the thread changes these fields, except `is_awaited`."""
 
-    def __init__(self, lasting: LastingChannels, unsaved: Unsaved, stored: StoredScope) -> None:
+    def __init__(
+        self, lasting: LastingChannels, loads: Loads, unsaved: Unsaved, stored: StoredScope
+    ) -> None:
         self.lasting = lasting
+        self.loads = loads
         self.unsaved = unsaved
         self.stored = stored
-        self.is_awaited = False
-        self.opened_at = monotonic()
+        self.is_awaited = False  # a caller waits for a save
         self.due_at = inf  # of the next load or save
         self.attempts = 0  # that have begun
-        self.loaded_in = 0  # the last attempt that has loaded
-        self.is_current = False  # the last load is done: later changes come from the peers
         self.failure: tuple[int, StorageError] | None = None  # the last, and its attempt
 
     @property
     def is_shared(self) -> bool:
         """Whether some peer has confirmed this node's last change."""
         return self.lasting.confirmations.are_changes_shared
-
-    @property
-    def has_urgent_work(self) -> bool:
-        return not self.unsaved.is_loaded or self.stored.needs_compaction or self.lasting.is_closed
 
 
 class Keeper:
@@ -80,7 +72,7 @@ class Keeper:
         self._database = Database(directory)
         self._cluster = cluster
         self._kept: list[Kept] = []  # guarded by the node's lock
-        self._progress = Bell()  # wakes the callers after each load or save
+        self._progress = Bell()  # wakes `start`, and the callers after each save
         self._thread: Thread | None = None
         self._start_error: Exception | None = None
         self._has_started = False
@@ -97,7 +89,8 @@ class Keeper:
             ClosedError: the node was closed meanwhile.
         """
         core = self._core
-        core.read(partial(core.engine.replication.keep_lasting, self._on_scope_opened))
+        path = str(self._database.path)
+        core.read(partial(core.engine.replication.keep_lasting, path, self._on_scope_opened))
         self._thread = thread(self._run, f"crdtpubsub-{core.status.name}-disk")
         self._thread.start()
 
@@ -110,12 +103,12 @@ class Keeper:
         if not self._has_started:
             raise ClosedError(f"node {core.status.name} was closed while it started")
 
-    def _on_scope_opened(self, lasting: LastingChannels, unsaved: Unsaved) -> None:
+    def _on_scope_opened(self, lasting: LastingChannels, loads: Loads, unsaved: Unsaved) -> None:
         """Requires the lock."""
         core = self._core
         scope = lasting.store.scope
         stored = StoredScope(self._database, self._cluster, scope, core.config.forget_after_s)
-        self._kept.append(Kept(lasting, unsaved, stored))
+        self._kept.append(Kept(lasting, loads, unsaved, stored))
         core.wakeups.to_wake.add(core.lasting_bell)
 
     def close(self) -> None:
@@ -138,40 +131,23 @@ class Keeper:
 
     # ---------------------------------------------------------------- callers
 
-    def open_scopes(self) -> list[Kept]:
-        return self._core.read(lambda: [x for x in self._kept if not x.lasting.is_closed])
-
     def find(self, scope: str) -> Kept | None:
-        found = [kept for kept in self.open_scopes() if kept.lasting.store.scope == scope]
-        return found[0] if found else None
-
-    async def wait_until_loaded(self, kept: Kept, until: float = inf) -> None:
-        """Wait until the node has all that the directory had at the call."""
-        earlier_attempts = kept.attempts
-
-        def is_loaded() -> bool:
-            if kept.is_current or kept.loaded_in > earlier_attempts:
-                return True
-            if self._is_ending or kept.lasting.is_closed:
-                raise ClosedError(f"scope {kept.lasting.store.scope!r} was closed meanwhile")
-            return False
-
-        await self._wait(kept, is_loaded, until)
+        opened = self._core.read(lambda: [x for x in self._kept if not x.lasting.is_closed])
+        return next((kept for kept in opened if kept.lasting.store.scope == scope), None)
 
     async def wait_until_saved(self, kept: Kept, channel: str) -> None:
-        """Wait until all that the node knows of a channel is on disk."""
-        write = self._core.read(partial(kept.unsaved.write_needed_for, channel))
-        await self._wait(kept, lambda: kept.unsaved.writes_saved >= write, inf)
+        """Wait until all that the node knows of a channel is on disk.
 
-    async def _wait(self, kept: Kept, is_done: Callable[[], bool], until: float) -> None:
-        """Raise the error of the first attempt that begins during the wait, if it fails."""
-        if is_done():
+        Raise the error of the first attempt that begins during the wait, if it fails.
+        """
+        write = self._core.read(partial(kept.unsaved.write_needed_for, channel))
+        if kept.unsaved.writes_saved >= write:
             return
         self._core.status.check_can_wait()
         earlier_attempts = kept.attempts
 
         def is_over() -> bool:
-            if is_done():
+            if kept.unsaved.writes_saved >= write:
                 return True
             if kept.failure is not None and kept.failure[0] > earlier_attempts:
                 error = kept.failure[1]
@@ -182,12 +158,7 @@ class Keeper:
 
         kept.is_awaited = True
         self._core.lasting_bell.ring()
-        await wait_until(
-            self._progress,
-            is_over,
-            timeout_s=None if until == inf else until - monotonic(),
-            timeout_message=lambda: f"{self._database.path} was not read in time",
-        )
+        await wait_until(self._progress, is_over)
 
     # ---------------------------------------------------------------- the disk thread
 
@@ -234,27 +205,18 @@ class Keeper:
         note_s = min(NOTE_S, self._core.config.forget_after_s / 4)
         for kept in self._kept:
             due_at = inf
-            if kept.is_awaited:
+            if kept.is_awaited or kept.loads.is_due:
                 due_at = -inf
             elif kept.failure is not None:
                 due_at = now + RETRY_S
-            elif kept.has_urgent_work or (not kept.is_current and self._has_met_peers(kept)):
+            elif kept.stored.needs_compaction or kept.lasting.is_closed:
                 due_at = now
             elif kept.unsaved:
                 due_at = now + BATCH_S
             elif kept.lasting.store.has_creators:
                 due_at = kept.stored.noted_at + note_s
             kept.due_at = min(kept.due_at, due_at)
-        looks_again_at = inf if all(kept.is_current for kept in self._kept) else now + BATCH_S
-        return min([looks_again_at, *[kept.due_at for kept in self._kept]])
-
-    def _has_met_peers(self, kept: Kept) -> bool:
-        """Requires the lock."""
-        lasting = kept.lasting
-        if lasting.is_closed or monotonic() >= kept.opened_at + MEETING_MAX_S:
-            return True
-        awaited = self._core.engine.unknown(lasting.store.scope).awaited
-        return not awaited and not lasting.repairs.unsynced()
+        return min([kept.due_at for kept in self._kept], default=inf)
 
     def _load_and_save(self, kept: Kept) -> None:
         core = self._core
@@ -263,11 +225,7 @@ class Keeper:
         kept.attempts += 1
         was_closed = kept.lasting.is_closed
         try:
-            if not (kept.is_current or self._is_ending or was_closed):
-                has_met_peers = core.read(partial(self._has_met_peers, kept))
-                self._load(kept)
-                kept.loaded_in = kept.attempts
-                kept.is_current = has_met_peers
+            self._load(kept)
             self._save(kept)
             kept.failure = None
             self._progress.ring()
@@ -276,14 +234,28 @@ class Keeper:
             elif kept.stored.needs_compaction and not self._is_ending:
                 kept.stored.compact()
         except StorageError as error:
-            kept.failure = kept.attempts, error
-            self._progress.ring()
-            text = f"{error}. This node keeps the lasting channels in memory, and retries"
-            core.report("state_dir_failed", error.path, text=text)
-            core.wakeups.run_deferred()
+            self._on_failure(kept, error)
+        except Exception as error:  # noqa: BLE001  (callers wait for this thread, so it must stay)
+            self._on_failure(kept, self._database.unusable(repr(error), "please report this"))
+
+    def _on_failure(self, kept: Kept, error: StorageError) -> None:
+        core = self._core
+        kept.failure = kept.attempts, error
+        core.read(partial(kept.loads.on_failed, error))
+        text = f"{error}. This node keeps the lasting channels in memory, and retries"
+        core.report("state_dir_failed", error.path, text=text)
+        self._wake_callers()
+
+    def _wake_callers(self) -> None:
+        self._progress.ring()
+        self._core.wakeups.ring_due = True
+        self._core.wakeups.run_deferred()  # also wakes the watchers of channels
 
     def _load(self, kept: Kept) -> None:
+        """Load a scope unless it is current or closing."""
         core = self._core
+        if not core.read(kept.loads.begin) or self._is_ending or kept.lasting.is_closed:
+            return
         loaded = kept.stored.load()
         lasting = kept.lasting
         steps = lasting.merge_stored(loaded.deltas, loaded.ran_s, core.config.slice_births)
@@ -292,13 +264,13 @@ class Keeper:
             core.engine.cluster.clock.monotonic = monotonic()
             return next(steps, False)
 
-        if not self._has_started:  # the I/O thread performs the effects in its first iteration
-            while core.read(step):
-                pass
-            return
-        while core.run_locked(step):
+        # Before the start, the I/O thread performs the effects in its first iteration.
+        run_step = core.run_locked if self._has_started else core.read
+        while run_step(step):
             pass
-        core.wakeups.run_deferred()  # wakes the watchers of channels
+        core.read(kept.loads.on_succeeded)
+        if self._has_started:
+            self._wake_callers()
 
     def _save(self, kept: Kept) -> None:
         core = self._core

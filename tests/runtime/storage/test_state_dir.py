@@ -83,7 +83,7 @@ async def test_met_and_del_channel_wait_for_the_channels_of_another_scope(tmp_pa
         await node.scope("sharded", sharded=True).del_channel("go")
 
 
-@pytest.mark.parametrize("covered_by", ["met", "del_channel", "no call"])
+@pytest.mark.parametrize("covered_by", ["met", "converged", "del_channel", "no call"])
 def test_changes_of_a_process_that_ends_while_this_one_starts(covered_by, tmp_path, monkeypatch):
     def start_during_a_reload(self):
         monkeypatch.setattr(keeper.Keeper, "start", start)
@@ -96,8 +96,8 @@ def test_changes_of_a_process_that_ends_while_this_one_starts(covered_by, tmp_pa
     start = keeper.Keeper.start
     monkeypatch.setattr(keeper.Keeper, "start", start_during_a_reload)
     with SyncNode(LOOPBACK, state_dir=tmp_path) as new:
-        if covered_by == "met":
-            new.met(0)
+        if covered_by in ("met", "converged"):
+            new.met(0) if covered_by == "met" else new.converged()
             assert new.channels() == ("go",)
         elif covered_by == "del_channel":
             new.del_channel("go")

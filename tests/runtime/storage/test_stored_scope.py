@@ -41,7 +41,7 @@ class Process:
         self.site = site
         node = NodeId(f"{site.rng.getrandbits(128):032x}")
         self.engine = Engine(node, name="n", endpoint="", rng=site.rng, now=site.now)
-        self.engine.replication.keep_lasting(lambda *_: None)
+        self.engine.replication.keep_lasting("", lambda *_: None)
         self.lasting = self.engine.replication.scopes["default"].lasting
         self.store = self.lasting.store
         clocks = dict.fromkeys(("clock", "wall_clock"), lambda: site.now)

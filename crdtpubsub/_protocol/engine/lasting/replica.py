@@ -16,6 +16,7 @@ from crdtpubsub._crdt.token import Writes
 from crdtpubsub._protocol.engine.effects import LastingChanged
 from crdtpubsub._protocol.engine.lasting.absence import Absence
 from crdtpubsub._protocol.engine.lasting.confirmations import Confirmations
+from crdtpubsub._protocol.engine.lasting.loads import Loads
 from crdtpubsub._protocol.engine.lasting.repairs import LastingRepairs
 from crdtpubsub._protocol.engine.lasting.store import LastingStore
 from crdtpubsub._protocol.engine.lasting.unsaved import StoredDelta
@@ -36,6 +37,7 @@ class LastingChannels:
         self.repairs = LastingRepairs(self.store, cluster)
         self.confirmations = Confirmations(self.store, cluster)
         self._absence = Absence(self.store, cluster)
+        self.loads: Loads | None = None  # None without a state directory
         self.is_closed = False
 
     def _shares(self, peer: NodeId) -> bool:

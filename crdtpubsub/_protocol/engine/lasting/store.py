@@ -229,9 +229,7 @@ class LastingStore:
 
     def on_loaded(self, ran_s: float) -> None:
         """The directory is a replica too, which has been open for `ran_s` before this process."""
-        assert self.unsaved is not None
         self._opened_at = min(self._opened_at, self._clock.monotonic - ran_s)
-        self.unsaved.on_loaded()
 
     def begin_write(self) -> list[StoredDelta]:
         assert self.unsaved is not None

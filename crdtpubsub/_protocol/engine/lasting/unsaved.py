@@ -38,7 +38,6 @@ class _Changes:
 
 class Unsaved:
     def __init__(self) -> None:
-        self.is_loaded = False  # the directory's channels are merged
         self.writes_begun = 0
         self.writes_saved = 0  # all changes before the write with this number are on disk
         self._waiting = _Changes()
@@ -64,9 +63,6 @@ class Unsaved:
         if self._waiting.concern(channel):
             return self.writes_begun + 1
         return self.writes_begun if self._writing.concern(channel) else 0
-
-    def on_loaded(self) -> None:
-        self.is_loaded = True
 
     def begin_write(self) -> dict[NodeId, Ranges]:
         """Return the seqs to write, including those of the writes that have failed."""
