@@ -13,6 +13,13 @@ from pathlib import Path
 from random import SystemRandom
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from crdtpubsub._runtime.storage.causes import (
+    Cause,
+    cause_of,
+    find_cause,
+    find_missing_locks,
+    seems_writable,
+)
 from crdtpubsub._util import system
 from crdtpubsub._util.concurrency.forks import after_fork_in_child
 from crdtpubsub._util.concurrency.native import RLock, sleep
@@ -28,8 +35,8 @@ FILE_NAME: Final = "lasting.sqlite3"
 APPLICATION_ID: Final = int.from_bytes(b"CRDT")
 VERSION: Final = 1
 
-SCHEMA: Final = (
-    """CREATE TABLE scopes (
+# Their text, with its spaces, is part of the format: a start compares it with that in the file.
+_CREATE_SCOPES: Final = """CREATE TABLE scopes (
         id INTEGER PRIMARY KEY,
         cluster TEXT NOT NULL,
         name TEXT NOT NULL,
@@ -38,34 +45,41 @@ SCHEMA: Final = (
         bytes INTEGER NOT NULL,
         compacted_bytes INTEGER NOT NULL,
         UNIQUE (cluster, name)
-    )""",
-    """CREATE TABLE deltas (
+    )"""
+_CREATE_DELTAS: Final = """CREATE TABLE deltas (
         id INTEGER PRIMARY KEY,
         scope INTEGER NOT NULL,
         created_at_ms INTEGER NOT NULL,
         forget_at_ms INTEGER,
         data BLOB NOT NULL
-    )""",
-    "CREATE INDEX deltas_by_scope ON deltas (scope)",
-    f"PRAGMA application_id = {APPLICATION_ID}",
-    f"PRAGMA user_version = {VERSION}",
+    )"""
+
+SCHEMA: Final = (
+    ("table", "scopes", "scopes", _CREATE_SCOPES),
+    ("index", "sqlite_autoindex_scopes_1", "scopes", None),
+    ("table", "deltas", "deltas", _CREATE_DELTAS),
+    ("index", "deltas_by_scope", "deltas", "CREATE INDEX deltas_by_scope ON deltas (scope)"),
 )
+"""The rows of `sqlite_master`: the type, the name, the table, and the statement that creates it."""
 
 LOCKED_MAX_S: Final = 30.0
 """How long a transaction waits for other processes. One that is paused keeps its lock."""
 RETRY_MAX_S: Final = 0.01
+LOCK_TEST_AFTER_S: Final = 1.0
+"""After this wait, a transaction tests whether the file system has locks at all."""
 
 FORK_MAX_S: Final = 1.0
 """How long a fork waits for a transaction, which a stalled disk can prolong."""
 
 DAMAGED: Final = "restore it from a backup, or move it away to start without its channels"
+_DAMAGE_CODES: Final = ("SQLITE_CORRUPT", "SQLITE_ERROR", "SQLITE_NOTADB", "SQLITE_TOOBIG")
 _REMEDIES: Final = {
-    "SQLITE_BUSY": "resume or end the process that has locked it",
-    "SQLITE_CORRUPT": DAMAGED,
-    "SQLITE_ERROR": DAMAGED,
-    "SQLITE_NOTADB": DAMAGED,
+    "SQLITE_FULL": "free some space on that disk",
+    "SQLITE_IOERR": "check that disk, its free space, and this user's quota",
+    "SQLITE_READONLY": f"if no sandbox forbids writing it, its header is damaged: {DAMAGED}",
 }
-_UNWRITABLE: Final = "give this user a directory that it can write, on a disk with free space"
+"""For the failures whose cause `find_cause` does not find."""
+_UNKNOWN_REMEDY: Final = "check that this process can create and write files there"
 
 _locks: dict[str, RLock] = {}
 """For each file, the lock that a thread holds while it has a connection."""
@@ -92,7 +106,8 @@ class Database:
         real_path = os.path.realpath(self.path)
         if real_path in _locked_by_parent:
             raise self.unusable("this process was forked during a write", "restart the process")
-        until = monotonic() + LOCKED_MAX_S
+        began_at = monotonic()
+        has_tested_locks = False
         while True:
             try:
                 with _locks.setdefault(real_path, RLock()):
@@ -101,16 +116,52 @@ class Database:
                         sqlite3.connect(self.path, timeout=0, isolation_level=None)
                     ) as connection:
                         return self._run_transaction(connection, work)
-            except sqlite3.Error as error:
-                # The name of an extended code, such as SQLITE_CORRUPT_INDEX, has a third part.
-                code = "_".join(getattr(error, "sqlite_errorname", "SQLITE_ERROR").split("_")[:2])
-                if code != "SQLITE_BUSY" or monotonic() >= until:
-                    raise self.unusable(str(error), _REMEDIES.get(code, _UNWRITABLE)) from error
             except StorageError:
                 raise
-            except OSError as error:
-                raise self.unusable(error.strerror or str(error), _UNWRITABLE) from error
+            except (sqlite3.Error, OSError, UnicodeDecodeError) as error:
+                waited_s = monotonic() - began_at
+                if _code_of(error) != "SQLITE_BUSY" or waited_s >= LOCKED_MAX_S:
+                    raise self.unusable(*self._explain(error)) from error
+                if waited_s >= LOCK_TEST_AFTER_S and not has_tested_locks:
+                    has_tested_locks = True
+                    if cause := find_missing_locks(self.path):
+                        raise self.unusable(*cause) from error
             sleep(SystemRandom().uniform(0, RETRY_MAX_S))
+
+    def _explain(self, error: Exception) -> Cause:
+        if isinstance(error, UnicodeDecodeError):  # SQLite's message quotes the schema
+            return Cause("its schema is damaged", DAMAGED)
+        if isinstance(error, OSError):
+            unknown = Cause(error.strerror or str(error), _UNKNOWN_REMEDY)
+            return find_cause(self.path) or cause_of(error) or unknown
+        code = _code_of(error)
+        if code in _DAMAGE_CODES:
+            return Cause(str(error), DAMAGED)
+        if code == "SQLITE_BUSY":
+            locked = Cause(str(error), "resume or end the process that has locked it")
+            return find_missing_locks(self.path) or locked
+        return find_cause(self.path) or Cause(str(error), _REMEDIES.get(code, _UNKNOWN_REMEDY))
+
+    def check_structure(self, connection: Connection) -> None:
+        """Raise `StorageError` unless the schema is ours, and the indexes match their tables."""
+        if not _has_our_schema(connection):
+            raise self.unusable("its schema is damaged", DAMAGED)
+        # `quick_check` would not compare the indexes, through which the rows are read.
+        (verdict,) = connection.execute("PRAGMA integrity_check(1)").fetchone()
+        if verdict != "ok":
+            raise self.unusable(" ".join(verdict.split()), DAMAGED)
+
+    def check_writable(self) -> None:
+        """Raise `StorageError` unless the file can be written.
+
+        A real write would restart a reloader that watches the directory, at each start. So that
+        is tried only if it will probably fail.
+        """
+        if seems_writable(self.path):
+            statement = "DELETE FROM deltas WHERE 0"  # fails if SQLite could open it only to read
+        else:
+            statement = f"PRAGMA user_version = {VERSION}"
+        self.run(lambda connection: connection.execute(statement).rowcount)
 
     @contextmanager
     def decoding(self) -> Iterator[None]:
@@ -127,10 +178,7 @@ class Database:
         """SQLite would let other users read it. Its journal gets the same permissions."""
         if self.path.exists():
             return
-        try:
-            self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        except FileExistsError:
-            raise self.unusable(f"{self.path.parent} is no directory", _UNWRITABLE) from None
+        self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with suppress(FileExistsError):  # another process was first
             os.close(os.open(self.path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
 
@@ -153,10 +201,29 @@ class Database:
         if application_id == APPLICATION_ID:
             reason = f"it has format version {version}, and this release reads only {VERSION}"
             raise self.unusable(reason, "upgrade crdtpubsub, or use another directory")
+        if _has_our_schema(connection):
+            reason = (
+                "its header is damaged, or it is a copy from SQLite's `.dump`, which omits that"
+            )
+            raise self.unusable(reason, DAMAGED)
         if application_id or connection.execute("SELECT 1 FROM sqlite_master").fetchone():
             raise self.unusable("it is the database of another program", "use another directory")
-        for statement in SCHEMA:
-            connection.execute(statement)
+        for _, _, _, statement in SCHEMA:
+            if statement is not None:
+                connection.execute(statement)
+        connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
+        connection.execute(f"PRAGMA user_version = {VERSION}")
+
+
+def _has_our_schema(connection: Connection) -> bool:
+    """Tools may have added tables of their own, as `ANALYZE` does."""
+    found = connection.execute("SELECT type, name, tbl_name, sql FROM sqlite_master").fetchall()
+    return set(SCHEMA) <= set(found)
+
+
+def _code_of(error: Exception) -> str:
+    # The name of an extended code, such as SQLITE_CORRUPT_INDEX, has a third part.
+    return "_".join(getattr(error, "sqlite_errorname", "SQLITE_ERROR").split("_")[:2])
 
 
 def pause_transactions() -> None:

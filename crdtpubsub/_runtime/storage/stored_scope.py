@@ -18,7 +18,7 @@ from crdtpubsub._crdt.intervals import count
 from crdtpubsub._crdt.memberset import MemberSet
 from crdtpubsub._protocol.engine.lasting.unsaved import StoredDelta
 from crdtpubsub._protocol.wire.stored import check_deltas, decode_deltas, encode_deltas
-from crdtpubsub._runtime.storage.database import DAMAGED, VERSION, Database
+from crdtpubsub._runtime.storage.database import DAMAGED, Database
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.names import NodeId
 
@@ -33,7 +33,24 @@ SLACK_BYTES: Final = 32 * 1024
 """A scope is compacted when it has doubled, and grown by this much. So the average write costs the
 same however many channels exist."""
 
+FIRST_NOTE_S: Final = 15.0
+"""A process that has saved nothing advances the running time only after this long, so that its
+start changes no file. It exceeds the longest wait for the peers' channels."""
+
+CLOCK_STEP_MAX_MS: Final = 2000
+"""A wall clock that is further behind the last write says nothing about the age of the rows."""
+
 _INTEGER_MAX: Final = 2**61  # SQLite's integers have 64 bits, and two of these are added
+
+_FIND_WRONG_TYPE: Final = """
+    SELECT 1 FROM scopes
+    WHERE typeof(ran_ms) != 'integer' OR typeof(noted_at_ms) != 'integer'
+        OR typeof(bytes) != 'integer' OR typeof(compacted_bytes) != 'integer'
+    UNION ALL
+    SELECT 1 FROM deltas
+    WHERE typeof(created_at_ms) != 'integer' OR typeof(forget_at_ms) NOT IN ('integer', 'null')
+    LIMIT 1
+"""
 
 
 class _ScopeRow(NamedTuple):
@@ -56,19 +73,19 @@ class Loaded(NamedTuple):
 
 
 def check_file(database: Database) -> None:
-    """Raise `StorageError` unless the file is whole and can be written."""
+    """Raise `StorageError` unless the file is whole and can be written. This changes nothing."""
 
     def read_deltas(connection: Connection) -> list[tuple[bytes]]:
-        (verdict,) = connection.execute("PRAGMA quick_check(1)").fetchone()
-        if verdict != "ok":
-            raise database.unusable(" ".join(verdict.split()), DAMAGED)
+        database.check_structure(connection)
+        if connection.execute(_FIND_WRONG_TYPE).fetchone():
+            raise database.unusable("a row is damaged (a number has another type)", DAMAGED)
         return connection.execute("SELECT data FROM deltas").fetchall()
 
     rows = database.run(read_deltas)
     with database.decoding():
         for (data,) in rows:
             check_deltas(data)
-    database.run(lambda connection: connection.execute(f"PRAGMA user_version = {VERSION}").rowcount)
+    database.check_writable()
 
 
 class StoredScope:
@@ -93,6 +110,7 @@ class StoredScope:
         self._wall_clock = wall_clock
         self._last_seen: _ScopeRow | None = None
         self._last_loaded: _ScopeRow | None = None
+        self._has_written = False
 
     def _now_ms(self) -> int:
         return int(1000 * self._wall_clock())
@@ -117,7 +135,7 @@ class StoredScope:
         if scope is None:
             return Loaded([], 0.0)
         with self._database.decoding():
-            deltas, is_current = self._merge(rows.values(), scope.ran_ms)
+            deltas, is_current = self._merge(rows.values(), scope)
             self._last_loaded = scope
             self._last_seen = self._last_seen or scope
             has_doubled = _has_doubled(scope.bytes, scope.compacted_bytes)
@@ -125,7 +143,7 @@ class StoredScope:
             has_run_lately = self._now_ms() - scope.noted_at_ms < self._forget_after_ms
             return Loaded(deltas, scope.ran_ms / 1000 if has_run_lately else 0.0)
 
-    def _merge(self, rows: Iterable[_DeltaRow], ran_ms: int) -> tuple[list[StoredDelta], bool]:
+    def _merge(self, rows: Iterable[_DeltaRow], scope: _ScopeRow) -> tuple[list[StoredDelta], bool]:
         """Return the state without the forgotten creators, and whether the rows' times all hold."""
         merged = MemberSet(NodeId(""), limited=False)
         created_at_ms: dict[NodeId, int] = {}
@@ -138,7 +156,7 @@ class StoredScope:
                 created_at_ms[creator] = min(earliest_ms, row.created_at_ms)
                 if merged.merge(delta).touched:
                     forget_at_ms[creator] = row.forget_at_ms
-        now_ms = self._now_ms()
+        ran_ms = scope.ran_ms
         deltas = []
         is_current = True
         for delta in merged.snapshot():
@@ -152,9 +170,16 @@ class StoredScope:
                     is_current = False
                     continue
                 kept_s = (at_ms - ran_ms) / 1000
-            age_s = max(now_ms - created_at_ms[delta.owner], 0) / 1000
+            age_s = self._age_ms(created_at_ms[delta.owner], scope) / 1000
             deltas.append(StoredDelta(delta, age_s, kept_s))
         return deltas, is_current
+
+    def _age_ms(self, created_at_ms: int, scope: _ScopeRow) -> int:
+        """If the clock is behind, the age is unknown. It is then high enough for `Absence`."""
+        now_ms = self._now_ms()
+        is_clock_behind = now_ms < max(created_at_ms, scope.noted_at_ms) - CLOCK_STEP_MAX_MS
+        least_ms = self._forget_after_ms if is_clock_behind else 0
+        return max(now_ms - created_at_ms, least_ms)
 
     # ---------------------------------------------------------------- writing
 
@@ -164,6 +189,9 @@ class StoredScope:
         That happens if somebody has deleted the file, or restored a backup.
         """
         began_at = self._clock()
+        may_skip = not deltas and self._is_starting(began_at)
+        if may_skip and self._has_earlier_rows(self._database.run(self._find)):
+            return True
 
         def write(connection: Connection) -> tuple[_ScopeRow, _ScopeRow]:
             now_ms = self._now_ms()
@@ -182,8 +210,22 @@ class StoredScope:
         found, scope = self._database.run(write)
         self.noted_at = began_at
         self.needs_compaction |= _has_doubled(scope.bytes, scope.compacted_bytes)
-        last, self._last_seen = self._last_seen, scope
-        return last is None or (found.id == last.id and found.ran_ms >= last.ran_ms)
+        self._has_written = True
+        has_earlier_rows = self._last_seen is None or self._has_earlier_rows(found)
+        self._last_seen = scope
+        return has_earlier_rows
+
+    def _is_starting(self, now: float) -> bool:
+        # With a short `forget_after_s`, the first periodic save is due after a quarter of it.
+        first_note_s = min(FIRST_NOTE_S, self._forget_after_ms / 1000 / 8)
+        return not self._has_written and now < self.noted_at + first_note_s
+
+    def _has_earlier_rows(self, found: _ScopeRow | None) -> bool:
+        """Return whether the file still has the rows that this process has last seen there."""
+        last = self._last_seen
+        if found is None or last is None:
+            return False
+        return found.id == last.id and found.ran_ms >= last.ran_ms
 
     def _create(self, connection: Connection, now_ms: int) -> _ScopeRow:
         scope = _ScopeRow(secrets.randbits(63), 0, now_ms, 0, 0)
@@ -221,7 +263,7 @@ class StoredScope:
         if old_scope is None:
             return
         with self._database.decoding():
-            deltas, _ = self._merge(old_rows.values(), old_scope.ran_ms)
+            deltas, _ = self._merge(old_rows.values(), old_scope)
         merged = self._encode(deltas, old_scope.ran_ms)
 
         def replace(connection: Connection) -> None:

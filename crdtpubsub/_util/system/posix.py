@@ -202,6 +202,24 @@ def lock_file(fd: int) -> None:
     fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
+def lock_records(fd: int) -> None:
+    """Take the kind of lock that SQLite uses. Raise `OSError` if the file system has none."""
+    fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def has_room(directory: Path, size_bytes: int) -> bool:
+    """Return whether a new file of this size fits. Quotas are not considered."""
+    disk = os.statvfs(directory)
+    limit_bytes, _hard = resource.getrlimit(resource.RLIMIT_FSIZE)
+    is_allowed = limit_bytes == resource.RLIM_INFINITY or limit_bytes >= size_bytes
+    has_inode = disk.f_favail > 0 or disk.f_files == 0  # some file systems count none
+    return is_allowed and has_inode and disk.f_bavail * disk.f_frsize >= size_bytes
+
+
+def is_mounted_read_only(path: Path) -> bool:
+    return bool(os.statvfs(path).f_flag & os.ST_RDONLY)
+
+
 def open_private(path: Path) -> int:
     """Open a file to read and write. If it is missing, create it for this user only."""
     return os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)  # /tmp is shared

@@ -15,6 +15,7 @@ import asyncio
 import errno
 import msvcrt
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -117,6 +118,18 @@ def lock_file(fd: int) -> None:
         msvcrt.locking(fd, msvcrt.LK_NBLCK, 1)
     finally:
         os.lseek(fd, position, os.SEEK_SET)
+
+
+def lock_records(fd: int) -> None:
+    lock_file(fd)
+
+
+def has_room(directory: Path, size_bytes: int) -> bool:
+    return shutil.disk_usage(directory).free >= size_bytes
+
+
+def is_mounted_read_only(_path: Path) -> bool:
+    return False
 
 
 def open_private(path: Path) -> int:

@@ -334,7 +334,7 @@ def test_full_disk_raises_says_who_has_the_change_and_is_retried(peers, tmp_path
         asyncio.run(until(lambda: on_disk(tmp_path) == ["chess"]))
         _, warnings = process.communicate("\n", timeout=WAIT_S)
     assert error.startswith(f"('chess',) cannot use {tmp_path / FILE_NAME}")
-    assert "free space" in error
+    assert "ulimit -f" in error
     assert ("other nodes have it too" if peers else "no other node has confirmed it") in error
     (warning,) = warnings.splitlines()
     assert "state_dir_failed" in warning

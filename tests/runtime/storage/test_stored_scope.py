@@ -170,6 +170,19 @@ def test_creator_keeps_the_time_that_a_peer_has_left_to_it(site, tmp_path):
     assert (row.kept_ms, row.age_ms) == (60_000, 1000 * (FORGET_AFTER_S - 60))
 
 
+@pytest.mark.parametrize(
+    ("clock_step_s", "age_s"),
+    [(0, 60), (-1, 59), (-30, FORGET_AFTER_S), (-3600, FORGET_AFTER_S), (3600, 3660)],
+)
+def test_creator_counts_as_old_if_the_clock_is_behind_the_file(site, clock_step_s, age_s):
+    process = Process(site)
+    process.add("chess")
+    process.run_for(60)
+    site.now += clock_step_s
+    (row,) = Process(site).store.rows()
+    assert row.age_ms == 1000 * age_s
+
+
 def test_write_has_one_small_row_however_many_channels_exist(site):
     process = Process(site)
     process.add(*[f"room-{number}" for number in range(5000)])

@@ -1,0 +1,76 @@
+"""A file with a wrong bit is refused and left unchanged, or has the channels that were saved."""
+
+import sqlite3
+from contextlib import closing
+from random import Random
+
+import pytest
+
+from crdtpubsub import StorageError
+from crdtpubsub._runtime.storage.database import FILE_NAME, Database
+from crdtpubsub._runtime.storage.stored_scope import check_file
+from tests.runtime.storage.helpers import added, checked_channels, deleted, stored_scope
+
+SCOPES = ("default", "games")
+PAGE_BYTES = 4096
+PARTS = ("sqlite_master", "scopes", "sqlite_autoindex_scopes_1", "deltas", "deltas_by_scope")
+
+
+@pytest.fixture
+def path(tmp_path):
+    for scope in SCOPES:
+        stored_scope(tmp_path, scope).save([added(1, "chess"), added(2, "go"), deleted(1)])
+    return tmp_path / FILE_NAME
+
+
+def execute(path, script):
+    with closing(sqlite3.connect(path)) as connection:
+        connection.executescript(script)
+
+
+def used_offsets(path, part):
+    """Return the offsets of the page's headers, and of its other bytes that are not zero."""
+    with closing(sqlite3.connect(path)) as connection:
+        pages = dict(connection.execute("SELECT name, rootpage FROM sqlite_master"))
+    start = (pages.get(part, 1) - 1) * PAGE_BYTES
+    headers_end = start + (108 if part == "sqlite_master" else 8)
+    data = path.read_bytes()
+    return [at for at in range(start, start + PAGE_BYTES) if data[at] or at < headers_end]
+
+
+@pytest.mark.parametrize("flips_max", [150, pytest.param(10**6, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("part", PARTS)
+def test_one_wrong_bit_is_refused_or_harmless(part, flips_max, path):
+    whole = path.read_bytes()
+    flips = [(at, 1 << bit) for at in used_offsets(path, part) for bit in range(8)]
+    refusals = 0
+    for at, mask in Random(1).sample(flips, min(flips_max, len(flips))):
+        damaged = bytearray(whole)
+        damaged[at] ^= mask
+        path.write_bytes(damaged)
+        try:
+            check_file(Database(path.parent))
+        except StorageError as error:
+            refusals += 1
+            assert "from a backup" in error.advice or "format version" in error.reason, (at, mask)  # noqa: PT017
+        else:
+            assert [checked_channels(path.parent, x) for x in SCOPES] == [["go"]] * 2, (at, mask)
+        assert (path.read_bytes(), [*path.parent.iterdir()]) == (damaged, [path]), (at, mask)
+    assert refusals
+
+
+@pytest.mark.parametrize(
+    "script", ["ANALYZE", "VACUUM", "CREATE TABLE of_a_tool (x)", "PRAGMA journal_mode = WAL"]
+)
+def test_file_that_a_tool_has_maintained_is_accepted(script, path):
+    execute(path, script)
+    assert checked_channels(path.parent) == ["go"]
+
+
+def test_copy_from_a_dump_is_not_blamed_on_another_program(path):
+    with closing(sqlite3.connect(path)) as connection:
+        dump = "\n".join(connection.iterdump())
+    path.unlink()
+    execute(path, dump)
+    with pytest.raises(StorageError, match=r"a copy from SQLite's `\.dump`"):
+        checked_channels(path.parent)

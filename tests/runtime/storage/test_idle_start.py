@@ -1,0 +1,72 @@
+"""A start with nothing to save changes no file, so it restarts no reloader."""
+
+import os
+
+import pytest
+
+from crdtpubsub import SyncNode
+from crdtpubsub._runtime.storage import keeper
+from crdtpubsub._runtime.storage.database import FILE_NAME
+from crdtpubsub._runtime.storage.stored_scope import FIRST_NOTE_S
+from tests.runtime.storage.helpers import added, stored_scope
+from tests.support.nodes import WAIT_S
+
+LOOPBACK = "tcp://127.0.0.1:*"
+
+
+@pytest.mark.net
+@pytest.mark.parametrize("scope", ["default", "games"])
+@pytest.mark.parametrize("content", ["nothing", "a channel", "a deletion"])
+def test_start_and_close_change_neither_the_file_nor_the_directory(content, scope, tmp_path):
+    def scope_of(node):
+        return node if scope == "default" else node.scope(scope)
+
+    with SyncNode(LOOPBACK, state_dir=tmp_path) as node:
+        if content != "nothing":
+            scope_of(node).add_channel("chess", outlives_node=True)
+        if content == "a deletion":
+            scope_of(node).del_channel("chess")
+    paths = [tmp_path, tmp_path / FILE_NAME]
+    for path in paths:
+        os.utime(path, (86400, 86400))
+    with (
+        SyncNode(LOOPBACK, state_dir=tmp_path) as first,
+        SyncNode(seeds=[first.endpoint], state_dir=tmp_path) as second,
+    ):
+        for node in (first, second):
+            scope_of(node)
+        for node in (first, second):
+            scope_of(node).met(1, timeout=WAIT_S)
+            assert len(scope_of(node).channels()) == (content == "a channel")
+    assert [path.stat().st_mtime for path in paths] == [86400, 86400]
+
+
+@pytest.mark.parametrize(
+    ("saves_change", "runs_s", "counted_s"),
+    [(False, FIRST_NOTE_S - 1, 0), (False, FIRST_NOTE_S, FIRST_NOTE_S), (True, 1, 1)],
+)
+def test_only_a_short_process_without_changes_adds_no_running_time(
+    saves_change, runs_s, counted_s, tmp_path
+):
+    now = 1.8e9
+    clocks = dict.fromkeys(("clock", "wall_clock"), lambda: now)
+    stored_scope(tmp_path, **clocks).save([added(1, "chess")])
+    process = stored_scope(tmp_path, **clocks)
+    process.load()
+    assert process.save([added(2, "go")] if saves_change else [])
+    now += runs_s
+    assert process.save([])
+    assert stored_scope(tmp_path, **clocks).load().ran_s == counted_s
+
+
+def test_periodic_save_is_never_skipped():
+    """The disk thread would repeat it without a pause."""
+    assert FIRST_NOTE_S < keeper.NOTE_S
+
+
+def test_process_that_has_saved_nothing_notices_a_deleted_file(tmp_path):
+    stored_scope(tmp_path).save([added(1, "chess")])
+    process = stored_scope(tmp_path)
+    process.load()
+    (tmp_path / FILE_NAME).unlink()
+    assert not process.save([])
