@@ -299,7 +299,9 @@ messages_by_kind: dict[type[Record], st.SearchStrategy[Record]] = {
     Abandoned: st.builds(Abandoned, st.lists(node_ids, max_size=RELAYS_MAX).map(tuple)),
     Removal: st.builds(Removal, names, ranges()),
     Rival: st.builds(Rival, names, names, st.integers(0, 2**64 - 1)),
-    Summary: st.builds(Summary, names, ranges(), _packed_marks, ranges(), st.just(0) | u64s),
+    Summary: st.builds(
+        Summary, names, ranges(), _packed_marks, ranges(), st.just(0) | u64s, st.just(0) | u64s
+    ),
     Accuse: st.builds(Accuse, node_ids, u32s, st.sampled_from(Opinion)),
     Departed: st.builds(Departed, st.lists(node_ids, max_size=RELAYS_MAX).map(tuple)),
     Deltas: st.builds(

@@ -336,6 +336,9 @@ KNOWS_OVERTAKING: Final = 1 << 25
 """A bit of `Hello.capabilities`: the sender understands `AskAhead`, `SeenAhead`, `DigestRequest`,
 `DigestAhead` and `Busy`."""
 
+KNOWS_OPEN_TIME: Final = 1 << 26
+"""A bit of `Hello.capabilities`: the sender understands `Summary.open_ms`."""
+
 CAPABILITIES: Final = (
     KNOWS_AGE
     | KNOWS_RESUME
@@ -358,6 +361,7 @@ CAPABILITIES: Final = (
     | KNOWS_CLOSING
     | KNOWS_PREFETCH
     | KNOWS_OVERTAKING
+    | KNOWS_OPEN_TIME
 )
 """The capabilities of this release."""
 
@@ -666,6 +670,7 @@ class Summary:
     groups: bytes  # the marks of the channels with such members that were not sent before
     ahead: Ranges = ()  # the sequence numbers of those sent before; only with `KNOWS_GROUPS`
     lasting: int = NO_LASTING  # the root hash of the lasting channels; only with `KNOWS_LASTING`
+    open_ms: int = 0  # as in `Creators`, if there ever were any; only with `KNOWS_OPEN_TIME`
 
 
 @fast_dataclass
@@ -719,7 +724,7 @@ class Creators:
     scope: str
     id: int
     rows: tuple[CreatorRow, ...]
-    open_ms: int  # since the sender opened the scope
+    open_ms: int  # since the scope was opened by the sender, or by those that it has learned from
     reply: bool
 
 
@@ -1216,3 +1221,4 @@ class Kind(IntEnum):
     DIGEST_REQUEST = 71
     DIGEST_AHEAD = 72
     BUSY = 73
+    SUMMARY_OPEN_TIME = 74

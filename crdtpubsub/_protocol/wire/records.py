@@ -366,6 +366,9 @@ LAYOUTS: Final[Mapping[int, Layout]] = {
     Kind.SUMMARY_LASTING: Layout(
         msg.Summary, GOSSIP, CHEAP, **_SUMMARY, ahead=RANGES, lasting=POSITIVE
     ),
+    Kind.SUMMARY_OPEN_TIME: Layout(
+        msg.Summary, GOSSIP, CHEAP, **_SUMMARY, ahead=RANGES, lasting=U64, open_ms=POSITIVE
+    ),
     Kind.CLOSING: Layout(msg.Closing, GOSSIP, CHEAP, scope=SCOPE, saved_root=U64),
     Kind.DELTAS: Layout(
         msg.Deltas, GOSSIP, CHEAP, scope=SCOPE, deltas=DELTAS, answers=U64, more=FLAG
@@ -590,6 +593,8 @@ def _variant_of(record: Record) -> Kind:
     if isinstance(record, msg.Digest):
         return Kind.DIGEST_LASTING if record.lasting else Kind.DIGEST
     if isinstance(record, msg.Summary):
+        if record.open_ms:
+            return Kind.SUMMARY_OPEN_TIME
         if record.lasting:
             return Kind.SUMMARY_LASTING
         return Kind.SUMMARY_AHEAD if record.ahead else Kind.SUMMARY

@@ -247,6 +247,7 @@ PREFETCH_BATCH = Batch(
 )
 GOLDEN_FRAMES = {type(m).__name__: Frame(HEADER, (m,)) for m in EXAMPLES} | {
     "a summary with lasting channels": Frame(HEADER, (Summary("default", (), b"", (), 2**63),)),
+    "a summary with an open time": Frame(HEADER, (Summary("default", (), b"", (), 0, 9000),)),
     "a digest with lasting channels": Frame(HEADER, (Digest("default", 5, None, False, 0, 2**63),)),
     "a request for links": Frame(HEADER, (StatsRequest(7, False, 0, links=True),)),
     "a reply with links": Frame(
@@ -418,7 +419,7 @@ def test_each_kind_has_an_example() -> None:
         Kind.WELCOME_GROUPS,
     }
     kinds = {msgpack.unpackb(Encoder().record(example))[0] for example in EXAMPLES}
-    variants |= {Kind.SUMMARY_LASTING, Kind.DIGEST_LASTING}
+    variants |= {Kind.SUMMARY_LASTING, Kind.SUMMARY_OPEN_TIME, Kind.DIGEST_LASTING}
     variants |= {Kind.STATS_REQUEST_LINKS, Kind.STATS_REPLY_LINKS}
     assert kinds == set(Kind) - variants
 

@@ -3,19 +3,24 @@
 The other nodes forget a creator `forget_after_s` after its last deletion. A peer that lacks a
 creator has then either forgotten it, or is new and has yet to learn it. Nothing proves which, so
 the channels are restored in both cases, and the times below only decide whether to warn.
+
+A node that has all creators of a peer is no longer new: it adopts that peer's *open time*. So a
+rolling restart does not suppress the warning. The time travels in the reply to a fetch, and in the
+summary, for a new node that has nothing to fetch.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
 from crdtpubsub._protocol.engine.lasting.store import LastingStore
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
-from crdtpubsub._protocol.wire.messages import Creators
+from crdtpubsub._protocol.wire.messages import KNOWS_OPEN_TIME, NO_LASTING, Creators, Summary
 from crdtpubsub.names import NodeId
 
 LEARNING_MS: Final = 30_000
-"""A peer that has had the scope open for longer has had the time to learn all creators."""
+"""A peer with a longer open time has had the time to learn all creators."""
 
 
 class Absence:
@@ -38,6 +43,16 @@ class Absence:
         # After a pause, the first frames may be as old as the pause.
         if not self._cluster.clock.recent_pause_s:
             self._was_absent = False
+
+    def with_open_time(self, peer: NodeId, summary: Summary) -> Summary:
+        """A scope that has never had a creator has forgotten none, so it sends no time."""
+        if self._store.has_history and self._cluster.peers[peer].knows(KNOWS_OPEN_TIME):
+            return replace(summary, open_ms=self._store.open_ms())
+        return summary
+
+    def on_summary(self, summary: Summary) -> None:
+        if summary.open_ms and summary.lasting in (NO_LASTING, self._store.root()):
+            self._store.adopt_open_time(summary.open_ms / 1000)
 
     def on_request(self, peer: NodeId, request: Creators) -> None:
         """Warn if the peer is about to fetch channels whose deletion it may have forgotten."""

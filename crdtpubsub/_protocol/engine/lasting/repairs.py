@@ -23,7 +23,7 @@ from crdtpubsub._protocol.engine.effects import Answered
 from crdtpubsub._protocol.engine.lasting.store import LastingStore
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.replication.antientropy import PULL_ROUND_TRIPS, PULL_TIMEOUT_S
-from crdtpubsub._protocol.wire.messages import NO_LASTING, CreatorRow, Creators, DigestEntry
+from crdtpubsub._protocol.wire.messages import NO_LASTING, Creators, DigestEntry
 from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.names import NodeId
 
@@ -109,7 +109,7 @@ class LastingRepairs:
         if fetch is None or fetch.peer != peer or reply.id != self._fetch_id:
             return
         if fetch.steps is None:
-            fetch.steps = self._steps(peer, reply.rows)
+            fetch.steps = self._steps(peer, reply)
             self.on_answer(peer)
 
     def on_answer(self, peer: NodeId) -> None:
@@ -176,18 +176,19 @@ class LastingRepairs:
 
     # ---------------------------------------------------------------- fetching
 
-    def _steps(self, peer: NodeId, rows: tuple[CreatorRow, ...]) -> Iterator[_Condition]:
+    def _steps(self, peer: NodeId, reply: Creators) -> Iterator[_Condition]:
         """Send one batch of requests at a time, and yield the condition that it is answered."""
         store = self._store
         members = store.members
         gossip = store.gossip
-        entries = [row.entry for row in rows if row.entry.count]
+        entries = [row.entry for row in reply.rows if row.entry.count]
         for batch in _batches([entry for entry in entries if self._lacks_adds(entry)]):
             for entry in batch:
                 self._pull(peer, entry.owner, difference(entry.ranges, members.seen(entry.owner)))
             yield lambda: not gossip.pulling
-        for row in rows:
+        for row in reply.rows:
             store.merge_row(row)
+        store.adopt_open_time(reply.open_ms / 1000)
         for batch in _batches([entry for entry in entries if self._differs(entry)]):
             for entry in batch:
                 if common := intersection(entry.ranges, members.seen(entry.owner)):

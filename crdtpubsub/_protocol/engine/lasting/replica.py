@@ -94,6 +94,16 @@ class LastingChannels:
         self._cluster.send(holders, replace(record, lasting=root))
         self._cluster.send(set(peers) - holders, record)
 
+    def send_summary(self, peer: NodeId, summary: msg.Summary) -> None:
+        if self._shares(peer):
+            summary = self._absence.with_open_time(peer, summary)
+        self.send_with_root([peer], summary)
+
+    def on_summary(self, peer: NodeId, summary: msg.Summary) -> None:
+        if self._shares(peer):
+            self._absence.on_summary(summary)
+        self.compare_root(peer, summary.lasting)
+
     def compare_root(self, peer: NodeId, root: int, stamp: int = 0) -> bool:
         """Fetch what the peer has more, and return whether the two nodes agree."""
         if not self._shares(peer):

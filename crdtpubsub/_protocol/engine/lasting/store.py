@@ -63,6 +63,7 @@ class LastingStore:
         self._cluster = cluster
         self._clock = cluster.clock
         self._opened_at = cluster.clock.monotonic
+        self.has_history = False  # this node has had a creator, or has learned from one that has
         self._creators: dict[NodeId, _Times] = {}
         self._sorted_creators: list[NodeId] | None = None
         self.unsaved: Unsaved | None = None  # None without a state directory
@@ -99,8 +100,11 @@ class LastingStore:
         return tuple(rows)
 
     def creators(self, fetch_id: int, *, reply: bool) -> Creators:
-        open_ms = _milliseconds(self._clock.monotonic - self._opened_at)
-        return Creators(self.wire_scope, fetch_id, self.rows(), open_ms, reply)
+        return Creators(self.wire_scope, fetch_id, self.rows(), self.open_ms(), reply)
+
+    def open_ms(self) -> int:
+        """Return the *open time*, which includes that of the replicas that this one has copied."""
+        return _milliseconds(self._clock.monotonic - self._opened_at)
 
     def all_writes(self) -> Iterator[Writes]:
         """Yield the parts of a token that names every add and deletion known here."""
@@ -209,6 +213,12 @@ class LastingStore:
         if (times := self._creators.get(creator)) is not None:
             times.created_at = min(times.created_at, self._clock.monotonic - age_s)
 
+    def adopt_open_time(self, open_s: float) -> None:
+        """This node has all creators of a replica that has been open for so long."""
+        if open_s:
+            self._opened_at = min(self._opened_at, self._clock.monotonic - open_s)
+            self.has_history = True
+
     def recall_own_deletions(self, rows: tuple[CreatorRow, ...]) -> None:
         """List this node as a creator again if a peer still has channels that it knows are gone."""
         me = self.members.me
@@ -229,7 +239,7 @@ class LastingStore:
 
     def on_loaded(self, ran_s: float) -> None:
         """The directory is a replica too, which has been open for `ran_s` before this process."""
-        self._opened_at = min(self._opened_at, self._clock.monotonic - ran_s)
+        self.adopt_open_time(ran_s)
 
     def begin_write(self) -> list[StoredDelta]:
         assert self.unsaved is not None
@@ -254,6 +264,7 @@ class LastingStore:
         if creator not in self._creators:
             self._sorted_creators = None
             self._creators[creator] = _Times(created_at=now)
+            self.has_history = True
         if self.members.size(creator):
             kept_s = inf
         elif kept_s is None:

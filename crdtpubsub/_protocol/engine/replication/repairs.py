@@ -270,7 +270,7 @@ class Repairs:
         if peer.knows(KNOWS_RESUME):  # release 0.1 does not know that record
             for record in state.introduction(peer):
                 if isinstance(record, msg.Summary):
-                    state.lasting.send_with_root([peer.node], record)
+                    state.lasting.send_summary(peer.node, record)
                 else:
                     self._cluster.send([peer.node], record)
 
