@@ -1,6 +1,6 @@
 """The wait for the state directory, which is a replica of the lasting channels like any peer.
 
-Only these calls wait for it, and only until the scope is current (see `engine/lasting/loads.py`):
+Only these calls wait for it, and only until the scope is current (see `Loads`):
 
     call                          needs                              if the load fails
     `add_channel`, `del_channel`  a load after it has met the peers  `StorageError`

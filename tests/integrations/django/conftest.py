@@ -11,6 +11,7 @@ import pytest
 pytest.importorskip("channels", reason="channels is not installed: pip install -e '.[dev]'")
 
 
+from django.conf import settings
 from django.test import override_settings
 
 from crdtpubsub._runtime.clients import message as message_module
@@ -27,6 +28,7 @@ def _cluster(crdtpubsub_cluster: None) -> None:
 @pytest.fixture(params=["ChannelLayer", "PubSubChannelLayer"])
 def backend(request, monkeypatch):
     """Run a test with each layer. In the test's own process, both have the same limits."""
+    assert settings.SECRET_KEY  # loads the settings, before the variable or the override is set
     monkeypatch.setenv("TEST_LAYER", request.param)
     layer = {"BACKEND": f"crdtpubsub.django.{request.param}"}
     if request.param == "PubSubChannelLayer":

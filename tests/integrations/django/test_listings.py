@@ -3,13 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import json
-import os
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
-from pathlib import Path
-from subprocess import PIPE
-from typing import Any, Final
+from collections.abc import Callable
+from typing import Any
 
 import pytest
 from channels.exceptions import ChannelFull
@@ -26,65 +21,20 @@ from tests.integrations.django.helpers import (
     server,
     swept,
 )
-from tests.integrations.django.processes import SETUP
-from tests.integrations.django.running import DJANGO, WAIT_S
+from tests.integrations.django.processes import SETUP, remote
+from tests.integrations.django.running import WAIT_S
 from tests.integrations.pauses import paused, run_during_pause
 from tests.support.coroutines import async_test
-from tests.support.forking import python
 from tests.support.nodes import until
-from tests.support.releases import RELEASES, ROOT, unpack_release
+from tests.support.releases import RELEASES, unpack_release
 from tests.support.systems import suspends
 
 pytestmark = [pytest.mark.net, pytest.mark.usefixtures("backend")]
-
-CALLS: Final = """
-import json, sys
-for line in sys.stdin:
-    method, *arguments = json.loads(line)
-    print(json.dumps(async_to_sync(getattr(layer, method))(*arguments)), flush=True)
-"""
 
 
 @pytest.fixture(autouse=True)
 def _sweep_often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local, "SWEEP_S", 0.01)
-
-
-class Remote:
-    """The layer of another process."""
-
-    def __init__(self, process: asyncio.subprocess.Process) -> None:
-        self.process = process
-
-    def __getattr__(self, method: str) -> Any:
-        async def call(*arguments: object) -> Any:
-            assert self.process.stdin is not None
-            assert self.process.stdout is not None
-            self.process.stdin.write(f"{json.dumps([method, *arguments])}\n".encode())
-            return json.loads(await asyncio.wait_for(self.process.stdout.readline(), WAIT_S))
-
-        return call
-
-
-@asynccontextmanager
-async def remote(code: Path = ROOT) -> AsyncIterator[Any]:
-    """Yield the layer of a process that imports crdtpubsub from that directory."""
-    check = f"import crdtpubsub; assert crdtpubsub.__file__.startswith({str(code)!r})"
-    old_layer = {} if code == ROOT else {"TEST_LAYER": "ChannelLayer"}
-    process = await asyncio.create_subprocess_exec(
-        *python(imports=DJANGO),
-        *("-c", check + SETUP + CALLS),
-        cwd=code,
-        env={**os.environ, "PYTHONPATH": str(ROOT), **old_layer},
-        stdin=PIPE,
-        stdout=PIPE,
-    )
-    try:
-        yield Remote(process)
-    finally:
-        with suppress(ProcessLookupError):
-            process.kill()
-        await process.communicate()
 
 
 async def read_once(layer: ChannelLayer, channel: str) -> None:

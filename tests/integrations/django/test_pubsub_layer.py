@@ -11,9 +11,8 @@ from channels.exceptions import ChannelFull, InvalidChannelLayerError
 from crdtpubsub import Config, Node
 from crdtpubsub.django import ChannelLayer, PubSubChannelLayer, local, peers
 from tests.integrations.django.helpers import HELLO, assert_queue_empty, got, joined
-from tests.integrations.django.processes import uvicorn
+from tests.integrations.django.processes import remote, uvicorn
 from tests.integrations.django.running import browser, next_text, running
-from tests.integrations.django.test_listings import remote
 from tests.support.backlogs import unacknowledging
 from tests.support.coroutines import async_test
 from tests.support.internals import io_thread_busy

@@ -9,42 +9,20 @@ import subprocess
 import sys
 import tempfile
 import threading
-from contextlib import closing, contextmanager
+from contextlib import closing
 
 import pytest
 
 from crdtpubsub import Config, ConfigError, Node, StorageError, SyncNode
 from crdtpubsub._runtime.storage import database, keeper
 from crdtpubsub._runtime.storage.database import FILE_NAME, Database
-from crdtpubsub._runtime.storage.stored_scope import StoredScope
 from crdtpubsub.testing import private_cluster
+from tests.runtime.storage.helpers import LOOPBACK, on_disk, save, stalled
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, forked, until
 from tests.support.systems import WINDOWS
 
 pytestmark = pytest.mark.net
-
-LOOPBACK = "tcp://127.0.0.1:*"
-
-
-def on_disk(directory, scope="default"):
-    deltas = StoredScope(Database(directory), "default", scope, 60).load().deltas
-    return sorted(channel for delta, _, _ in deltas for channel in delta.entries)
-
-
-def save(directory, *channels, scope=None, **options):
-    with SyncNode(LOOPBACK, state_dir=directory, **options) as node:
-        target = node if scope is None else node.scope(scope)
-        for channel in channels:
-            target.add_channel(channel, outlives_node=True)
-
-
-@contextmanager
-def stalled(directory):
-    """Hold the file's lock, as a paused process does."""
-    with closing(sqlite3.connect(directory / FILE_NAME, timeout=WAIT_S)) as connection:
-        connection.execute("BEGIN EXCLUSIVE")
-        yield
 
 
 @pytest.fixture

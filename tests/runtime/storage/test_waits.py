@@ -10,7 +10,7 @@ from crdtpubsub._protocol.engine.lasting import loads
 from crdtpubsub._runtime.storage import database
 from crdtpubsub._runtime.storage.keeper import Keeper
 from crdtpubsub._runtime.storage.stored_scope import StoredScope
-from tests.runtime.storage.test_state_dir import LOOPBACK, on_disk, save, stalled
+from tests.runtime.storage.helpers import LOOPBACK, on_disk, save, stalled
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of
 from tests.support.nodes import WAIT_S, until
