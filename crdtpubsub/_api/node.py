@@ -171,8 +171,8 @@ class Node(ScopeBase):
             security=security,
             broker=None if broker is None else BrokerSettings(broker, security),
             codec=codec,
-            state_dir=unless_isolated(read_state_dir(unless_emptied(state_dir))),
         )
+        self._state_dir = read_state_dir(unless_emptied(state_dir))
         register_created(runtime)  # so that the node learns of a fork
         super().__init__(
             runtime, DEFAULT_SCOPE, runtime.scopes.views(DEFAULT_SCOPE, member_maker(codec))
@@ -220,7 +220,7 @@ class Node(ScopeBase):
                 node._started = node._shared = True  # noqa: SLF001
                 node._detect_rq_job()  # noqa: SLF001
                 entry = _entries[key] = _SharedNode(node, node._runtime)  # noqa: SLF001
-                entry.runtime.start(register_started)  # that callback installs the exit hooks
+                node._start_runtime()  # noqa: SLF001
         await wait_until(entry.runtime.bell, entry.ready)  # the bell rings after any change
         if entry.error is not None:
             raise entry.error
@@ -354,7 +354,7 @@ class Node(ScopeBase):
         self._detect_rq_job()
         runtime = self._runtime
         try:
-            runtime.start(register_started)  # that callback installs the exit hooks
+            self._start_runtime()
             await wait_until(runtime.bell, runtime.started)
         except GeneratorExit:  # the coroutine was discarded, and cannot await any more
             runtime.stop()
@@ -370,6 +370,11 @@ class Node(ScopeBase):
         forget_earlier_run(self)
         warn_of_earlier_runs(runtime)
         return self
+
+    def _start_runtime(self) -> None:
+        # A test may start a node that was created at import. So whether `private_cluster` applies
+        # is decided now, as it is for local discovery. `register_started` installs the exit hooks.
+        self._runtime.start(register_started, unless_isolated(self._state_dir))
 
     def _detect_rq_job(self) -> None:
         """In a job of the task queue RQ, make the sending methods wait for acknowledgements.

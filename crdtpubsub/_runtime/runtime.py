@@ -83,7 +83,6 @@ class Runtime:
         security: CurveSecurity | None = None,
         codec: Codec | None = None,
         broker: BrokerSettings | None = None,
-        state_dir: Path | None = None,
     ) -> None:
         self.broker = broker
         self.config = config
@@ -91,7 +90,7 @@ class Runtime:
         self.status = Status(name)
         self.cluster_name = cluster
         self.core = core = Core(self.status, config, cluster, codec, self._create_driver)
-        self.keeper = None if state_dir is None else Keeper(core, state_dir, cluster)
+        self.keeper: Keeper | None = None  # `start` creates it, if there is a state directory
         self.memberships = Memberships(core)
         self.clients = Clients(core, self.memberships)
         self.scopes = Scopes(core)
@@ -135,7 +134,7 @@ class Runtime:
 
     # ---------------------------------------------------------------- start and stop
 
-    def start(self, register: Callable[[Runtime], object]) -> None:
+    def start(self, register: Callable[[Runtime], object], state_dir: Path | None = None) -> None:
         """Start the I/O thread, which binds the socket and rings `bell` once `started`.
 
         `register` runs first, so that no thread exists that the process would not close at exit.
@@ -144,6 +143,8 @@ class Runtime:
         status = self.status
         try:
             refuse_eventlet()
+            if state_dir is not None:
+                self.keeper = Keeper(self.core, state_dir, self.cluster_name)
             self._thread = thread(self._run, f"crdtpubsub-{status.name}")
             register(self)
             if status.closing:

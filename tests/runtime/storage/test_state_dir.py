@@ -401,16 +401,67 @@ def test_private_cluster_keeps_a_test_away_from_the_real_directory(tmp_path, mon
     assert not (tmp_path / "real").exists()
 
 
-def test_private_cluster_replaces_a_directory_that_is_not_temporary(tmp_path, monkeypatch):
+def test_private_cluster_replaces_a_directory_that_is_not_temporary(real_directory):
+    with private_cluster():
+        save(real_directory, "test")
+        with SyncNode(LOOPBACK, state_dir=real_directory) as node:
+            assert node.channels() == ("test",)
+    assert on_disk(real_directory) == ["production"]
+
+
+@pytest.fixture
+def real_directory(tmp_path, monkeypatch):
+    """A directory with a channel, which `private_cluster` does not take for a temporary one."""
     real = tmp_path / "real"
     save(real, "production")
     (tmp_path / "t").mkdir()
     monkeypatch.setattr(tempfile, "gettempdir", lambda: str(tmp_path / "t"))
+    return real
+
+
+@pytest.mark.parametrize("from_env", [False, True])
+@pytest.mark.parametrize("kind", [Node, SyncNode])
+def test_node_created_before_private_cluster_gets_its_directory_at_the_start(
+    kind, from_env, real_directory, monkeypatch
+):
+    monkeypatch.setenv("CRDTPUBSUB_STATE_DIR", str(real_directory))
+    node = kind.from_env() if from_env else kind(LOOPBACK, state_dir=real_directory)
+    before = (real_directory / FILE_NAME).read_bytes()
+
+    async def add_channel():
+        async with node:
+            await node.add_channel("test", outlives_node=True)
+
     with private_cluster():
-        save(real, "test")
-        with SyncNode(LOOPBACK, state_dir=real) as node:
-            assert node.channels() == ("test",)
-    assert on_disk(real) == ["production"]
+        if kind is Node:
+            asyncio.run(add_channel())
+        else:
+            with node:
+                node.add_channel("test", outlives_node=True)
+        assert SyncNode.shared(state_dir=real_directory).channels() == ("test",)
+    assert (real_directory / FILE_NAME).read_bytes() == before
+
+
+def test_node_uses_the_directory_of_the_context_in_which_it_starts(real_directory):
+    with private_cluster():
+        save(real_directory, "first test")
+        in_next_test = SyncNode(state_dir=real_directory)
+        outside = SyncNode(LOOPBACK, state_dir=real_directory)
+    with private_cluster(), in_next_test:
+        assert in_next_test.channels() == ()
+    with outside:
+        assert outside.channels() == ("production",)
+
+
+def test_node_created_before_private_cluster_keeps_its_address_and_seeds(
+    real_directory, monkeypatch
+):
+    with SyncNode(LOOPBACK) as seed:
+        monkeypatch.setenv("CRDTPUBSUB_SEEDS", seed.endpoint)
+        node = SyncNode.from_env(state_dir=real_directory)
+        with private_cluster(), node:
+            node.met(1, timeout=WAIT_S)
+            assert node.endpoint.startswith("tcp://127.0.0.1:")
 
 
 # ---------------------------------------------------------------- without a directory
