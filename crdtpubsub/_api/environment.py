@@ -20,8 +20,9 @@ from crdtpubsub._api.secret_reader import (
 )
 from crdtpubsub._api.validation import read_advertise, read_bind, read_seeds, split_seeds
 from crdtpubsub._runtime.reports.logs import log, log_fields
-from crdtpubsub._transport.discovery.local import RUNTIME_DIR
+from crdtpubsub._transport.discovery.local import RUNTIME_DIR, runtime_dir
 from crdtpubsub._transport.endpoints import is_everywhere
+from crdtpubsub._util.settings import bare_value, has_placeholder, read_path
 from crdtpubsub._util.spelling import spelling
 from crdtpubsub._util.text import trim, unquote
 from crdtpubsub.codec import Codec
@@ -108,7 +109,7 @@ def unless_isolated(directory: Path | None) -> Path | None:
     real = Path(os.path.realpath(directory))
     if real.is_relative_to(os.path.realpath(tempfile.gettempdir())):
         return directory
-    return Path(os.environ[RUNTIME_DIR], "state", *real.parts[1:])
+    return Path(runtime_dir(), "state", *real.parts[1:])
 
 
 def warn_of_ignored(
@@ -171,8 +172,7 @@ def read_environment(environ: Mapping[str, str], warn: Warn) -> dict[str, Any]:
     if expects_broker and given.keys().isdisjoint(("broker", "bind", "seeds")):
         warn(f"{PREFIX}BROKER is empty: this node discovers only the nodes on its own host")
     cluster = given.get("cluster", "")
-    without_comment, _, _ = cluster.partition(" # ")
-    meant = unquote(without_comment)
+    meant = bare_value(cluster)
     if cluster != meant:
         warn(
             f"{PREFIX}CLUSTER: quotes, spaces or a comment are part of the name "
@@ -195,9 +195,8 @@ def _cluster(text: str) -> str:
 
 
 def _state_dir(text: str) -> str:
-    """Read a path as a shell would: systemd and Docker pass variables and comments verbatim."""
-    without_comment, _, _ = text.partition(" # ")
-    path = os.path.expandvars(unquote(without_comment))
+    """Reject a variable that is not set: the node would create a directory with its name."""
+    path = read_path(text)
     if path.startswith("$") or "${" in path:
         raise ValueError(f"{short_repr(path)} names a variable that is not set")
     return path
@@ -257,20 +256,38 @@ def make_from_environment(
         _warn_about_unknown(os.environ, problems.append)
         given = read_environment(variables, problems.append)
     finally:
-        for problem in problems:
-            if warn is None:
-                warnings.warn(problem, stacklevel=3)
-            else:
-                warn(problem)
+        _report(problems, warn)
     _share_ports(given)
     from_variables = [name for name in (*_READERS, "secret") if name not in overrides]
     token = _was_read.set(True)
     try:
         # Errors of the constructor then name the variable, and not the argument.
         with spelling({name: f"{PREFIX}{name.upper()}" for name in from_variables}):
-            return make(**{**given, **overrides})
+            made = make(**{**given, **overrides})
     finally:
         _was_read.reset(token)
+    # Last, so that a value which `make` rejects gets only its error.
+    _report(_placeholder_warnings(given), warn)
+    return made
+
+
+def _report(problems: Sequence[str], warn: Warn | None) -> None:
+    for problem in problems:
+        if warn is None:
+            warnings.warn(problem, stacklevel=4)  # the caller of `from_env`
+        else:
+            warn(problem)
+
+
+def _placeholder_warnings(given: Mapping[str, object]) -> list[str]:
+    """Return a warning for each literal `${NAME}`, without the value: it may have a password."""
+    values = {f"{PREFIX}{name.upper()}": str(given[name]) for name in _READERS if name in given}
+    values[RUNTIME_DIR] = runtime_dir()
+    return [
+        f"{variable} contains the name of a variable that was not expanded, and is used as it is"
+        for variable, value in values.items()
+        if has_placeholder(value)
+    ]
 
 
 def _share_ports(given: dict[str, Any]) -> None:

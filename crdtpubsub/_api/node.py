@@ -275,7 +275,7 @@ class Node(ScopeBase):
           comment.
 
         Quotes, whitespace and a byte-order mark around a value are ignored, except in the name of
-        the cluster.
+        the cluster. In a path, `~` is the home directory.
 
         Several workers in a container can share the variables: with `_BIND=tcp://*:*`, the first
         binds the port of the `dns://` seeds, and the others bind the next free ports. A

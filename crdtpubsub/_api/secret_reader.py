@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from crdtpubsub._transport.security import SecretReadings, check_secrets
+from crdtpubsub._util.settings import read_credentials_path
 from crdtpubsub._util.text import INVISIBLE, encoding_of, trim, unquote
 from crdtpubsub.errors import ConfigError
 
@@ -82,7 +83,8 @@ def read_secret_file(
     Raises:
         ConfigError: the file cannot be read, or holds no secret that can be used.
     """
-    if _MAYBE_SECRET.fullmatch(str(path)) and not is_file(path):
+    path = read_credentials_path(str(path))
+    if _MAYBE_SECRET.fullmatch(path) and not is_file(path):
         raise ConfigError(
             f"{option} must be the path of a file, and there is no such file; the value is not "
             "shown here, since it may be the secret itself"

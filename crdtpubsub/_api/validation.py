@@ -21,6 +21,7 @@ from crdtpubsub._transport.endpoints import (
     is_loopback_or_path,
     read_endpoint,
 )
+from crdtpubsub._util.settings import expand_home
 from crdtpubsub._util.spelling import spelled
 from crdtpubsub._util.text import unquote
 from crdtpubsub.codec import Codec
@@ -38,12 +39,12 @@ def read_state_dir(path: object) -> Path | None:
             f"{spelled('state_dir')} must be the path of a directory or None, "
             f"got {short_repr(path)}"
         )
-    try:
-        return Path(text).expanduser().absolute()
-    except RuntimeError:
+    expanded = expand_home(str(Path(text)))
+    if expanded.startswith("~"):
         raise ConfigError(
             f"{spelled('state_dir')} begins with an unknown home directory: {short_repr(text)}"
-        ) from None
+        )
+    return Path(expanded).absolute()
 
 
 def _is_path(text: str) -> bool:

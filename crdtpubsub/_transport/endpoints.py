@@ -2,7 +2,7 @@
 
     localhost:7400   TCP://localhost:7400/   ::1:7400   ->   tcp://host:port
 
-A valid endpoint is returned unchanged. Nothing is resolved here.
+A valid endpoint is returned unchanged, except for a `~` in its path. No name is resolved here.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from crdtpubsub._transport.refusal import address_of
 from crdtpubsub._util import system
 from crdtpubsub._util.concurrency.native import socket
 from crdtpubsub._util.dataclass import fast_dataclass
+from crdtpubsub._util.settings import read_existing_path
 from crdtpubsub._util.text import unquote
 from crdtpubsub.errors import ConfigError, short_repr
 
@@ -126,6 +127,9 @@ class _AllowedForms:
 
 
 def _ipc(path: str, rule: _AllowedForms) -> str:
+    directory, _, name = path.rpartition("/")
+    if directory.startswith("~"):
+        path = f"{read_existing_path(directory)}/{name}"
     if problem := system.ipc_problem(path):
         rule.fail(problem)
     if not is_endpoint(f"ipc://{path}"):

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import os
 from typing import Any, Final
 
 from crdtpubsub import BindError, Node
+from crdtpubsub._util.settings import read_variable
 
 PORTS: Final = 256
 """The number of ports that a worker tries if its configured port is taken."""
@@ -25,7 +25,7 @@ def _with_port_range(options: dict[str, Any], taken: str) -> dict[str, Any]:
     if not port.isdecimal():
         return options
     options = {**options, "bind": f"{host}:{port}-{min(int(port) + PORTS - 1, 65535)}"}
-    advertise = options.get("advertise") or os.environ.get("CRDTPUBSUB_ADVERTISE", "")
+    advertise = options.get("advertise") or read_variable("CRDTPUBSUB_ADVERTISE")
     if advertise.endswith(f":{port}"):
         options["advertise"] = f"{advertise.removesuffix(port)}*"  # `*`: the port that gets bound
     return options

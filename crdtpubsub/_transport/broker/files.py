@@ -17,15 +17,6 @@ from crdtpubsub._transport.broker.causes import PLUS_ADVICE
 from crdtpubsub._transport.broker.client import UnusableError
 from crdtpubsub._util.text import encoding_of, trim
 
-FILE_OPTIONS: Final = (
-    "password_file",
-    "user_credentials",
-    "ssl_ca_certs",
-    "ssl_certfile",
-    "ssl_keyfile",
-)
-"""The options that name a file."""
-
 LOGIN_BYTES_MAX: Final = 256 * 1024
 """The size limit of a password file or a `.creds` file."""
 

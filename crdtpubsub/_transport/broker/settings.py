@@ -10,13 +10,12 @@ from typing import TYPE_CHECKING
 from crdtpubsub._transport import CurveSecurity
 from crdtpubsub._transport.broker.client import BrokerClient, LoginFiles, UnusableError
 from crdtpubsub._transport.broker.files import (
-    FILE_OPTIONS,
     check_file,
     read_credentials,
     read_password,
 )
 from crdtpubsub._transport.broker.tls import tls_context
-from crdtpubsub._transport.broker.urls import BrokerUrl, read_broker
+from crdtpubsub._transport.broker.urls import FILE_OPTIONS, BrokerUrl, read_broker
 from crdtpubsub._util.spelling import spelled
 from crdtpubsub.errors import ConfigError
 

@@ -18,9 +18,9 @@ from typing import Final
 
 from crdtpubsub._transport.broker.causes import PLUS_ADVICE
 from crdtpubsub._transport.broker.client import UnusableError
-from crdtpubsub._transport.broker.files import FILE_OPTIONS, check_file, file_error
+from crdtpubsub._transport.broker.files import check_file, file_error
 from crdtpubsub._transport.broker.pem import check_kinds, loadable_path
-from crdtpubsub._transport.broker.urls import BrokerUrl, verify_flags
+from crdtpubsub._transport.broker.urls import FILE_OPTIONS, BrokerUrl, verify_flags
 from crdtpubsub._util.system import monotonic
 
 RELOAD_S: Final = 10.0

@@ -21,6 +21,7 @@ from urllib.parse import parse_qsl
 from urllib.parse import unquote as percent_decode
 
 from crdtpubsub._util.dataclass import mutable_dataclass
+from crdtpubsub._util.settings import expand_home, read_credentials_path
 from crdtpubsub._util.spelling import spelled
 from crdtpubsub._util.text import unquote
 from crdtpubsub.errors import ConfigError
@@ -36,6 +37,15 @@ _KINDS: Final = {
 _WITH_TLS: Final = ("rediss", "valkeys", "tls")
 _SENTINEL: Final = "+sentinel"
 _PORTS: Final = {"redis": 6379, "nats": 4222, "sentinel": 26379}
+
+FILE_OPTIONS: Final = (
+    "password_file",
+    "user_credentials",
+    "ssl_ca_certs",
+    "ssl_certfile",
+    "ssl_keyfile",
+)
+"""The options that name a file."""
 
 _TLS_OPTIONS: Final = (
     "ssl_ca_certs", "ssl_ca_data", "ssl_ca_path", "ssl_cert_reqs", "ssl_certfile",
@@ -173,11 +183,11 @@ def _read_url(text: str) -> BrokerUrl:
     username = options.pop("username", username)
     password = options.pop("password", password)
     if scheme == "unix":
-        if not address.startswith("/"):
+        if not address.startswith(("/", "~/")):
             _reject("must have the form unix://[user:password@]/path")
         label = f"unix://{address}"
         path = ""
-        servers: tuple[Server, ...] = ((percent_decode(address), 0),)
+        servers: tuple[Server, ...] = ((expand_home(percent_decode(address)), 0),)
     else:
         hosts, _, path = address.partition("/")
         names = hosts.split(",") if form == "sentinel" else [hosts]
@@ -189,6 +199,8 @@ def _read_url(text: str) -> BrokerUrl:
         label += f"/{database}/{service}".removesuffix("/")
     options = {name: x for name, x in options.items() if not _IGNORED_OPTIONS.fullmatch(name)}
     _check_options(options, (*_LOGIN_OPTIONS[form], *_TLS_OPTIONS), query)
+    for name in options.keys() & {*FILE_OPTIONS, "ssl_ca_path"}:
+        options[name] = read_credentials_path(options[name])
     uses_tls = base in _WITH_TLS
     tls_options = options.keys() & _TLS_OPTIONS
     if tls_options and not uses_tls:

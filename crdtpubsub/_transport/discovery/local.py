@@ -38,7 +38,6 @@ import errno
 import os
 import stat
 import time
-from collections.abc import Mapping
 from hashlib import blake2b
 from io import FileIO
 from pathlib import Path
@@ -46,6 +45,7 @@ from typing import Final
 
 from crdtpubsub._util import system
 from crdtpubsub._util.concurrency.native import socket
+from crdtpubsub._util.settings import read_existing_path
 from crdtpubsub.errors import ConfigError
 
 RUNTIME_DIR: Final = "CRDTPUBSUB_RUNTIME_DIR"
@@ -99,15 +99,15 @@ class LocalEntry:
             ConfigError: the path would be too long for a unix socket.
         """
         self.cluster = cluster
-        self.base = _base(os.environ)
+        self.base = _base()
         self._directory = self.base / directory_name(cluster)
-        self._is_configured = bool(os.environ.get(RUNTIME_DIR))
+        self._is_configured = bool(runtime_dir())
         self._announced = False
         self._first_found: set[Path] | None = None  # the nodes of the first scan that still run
         self._deleted: set[Path] = set()
         self._pids: dict[Path, str] = {}  # of the nodes of the last scan
         self._expect_until = 0.0  # see `expects_more`
-        self._other_bases = _other_bases(os.environ, self.base)
+        self._other_bases = _other_bases(self.base)
         self._path = self._directory / f"{os.urandom(6).hex()}.sock"
         if len(os.fsencode(self._path)) > system.IPC_PATH_BYTES_MAX:
             raise ConfigError(
@@ -328,11 +328,16 @@ def _deleted_sockets(directory: Path) -> set[Path]:
     return deleted
 
 
-def _base(environ: Mapping[str, str]) -> Path:
+def runtime_dir() -> str:
+    """Return the directory in `CRDTPUBSUB_RUNTIME_DIR`, or '' if there is none."""
+    return read_existing_path(os.environ.get(RUNTIME_DIR, ""))
+
+
+def _base() -> Path:
     """Return the base directory: the configured one, else the first usable default."""
-    if given := environ.get(RUNTIME_DIR, ""):
+    if given := runtime_dir():
         return Path(given, _NAME).absolute()
-    given = environ.get("XDG_RUNTIME_DIR", "")
+    given = os.environ.get("XDG_RUNTIME_DIR", "")
     if given.startswith("/") and _is_safe(Path(given)):
         return Path(given, _NAME)
     shared = _shared_bases()
@@ -350,10 +355,10 @@ def _is_usable(base: Path) -> bool:
     return not _problem_of_parent(base) and os.access(writable, os.W_OK, effective_ids=True)
 
 
-def _other_bases(environ: Mapping[str, str], base: Path) -> list[Path]:
+def _other_bases(base: Path) -> list[Path]:
     """Return the other default base directories; none if `base` is not a default one."""
     defaults = [Path(_SESSIONS, str(system.user_id()), _NAME), *_shared_bases()]
-    if environ.get(RUNTIME_DIR) or base not in defaults:
+    if runtime_dir() or base not in defaults:
         return []
     return [other for other in defaults if other != base]
 
@@ -441,7 +446,7 @@ def _variable() -> str:
     """Return the name of the environment variable that chooses the directory."""
     # On Windows, the system's variable is LOCALAPPDATA. All programs depend on it, so an error must
     # not suggest changing it.
-    if os.environ.get(RUNTIME_DIR) or not system.HAS_IPC:
+    if runtime_dir() or not system.HAS_IPC:
         return RUNTIME_DIR
     return system.RUNTIME_VARIABLE
 

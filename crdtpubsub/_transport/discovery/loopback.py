@@ -25,13 +25,14 @@ from pathlib import Path
 from typing import Final
 
 from crdtpubsub._transport.discovery.local import (
-    RUNTIME_DIR,
     directory_name,
     ensure_private,
+    runtime_dir,
     unusable,
 )
 from crdtpubsub._util import system
 from crdtpubsub._util.concurrency.native import sleep
+from crdtpubsub._util.settings import expand_home
 from crdtpubsub._util.system import monotonic
 
 KEY_BYTES: Final = 32
@@ -55,10 +56,10 @@ class LoopbackRendezvous:
 
     def __init__(self, cluster: str, *, uses_key: bool = False) -> None:
         # The variables are CRDTPUBSUB_RUNTIME_DIR and LOCALAPPDATA.
-        given = os.environ.get(RUNTIME_DIR) or os.environ.get(system.RUNTIME_VARIABLE)
+        given = runtime_dir() or os.environ.get(system.RUNTIME_VARIABLE)
         # `Path.home` would raise for a user without a profile. That must not stop a node with
         # `bind`, which creates this object only to look for seeds that use the key.
-        parent = given or os.path.expanduser("~/AppData/Local")  # noqa: PTH111
+        parent = given or expand_home("~/AppData/Local")
         self.cluster = cluster
         self.base = Path(parent, "crdtpubsub").absolute()
         self._directory = self.base / directory_name(cluster)

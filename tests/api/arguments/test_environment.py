@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import pytest
 
-from crdtpubsub import ConfigError
+from crdtpubsub import ConfigError, Node
 from crdtpubsub._api.environment import make_from_environment, read_environment
 from crdtpubsub._runtime.io.addresses import cover_first_port
 from crdtpubsub._transport.zmq import ZmqTransport
@@ -72,6 +72,58 @@ def test_cluster_name_from_the_environment_keeps_its_meaning(read: Any) -> None:
         assert given == {"cluster": text}
         assert words.startswith("CRDTPUBSUB_CLUSTER: ")
         assert "does not join cluster 'prod'" in words
+
+
+@pytest.mark.parametrize("placeholder", ["${APP}", "${APP:-shop}", "$(APP)"])
+@pytest.mark.parametrize(
+    ("name", "form"),
+    [
+        ("CLUSTER", "{}"),
+        ("NAME", "web-{}"),
+        ("BROKER", "redis://:{}@localhost"),
+        *[
+            pytest.param(name, "ipc:///run/{}", marks=needs_unix("ipc://"))
+            for name in ("BIND", "ADVERTISE", "SEEDS")
+        ],
+    ],
+)
+def test_literal_variable_keeps_its_meaning_and_is_reported(
+    name, form, placeholder, read, monkeypatch
+):
+    monkeypatch.setenv("APP", "shop")
+    text = form.format(placeholder)
+    given, (warning,) = read(**{name: text})
+    assert given == {name.lower(): (text,) if name == "SEEDS" else text}
+    assert warning.startswith(f"CRDTPUBSUB_{name} contains the name of a variable")
+    assert "APP" not in warning
+
+
+def test_warning_of_a_literal_variable_points_at_the_caller(read, monkeypatch):
+    monkeypatch.setenv("CRDTPUBSUB_CLUSTER", "${APP}")
+    with pytest.warns(UserWarning, match="not expanded") as caught:
+        Node.from_env()
+    assert [warning.filename for warning in caught] == [__file__]
+    Node.from_env(cluster="shop")  # an overridden variable is not read
+
+
+@pytest.mark.parametrize(
+    "name", ["BIND", "ADVERTISE", "SEEDS", "BROKER", "STATE_DIR", "SECRET_FILE"]
+)
+def test_literal_variable_that_cannot_work_is_only_an_error(name, read, monkeypatch, recwarn):
+    monkeypatch.setenv(f"CRDTPUBSUB_{name}", "${NOT_SET}")
+    with pytest.raises(ConfigError, match=f"^CRDTPUBSUB_{name}"):
+        Node.from_env()
+    assert not recwarn
+
+
+def test_dollar_sign_in_a_password_is_not_reported(read):
+    url = "redis://:pa$SWORD%ABC%2F@localhost"
+    assert read(BROKER=url) == ({"broker": url}, [])
+
+
+@pytest.mark.parametrize("name", ["CLUSTER", "NAME", "BIND", "SEEDS", "STATE_DIR", "SECRET_FILE"])
+def test_empty_variable_counts_as_unset(name, read):
+    assert read(**{name: ""}) == ({}, [])
 
 
 def test_unknown_variable_is_reported_with_the_right_one(read: Any) -> None:

@@ -1,0 +1,177 @@
+"""Every setting that names a path reads it by the same rules."""
+
+import os
+import shutil
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from crdtpubsub import ConfigError, Node, SyncNode
+from crdtpubsub._api.environment import read_environment
+from crdtpubsub._api.secret_reader import read_secret_file
+from crdtpubsub._api.validation import read_advertise, read_bind, read_seeds, read_state_dir
+from crdtpubsub._transport.broker.urls import FILE_OPTIONS, read_broker
+from crdtpubsub._transport.discovery.local import RUNTIME_DIR
+from crdtpubsub._transport.discovery.seeds import rendezvous
+from crdtpubsub._util import system
+from tests.support.systems import needs_unix
+
+pytestmark = needs_unix("HOME, ipc:// and quotes in the name of a file")
+
+KEY = "ab" * 32
+FORMS = (
+    "HOME/x", "~/x", '"HOME/x"', "'~/x'", " ~/x ", '"HOME/x"\r\n', "\ufeff~/x", "“~/x”",
+    "${HOME}/x", "$HOME/x", '"~/x" # a comment',
+)  # fmt: skip
+
+
+@pytest.fixture
+def home(monkeypatch):
+    """A home directory, short enough for sockets. The working directory is another one."""
+    with tempfile.TemporaryDirectory(dir=system.SHORT_TMP) as name:
+        home = Path(name).resolve()
+        (home / "cwd").mkdir()
+        monkeypatch.setenv("HOME", str(home))
+        with monkeypatch.context() as patch:
+            patch.chdir(home / "cwd")
+            yield home
+
+
+@pytest.fixture(params=FORMS)
+def text(request, home):
+    """A way to write `home / "x"`."""
+    form = request.param
+    return form if "$" in form else form.replace("HOME", str(home))
+
+
+def from_variable(name, text):
+    return read_environment({f"CRDTPUBSUB_{name}": text}, pytest.fail)
+
+
+def broker_option(option, text):
+    escaped = "".join(f"%{byte:02X}" for byte in text.encode())
+    (url,) = read_broker(f"tls://localhost?ssl_certfile=c&{option}={escaped}")
+    return url.options[option]
+
+
+def test_state_directory(text, home):
+    assert read_state_dir(from_variable("STATE_DIR", text)["state_dir"]) == home / "x"
+
+
+def test_runtime_directory(text, home, monkeypatch):
+    (home / "x").mkdir()
+    monkeypatch.setenv(RUNTIME_DIR, text)
+    assert rendezvous("shop").base == home / "x" / "crdtpubsub"
+    monkeypatch.setattr(system, "HAS_IPC", False)  # as on Windows
+    assert rendezvous("shop").base == home / "x" / "crdtpubsub"
+
+
+def test_secret_file(text, home):
+    (home / "x").write_text(KEY)
+    assert from_variable("SECRET_FILE", text) == {"secret": (KEY,)}
+    assert read_secret_file(text, "--secret-file", pytest.fail) == (KEY,)
+
+
+def test_files_of_a_broker(text, home):
+    (home / "x").touch()
+    for option in (*FILE_OPTIONS, "ssl_ca_path"):
+        assert broker_option(option, text) == str(home / "x")
+
+
+def test_sockets_in_the_home_directory(home):
+    endpoint = f"ipc://{home}/x"
+    assert read_bind("ipc://~/x") == read_advertise("'ipc://~/x'") == endpoint
+    assert read_seeds(["ipc://~/x"]) == (endpoint,)
+    assert read_broker("unix://~/x")[0].servers == ((f"{home}/x", 0),)
+
+
+@pytest.mark.net
+def test_nodes_discover_each_other_however_the_directory_is_written(home, monkeypatch):
+    monkeypatch.setenv(RUNTIME_DIR, str(home))
+    with SyncNode() as first:
+        monkeypatch.setenv(RUNTIME_DIR, '"~"')
+        with SyncNode() as second:
+            second.met()
+            assert [peer.node for peer in second.peers()] == [first.id]
+
+
+# ---------------------------------------------------------------- what keeps its meaning
+
+
+@pytest.mark.parametrize("name", ["~", "$HOME", "${HOME}", "a # b"])
+def test_existing_path_is_taken_literally(name, home, monkeypatch):
+    Path(name).mkdir()
+    Path(name, "x").write_text(KEY)
+    (home / "x").write_text("cd" * 32)
+    monkeypatch.setenv(RUNTIME_DIR, name)
+    assert rendezvous("shop").base == home / "cwd" / name / "crdtpubsub"
+    assert from_variable("SECRET_FILE", f"{name}/x") == {"secret": (KEY,)}
+    assert broker_option("password_file", f"{name}/x") == f"{name}/x"
+    assert read_bind(f"ipc://{name}/s") == f"ipc://{name}/s"
+
+
+@pytest.mark.parametrize("name", ['"x"', "x "])
+def test_existing_runtime_directory_keeps_its_quotes_and_spaces(name, home, monkeypatch):
+    Path(name).mkdir()
+    Path("x").mkdir()
+    monkeypatch.setenv(RUNTIME_DIR, name)
+    assert rendezvous("shop").base.parent.name == name
+    shutil.rmtree(name)
+    assert rendezvous("shop").base.parent.name == "x"
+
+
+def test_runtime_directory_with_a_literal_variable_is_reported(home, monkeypatch):
+    Path("${NOT_SET}").mkdir()
+    monkeypatch.setenv(RUNTIME_DIR, "${NOT_SET}")
+    with pytest.warns(UserWarning, match=f"^{RUNTIME_DIR} contains the name of a variable"):
+        Node.from_env()
+
+
+def test_argument_expands_only_the_home_directory(home):
+    assert read_state_dir("~/x") == read_state_dir(Path("~/x")) == home / "x"
+    for name in ('"x"', "x ", "$HOME", "a # b"):
+        assert read_state_dir(name) == home / "cwd" / name
+    assert read_bind("ipc://~x") == "ipc://~x"
+
+
+@pytest.mark.parametrize("empty", ["", '""', " "])
+def test_empty_runtime_directory_counts_as_unset(empty, home, monkeypatch):
+    monkeypatch.delenv(RUNTIME_DIR, raising=False)
+    default = rendezvous("shop").base
+    monkeypatch.setenv(RUNTIME_DIR, empty)
+    assert rendezvous("shop").base == default
+
+
+# ---------------------------------------------------------------- what stays an error
+
+
+@pytest.mark.net
+@pytest.mark.parametrize("name", ["RUNTIME_DIR", "SECRET_FILE", "STATE_DIR"])
+@pytest.mark.parametrize("path", ["${NOT_SET}/x", "$NOT_SET", "~no-such-user/x"])
+def test_path_that_cannot_be_expanded_is_an_error(name, path, home, monkeypatch, recwarn):
+    monkeypatch.setenv(f"CRDTPUBSUB_{name}", path)
+    with pytest.raises(ConfigError, match=f"CRDTPUBSUB_{name}"), SyncNode.from_env():
+        pass
+    assert os.listdir() == []
+
+
+@pytest.mark.net
+def test_runtime_directory_that_expands_to_nothing_is_an_error(home, monkeypatch):
+    monkeypatch.setenv("EMPTY", "")
+    monkeypatch.setenv(RUNTIME_DIR, "$EMPTY")
+    with pytest.raises(ConfigError, match=RUNTIME_DIR), SyncNode():
+        pass
+
+
+def test_error_does_not_show_a_variable_that_was_given_as_a_path(home, monkeypatch):
+    monkeypatch.setenv("PASSWORD", "hunter.2")
+    with pytest.raises(ConfigError, match=r"SECRET_FILE \$PASSWORD cannot be read"):
+        from_variable("SECRET_FILE", "$PASSWORD")
+    assert broker_option("password_file", "$PASSWORD") == "$PASSWORD"
+
+
+@pytest.mark.parametrize("path", ["~\0/x", "${\ud800}"])
+def test_text_that_is_no_path_is_a_config_error(path):
+    with pytest.raises(ConfigError, match="cannot be read"):
+        read_secret_file(path, "--secret-file", pytest.fail)
