@@ -1,6 +1,5 @@
 """Every setting that names a path reads it by the same rules."""
 
-import os
 import shutil
 import tempfile
 from pathlib import Path
@@ -153,7 +152,7 @@ def test_path_that_cannot_be_expanded_is_an_error(name, path, home, monkeypatch,
     monkeypatch.setenv(f"CRDTPUBSUB_{name}", path)
     with pytest.raises(ConfigError, match=f"CRDTPUBSUB_{name}"), SyncNode.from_env():
         pass
-    assert os.listdir() == []
+    assert not any(Path().iterdir())
 
 
 @pytest.mark.net
@@ -175,3 +174,11 @@ def test_error_does_not_show_a_variable_that_was_given_as_a_path(home, monkeypat
 def test_text_that_is_no_path_is_a_config_error(path):
     with pytest.raises(ConfigError, match="cannot be read"):
         read_secret_file(path, "--secret-file", pytest.fail)
+
+
+def test_django_worker_reads_a_quoted_advertised_address(monkeypatch):
+    pytest.importorskip("channels")
+    from crdtpubsub.django.ports import _with_port_range  # noqa: PLC0415
+
+    monkeypatch.setenv("CRDTPUBSUB_ADVERTISE", '"tcp://web:7400"')
+    assert _with_port_range({}, "tcp://*:7400")["advertise"] == "tcp://web:*"

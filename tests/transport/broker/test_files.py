@@ -12,10 +12,10 @@ from urllib.parse import quote
 import pytest
 
 from crdtpubsub import ConfigError, Node, SyncNode
-from crdtpubsub._transport.broker.files import FILE_OPTIONS, LOGIN_BYTES_MAX, read_password
+from crdtpubsub._transport.broker.files import LOGIN_BYTES_MAX, read_password
 from crdtpubsub._transport.broker.pem import REPAIRED_BYTES_MAX
 from crdtpubsub._transport.broker.tls import tls_context
-from crdtpubsub._transport.broker.urls import read_broker
+from crdtpubsub._transport.broker.urls import FILE_OPTIONS, read_broker
 from tests.support.brokers import KINDS, Broker
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, until
