@@ -63,6 +63,14 @@ class DialRefused(_EndpointEvent):
     """
 
 
+class Undialable(_EndpointEvent):
+    """This host cannot dial `endpoint`: it lacks IPv6, or a route.
+
+    Reported in place of `DialRefused`. It says nothing about the process there, and the transport
+    keeps dialling.
+    """
+
+
 class Writable(_EndpointEvent):
     """`try_send` to `endpoint` has returned False, and is worth retrying now. Reported once."""
 
@@ -122,6 +130,7 @@ TransportEvent = (
     | Connected
     | Disconnected
     | DialRefused
+    | Undialable
     | Writable
     | HandshakeFailed
     | Failed

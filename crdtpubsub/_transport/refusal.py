@@ -11,6 +11,7 @@ be a node with another secret, or a proxy with no node behind it. Only a node se
 
     what happens                           without verdicts   with verdicts
     the connection is refused              `DialRefused`      nothing
+    this host cannot dial the address      `Undialable`       nothing
     a greeting arrives, or time runs out   nothing            `otherwise`
     `TRIES_MAX` connections are closed     nothing            `closed`
 """
@@ -23,7 +24,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Final, NamedTuple
 
-from crdtpubsub._transport.base import DialRefused, TransportEvent
+from crdtpubsub._transport.base import DialRefused, TransportEvent, Undialable
 from crdtpubsub._transport.ipc import is_backlog_full
 from crdtpubsub._util import system
 from crdtpubsub._util.concurrency.native import socket
@@ -44,6 +45,16 @@ and the check would only time out. That hit 3 of 5,000 killed processes on a bus
 
 TRIES_MAX: Final = 4
 """A check ends after this many connections that were closed without a greeting."""
+
+_NO_ROUTE: Final = frozenset(
+    {
+        errno.EADDRNOTAVAIL,  # IPv6 is disabled, so there is no source address
+        errno.ENETUNREACH,
+        errno.EHOSTUNREACH,  # a route of the type `unreachable`
+        errno.EACCES,  # `prohibit`
+        errno.EINVAL,  # `blackhole`, or a link-local address without its interface
+    }
+)
 
 Address = tuple[socket.AddressFamily, tuple[str | int | bytes, ...] | str]
 """The arguments for `socket.socket` and `connect`."""
@@ -77,6 +88,23 @@ def address_of(endpoint: str) -> Address | None:
         return None
     family, _type, _proto, _name, address = found[0]
     return family, address
+
+
+def is_undialable(address: Address) -> bool:
+    """Return whether this host lacks the family of `address`, or a route to it. Sends nothing.
+
+    The error of a TCP dial cannot tell: a router reports a lost host with the same codes, and
+    EADDRNOTAVAIL also means that no local port is free.
+    """
+    family, target = address
+    if isinstance(target, str):  # an ipc path
+        return False
+    try:
+        probe = socket.socket(family, socket.SOCK_DGRAM)
+    except OSError as error:
+        return error.errno == errno.EAFNOSUPPORT
+    with probe:
+        return probe.connect_ex(target) in _NO_ROUTE  # this only looks up the route
 
 
 class RefusalChecks:
@@ -152,8 +180,8 @@ class RefusalChecks:
             check.connection.setblocking(False)
             system.skip_refusal_delay(check.connection)
             code = check.connection.connect_ex(address)
-        except (OSError, ValueError):  # no descriptors left, or a path that cannot be encoded
-            self.cancel(check.endpoint)
+        except (OSError, ValueError):  # no IPv6, no descriptors, or a path that cannot be encoded
+            self._on_failed(check, out)
             return
         if code == system.CONNECT_PENDING:
             self._watch(check, selectors.EVENT_WRITE, self._on_writable)
@@ -185,11 +213,19 @@ class RefusalChecks:
             # check stays pending: it becomes stalled, and the transport can start it again.
             self._hang_up(check)
             return
-        self.cancel(check.endpoint)
         # ENOENT means that the path of an ipc endpoint is gone.
         if reports_refusal and code in (errno.ECONNREFUSED, errno.ENOENT):
+            self.cancel(check.endpoint)
             self._stats["refused"] += 1
             out.append(DialRefused(check.endpoint))
+        else:
+            self._on_failed(check, out)
+
+    def _on_failed(self, check: _RefusalCheck, out: list[TransportEvent]) -> None:
+        """End a check whose dial has failed without a refusal."""
+        self.cancel(check.endpoint)
+        if check.verdicts is None and is_undialable(check.address):
+            out.append(Undialable(check.endpoint))
 
     def _on_readable(self, check: _RefusalCheck, out: list[TransportEvent]) -> None:
         assert check.connection is not None

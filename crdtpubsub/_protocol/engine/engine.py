@@ -207,6 +207,8 @@ class Engine:
                 self._liveness.check_link(event.endpoint, self._clock.now)
             case ev.LinkRefused():
                 self._liveness.refused(event.endpoint, self._clock.now)
+            case ev.LinkUndialable():
+                self._liveness.undialable(event.endpoint)
             case ev.LinkAbsent():
                 self.brokered.on_absent(event.endpoint)
             case ev.LinkUnheard():

@@ -31,6 +31,10 @@ class LinkRefused(_EndpointEvent):
     """`endpoint` refused a connection. Reported on the first dial and right after a break."""
 
 
+class LinkUndialable(_EndpointEvent):
+    """This host cannot dial `endpoint`: it lacks IPv6, or a route. A process there may live."""
+
+
 class LinkAbsent(_EndpointEvent):
     """The node at `endpoint` is not connected to the broker. Its process may live."""
 
@@ -126,6 +130,7 @@ Event = (
     LinkUp
     | LinkDown
     | LinkRefused
+    | LinkUndialable
     | LinkAbsent
     | LinkUnheard
     | BrokerUp

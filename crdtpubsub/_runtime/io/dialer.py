@@ -42,9 +42,10 @@ class Dialer:
     last known addresses stay in use.
 
     If a name has several addresses, a dial begins a *cycle* through them. The next address is tried
-    when one refuses, or gives no answer for `NEXT_ADDRESS_S`. With the addresses A and B, a cycle
-    dials A, B, and then A again. The transport keeps trying that last address, and only a refusal
-    there reaches the engine. The engine decides when to redial, which begins the next cycle.
+    when one refuses, cannot be dialled, or gives no answer for `NEXT_ADDRESS_S`. With the addresses
+    A and B, a cycle dials A, B, and then A again. The transport keeps trying that last address, and
+    only a failure there reaches the engine. The engine decides when to redial, which begins the
+    next cycle.
     """
 
     def __init__(self, core: Core) -> None:

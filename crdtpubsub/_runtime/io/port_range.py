@@ -20,7 +20,7 @@ from typing import Final
 from crdtpubsub._runtime.reports.logs import log
 from crdtpubsub._transport.base import Transport
 from crdtpubsub._transport.endpoints import is_everywhere
-from crdtpubsub._transport.refusal import address_of
+from crdtpubsub._transport.refusal import address_of, is_undialable
 from crdtpubsub._util import system
 from crdtpubsub._util.concurrency.native import socket
 from crdtpubsub.errors import BindError
@@ -43,8 +43,7 @@ def siblings(ports: range, bound: str) -> tuple[str, ...]:
     has_no_end = ports[-1] == PORT_MAX
     if has_no_end and own_port != ports[0]:
         return ()
-    loopback = "tcp://[::1]" if "[" in host else "tcp://127.0.0.1"
-    dialled = loopback if is_everywhere(bound) else host  # a wildcard cannot be dialled
+    dialled = _loopback_for(host) if is_everywhere(bound) else host  # a wildcard cannot be dialled
     found = []
     last_taken = own_port
     for port in ports:
@@ -54,6 +53,12 @@ def siblings(ports: range, bound: str) -> tuple[str, ...]:
             found.append(f"{dialled}:{port}")
             last_taken = max(last_taken, port)
     return tuple(found)
+
+
+def _loopback_for(wildcard: str) -> str:
+    """A host can bind `[::]` although IPv6 is disabled. Such a socket also accepts IPv4."""
+    ipv6 = address_of("tcp://[::1]:1") if "[" in wildcard else None  # any port serves
+    return "tcp://127.0.0.1" if ipv6 is None or is_undialable(ipv6) else "tcp://[::1]"
 
 
 def cover_first_port(

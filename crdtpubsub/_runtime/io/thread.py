@@ -53,6 +53,7 @@ from crdtpubsub._transport.base import (
     FrameIn,
     HandshakeFailed,
     TransportEvent,
+    Undialable,
     Unheard,
     Writable,
 )
@@ -461,6 +462,9 @@ class IOThread:
                 still_runs = local is not None and local.runs_without_its_file(endpoint)
                 if not still_runs and not self.dialer.try_next_address(endpoint):
                     core.handle(ev.LinkRefused(endpoint))
+            case Undialable(endpoint):
+                if not self.dialer.try_next_address(endpoint):
+                    core.handle(ev.LinkUndialable(endpoint))
             case HandshakeFailed(None, why):  # an incoming connection
                 # The first report is for the log, in which "key_refused" counts as harmless. The
                 # second is for the application, which gets the notice `Rejected`.

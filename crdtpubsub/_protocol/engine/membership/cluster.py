@@ -415,6 +415,7 @@ class Cluster:
             endpoint
             for endpoint, link in self.links.items()
             if not (link.up or link.refused or link.speculative)
+            and endpoint not in self.discovery.seeds.undialable
             and all(self.peers[node_id].up for node_id in self.directory.at(endpoint))
         ]
         unanswered += [

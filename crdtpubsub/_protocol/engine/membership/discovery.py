@@ -197,9 +197,11 @@ class Discovery:
             self.doubts.resolve(Key(Reason.LOOKUP))
 
     def on_named(self, endpoint: str, node_id: NodeId | None = None) -> None:
+        self.seeds.on_process_found(endpoint)
         self._expect(dial_of(endpoint), Evidence.NAMED, node_id)
 
     def on_connected(self, endpoint: str) -> None:
+        self.seeds.on_process_found(endpoint)
         if (row := self.doubts.get(dial_of(endpoint))) is not None:
             row.on_connected(self.patience_s)
 
@@ -215,6 +217,13 @@ class Discovery:
         self.end_dial(endpoint)
         self.seeds.on_refused(endpoint)
         self.given_up.pop(endpoint, None)
+
+    def on_undialable(self, endpoint: str) -> None:
+        row = self.doubts.get(dial_of(endpoint))
+        has_process = row is not None and row.has_process
+        if endpoint in self.seeds.configured and not has_process:
+            self.end_dial(endpoint)
+            self.seeds.on_undialable(endpoint)
 
     def on_expired(self, row: Doubt) -> None:
         if row.key.reason is Reason.DIAL and row.has_process:

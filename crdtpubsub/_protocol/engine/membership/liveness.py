@@ -474,6 +474,16 @@ class Liveness:
         self._relays.report_refusals()
         self._give_up_refused(now)
 
+    def undialable(self, endpoint: str) -> None:
+        """Stop waiting for a seed that this host cannot dial, unless a node is known there.
+
+        For a known node, a lost route is a partition. As a refusal, it would discard its messages.
+        """
+        cluster = self._cluster
+        link = cluster.links.get(endpoint)
+        if link is not None and not link.was_answered and not cluster.at(endpoint):
+            cluster.discovery.on_undialable(endpoint)
+
     def accepted(self, endpoint: str) -> None:
         """Handle a connection that was accepted: a suspect there is paused, not cut off."""
         self._cluster.discovery.on_connected(endpoint)

@@ -20,18 +20,20 @@ class SeedAnswers:
         self.configured: set[str] = set()
         self.own: set[str] = set()  # addresses of this very node
         self.refused: set[str] = set()
+        # Not in `refused`, which proves that a node there has started after this one.
+        self.undialable: set[str] = set()
         self.timed_out: set[str] = set()
         self.unresolved: set[str] = set()
         self.best = Answer.NONE
         self.starting: dict[NodeId, bool] = {}  # whether that seed polls this node too
-        self._resolved_late: set[str] = set()
+        self._reachable_late: set[str] = set()
 
     def unanswered(self) -> list[str]:
         """Return the seeds, unless one of them has answered or is this node."""
         return [] if self.own or self.best is not Answer.NONE else sorted(self.configured)
 
     def was_unavailable(self, seed: str) -> bool:
-        return seed in self.refused or seed in self._resolved_late
+        return seed in self.refused or seed in self._reachable_late
 
     @property
     def lack_an_answer(self) -> bool:
@@ -54,10 +56,11 @@ class SeedAnswers:
     def on_configured(self, seeds: Iterable[str]) -> None:
         self.configured = set(seeds)
         self.refused &= self.configured
+        self.undialable &= self.configured
 
     def on_lookups(self, unresolved: Collection[str], found: Collection[str]) -> None:
         if self.unresolved.difference(unresolved):
-            self._resolved_late.update(found)
+            self._reachable_late.update(found)
         self.unresolved = set(unresolved)
 
     def on_found_self(self, endpoint: str) -> None:
@@ -68,6 +71,15 @@ class SeedAnswers:
         if endpoint in self.configured:
             self.refused.add(endpoint)
             self.timed_out.discard(endpoint)
+
+    def on_undialable(self, seed: str) -> None:
+        self.undialable.add(seed)
+        self.timed_out.discard(seed)
+
+    def on_process_found(self, endpoint: str) -> None:
+        if endpoint in self.undialable:
+            self.undialable.remove(endpoint)
+            self._reachable_late.add(endpoint)
 
     def on_timed_out(self, endpoint: str) -> None:
         if endpoint in self.configured:
