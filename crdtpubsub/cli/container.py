@@ -71,6 +71,20 @@ def is_of_service(endpoint: str, bind: str | None, own: str) -> bool:
     return has_address_of_this_machine or _without_port(endpoint) == _without_port(own)
 
 
+def is_own_address(endpoint: str, bind: str | None) -> bool:
+    """Return whether `endpoint` has an IP address of this container or host.
+
+    Args:
+        endpoint: one address of a DNS name.
+        bind: where the service listens, or would listen.
+    """
+    if not is_loopback_or_path(endpoint):
+        return is_on_this_machine(endpoint)
+    # Services that share a host may each have a loopback address. Only one of them is ours.
+    service = service_endpoint(bind)
+    return service is not None and _without_port(endpoint) == _without_port(service)
+
+
 def _without_port(endpoint: str) -> str:
     rest, _, _port = endpoint.rpartition(":")
     return rest

@@ -10,7 +10,8 @@
 
 The command may run in the container of an application, the *service*, and share its `CRDTPUBSUB_`
 variables. Without --seed or a seed in those variables, the service becomes a seed. If seeds are
-given, they should also lead to nodes outside that container.
+given, they should also lead to nodes outside that container. The container may also run no node,
+and still be among the addresses of a seed's name: see `_idle_own_addresses`.
 
 A node that uses only a broker has a `via://` endpoint, which `is_via` detects.
 """
@@ -46,7 +47,7 @@ from crdtpubsub._util import system
 from crdtpubsub._util.spelling import spelling
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.cli.cluster_options import cluster_of, given_seeds, seeds_of, service_bind
-from crdtpubsub.cli.container import is_of_service
+from crdtpubsub.cli.container import is_of_service, is_own_address
 from crdtpubsub.cli.options import Subparsers
 from crdtpubsub.cli.output import print_json, print_line
 from crdtpubsub.cli.partitions import find_partitions, names
@@ -264,13 +265,31 @@ async def _probe_seeds(seeds: list[str], within_s: float) -> list[dict[str, Prob
         latest = {address: seen for result in results for address, seen in result.items()}
         working |= {address: seen for address, seen in latest.items() if not seen.problem}
         versions = set(map(_ip_version, working))
+        best = [{x: working.get(x, seen) for x, seen in result.items()} for result in results]
+        idle = _idle_own_addresses(best)
         may_be_restarting = any(
             seen.problem == "nothing_listens" and _ip_version(address) in versions
             for address, seen in (latest | working).items()
+            if address not in idle
         )
         if not may_be_restarting or monotonic() >= until:
-            return [{x: working.get(x, seen) for x, seen in result.items()} for result in results]
+            return best
         await asyncio.sleep(RESTART_POLL_S)
+
+
+def _idle_own_addresses(results: list[dict[str, ProbeResult]]) -> set[str]:
+    """Return the addresses of this host where nothing listens, and on which no seed depends.
+
+    A headless Service lists each pod that has its label, also a Job's pod that runs no node. A seed
+    does not depend on that address if another address of its name works.
+    """
+    closed = set[str]()
+    needed = set[str]()
+    for by_address in results:
+        closed.update(x for x, seen in by_address.items() if seen.problem == "nothing_listens")
+        if all(seen.problem for seen in by_address.values()):
+            needed.update(by_address)
+    return {address for address in closed - needed if is_own_address(address, service_bind())}
 
 
 async def _check_seeds(
@@ -278,6 +297,7 @@ async def _check_seeds(
 ) -> dict[str, str]:
     """Probe each address of each seed. Return those where a node may answer, with their labels."""
     results = await _probe_seeds(seeds, within_s)
+    idle = _idle_own_addresses(results)
     candidates = {}
     probed = set[str]()
     for seed, by_address in zip(seeds, results, strict=True):
@@ -292,6 +312,12 @@ async def _check_seeds(
             if working_versions and _ip_version(address) not in working_versions:
                 words = "the name also has this address, but its nodes use the other IP version"
                 findings.report(label, "unused", words, ok=True)
+            elif address in idle:
+                words = (
+                    "nothing listens at this address of this container or host. That is expected "
+                    "if it runs no node; other addresses of the name answer"
+                )
+                findings.report(label, "own_address", words, ok=True)
             elif _check_probe(findings, label, seen, secret=secret):
                 candidates[address] = label
     return candidates

@@ -18,6 +18,7 @@ import pytest
 
 from crdtpubsub import DrainError, NotSeenError, SyncNode, UnreachableError
 from crdtpubsub._util import system
+from crdtpubsub.cli import container
 from crdtpubsub.cli.__main__ import main
 from tests.cli.helpers import ROOT, run, running
 from tests.integrations.pauses import paused
@@ -104,6 +105,17 @@ def proxy(handler: Handler) -> Iterator[str]:
             done.set_result(None)
 
 
+def resolve_as(monkeypatch: pytest.MonkeyPatch, **addresses_by_name: list[str]) -> None:
+    resolve = socket.getaddrinfo
+
+    def name_server(host: Any, *args: Any, **options: Any) -> list[Any]:
+        is_lookup = isinstance(host, bytes) and not options.get("flags")
+        names = addresses_by_name.get(host.decode(), [host]) if is_lookup else [host]
+        return [found for name in names for found in resolve(name, *args, **options)]
+
+    monkeypatch.setattr(socket, "getaddrinfo", name_server)
+
+
 TCP = ("--bind", "tcp://127.0.0.1:*")
 BIND = "tcp://127.0.0.1:*"
 
@@ -142,15 +154,9 @@ def test_doctor_reports_each_address_of_a_name(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """As in Compose, where the name of the service also leads to the container's own node."""
-    port, resolve = free_port(), socket.getaddrinfo
+    port = free_port()
     hosts = [f"127.0.0.{number}" for number in range(1, 6)]
-
-    def name_server(host: Any, *args: Any, **options: Any) -> list[Any]:
-        is_lookup = host == b"app" and not options.get("flags")
-        names = [*hosts, "::1"] if is_lookup else [host]
-        return [found for name in names for found in resolve(name, *args, **options)]
-
-    monkeypatch.setattr(socket, "getaddrinfo", name_server)
+    resolve_as(monkeypatch, app=[*hosts, "::1"])
     own, good, wrong, plain, gone = (f"tcp://{host}:{port}" for host in hosts)
     for name, text in {"BIND": own, "SEEDS": f"dns://app:{port}", "SECRET": SECRET}.items():
         monkeypatch.setenv(f"CRDTPUBSUB_{name}", text)
@@ -174,6 +180,79 @@ def test_doctor_reports_each_address_of_a_name(
     assert findings(gone) == [("nothing_listens", False)]
     assert findings(f"tcp://[::1]:{port}") == [("unused", True)]
     assert len(said) == 6
+
+
+OWN, OTHER, GONE = "127.0.0.2", "127.0.0.3", "127.0.0.4"
+
+
+@pytest.fixture
+def port_of_pod(monkeypatch):
+    """Configure a pod that runs no node, but whose address the name `fleet` includes."""
+    port = free_port()
+    resolve_as(monkeypatch, fleet=[OWN, OTHER], gappy=[OWN, OTHER, GONE], pod=[OWN])
+    monkeypatch.setenv("CRDTPUBSUB_BIND", f"tcp://{OWN}:{port}")
+    monkeypatch.setenv("CRDTPUBSUB_SEEDS", f"dns://fleet:{port}")
+    return port
+
+
+@pytest.mark.slow
+@needs_linux("the addresses 127.0.0.2 and above")
+@pytest.mark.parametrize("scheme", ["dns", "tcp"])
+def test_own_address_without_a_node_is_a_note_and_is_not_awaited(scheme, port_of_pod, findings_of):
+    with node(bind=f"tcp://{OTHER}:{port_of_pod}"):
+        seed = f"{scheme}://fleet:{port_of_pod}"
+        said = findings_of("--seed", seed, "--timeout", "3600", code=0)
+    assert said.keys() == {"own_address", "met"}
+
+
+@needs_linux("the addresses 127.0.0.2 and above")
+def test_own_address_is_wrong_if_no_other_answers(port_of_pod, findings_of):
+    assert findings_of("--timeout", "0.2").keys() == {"nothing_listens"}
+
+
+@needs_linux("the addresses 127.0.0.2 and above")
+@pytest.mark.parametrize(
+    ("names", "closed"),
+    [(["gappy"], GONE), (["fleet", OWN], OWN), ([OWN, "fleet"], OWN), (["fleet", "pod"], OWN)],
+)
+def test_closed_port_of_another_host_or_of_a_whole_seed_stays_wrong(
+    names, closed, port_of_pod, capsys
+):
+    seeds = [f"--seed=tcp://{name}:{port_of_pod}" for name in names]
+    with node(bind=f"tcp://{OTHER}:{port_of_pod}"):
+        assert main(["doctor", "--json", "--timeout", "0.2", *seeds]) == 1
+    said = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
+    (about,) = [one["about"] for one in said if one["finding"] == "nothing_listens"]
+    assert about.startswith(f"tcp://{closed}:")
+
+
+@needs_linux("the addresses 127.0.0.2 and above")
+def test_own_address_with_a_misconfigured_node_stays_wrong(port_of_pod, findings_of):
+    with (
+        node(bind=f"tcp://{OTHER}:{port_of_pod}"),
+        node(bind=f"tcp://{OWN}:{port_of_pod}", secret=SECRET),
+    ):
+        said = findings_of("--timeout", "0.2")
+    assert "secret" in said
+    assert "own_address" not in said
+
+
+@pytest.mark.parametrize(
+    ("host", "bind", "is_own"),
+    [
+        ("10.0.0.5", "tcp://*:7400-7431", True),
+        ("10.0.0.5", None, True),
+        ("[fd00::5]", None, True),
+        ("10.0.0.6", "tcp://*:7400-7431", False),
+        ("127.0.0.1", "tcp://*:7400-7431", True),
+        ("127.0.0.2", "tcp://127.0.0.1:7400", False),
+        ("127.0.0.1", None, False),
+    ],
+)
+def test_own_addresses_of_a_pod(host, bind, is_own, monkeypatch):
+    of_pod = {"tcp://10.0.0.5:7400", "tcp://[fd00::5]:7400"}
+    monkeypatch.setattr(container, "is_on_this_machine", of_pod.__contains__)
+    assert container.is_own_address(f"tcp://{host}:7400", bind) == is_own
 
 
 @pytest.mark.slow
