@@ -5,11 +5,11 @@ from __future__ import annotations
 import argparse
 from typing import Final
 
-from crdtpubsub import Member, Node, PayloadError, Scope
+from crdtpubsub import Member, Node, Scope
 from crdtpubsub._api.for_integrations import known_members, with_round_trips
 from crdtpubsub.cli.down_members import DownNode, fetch_down_nodes
 from crdtpubsub.cli.options import Subparsers
-from crdtpubsub.cli.output import notify, print_json, table
+from crdtpubsub.cli.output import meta_of, notify, print_json, table
 from crdtpubsub.cli.peer_waits import patience_s, wait_for_peers
 from crdtpubsub.cli.peer_warnings import omitted_nodes, warn_of_omitted
 from crdtpubsub.cli.scopes import add_scope, joined_scope, scope_hint
@@ -117,11 +117,3 @@ def _row(member: Member, node_name: str) -> list[object]:
     shown_meta = "" if meta is None else meta
     reachable = "no" if member.down else "yes"
     return [member.id, node_name, member.node[:8], member.group, shown_meta, reachable]
-
-
-def meta_of(member: Member) -> object:
-    """Return the metadata of a member, as bytes if it cannot be unpacked."""
-    try:
-        return member.meta
-    except PayloadError:
-        return member.packed_meta

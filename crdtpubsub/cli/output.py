@@ -12,7 +12,7 @@ from functools import partial
 from io import TextIOWrapper
 from typing import Final
 
-from crdtpubsub import Message, PayloadError
+from crdtpubsub import Member, Message, PayloadError
 from crdtpubsub._util.text import escape
 from crdtpubsub.cli.cells import count_cells, padding
 
@@ -87,6 +87,14 @@ def printable(data: object) -> str:
 
 def plural(number: int, what: str) -> str:
     return f"{number} {what}{'' if number == 1 else 's'}"
+
+
+def meta_of(member: Member) -> object:
+    """Return the metadata of a member, as bytes if it cannot be unpacked."""
+    try:
+        return member.meta
+    except PayloadError:
+        return member.packed_meta
 
 
 def data_of(message: Message) -> object:

@@ -6,9 +6,8 @@ from collections.abc import Mapping
 from typing import Final
 
 from crdtpubsub import ConfigError, Member, NodeId, Snapshot
-from crdtpubsub.cli.members import meta_of
 from crdtpubsub.cli.options import Subparsers
-from crdtpubsub.cli.output import plural, print_json, print_line, printable
+from crdtpubsub.cli.output import meta_of, plural, print_json, print_line, printable
 from crdtpubsub.cli.peer_waits import wait_for_peers
 from crdtpubsub.cli.scopes import add_scope, joined_scope, warn_if_unopened
 from crdtpubsub.cli.session import Session
