@@ -168,7 +168,7 @@ class Engine:
         for scope, loads in [*meeting.items()]:
             repairs = self.replication.scopes[scope].lasting.repairs
             awaits_peers = self.unknown(scope).awaited or repairs.unsynced()
-            if not awaits_peers or self._clock.monotonic >= loads.meeting_ends_at:
+            if not awaits_peers or loads.check_meeting_time():
                 loads.on_peers_met()
                 del meeting[scope]
 

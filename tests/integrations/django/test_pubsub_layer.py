@@ -3,6 +3,8 @@
 import asyncio
 import json
 import signal
+import subprocess
+import sys
 from contextlib import AsyncExitStack
 
 import pytest
@@ -136,6 +138,25 @@ async def test_queue_is_full_at_16_mib_and_its_process_logs_that(sender_index, c
     [record] = caplog.records
     assert (record.crdtpubsub_kind, record.crdtpubsub_node) == ("channel_full", made[0].name)
     assert "or 16 MiB; send less" in record.getMessage()
+
+
+def test_overflow_just_before_the_exit_is_logged():
+    program = """if True:
+        import asyncio
+        from crdtpubsub.django import PubSubChannelLayer
+
+        async def overflow(layer):
+            await layer.group_add("room", await layer.new_channel())
+            for _ in range(3):
+                await layer.group_send("room", {})
+
+        layer = PubSubChannelLayer(capacity=2)
+        asyncio.run(overflow(layer))
+    """
+    ran = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True, check=True
+    )
+    assert ran.stderr.count("group_send skips") == 1
 
 
 @pytest.mark.parametrize(("layer_type", "count"), [(ChannelLayer, 30), (PubSubChannelLayer, 16)])

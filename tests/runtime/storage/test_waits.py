@@ -166,7 +166,9 @@ async def test_disk_thread_sleeps_until_the_engine_has_met_its_peers(tmp_path, m
     monkeypatch.setattr(Keeper, "_schedule", lambda self: checks.append(1) or schedule(self))
     with socket.create_server(("127.0.0.1", 0)) as seed:
         seeds = [f"tcp://127.0.0.1:{seed.getsockname()[1]}"]
-        async with Node(seeds=seeds, state_dir=tmp_path, config=PATIENT_WITH_SEEDS) as node:
+        node = Node(seeds=seeds, state_dir=tmp_path, config=PATIENT_WITH_SEEDS)
+        core_of(node).engine.cluster.clock.monotonic -= 20 * WAIT_S  # it was created at import
+        async with node:
             state = core_of(node).scopes["default"].lasting.loads
             await until(lambda: checks)
             with pytest.raises(TimeoutError):

@@ -8,6 +8,7 @@ caller can request a load.
 
 from __future__ import annotations
 
+from math import inf
 from typing import Final
 
 from crdtpubsub._protocol.engine.effects import LastingChanged
@@ -25,9 +26,9 @@ class Loads:
         self.path = path
         self.is_due = True
         self.is_current = False
-        self.meeting_ends_at = cluster.clock.monotonic + MEETING_MAX_S
         self._scope = scope
         self._cluster = cluster
+        self._meeting_ends_at = inf
         self._has_met_peers = False
         self._is_last = False  # the latest load began after the meeting
         self._begun = 0
@@ -46,6 +47,12 @@ class Loads:
         self.is_due = True
         self._cluster.out.append(LastingChanged(self._scope, ()))
         return self._begun + 1
+
+    def check_meeting_time(self) -> bool:
+        """Return whether the time to meet the peers is over. The first call starts it."""
+        now = self._cluster.clock.monotonic
+        self._meeting_ends_at = min(self._meeting_ends_at, now + MEETING_MAX_S)
+        return now >= self._meeting_ends_at
 
     def on_peers_met(self) -> None:
         self._has_met_peers = True
