@@ -3,8 +3,10 @@ FROM python:3.13-slim
 RUN apt-get update && apt-get install -y --no-install-recommends tini && rm -rf /var/lib/apt/lists
 COPY pyproject.toml LICENSE pytest_crdtpubsub.py /src/
 COPY crdtpubsub /src/crdtpubsub
-RUN pip install --no-cache-dir '/src[cli]'
+RUN pip install --no-cache-dir '/src[cli,nats,redis]'
 COPY examples/app.py /app.py
+# For a state directory. Docker gives a new volume the owner of its mount point.
+RUN install -d -o 10001 /var/lib/fleet
 USER 10001
 # An init process: as process 1, Python would ignore SIGTERM until the program has set a handler.
 # With -s, tini also works below another init process, as with Compose's `init: true`.

@@ -1,4 +1,4 @@
-"""A service to deploy: it prints who is in the fleet, answers probes, and drains on SIGTERM.
+"""A service to deploy: it works on jobs, prints who is in the fleet, and drains on SIGTERM.
 
 The node reads the `CRDTPUBSUB_*` environment variables. The probes `/live` and `/ready` listen on
 `HOST` and `PORT`. docs/deployment.md links to the manifests that start this program.
@@ -12,9 +12,10 @@ import signal
 from contextlib import closing
 from functools import partial
 
-from crdtpubsub import Node
+from crdtpubsub import Node, Subscription
 
 DRAIN_S = 25  # the manifests allow 30 s between SIGTERM and SIGKILL
+JOB_S = 0.05
 
 
 async def probe(node: Node, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -32,6 +33,14 @@ async def print_members(node: Node) -> None:
         print("fleet:", *sorted(member.id for member in node.members("fleet")), flush=True)
 
 
+async def work(jobs: Subscription) -> None:
+    async for job in jobs:
+        await asyncio.sleep(JOB_S)  # do your work here
+        print("done:", job.data, flush=True)
+        if job.wants_reply:
+            await job.reply(job.data)
+
+
 async def main() -> None:
     stop, loop = asyncio.Event(), asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -44,8 +53,11 @@ async def main() -> None:
     async with (
         Node.from_env() as node,
         node.subscribe("fleet", id=node.name),
+        node.subscribe("jobs", queue="workers") as jobs,
         asyncio.TaskGroup() as tasks,
     ):
+        tasks.create_task(work(jobs))
+        await node.met(0)  # before it is ready, fetch the lasting channels from the old instances
         server = await asyncio.start_server(partial(probe, node), host, port)
         with closing(server):  # `async with` would wait for idle connections
             printing = tasks.create_task(print_members(node))

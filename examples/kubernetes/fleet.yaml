@@ -20,15 +20,28 @@ spec:
   selector:
     matchLabels:
       app: fleet
+      role: worker
   template:
     metadata:
       labels:
         app: fleet
+        role: worker
     spec:
       terminationGracePeriodSeconds: 30
+      automountServiceAccountToken: false
+      securityContext:
+        runAsNonRoot: true
+        seccompProfile: {type: RuntimeDefault}
       containers:
         - name: app
           image: REGISTRY/fleet
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
+            readOnlyRootFilesystem: true
+          resources:
+            requests: {cpu: 100m, memory: 64Mi}
+            limits: {memory: 256Mi}  # a command is a second process in the container
           ports:
             - name: nodes
               containerPort: 7400

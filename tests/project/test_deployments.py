@@ -1,7 +1,8 @@
 """The manifests in examples/ match their schemas, and what they start forms a cluster.
 
-No platform runs here. Each manifest is read as its platform would read it, and its command,
-variables and probes run in three network namespaces. A hosts file stands in for the platform's DNS.
+The platforms themselves run in `containers/`. Here each manifest is read as its platform would read
+it, and its command, variables and probes run in three network namespaces, behind a firewall. A
+hosts file stands in for the platform's DNS.
 """
 
 from __future__ import annotations
@@ -373,6 +374,7 @@ def check_enums(value: Any, shape: Any) -> None:
 
 
 SCHEMAS: Final = {
+    "kubernetes/state.yaml": (check_kubernetes, "fsGroup: volumeClaimTemplates: mountPath:"),
     "kubernetes/fleet.yaml": (check_kubernetes, "clusterIP: fieldPath: httpGet: endPort:"),
     "compose/docker-compose.yml": (check_compose, "replicas: environment: stop_grace_period:"),
     "ecs/task-definition.json": (

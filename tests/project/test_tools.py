@@ -141,7 +141,16 @@ def test_time_limit_excludes_only_the_wait_for_a_cpu(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("options", "code", "lines"),
     [
-        ([], 1, ["deterministic: ok", "processes: FAILED with exit code 1", "outside: ok"]),
+        (
+            [],
+            1,
+            [
+                "deterministic: ok",
+                "processes: FAILED with exit code 1",
+                "outside: ok",
+                "platforms: ok",
+            ],
+        ),
         (["--part", "outside"], 0, ["outside: ok"]),
     ],
 )

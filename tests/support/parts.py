@@ -1,4 +1,4 @@
-"""The three parts of the tests, which can be run and judged alone."""
+"""The four parts of the tests, which can be run and judged alone."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Final
 
 import pytest
 
-PARTS: Final = ("deterministic", "processes", "outside")
+PARTS: Final = ("deterministic", "processes", "outside", "platforms")
 WITHOUT_IO: Final = (
     "tests/chaos/test_checkers.py",
     "tests/chaos/test_schedule.py",
@@ -24,6 +24,8 @@ REAL_TIME: Final = ("test_interrupts_by_signals_at_random_moments",)
 
 
 def part_of(item: pytest.Item) -> str:
+    if item.nodeid.startswith("tests/project/containers/"):
+        return "platforms"
     if item.get_closest_marker("outside"):
         return "outside"
     if item.name in REAL_TIME:

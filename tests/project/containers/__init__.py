@@ -1,1 +1,1 @@
-"""The container recipes under Podman."""
+"""The recipes of examples/ under Kubernetes, Docker, systemd and Podman."""

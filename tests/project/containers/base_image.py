@@ -1,7 +1,7 @@
 """A stand-in for the image `python:X-slim`, so that the tests need no image registry.
 
-It is the machine's release of Debian with conda-forge's Python. Its apt and pip install from
-directories in the image, so that the Dockerfile builds unchanged without a network.
+It is the machine's release of Debian, with systemd and conda-forge's Python. Its apt and pip
+install from directories in the image, so that the Dockerfile builds unchanged without a network.
 """
 
 from __future__ import annotations
@@ -21,13 +21,14 @@ from tests.support.network import in_machine_network
 PATH = "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
-def import_base_image(podman, python_version):
+def build_base_image(home, python_version):
+    """Return the archive of its files."""
     system = platform.freedesktop_os_release()
     if system["ID"] != "debian" or shutil.which("debootstrap") is None:
         pytest.skip("the base image needs Debian and debootstrap")
-    python = podman.home / "python"
+    python = home / "python"
     tools.install_from_conda_forge(python, "--always-copy", "pip", f"python={python_version}")
-    root = podman.home / "base"
+    root = home / "base"
     with in_machine_network():
         install_debian(root, system["VERSION_CODENAME"])
         offer_tini(root)
@@ -36,16 +37,17 @@ def import_base_image(podman, python_version):
     shutil.rmtree(root / "usr/local")
     python.rename(root / "usr/local")
     (root / "usr/local/bin/pip").write_text('#!/bin/sh\nexec python -m pip "$@"\n')
-    archive = podman.home / "base.tar"
+    archive = home / "base.tar"
     output("tar", "-C", root, "--exclude=./var/cache/apt/*", "-cf", archive, ".")
-    podman("import", "--change", f"ENV=PATH={PATH}", archive, f"python:{python_version}-slim")
+    return archive
 
 
 def install_debian(root, release):
     mirrors = output("apt-get", "indextargets", "--format", "$(REPO_URI)", f"Codename: {release}")
     assert mirrors, "apt has no package lists: run apt-get update"
     mirror = mirrors.split()[0]
-    output("unshare", "--mount", "debootstrap", "--variant=minbase", release, root, mirror)
+    options = ["--variant=minbase", "--include=systemd,dbus"]
+    output("unshare", "--mount", "debootstrap", *options, release, root, mirror)
 
 
 def offer_tini(root):
@@ -64,12 +66,13 @@ def offer_tini(root):
 
 def offer_wheels(root, python):
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
+    extras = settings["project"]["optional-dependencies"]
     needed = [
         *settings["build-system"]["requires"],
         *settings["project"]["dependencies"],
-        *settings["project"]["optional-dependencies"]["cli"],
+        *[package for extra in ("cli", "nats", "redis") for package in extras[extra]],
     ]
-    output(python / "bin/python", "-m", "pip", "download", "-d", root / "wheels", *needed)
+    output(python / "bin/python", "-m", "pip", "wheel", "-w", root / "wheels", *needed)
     (root / "etc/pip.conf").write_text("[global]\nno-index = true\nfind-links = /wheels\n")
 
 
