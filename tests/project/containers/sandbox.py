@@ -155,12 +155,15 @@ def skip_unless_possible():
 
 
 def own_cgroups():
-    """Return the directory of this process in each cgroup v1 hierarchy, by its mount options."""
+    """Return the directory of this process in each cgroup hierarchy, by its mount options.
+
+    The options of cgroup v2 are empty. The sandbox does not mount it, but systemd does.
+    """
     found = {}
     for line in Path("/proc/self/cgroup").read_text("utf-8").splitlines():
         _, controllers, path = line.split(":", 2)
-        directory = CGROUPS / controllers.removeprefix("name=") / path.lstrip("/")
-        if controllers and directory.is_dir():
+        directory = CGROUPS / (controllers.removeprefix("name=") or "unified") / path.lstrip("/")
+        if directory.is_dir():
             found[controllers.replace("name=", "none,name=")] = directory
     return found
 
