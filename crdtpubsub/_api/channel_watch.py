@@ -1,8 +1,8 @@
 """The iterator of `Node.watch_channels`, and its items.
 
-The rule: each item is the difference between the channels that the node lists, and those that the
-earlier items have listed. So a feed that starts again, after an overflow or an interrupt, needs no
-item of another kind. `_api/watch.py` describes feeds and readers.
+The rule: each item is the difference between two versions of the list of channels: the latest one,
+and the one that the earlier items add up to. So neither a slow reader nor a feed that starts again
+after an interrupt needs an item of another kind. `_api/watch.py` describes feeds and readers.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from collections.abc import Generator
 from dataclasses import dataclass
 
 from crdtpubsub._api.watch import SLICE, BaseWatch, FeedReader
+from crdtpubsub._runtime.clients.channel_lists import EMPTY, Version
 from crdtpubsub._runtime.clients.watchers import ChannelFeed
 from crdtpubsub._runtime.runtime import Runtime
 
@@ -28,34 +29,30 @@ class ChannelChange:
     removed: tuple[str, ...]
 
 
-class ChannelReader(FeedReader[tuple[str, bool], set[str], ChannelChange]):
+class ChannelReader(FeedReader[Version, Version, ChannelChange]):
     """Builds the net change of the list of channels."""
 
     def __init__(self, runtime: Runtime, feed: ChannelFeed) -> None:
         super().__init__(runtime, feed)
         self.has_begun = False  # the first item is built
-        self._reported: set[str] = set()
+        self._reported = EMPTY
 
-    def _snapshot(self, channels: set[str]) -> Generator[None, None, ChannelChange | None]:
-        return self._report(channels ^ self._reported)
+    def _snapshot(self, version: Version) -> Generator[None, None, ChannelChange | None]:
+        return self._report(version)
 
     def _convert(self) -> Generator[None, None, ChannelChange | None]:
-        latest = dict(self._changes)
-        self._changes.clear()
-        reported = self._reported
-        changed = {name for name, is_listed in latest.items() if is_listed != (name in reported)}
-        return self._report(changed)
+        return self._report(self._changes.popleft())
 
-    def _report(self, changed: set[str]) -> Generator[None, None, ChannelChange | None]:
-        if self.has_begun and not changed:
+    def _report(self, version: Version) -> Generator[None, None, ChannelChange | None]:
+        added, removed = version.changes_since(self._reported)
+        if self.has_begun and not added and not removed:
+            self._reported = version  # so that the next comparison starts here
             return None
-        if len(changed) > SLICE:
+        if len(added) + len(removed) > SLICE:
             yield  # other tasks run between the comparison and the sorting
-        added = sorted(changed - self._reported)
-        removed = sorted(changed & self._reported)
-        change = ChannelChange(tuple(added), tuple(removed))
+        change = ChannelChange(tuple(sorted(added)), tuple(sorted(removed)))
         # Last, and without a call: after an earlier interrupt, the next item has this change too.
-        self._reported ^= changed
+        self._reported = version
         self.has_begun = True
         return change
 

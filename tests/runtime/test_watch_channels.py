@@ -3,6 +3,9 @@
 import asyncio
 import gc
 import socket
+import sys
+import tracemalloc
+from functools import partial
 from itertools import count
 
 import pytest
@@ -10,7 +13,7 @@ import pytest
 from crdtpubsub import ChannelChange, ClosedError, ConfigError, Node, Snapshot, StorageError
 from crdtpubsub._api.watch import WatchReader
 from crdtpubsub._protocol.engine.replication import silent_peers
-from crdtpubsub._runtime.clients import watchers
+from crdtpubsub._runtime.clients import channel_lists, watchers
 from crdtpubsub._runtime.storage.stored_scope import StoredScope
 from tests.api.adapters import create_node
 from tests.support.coroutines import async_test
@@ -129,10 +132,10 @@ async def test_read_has_the_joins_that_are_in_the_pipe():
                     assert await watch.get(timeout=0) == added("room-2")
 
 
-@pytest.mark.parametrize("names_max", [1, 100])
+@pytest.mark.parametrize("lookups_max", [1, 100])
 @async_test
-async def test_closing_the_scope_removes_all_channels(names_max, monkeypatch):
-    monkeypatch.setattr(watchers, "NAMES_MAX", names_max)
+async def test_closing_the_scope_removes_all_channels(lookups_max, monkeypatch):
+    monkeypatch.setattr(channel_lists, "LOOKUPS_MAX", lookups_max)
     async with nodes(1) as (node,):
         scope = node.scope("side")
         await scope.add_channel("declared")
@@ -147,8 +150,8 @@ async def test_closing_the_scope_removes_all_channels(names_max, monkeypatch):
 
 
 @async_test
-async def test_slow_reader_gets_the_net_change_from_a_bounded_queue(monkeypatch):
-    monkeypatch.setattr(watchers, "NAMES_MAX", 8)
+async def test_slow_reader_gets_the_net_change_from_a_bounded_log(monkeypatch):
+    monkeypatch.setattr(channel_lists, "LOG_MAX", 8)
     async with nodes(1) as (node,):
         client = node.client()
         await client.join("0")
@@ -157,7 +160,9 @@ async def test_slow_reader_gets_the_net_change_from_a_bounded_queue(monkeypatch)
             for number in range(first, last):
                 await client.join(str(number + 1))
                 await client.leave(str(number))
-                assert len(reader_of(watch).feed._queue) <= 8
+                (latest,) = reader_of(watch).feed._queue
+                assert len(latest.log) <= 8
+                assert len(reader_of(watch)._reported.log) <= 9
             assert await watch.get(timeout=0) == ChannelChange((str(last),), (str(first),))
         await client.leave("50")
         await client.join("50")
@@ -254,6 +259,126 @@ async def test_forgotten_watch_costs_nothing():
         gc.collect()
         await node.add_channel("room")
         assert not core_of(node).watchers.any
+        assert not core_of(node).watchers._lists._tables
+
+
+@async_test
+async def test_watches_of_one_list_begin_read_and_end_independently():
+    async with nodes(1) as (node,):
+        side = node.scope("side")
+        prompt = await begun(node.watch_channels("room"))
+        slow = await begun(node.watch_channels("room"))
+        wider = await begun(node.watch_channels("r"))
+        elsewhere = await begun(side.watch_channels("room"))
+        await node.add_channel("room-1")
+        await node.add_channel("rest")
+        assert await prompt.get(timeout=0) == added("room-1")
+        late = node.watch_channels("room")
+        assert await late.get(timeout=0) == added("room-1")
+        await node.del_channel("room-1")
+        prompt.close()
+        await node.add_channel("room-2")
+        assert [change async for change in prompt] == [removed("room-1")]
+        assert await slow.get(timeout=0) == added("room-2")
+        assert await late.get(timeout=0) == ChannelChange(("room-2",), ("room-1",))
+        assert await wider.get(timeout=0) == added("rest", "room-2")
+        await assert_no_change(elsewhere)
+
+
+@pytest.mark.parametrize("is_closed", [False, True], ids=["collected", "closed"])
+@async_test
+async def test_new_watch_gets_the_changes_since_the_last_one_ended(is_closed):
+    async with nodes(1) as (node,):
+        client = node.client()
+        for channel in ("a", "b", "c"):
+            watch = node.watch_channels()
+            assert await watch.get(timeout=WAIT_S) == added(*node.channels())
+            if is_closed:
+                watch.close()
+            del watch
+            gc.collect()
+            if channel != "b":  # without a change, only the next watch notices the collection
+                await client.join(channel)
+
+
+@async_test
+async def test_list_that_another_watch_keeps_does_not_hide_a_closed_scope():
+    async with nodes(1) as (node,):
+        scope = node.scope("side")
+        await scope.add_channel("old")
+        watch = await begun(scope.watch_channels())
+        unread = scope.watch_channels()
+        await scope.close()
+        with pytest.raises(ClosedError):
+            await unread.get(timeout=WAIT_S)
+        reopened = node.scope("side")
+        await reopened.add_channel("new")
+        assert await reopened.watch_channels().get(timeout=WAIT_S) == added("new")
+        assert await watch.get(timeout=0) == ChannelChange(("new",), ("old",))
+
+
+WATCHES = {
+    "one prefix": lambda node, _: node.watch_channels("room-"),
+    "no prefix": lambda node, _: node.watch_channels(),
+    "own prefixes": lambda node, number: node.watch_channels(f"room-{number:03}"),
+    "own scopes": lambda node, number: node.scope(f"side-{number}").watch_channels(),
+}
+
+
+def is_step_for_watches():
+    """The other steps of a write vary with its timers, and with the number of scopes."""
+    counted_frame = sys._getframe(2)
+    return counted_frame.f_code.co_filename in (watchers.__file__, channel_lists.__file__)
+
+
+async def costs_of_keeping_the_list(create_watch, watch_count):
+    async with nodes(1) as (node,):
+        rooms = [f"room-000-{number}" for number in range(5)]
+        host = node.client()
+        guest = node.client()
+        await node.join_many([(room, host) for room in rooms])
+        watches = [await begun(create_watch(node, number)) for number in range(watch_count)]
+        writes = [
+            guest.join(rooms[0]),
+            guest.leave(rooms[0]),
+            guest.join("room-000-hidden", visible=False),
+            node.join_many([(room, guest) for room in rooms]),
+            node.add_channel(rooms[0]),
+            node.add_channel(rooms[1], outlives_node=True),
+        ]
+        costs = [steps(partial(at_once, write), is_step_for_watches) for write in writes]
+        assert not any(reader_of(watch).ready for watch in watches)
+        return costs
+
+
+@pytest.mark.parametrize("lookups_max", [1, 100])
+@pytest.mark.parametrize("kind", WATCHES)
+@async_test
+async def test_write_that_changes_no_list_costs_the_same_beside_many_watches(
+    kind, lookups_max, monkeypatch
+):
+    monkeypatch.setattr(channel_lists, "LOOKUPS_MAX", lookups_max)
+    few = await costs_of_keeping_the_list(WATCHES[kind], 1)
+    many = await costs_of_keeping_the_list(WATCHES[kind], 50)
+    assert all(few)
+    assert many == few
+
+
+@async_test
+async def test_memory_of_a_watch_depends_neither_on_the_list_nor_on_its_backlog():
+    async with nodes(1) as (node,):
+        client = node.client()
+        await node.join_many([(f"room-{number}", client) for number in range(2000)])
+        watches = [await begun(node.watch_channels())]
+        tracemalloc.start()
+        try:
+            watches += [await begun(node.watch_channels()) for _ in range(100)]
+            for number in range(200):
+                await client.join(f"unread-{number}")
+            used_bytes, _ = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+        assert used_bytes / len(watches) < 8000  # a set of the names has 130,000
 
 
 async def costs_of_one_channel(room_count):
@@ -284,18 +409,18 @@ async def costs_of_one_channel(room_count):
 
 @async_test
 async def test_one_change_costs_the_same_on_a_large_site(monkeypatch):
-    # A snapshot copies and compares all names in C, which takes few interpreter steps.
+    # `names` copies all names in C, which takes few interpreter steps.
     snapshots = []
-    snapshot = watchers.ChannelFeed.snapshot
+    names = channel_lists.Version.names
 
-    def counted_snapshot(feed, engine):
-        snapshots.append(feed)
-        return snapshot(feed, engine)
+    def counted_names(version):
+        snapshots.append(version)
+        return names(version)
 
-    monkeypatch.setattr(watchers.ChannelFeed, "snapshot", counted_snapshot)
+    monkeypatch.setattr(channel_lists.Version, "names", counted_names)
     small = await costs_of_one_channel(10)
     large = await costs_of_one_channel(1000)
-    assert len(snapshots) == 2
+    assert len(snapshots) == 4  # each first item compares two versions
     for small_cost, large_cost in zip(small, large, strict=True):
         assert large_cost < small_cost + 500  # less than a step for each room
 

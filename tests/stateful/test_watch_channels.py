@@ -16,7 +16,7 @@ from hypothesis.stateful import (
 
 from crdtpubsub import SyncNode
 from crdtpubsub._protocol.engine.membership.departures import purge
-from crdtpubsub._runtime.clients import watchers
+from crdtpubsub._runtime.clients import channel_lists
 from tests.conftest import NIGHTLY, scaled
 from tests.support.internals import core_of, paused_and_hidden
 from tests.support.nodes import PATIENT, WAIT_S, wait_until
@@ -68,9 +68,10 @@ class WatchedChannels(RuleBasedStateMachine):
         self.prompt = {}  # the mirrors that read after each step
         self.lagging = {}
 
-    @initialize(names_max=st.sampled_from([2, watchers.NAMES_MAX]))
-    def begin(self, names_max):
-        self.stack.enter_context(patch.object(watchers, "NAMES_MAX", names_max))
+    @initialize(log_max=st.sampled_from([2, 8192]), lookups_max=st.sampled_from([2, 8192]))
+    def begin(self, log_max, lookups_max):
+        limits = patch.multiple(channel_lists, LOG_MAX=log_max, LOOKUPS_MAX=lookups_max)
+        self.stack.enter_context(limits)
         for number in range(NODE_COUNT):
             self.start(number)
 

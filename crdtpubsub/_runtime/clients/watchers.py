@@ -4,11 +4,11 @@ A *feed* is the queue of one watcher. There are two kinds, with different *chang
 
     WatchFeed     the engine's effect `Changed`, with a row for each member of one node that joined,
                   left or was updated
-    ChannelFeed   the name of a channel that has appeared or vanished
+    ChannelFeed   the latest version of a list of channels, which `channel_lists.py` keeps
 
 The rule: a watcher gets a snapshot, and then every later change in order. `Watchers.begin` takes
-the snapshot and registers the feed under one hold of the lock. A feed that overflows drops all its
-changes, and starts again with a snapshot.
+the snapshot and registers the feed under one hold of the lock. A `WatchFeed` that overflows drops
+all its changes, and starts again with a snapshot.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator
 from dataclasses import replace
-from functools import partial
 from typing import Any, Final, Generic, Self, TypeVar
 from weakref import ref
 
@@ -27,6 +26,7 @@ from crdtpubsub._crdt.prefixes import PrefixIndex
 from crdtpubsub._protocol.engine.effects import Cause as Cause  # noqa: PLC0414  (for `_api/`)
 from crdtpubsub._protocol.engine.effects import Changed as Changed  # noqa: PLC0414
 from crdtpubsub._protocol.engine.engine import Engine
+from crdtpubsub._runtime.clients.channel_lists import ChannelLists, Version
 from crdtpubsub._util.concurrency.feed import Feed
 from crdtpubsub.names import NodeId
 
@@ -40,9 +40,6 @@ CHANGES_MAX: Final = 1024
 
 ROWS_MAX: Final = 65_536
 """The maximum number of member rows in a watcher's queue. An empty queue accepts any change."""
-
-NAMES_MAX: Final = 8192
-"""The maximum number of names in a `ChannelFeed`, and of those that one change looks up."""
 
 _SCANS_MAX: Final = 8
 """Up to this many watchers each scan all rows of a change. For more, the rows get an index."""
@@ -88,7 +85,7 @@ def _indexed(change: Changed) -> Changed:
 class BaseFeed(Feed[C], ABC, Generic[C, S]):
     """The unread changes of one watcher. Requires the lock.
 
-    A slow watcher loses its whole backlog, and receives nothing until it takes a new snapshot.
+    After a `reset`, the watcher receives nothing until it takes a new snapshot.
     The base class has the `_queue`, and is `full` at `changes_max`.
     """
 
@@ -108,7 +105,7 @@ class BaseFeed(Feed[C], ABC, Generic[C, S]):
         return bool(self._queue) or not self.registered
 
     @abstractmethod
-    def snapshot(self, engine: Engine) -> S:
+    def snapshot(self, engine: Engine, lists: ChannelLists, /) -> S:
         """Return the present state, to which the later changes apply."""
 
     def take(self) -> list[C]:
@@ -141,7 +138,7 @@ class WatchFeed(BaseFeed[Changed, list[tuple[NodeId, Listing]]]):
     def watched(self) -> str:
         return f"{self.prefix}*" if self.channel is None else self.channel
 
-    def snapshot(self, engine: Engine) -> list[tuple[NodeId, Listing]]:
+    def snapshot(self, engine: Engine, _lists: ChannelLists) -> list[tuple[NodeId, Listing]]:
         members = engine.member_set(self.scope)
         owners = sorted(filter(engine.is_visible, members.owners()))
         return [(owner, members.listing(owner, self.channel, self.prefix)) for owner in owners]
@@ -175,58 +172,54 @@ class WatchFeed(BaseFeed[Changed, list[tuple[NodeId, Listing]]]):
         return super().take()
 
 
-class ChannelFeed(BaseFeed[tuple[str, bool], set[str]]):
-    """The changes of the list of channels: pairs of a name, and whether it is listed now."""
+class ChannelFeed(BaseFeed[Version, Version]):
+    """The latest unread version of a list of channels. It replaces any earlier one."""
 
-    __slots__ = ("_listed",)
+    __slots__ = ("_has_begun",)
 
     def __init__(self, scope: str, prefix: str) -> None:
-        super().__init__(scope, None, prefix, NAMES_MAX)
-        # The snapshot with all changes since. Most joins and leaves alter nothing here, and so
-        # wake no reader.
-        self._listed: set[str] | None = None
+        super().__init__(scope, None, prefix, changes_max=1)
+        self._has_begun = False
 
-    def snapshot(self, engine: Engine) -> set[str]:
-        if self._listed is None:  # later, a closed scope is one whose channels have all vanished
+    def snapshot(self, engine: Engine, lists: ChannelLists) -> Version:
+        if not self._has_begun:  # later, a closed scope is one whose channels have all vanished
             engine.member_set(self.scope)  # raises if it is not open
-        self._listed = engine.names(self.scope, self.prefix)
-        return self._listed.copy()
+            self._has_begun = True
+        return lists.open(self.scope, self.prefix).version()
 
-    def put(self, channels: Iterable[str], is_listed: Callable[[str], bool]) -> None:
-        """Queue those of `channels` that have appeared or vanished."""
-        listed = self._listed
-        assert listed is not None, "only a registered feed gets changes"
-        for channel in channels:
-            is_listed_now = is_listed(channel)
-            if is_listed_now == (channel in listed):
-                continue
-            if self.full:
-                self.reset()
-                return
-            self._queue.append((channel, is_listed_now))
-            if is_listed_now:
-                listed.add(channel)
-            else:
-                listed.remove(channel)
+    def put(self, version: Version) -> bool:
+        """Queue `version`; return whether the reader must be woken."""
+        if self.closed:
+            return False
+        if self._queue:
+            self._queue[0] = version
+            return False
+        self._queue.append(version)
+        return True
 
 
 class _FeedRef(ref[AnyFeed]):
     """A weak reference to a feed, which keeps its table key after the feed is collected."""
 
-    __slots__ = ("channel", "prefix")
+    __slots__ = ("channel", "is_channel_feed", "prefix", "scope")
 
+    scope: str
     channel: str | None
     prefix: str
+    is_channel_feed: bool
 
     def __new__(cls, feed: AnyFeed, gone: Callable[[Self], object]) -> Self:
         feed_ref = super().__new__(cls, feed, gone)
+        feed_ref.scope = feed.scope
         feed_ref.channel = feed.channel
         feed_ref.prefix = feed.prefix
+        feed_ref.is_channel_feed = isinstance(feed, ChannelFeed)
         return feed_ref
 
 
-_Table = dict[str, dict[ref[AnyFeed], _FeedRef]]
-"""Channel or prefix -> the feeds that watch it.
+_Key = str | tuple[str, str]
+_Table = dict[_Key, dict[ref[AnyFeed], _FeedRef]]
+"""A channel, a prefix, or the scope and prefix of a list of channels -> the feeds that watch it.
 
 The inner dict maps each reference to itself. It makes removal O(1): thousands of feeds may be
 removed at once, under the lock. While a feed is alive, all weak references to it are equal, so any
@@ -239,7 +232,8 @@ class Watchers:
     """Dispatches each change to the feeds that watch its channels. Requires the lock.
 
     A changed channel costs one lookup by name and one per distinct prefix length, regardless of the
-    number of prefixes. Feeds are weakly referenced.
+    number of prefixes. A `ChannelFeed` costs nothing unless its list changes. Feeds are weakly
+    referenced.
     """
 
     def __init__(
@@ -254,6 +248,8 @@ class Watchers:
         self._on_overflow = on_overflow
         self._by_channel: _Table = {}
         self._by_prefix: dict[int, _Table] = {}  # by the length of the prefix
+        self._by_list: _Table = {}  # the `ChannelFeed`s; the tables above have the `WatchFeed`s
+        self._lists = ChannelLists(engine)
         self._collected: deque[_FeedRef] = deque()  # appended to without the lock
         self._set_watching(False)
 
@@ -277,15 +273,15 @@ class Watchers:
         """Return whether `channel` may have a watcher, in any scope."""
         if channel in self._by_channel:
             return True
-        for length, table in self._by_prefix.items():  # noqa: SIM110  (a generator costs more)
+        for length, table in self._by_prefix.items():
             if channel[:length] in table:
                 return True
-        return False
+        return bool(self._by_list) and self._lists.may_list(channel)
 
     def begin(self, feed: BaseFeed[C, S]) -> S:
         """Register `feed`, and return its snapshot."""
-        snapshot = feed.snapshot(self._engine)
-        self._remove_collected()
+        self._remove_collected()  # first, because it may discard the list of this feed
+        snapshot = feed.snapshot(self._engine, self._lists)
         if not feed.registered:
             feed_ref = _FeedRef(feed, self._collected.append)
             table, key = self._table_and_key(feed_ref)
@@ -303,7 +299,6 @@ class Watchers:
         """Queue a change for the watchers of its channels; return the feeds to wake."""
         self._remove_collected()
         to_wake: list[AnyFeed] = []
-        has_channel_feeds = False
         overflowed: list[_FeedRef] = []
         rows = len(change.joined) + len(change.left) + len(change.updated)
         channels = channels_of(change)
@@ -312,17 +307,14 @@ class Watchers:
             change = _indexed(change)
         for feed_ref in affected:
             feed = feed_ref()
-            if feed is None or feed.scope != change.scope:
-                continue
-            if not isinstance(feed, WatchFeed):
-                has_channel_feeds = True
+            if not isinstance(feed, WatchFeed) or feed.scope != change.scope:
                 continue
             to_wake.append(feed)
             if dropped := feed.put(change, rows):
                 overflowed.append(feed_ref)
                 self._on_overflow(feed, dropped)
         self._drop(overflowed)
-        if has_channel_feeds or change.declarations:
+        if self._by_list:
             to_wake += self.dispatch_channels(change.scope, channels.union(change.declarations))
         return to_wake
 
@@ -330,22 +322,12 @@ class Watchers:
         """Update the `ChannelFeed`s after a change in `channels`; return the feeds to wake."""
         self._remove_collected()
         to_wake: list[AnyFeed] = []
-        overflowed: list[_FeedRef] = []
-        index = PrefixIndex(channels)
-        is_listed = partial(self._engine.has_name, scope)
-        for feed_ref in self._feeds_watching(channels):
-            feed = feed_ref()
-            if not isinstance(feed, ChannelFeed) or feed.scope != scope or feed.closed:
-                continue
-            if len(channels) > NAMES_MAX:  # the reader compares a snapshot, outside the lock
-                feed.reset()
-            else:
-                feed.put(index.find(feed.prefix), is_listed)
-            if feed.ready:
-                to_wake.append(feed)
-            if not feed.registered:
-                overflowed.append(feed_ref)
-        self._drop(overflowed)
+        for changed in self._lists.update(scope, channels):
+            version = changed.version()
+            for feed_ref in self._by_list.get((scope, changed.prefix), ()):
+                feed = feed_ref()
+                if isinstance(feed, ChannelFeed) and feed.put(version):
+                    to_wake.append(feed)
         return to_wake
 
     def is_watched_by_name(self, scope: str, channel: str) -> bool:
@@ -359,6 +341,8 @@ class Watchers:
         # Clear the tables last: a feed that is in no table, but was not reset, would wait forever.
         self._by_channel.clear()
         self._by_prefix.clear()
+        self._lists.clear()
+        self._by_list.clear()
         self._set_watching(False)
 
     def feeds(self) -> list[AnyFeed]:
@@ -371,9 +355,9 @@ class Watchers:
             for channel in channels:
                 yield from self._by_channel.get(channel, {}).values()
         else:
-            for channel in self._by_channel:
-                if channel in channels:
-                    yield from self._by_channel[channel].values()
+            for key, bucket in self._by_channel.items():
+                if key in channels:
+                    yield from bucket.values()
         if not channels:
             return
         for length, table in self._by_prefix.items():
@@ -382,11 +366,13 @@ class Watchers:
                 yield from table.get(prefix, {}).values()
 
     def _refs(self) -> list[_FeedRef]:
-        tables = [*self._by_prefix.values(), self._by_channel]
+        tables = [*self._by_prefix.values(), self._by_channel, self._by_list]
         buckets = [bucket for table in tables for bucket in table.values()]
         return [feed_ref for bucket in buckets for feed_ref in bucket.values()]
 
-    def _table_and_key(self, feed_ref: _FeedRef) -> tuple[_Table, str]:
+    def _table_and_key(self, feed_ref: _FeedRef) -> tuple[_Table, _Key]:
+        if feed_ref.is_channel_feed:
+            return self._by_list, (feed_ref.scope, feed_ref.prefix)
         if feed_ref.channel is None:
             return self._by_prefix.setdefault(len(feed_ref.prefix), {}), feed_ref.prefix
         return self._by_channel, feed_ref.channel
@@ -402,9 +388,13 @@ class Watchers:
             table, key = self._table_and_key(feed_ref)
             bucket = table.get(key, {})
             bucket.pop(feed_ref, None)
-            if not bucket:
-                table.pop(key, None)
-            if not table and feed_ref.channel is None:
+            if bucket:
+                continue
+            if feed_ref.is_channel_feed:
+                # First: after an interrupt, no list may remain that is not updated.
+                self._lists.discard(feed_ref.scope, feed_ref.prefix)
+            table.pop(key, None)
+            if not table and table is self._by_prefix.get(len(feed_ref.prefix)):
                 del self._by_prefix[len(feed_ref.prefix)]
-        if gone and not self._by_prefix and not self._by_channel:
+        if gone and not (self._by_prefix or self._by_channel or self._by_list):
             self._set_watching(False)
