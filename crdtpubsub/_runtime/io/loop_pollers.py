@@ -21,6 +21,7 @@ from crdtpubsub._transport import fork
 from crdtpubsub._transport.pipe import Pipe
 from crdtpubsub._util.concurrency.forks import detect_fork, fork_mark
 from crdtpubsub._util.concurrency.native import close, get_ident
+from crdtpubsub._util.concurrency.readers import add_reentrant_reader
 from crdtpubsub._util.concurrency.signals import signals_of_this_loop
 from crdtpubsub._util.system import monotonic
 
@@ -56,7 +57,9 @@ class LoopPoller:
 
     def _poll(self) -> None:
         if not self.is_stopped:
-            self._loop.add_reader(self._fd, self._signals.run_and_resume, self._on_readable)
+            add_reentrant_reader(
+                self._loop, self._fd, self._signals.run_and_resume, self._on_readable
+            )
 
     def _on_readable(self) -> None:
         pause_s = self._merge() if self.waiters else None

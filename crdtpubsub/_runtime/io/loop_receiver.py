@@ -35,6 +35,7 @@ from crdtpubsub._transport.base import FrameIn, FrameSource, Read, TransportEven
 from crdtpubsub._util import system
 from crdtpubsub._util.concurrency.forks import fork_mark
 from crdtpubsub._util.concurrency.native import RLock, close
+from crdtpubsub._util.concurrency.readers import add_reentrant_reader
 from crdtpubsub._util.concurrency.signals import LoopSignals, signals_of_this_loop
 from crdtpubsub._util.system import monotonic
 
@@ -241,7 +242,7 @@ class LoopReceiver:
             loan.signals = signals_of_this_loop()
             try:
                 for fd, source in loan.sources.items():
-                    loop.add_reader(fd, self._readable, loop, loan, source)
+                    add_reentrant_reader(loop, fd, self._readable, loop, loan, source)
             except NotImplementedError:  # some asyncio loops on Windows lack `add_reader`
                 self._loop = lambda: None  # the loop then looks blocked, which ends the loan
 
@@ -253,7 +254,8 @@ class LoopReceiver:
         """Handle the waiting frames, and run the tasks that they wake, within this callback.
 
         `source.reads` are functions to call in order. The first reads the least, so the task that
-        waits for the first frame runs before the other frames are read.
+        waits for the first frame runs before the other frames are read. If a task runs a nested
+        event loop, that loop may call this method again: no lock is held while tasks run.
         """
         core = self._core
         try:

@@ -87,6 +87,8 @@ class Signal:
         "condition",
         "context",
         "get_loop",
+        "is_checking",
+        "missed_wake_up",
         "result",
         "wakers",
     )
@@ -98,6 +100,11 @@ class Signal:
         self.context = Context()
         self.condition: Callable[[], bool] | None = None
         """With `check_in_loop`: the task resumes only once this returns true or raises."""
+        # The condition may be an application's handler, which may run the event loop again
+        # (nest_asyncio). A wake-up in that nested loop is postponed until the condition returns:
+        # `context` cannot be entered twice, and the handler must get its batches one at a time.
+        self.is_checking = False
+        self.missed_wake_up = False
         self.wakers: dict[Callable[[], None], bool] = {}  # the subscribers of the awaited bell
         # A task calls `get_loop()` and `result()` on its future. Here they are attributes instead
         # of methods, so that they can hold callables written in C, which are faster.
@@ -114,7 +121,9 @@ class Signal:
 
     def wake(self) -> None:
         """Resume the task at once, without passing through `due`. Only in the loop's thread."""
-        if (call := self.call) is not None:
+        if self.is_checking:
+            self.missed_wake_up = True
+        elif (call := self.call) is not None:
             self.call = None
             self.context.run(call, self)
             del call  # it refers to the task
@@ -123,10 +132,16 @@ class Signal:
         """Subscribe again, as each ring unsubscribes. Return whether the task should resume."""
         self.wakers[self] = True  # before the check, so that no ring is missed
         try:
+            self.is_checking = True
             return context.run(condition)
         except BaseException as error:  # noqa: BLE001  (it is raised in the task)
             self.result = partial(_raise, error)
             return True
+        finally:
+            self.is_checking = False
+            if self.missed_wake_up:
+                self.missed_wake_up = False
+                self()
 
     def add_done_callback(self, call: Call, *, context: Context | None = None) -> None:
         """Run `call` once when the signal fires, after any callbacks added earlier."""
@@ -235,6 +250,9 @@ class LoopSignals:
                 # signal handler between these two lines.
                 signal = due[0]
                 del due[0]
+                if signal.is_checking:
+                    signal.missed_wake_up = True
+                    continue
                 context = signal.context
                 condition = signal.condition
                 if condition is not None and not signal.subscribe_and_check(condition, context):
