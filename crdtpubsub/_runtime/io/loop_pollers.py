@@ -21,7 +21,7 @@ from crdtpubsub._transport import fork
 from crdtpubsub._transport.pipe import Pipe
 from crdtpubsub._util.concurrency.forks import detect_fork, fork_mark
 from crdtpubsub._util.concurrency.native import close, get_ident
-from crdtpubsub._util.concurrency.readers import add_reentrant_reader
+from crdtpubsub._util.concurrency.readers import DescriptorReader
 from crdtpubsub._util.concurrency.signals import signals_of_this_loop
 from crdtpubsub._util.system import monotonic
 
@@ -57,9 +57,9 @@ class LoopPoller:
 
     def _poll(self) -> None:
         if not self.is_stopped:
-            add_reentrant_reader(
-                self._loop, self._fd, self._signals.run_and_resume, self._on_readable
-            )
+            reader = DescriptorReader()
+            run_and_resume = self._signals.run_and_resume
+            reader.add(self._loop, self._fd, run_and_resume, self._on_readable, reader)
 
     def _on_readable(self) -> None:
         pause_s = self._merge() if self.waiters else None

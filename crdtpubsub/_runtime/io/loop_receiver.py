@@ -35,7 +35,7 @@ from crdtpubsub._transport.base import FrameIn, FrameSource, Read, TransportEven
 from crdtpubsub._util import system
 from crdtpubsub._util.concurrency.forks import fork_mark
 from crdtpubsub._util.concurrency.native import RLock, close
-from crdtpubsub._util.concurrency.readers import add_reentrant_reader
+from crdtpubsub._util.concurrency.readers import DescriptorReader
 from crdtpubsub._util.concurrency.signals import LoopSignals, signals_of_this_loop
 from crdtpubsub._util.system import monotonic
 
@@ -68,13 +68,15 @@ whole machine has paused. So the backoff resets when the loop stays responsive f
 class _Loan:
     """Duplicates of the descriptors of the lent sockets, which the event loop watches."""
 
-    __slots__ = ("signals", "sources")
+    __slots__ = ("readers", "signals", "sources")
 
     signals: LoopSignals  # resumes the waiting tasks of that loop; set by `_watch`
 
     def __init__(self, sources: Iterable[FrameSource]) -> None:
         self.sources: dict[int, FrameSource] = {}
+        self.readers: dict[FrameSource, DescriptorReader] = {}
         for source in sources:
+            self.readers[source] = DescriptorReader()
             fd = os.dup(source.fd)
             self.sources[fd] = source
             # Have a forked child give up its copy. That copy would keep the connection open, so
@@ -242,7 +244,7 @@ class LoopReceiver:
             loan.signals = signals_of_this_loop()
             try:
                 for fd, source in loan.sources.items():
-                    add_reentrant_reader(loop, fd, self._readable, loop, loan, source)
+                    loan.readers[source].add(loop, fd, self._readable, loop, loan, source)
             except NotImplementedError:  # some asyncio loops on Windows lack `add_reader`
                 self._loop = lambda: None  # the loop then looks blocked, which ends the loan
 
@@ -264,7 +266,7 @@ class LoopReceiver:
                 if not self._read(loop, loan, read):
                     continue
                 # Signal the waiters, and run their tasks here, not in the loop's next iteration.
-                loan.signals.run_and_resume(core.wakeups.run_deferred)
+                loan.signals.run_and_resume(core.wakeups.run_deferred, loan.readers[source])
         except BaseException:
             # Frames may remain, for which the descriptor does not signal again. So end the loan.
             self._declined = True

@@ -29,6 +29,7 @@ from weakref import ref
 
 from crdtpubsub._util.concurrency.bell import Bell
 from crdtpubsub._util.concurrency.forks import after_fork_in_child
+from crdtpubsub._util.concurrency.readers import DescriptorReader
 from crdtpubsub.errors import WouldBlockError
 
 SPARE_MAX: Final = 4096
@@ -273,9 +274,12 @@ class LoopSignals:
         _here.awake = None
         call = condition = None  # a task's traceback may keep this frame
 
-    def run_and_resume(self, action: Callable[[], object]) -> None:
-        """In a callback of the loop: call `action`, and at once resume the tasks that it woke."""
+    def run_and_resume(self, action: Callable[[], object], reader: DescriptorReader) -> None:
+        """In the callback of `reader`: call `action`, and at once resume the tasks that it woke."""
         try:
+            # A task may run a nested loop, which calls the reader again: see `readers.py`.
+            if (handle := reader.handle()) is not None:
+                handle._context = copy_context()  # type: ignore[attr-defined]  # noqa: SLF001
             self.scheduled = True  # keeps the signals from scheduling `_wake`, which is called here
             action()
             self._wake()

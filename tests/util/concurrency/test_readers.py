@@ -1,13 +1,15 @@
-"""`add_reentrant_reader` works on each kind of event loop, and in a nested one."""
+"""A `DescriptorReader` works on each kind of event loop, and in a nested one."""
 
 import asyncio
 import socket
 import weakref
 from contextlib import closing
+from functools import partial
 
 import pytest
 
-from crdtpubsub._util.concurrency.readers import add_reentrant_reader
+from crdtpubsub._util.concurrency.readers import DescriptorReader
+from crdtpubsub._util.concurrency.signals import LoopSignals
 from tests.support.interrupts import without_collections
 
 
@@ -17,6 +19,11 @@ def readable_fd():
     with reading, writing:
         writing.send(b"x")
         yield reading.fileno()
+
+
+def add_reader(loop, fd, action):
+    reader = DescriptorReader()
+    reader.add(loop, fd, LoopSignals(loop).run_and_resume, action, reader)
 
 
 def test_reader_is_called_within_its_own_call(readable_fd):
@@ -30,7 +37,7 @@ def test_reader_is_called_within_its_own_call(readable_fd):
         returned.append(depth)
 
     with closing(asyncio.SelectorEventLoop()) as loop:
-        add_reentrant_reader(loop, readable_fd, on_readable)
+        add_reader(loop, readable_fd, on_readable)
         loop._run_once()
     assert returned == [2, 1, 0]
 
@@ -45,7 +52,7 @@ def test_reader_works_on_uvloop(readable_fd):
         loop.stop()
 
     with closing(uvloop.new_event_loop()) as loop:
-        add_reentrant_reader(loop, readable_fd, on_readable, "argument")
+        add_reader(loop, readable_fd, partial(on_readable, "argument"))
         loop.run_forever()
     assert calls == ["argument"]
 
@@ -55,6 +62,6 @@ def test_closed_loop_frees_the_arguments_without_a_collection(readable_fd):
         argument = set()
         reference = weakref.ref(argument)
         with closing(asyncio.SelectorEventLoop()) as loop:
-            add_reentrant_reader(loop, readable_fd, len, argument)
+            add_reader(loop, readable_fd, partial(len, argument))
             del argument
         assert reference() is None

@@ -13,6 +13,7 @@ import pytest
 
 from crdtpubsub import Node, WouldBlockError
 from crdtpubsub._util.concurrency.bell import Bell
+from crdtpubsub._util.concurrency.readers import DescriptorReader
 from crdtpubsub._util.concurrency.signals import Signal, signals_of_this_loop, wait_for_ring
 from tests.support.coroutines import async_test
 from tests.support.interrupts import interrupted
@@ -62,7 +63,9 @@ async def test_task_woken_by_a_callback_runs_before_it_continues() -> None:
     woken, errors, loop = list[list[int]](), list[object](), asyncio.get_running_loop()
     loop.set_exception_handler(lambda _, context: errors.append(context.get("exception")))
     for number in range(2):
-        loop.call_soon(signals_of_this_loop().run_and_resume, partial(callback, number))
+        loop.call_soon(
+            signals_of_this_loop().run_and_resume, partial(callback, number), DescriptorReader()
+        )
         loop.call_soon(lambda: woken.append([*sleepers.woken]))
     await asyncio.wait_for(asyncio.gather(*sleepers.tasks[:2]), WAIT_S)
     assert woken == [[0], [0]]  # after an error, the task runs in the next iteration
@@ -165,7 +168,7 @@ async def test_interrupt_anywhere_in_a_wake_up_leaves_no_task_asleep(check_in_lo
                 seen[:] = rings
 
     def wake_by_hand(place: int, result: asyncio.Future[bool]) -> None:
-        wake = partial(signals_of_this_loop().run_and_resume, bell.ring)
+        wake = partial(signals_of_this_loop().run_and_resume, bell.ring, DescriptorReader())
         rings.append(place)
         result.set_result(interrupted(place, wake, spared=frozenset({"ring"})))
 
