@@ -43,7 +43,7 @@ from crdtpubsub._transport.link import (
 from crdtpubsub._transport.options import free_files
 from crdtpubsub._transport.socket_file import SocketFile
 from crdtpubsub._util import system
-from crdtpubsub._util.concurrency.native import socket
+from crdtpubsub._util.concurrency.native import close, socket
 
 _ACCEPTED: Final = int(zmq.EVENT_ACCEPTED)
 _LISTENING: Final = int(zmq.EVENT_LISTENING)
@@ -185,7 +185,7 @@ class Acceptor:
 
     def _release_reserve(self) -> None:
         if self._reserve is not None:
-            os.close(self._reserve)
+            close(self._reserve)
             self._reserve = None
 
     def _shut(self, fd: int) -> None:

@@ -20,7 +20,7 @@ from typing import Final
 
 from crdtpubsub._util import system
 from crdtpubsub._util.concurrency.forks import after_fork_in_child
-from crdtpubsub._util.concurrency.native import sleep, socket
+from crdtpubsub._util.concurrency.native import close, sleep, socket
 from crdtpubsub.errors import BindError
 
 LOCK_RETRIES: Final = 5
@@ -97,7 +97,7 @@ class PathLock:
             try:
                 _lock(self._fd)
             except OSError as error:
-                os.close(self._fd)
+                close(self._fd)
                 raise BindError(
                     endpoint=endpoint,
                     reason=f"another node listens there, and has locked {self._path}",
@@ -110,7 +110,7 @@ class PathLock:
                 self._opened = os.fstat(self._fd)  # identifies the file, for `close_in_child`
                 _held.add(self)
                 return
-            os.close(self._fd)  # the previous holder removed the file between open and flock
+            close(self._fd)  # the previous holder removed the file between open and flock
 
     def touch(self) -> bool:
         """Renew both files, since cleaners of /tmp delete by age. Return False if one is gone."""
@@ -156,7 +156,7 @@ class PathLock:
     def close(self) -> None:
         """Close the lock's descriptor without removing any file."""
         _held.discard(self)
-        os.close(self._fd)
+        close(self._fd)
 
     def close_in_child(self) -> None:
         """Close the inherited descriptor, unless the child has closed or reused it by now."""

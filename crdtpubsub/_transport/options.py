@@ -11,7 +11,7 @@ import zmq
 
 from crdtpubsub._transport.base import FRAME_BYTES_MAX
 from crdtpubsub._util import system
-from crdtpubsub._util.concurrency.native import Lock, Thread, sleep, socket, thread
+from crdtpubsub._util.concurrency.native import Lock, Thread, close, sleep, socket, thread
 from crdtpubsub.errors import BindError, ConfigError
 
 SEND_FRAMES_MAX: Final = 128
@@ -145,7 +145,7 @@ def free_files(at_most: int) -> list[int]:
         pass
     finally:
         for fd in opened:
-            os.close(fd)
+            close(fd)
     return opened
 
 

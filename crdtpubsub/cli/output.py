@@ -27,7 +27,7 @@ def prepare_streams() -> None:
     # Otherwise a socket could get one of them, and be used as a standard stream.
     while (opened := os.open(os.devnull, os.O_RDWR)) <= STDERR:
         pass
-    os.close(opened)
+    os.close(opened)  # noqa: TID251  (a command does not use gevent)
     # Python has set a stream to None if its descriptor was closed at the start.
     sys.stdout = sys.stdout or open(1, "w", closefd=False)  # noqa: SIM115
     sys.stderr = sys.stderr or open(2, "w", closefd=False)  # noqa: SIM115

@@ -157,11 +157,26 @@ assert counts[-1] - counts[0] < 6, f"each thread leaks file descriptors: {counts
 print("done")
 """
 
+CLOSED_NODES = """
+import os, tempfile
+from crdtpubsub import SyncNode
+
+def files_after_a_node(**options):
+    SyncNode(**options).start().close()
+    return len(os.listdir("/proc/self/fd"))
+
+with tempfile.TemporaryDirectory() as directory:
+    for options in ({}, {"bind": "tcp://127.0.0.1:*", "state_dir": directory}):
+        counts = [files_after_a_node(**options) for _ in range(12)]
+        assert min(counts[-3:]) - min(counts[:3]) < 5, f"each node leaks descriptors: {counts}"
+print("done")
+"""
+
 
 @pytest.mark.parametrize(
     "work",
-    [WORK, SUBPROCESSES, CLOSE_IN_THE_HUB, LOG_HANDLER, FIRST_HUB, CHANNEL_LAYER],
-    ids=["wait", "fork", "signal", "log", "imports", "django"],
+    [WORK, SUBPROCESSES, CLOSE_IN_THE_HUB, LOG_HANDLER, FIRST_HUB, CHANNEL_LAYER, CLOSED_NODES],
+    ids=["wait", "fork", "signal", "log", "imports", "django", "descriptors"],
 )
 @pytest.mark.parametrize(
     "patch",

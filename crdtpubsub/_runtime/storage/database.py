@@ -22,7 +22,7 @@ from crdtpubsub._runtime.storage.causes import (
 )
 from crdtpubsub._util import system
 from crdtpubsub._util.concurrency.forks import after_fork_in_child
-from crdtpubsub._util.concurrency.native import RLock, sleep
+from crdtpubsub._util.concurrency.native import RLock, close, sleep
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.errors import PayloadError, StorageError
 
@@ -180,7 +180,7 @@ class Database:
             return
         self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with suppress(FileExistsError):  # another process was first
-            os.close(os.open(self.path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
+            close(os.open(self.path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
 
     def _run_transaction(self, connection: Connection, work: Callable[[Connection], T]) -> T:
         """If this raises, closing the connection rolls the transaction back."""

@@ -91,8 +91,8 @@ if not TYPE_CHECKING:
     RLock = _thread.RLock if sys.version_info < (3, 14) else _GuardedRLock
 get_ident: Final[Callable[[], int]] = _original("_thread", "get_ident")
 close: Final[Callable[[int], None]] = _original("os", "close")
-"""The unpatched `os.close`. That of gevent may switch to other greenlets, so a forked child that
-closes inherited descriptors would run the greenlets of its parent."""
+"""The unpatched `os.close`. That of gevent leaves the work to a hub, which a native thread never
+runs. It may also switch to other greenlets, in a forked child even to those of its parent."""
 _select: Final = _original("select", "select")
 _selectors: Final = WeakSet[selectors.BaseSelector]()
 
