@@ -159,6 +159,7 @@ nav:
   - Development:
       - CONTRIBUTING.md
       - dev/architecture.md
+      - dev/changing-the-core.md
       - dev/testing.md
       - dev/protocol.md
       - dev/startup.md

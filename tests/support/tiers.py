@@ -14,8 +14,9 @@ TIERS: Final = {
 
 WHOLE: Final = None
 QUICK: Final = {
-    # Convergence and the API
+    # Convergence, the protocol and the API
     "tests/crdt": WHOLE,
+    "tests/protocol": WHOLE,
     "tests/api": WHOLE,
     # Simulated clusters
     "tests/sim/test_worlds.py": WHOLE,
@@ -28,6 +29,14 @@ QUICK: Final = {
     "tests/sim/membership/test_sharding.py": WHOLE,
     "tests/sim/work/test_groups.py": WHOLE,
     "tests/sim/work/test_requests.py": WHOLE,
+    # Real nodes
+    "tests/runtime/storage/test_state_dir.py": (
+        "test_lasting_channels_and_their_deletions_survive_a_restart"
+    ),
+    "tests/runtime/test_prefetch.py": "test_busy_worker_holds_only_its_prefetch",
+    "tests/runtime/test_watch_channels.py": (
+        "test_added_and_deleted_channels_wake_the_readers_on_all_nodes"
+    ),
     # Real processes, over TCP
     "tests/cluster/membership/test_joins.py": "test_five_operations_on_three_processes",
     # The other transports. `tests/api` has Redis and NATS.
