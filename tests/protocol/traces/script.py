@@ -1,0 +1,212 @@
+"""Runs the script of a golden trace on a simulated cluster.
+
+In a trace, a line that starts with `> ` is a command: a method of `Commands`, and its arguments.
+The indented lines after it are its output. All other lines are comments.
+"""
+
+from collections import Counter
+from functools import partial
+from pathlib import Path
+
+from crdtpubsub._protocol.waits.removal import RemovalCall
+from crdtpubsub._protocol.wire.decode import decode
+from crdtpubsub._protocol.wire.messages import ACK_REQUEST, Ack, Digest, Probe
+from crdtpubsub.names import DEFAULT_SCOPE
+from crdtpubsub.sim import Weather, World
+from crdtpubsub.sim.process import CLUSTER
+from tests.protocol.traces.notation import Notation
+from tests.sim import subscribers
+
+TRACES = sorted(Path(__file__).parent.glob("*.txt"))
+PROMPT = "> "
+INDENT = "  "
+# Each frame takes 10 ms. The extra microsecond keeps an `Age` of 30 ms from being cut to 29.
+DELAY_S = 0.010_001
+SETTLE_S = 15.0  # longer than all timers of a start
+
+
+def run_script(trace):
+    """Return the trace with the output that its commands have now."""
+    world = TracedWorld()
+    commands = Commands(world)
+    lines = []
+    for line in trace.splitlines():
+        if line.startswith(INDENT):
+            continue
+        lines.append(line)
+        if line.startswith(PROMPT):
+            name, *arguments = line.removeprefix(PROMPT).split()
+            getattr(commands, name)(*arguments)
+            lines += [INDENT + output for output in world.take_output()]
+    return "\n".join(lines) + "\n"
+
+
+def is_periodic(record):
+    """Return whether idle nodes send this record too."""
+    if isinstance(record, Digest):
+        return record.rows is None and not record.stamp
+    return isinstance(record, Probe | Ack) and record != ACK_REQUEST
+
+
+class TracedWorld(World):
+    """Logs the records of each frame when it is sent, and what an application would observe."""
+
+    outbox_bytes_max = 2**20
+
+    def __init__(self):
+        super().__init__(seed=1, nodes=0, weather=Weather(delay_s=DELAY_S, jitter_s=0.0))
+        self.notation = Notation()
+        self.origin_s = 0.0  # the time that the output shows as 0
+        self.shows_periodic = False
+        self.frames_to_lose = Counter()  # by the names of sender and receiver
+        self._output = []
+        self._waits = []  # (process, name of the call, whether it is done)
+        self._logged = Counter()  # by node and list of events: how many are in the output
+        self._peer_states = {}  # by node: the states that the output has shown last
+
+    def add_node(self, name):
+        process = self.slots[super().add_node(name)]
+        self.notation.names |= {process.node: name, process.endpoint: name}
+
+    def _seeds(self):
+        return super()._seeds()[:1]
+
+    def name_of(self, process):
+        return self.notation.names[process.node]
+
+    def log_when_done(self, process, call, is_done):
+        self._waits.append((process, call, is_done))
+
+    def take_output(self):
+        self._log_events()
+        output = self._output
+        self._output = []
+        return output
+
+    def at(self, when, action, *arguments):
+        def act_and_log():
+            action(*arguments)
+            self._log_events()
+
+        super().at(when, act_and_log)
+
+    def break_link(self, link, *, refused):
+        # The simulator breaks it at once, so the peer would notice before the last frames arrive.
+        self.later(DELAY_S, partial(super().break_link, link, refused=refused))
+
+    def send(self, link, data):
+        self._log_events()  # they may have caused this frame
+        frame = decode(data, CLUSTER)
+        records = [x for x in frame.records if self.shows_periodic or not is_periodic(x)]
+        route = self.name_of(link.owner), self.name_of(link.peer)
+        is_lost = bool(records) and self.frames_to_lose[route] > 0
+        if records:
+            arrow = " -x " if is_lost else " -> "
+            self._log(arrow.join(route), *self.notation.records(frame.header, records))
+        if is_lost:
+            self.frames_to_lose[route] -= 1
+        else:
+            super().send(link, data)
+
+    def _log(self, subject, first, *others):
+        prefix = f"{1000 * (self.now - self.origin_s):4.0f} ms  {subject:6}  "
+        self._output.append(prefix + first)
+        self._output += [" " * len(prefix) + text for text in others]
+
+    def _log_events(self):
+        for process in self.slots:
+            for text in self._new_events(process):
+                self._log(self.name_of(process), text)
+
+    def _new_events(self, process):
+        before = self._peer_states.get(process, {})
+        states = self._peer_states[process] = self.states(process.index)
+        for index in sorted(before | states):
+            if before.get(index) != states.get(index):
+                yield f"* peer {self.name_of(self.slots[index])} is {states.get(index, 'removed')}"
+        for client, _channel, payload in self._unlogged(process, "delivered"):
+            yield f'* {client} receives "{payload.decode()}"'
+        for exited in self._unlogged(process, "exits"):
+            yield f"* {exited.client} gets Exit({exited.channel})"
+        for _ in self._unlogged(process, "gap_times"):
+            yield "* signals a gap"
+        for report in self._unlogged(process, "reports"):
+            yield f"* reports {report.kind}"
+        for wait in [*self._waits]:
+            caller, call, is_done = wait
+            if caller is process and is_done():
+                self._waits.remove(wait)
+                yield f"* {call} is done"
+
+    def _unlogged(self, process, attribute):
+        events = getattr(process, attribute)
+        start = self._logged[process, attribute]
+        self._logged[process, attribute] = len(events)
+        return events[start:]
+
+
+class Commands:
+    """The commands of a script. Time advances only in `run` and `settle`."""
+
+    def __init__(self, world):
+        self._world = world
+
+    def _process(self, node):
+        return {self._world.name_of(x): x for x in self._world.slots}[node]
+
+    def start(self, *nodes):
+        """Start nodes. The first node of the script is the seed of all."""
+        for node in nodes:
+            self._world.add_node(node)
+
+    def settle(self):
+        """Run without output until the cluster is idle, and count the time from there."""
+        world = self._world
+        world.run_for(SETTLE_S)
+        world.take_output()
+        world.notation.forget_hashes()
+        world.origin_s = world.now
+
+    def run(self, duration):
+        self._world.run_for(int(duration.removesuffix("ms")) / 1000)
+
+    def show_periodic(self):
+        """Also show probes, their answers, and digests that have only a root."""
+        self._world.shows_periodic = True
+
+    def lose_next_frame(self, sender, receiver):
+        """Drop the next frame that the output shows between these nodes."""
+        self._world.frames_to_lose[sender, receiver] += 1
+
+    def join(self, node, channel, client, group=""):
+        self._world.join(self._process(node).index, channel, client, group=group)
+
+    def leave(self, node, channel, client):
+        self._world.leave(self._process(node).index, channel, client)
+
+    def subscribe(self, node, channel, client):
+        process = self._process(node)
+        wait = subscribers.begin(self._world, process.index, channel, client)
+        call = f"subscribe of {client}"
+        self._world.log_when_done(process, call, lambda: wait is None or wait.done)
+
+    def publish(self, node, channel, payload):
+        self._world.publish(self._process(node).index, channel, payload.encode())
+
+    def del_channel(self, node, channel):
+        # `World.del_channel` does not wait for the owners, as the public call does.
+        process = self._process(node)
+        self._world.checks.deleting(process, DEFAULT_SCOPE, channel)
+        call = process.call(RemovalCall(process.dispatcher, DEFAULT_SCOPE, channel).steps())
+        self._world.log_when_done(process, "del_channel", lambda: call.is_done)
+
+    def close(self, node):
+        """Flush, and then say goodbye. A real node's shutdown has further steps for rare cases."""
+        process = self._process(node)
+
+        def steps():
+            yield from process.flush_steps(timeout_s=4.0, later=True)
+            self._world.later(0.0, self._world.goodbye, process.index)
+
+        process.call(steps())
+        self._world.log_when_done(process, "close", lambda: not process.running)

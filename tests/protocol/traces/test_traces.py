@@ -1,0 +1,47 @@
+"""The nodes send the records that the golden traces show."""
+
+from dataclasses import replace
+from difflib import unified_diff
+from pathlib import Path
+
+import pytest
+
+from crdtpubsub._protocol.wire.encode import Encoder
+from crdtpubsub._protocol.wire.messages import Returns
+from tests.protocol.traces.script import TRACES, run_script
+
+HERE = Path(__file__).parent
+
+
+def difference(path):
+    """Return a diff from the stored trace to the current one, which is empty if they are equal."""
+    stored = path.read_text("utf-8")
+    current = run_script(stored)
+    lines = unified_diff(stored.splitlines(), current.splitlines(), path.name, "now", lineterm="")
+    return "\n".join(lines)
+
+
+@pytest.mark.parametrize("path", TRACES, ids=lambda path: path.stem)
+def test_trace_is_unchanged(path):
+    if diff := difference(path):
+        advice = "If this change is intended, run `python -m tests.protocol.traces`."
+        pytest.fail(f"{diff}\n\n{advice}", pytrace=False)
+
+
+def test_changed_record_shows_as_a_readable_diff(monkeypatch):
+    encode = Encoder.record
+
+    def encode_with_bug(encoder, record):
+        if isinstance(record, Returns):
+            record = replace(record, first=record.first + 1)
+        return encode(encoder, record)
+
+    monkeypatch.setattr(Encoder, "record", encode_with_bug)
+    lines = difference(HERE / "returned_job.txt").splitlines()
+    assert "-    10 ms  B -> A  Returns(first=#0 bitmap=0b1)" in lines
+    assert "+    10 ms  B -> A  Returns(first=#1 bitmap=0b1)" in lines
+
+
+def test_protocol_page_links_to_each_trace():
+    page = (HERE.parents[2] / "docs" / "dev" / "protocol.md").read_text("utf-8")
+    assert [path.name for path in TRACES if f"traces/{path.name})" not in page] == []
