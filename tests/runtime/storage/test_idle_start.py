@@ -1,15 +1,18 @@
 """A start with nothing to save changes no file, so it restarts no reloader."""
 
 import os
+import shutil
+import threading
 
 import pytest
 
 from crdtpubsub import SyncNode
 from crdtpubsub._runtime.storage import keeper
 from crdtpubsub._runtime.storage.database import FILE_NAME
-from crdtpubsub._runtime.storage.stored_scope import FIRST_NOTE_S
-from tests.runtime.storage.helpers import added, stored_scope
+from crdtpubsub._runtime.storage.stored_scope import FIRST_NOTE_S, StoredScope
+from tests.runtime.storage.helpers import added, on_disk, stored_scope
 from tests.support.nodes import WAIT_S
+from tests.support.waiting import wait_until
 
 LOOPBACK = "tcp://127.0.0.1:*"
 
@@ -39,6 +42,39 @@ def test_start_and_close_change_neither_the_file_nor_the_directory(content, scop
             scope_of(node).met(1, timeout=WAIT_S)
             assert len(scope_of(node).channels()) == (content == "a channel")
     assert [path.stat().st_mtime for path in paths] == [86400, 86400]
+
+
+@pytest.mark.net
+@pytest.mark.parametrize(
+    ("at_peer", "is_written"),
+    [(["chess", "go"], False), (["chess"], True), (["chess", "go", "poker"], True)],
+)
+def test_what_a_peer_sends_before_the_load_is_written_only_if_it_is_new(
+    at_peer, is_written, tmp_path, monkeypatch
+):
+    own, peers = tmp_path / "own", tmp_path / "peers"
+    may_load = threading.Event()
+    load = StoredScope.load
+    with SyncNode(LOOPBACK, state_dir=peers) as peer:
+        games = peer.scope("games")
+        for channel in ("chess", "go"):
+            games.add_channel(channel, outlives_node=True)
+        shutil.copytree(peers, own)
+        os.utime(own / FILE_NAME, (86400, 86400))
+        if "go" not in at_peer:
+            games.del_channel("go")
+        if "poker" in at_peer:
+            games.add_channel("poker", outlives_node=True)
+        with SyncNode(seeds=[peer.endpoint], state_dir=own) as node:
+            monkeypatch.setattr(StoredScope, "load", lambda self: may_load.wait() and load(self))
+            try:
+                opened = node.scope("games")
+                wait_until(lambda: list(opened.channels()) == at_peer)
+            finally:
+                may_load.set()
+            opened.met(1, timeout=WAIT_S)
+    assert ((own / FILE_NAME).stat().st_mtime != 86400) == is_written
+    assert on_disk(own, "games") == at_peer
 
 
 @pytest.mark.parametrize(

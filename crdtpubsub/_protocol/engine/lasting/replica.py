@@ -74,7 +74,7 @@ class LastingChannels:
             for delta in whole.slices(slice_adds):
                 self.store.merge(delta, kept_s, is_saved=True)
                 yield True
-            self.store.adopt_age(whole.owner, age_s)
+            self.store.on_creator_loaded(whole, age_s)
         self.store.on_loaded(ran_s)
 
     def close(self) -> None:

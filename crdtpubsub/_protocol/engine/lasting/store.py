@@ -237,6 +237,14 @@ class LastingStore:
             self.unsaved.add(creator, seqs, channels)
         self._cluster.out.append(LastingChanged(self.scope, channels))
 
+    def on_creator_loaded(self, stored: Delta, age_s: float) -> None:
+        """All slices are merged. What a peer sent before the load needs no write if it is there."""
+        self.adopt_age(stored.owner, age_s)
+        seen, size, _ = self.members.tally(stored.owner)
+        is_equal = seen == stored.ranges and size == sum(map(len, stored.entries.values()))
+        if is_equal and self.unsaved is not None:
+            self.unsaved.discard(stored.owner)
+
     def on_loaded(self, ran_s: float) -> None:
         """The directory is a replica too, which has been open for `ran_s` before this process."""
         self.adopt_open_time(ran_s)

@@ -55,6 +55,12 @@ class Unsaved:
             changes.channels.update(channels)
         union_in_place(changes.seqs.setdefault(creator, []), seqs)
 
+    def discard(self, creator: NodeId) -> None:
+        """The directory has all that this node knows of the creator."""
+        self._waiting.seqs.pop(creator, None)
+        if not self._waiting.seqs:
+            self._waiting = _Changes()
+
     def has_creator(self, creator: NodeId) -> bool:
         return creator in self._waiting.seqs or creator in self._writing.seqs
 
