@@ -73,7 +73,7 @@ from crdtpubsub._api.for_integrations.undelivered import (
     is_open_on_a_peer,
     losses_of,
 )
-from crdtpubsub._api.hooks.lifecycle import install_uvicorn_hook
+from crdtpubsub._api.hooks.lifecycle import install_uvicorn_hook, report_losses_at_exit
 from crdtpubsub._api.node import LOOPBACK, shared_nodes
 from crdtpubsub._api.sharded import ShardedScope
 from crdtpubsub._api.sync import copy_docstrings_from

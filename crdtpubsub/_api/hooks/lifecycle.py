@@ -28,7 +28,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator
 from types import ModuleType
-from typing import Final, NoReturn
+from typing import Final, NoReturn, Protocol
 
 from crdtpubsub._api.hooks.rq import is_in_job
 from crdtpubsub._api.hooks.uwsgi import UwsgiSupport, install_post_fork_hook
@@ -41,8 +41,14 @@ from crdtpubsub._util.concurrency.threads import run
 from crdtpubsub._util.private_parts import private_attribute
 from crdtpubsub._util.system import monotonic
 
+
+class LossReporter(Protocol):
+    def report_losses(self) -> None: ...
+
+
 _created: weakref.WeakSet[Runtime] = weakref.WeakSet()
 _running: weakref.WeakSet[Runtime] = weakref.WeakSet()
+_loss_reporters: weakref.WeakSet[LossReporter] = weakref.WeakSet()
 _worker_hooks_installed = False  # see `_install_worker_hooks`
 _uwsgi: Final = UwsgiSupport(lambda: list(_running))
 
@@ -77,6 +83,11 @@ def register_started(node: Runtime) -> None:
     _uwsgi.on_start(node.status.name)
 
 
+def report_losses_at_exit(reporter: LossReporter) -> None:
+    """Call the reporter once the nodes have closed, since their last deliveries may overflow."""
+    _loss_reporters.add(reporter)
+
+
 def _close_all(**_signal_args: object) -> None:  # Celery's signal passes keywords
     detect_fork()
     nodes = list(_running)
@@ -86,6 +97,8 @@ def _close_all(**_signal_args: object) -> None:  # Celery's signal passes keywor
         node.close()
     wait_for_log_threads()
     log_deferred_warnings()
+    for reporter in list(_loss_reporters):
+        reporter.report_losses()
 
 
 def _close_late_nodes() -> None:
@@ -283,6 +296,7 @@ def _forget_in_child() -> None:
     for node in list(_created):
         node.after_fork()  # a node that was started then raises `ForkedError`
     _running.clear()  # the parent closes its own nodes
+    _loss_reporters.clear()
     _worker_hooks_installed = False
 
 

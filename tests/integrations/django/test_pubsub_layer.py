@@ -140,18 +140,24 @@ async def test_queue_is_full_at_16_mib_and_its_process_logs_that(sender_index, c
     assert "or 16 MiB; send less" in record.getMessage()
 
 
-def test_overflow_just_before_the_exit_is_logged():
-    program = """if True:
-        import asyncio
+@pytest.mark.parametrize(
+    "start", ["main()", "multiprocessing.get_context('fork').Process(target=main).start()"]
+)
+def test_overflow_just_before_the_exit_is_logged(start):
+    program = f"""if True:
+        import asyncio, multiprocessing
         from crdtpubsub.django import PubSubChannelLayer
 
         async def overflow(layer):
             await layer.group_add("room", await layer.new_channel())
             for _ in range(3):
-                await layer.group_send("room", {})
+                await layer.group_send("room", dict())
+
+        def main():
+            asyncio.run(overflow(layer))
 
         layer = PubSubChannelLayer(capacity=2)
-        asyncio.run(overflow(layer))
+        {start}
     """
     ran = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, check=True
