@@ -42,6 +42,8 @@ def test_reader_is_called_within_its_own_call(readable_fd):
     assert returned == [2, 1, 0]
 
 
+@pytest.mark.nightly
+@pytest.mark.outside
 def test_reader_works_on_uvloop(readable_fd):
     uvloop = pytest.importorskip("uvloop", reason="uvloop is not installed")
     calls = []
