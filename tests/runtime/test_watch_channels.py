@@ -419,10 +419,10 @@ async def test_one_change_costs_the_same_on_a_large_site(monkeypatch):
 
     monkeypatch.setattr(channel_lists.Version, "names", counted_names)
     small = await costs_of_one_channel(10)
-    large = await costs_of_one_channel(1000)
+    large = await costs_of_one_channel(3000)
     assert len(snapshots) == 4  # each first item compares two versions
     for small_cost, large_cost in zip(small, large, strict=True):
-        assert large_cost < small_cost + 500  # less than a step for each room
+        assert large_cost < small_cost + 1500  # half a step for each room; timers add up to 600
 
 
 # ---------------------------------------------------------------- get
