@@ -14,12 +14,58 @@ from typing import Final
 
 import pytest
 
+from tests.cluster.cluster import STRICT
 from tests.project.pages import ROOT, programs, save_programs
 from tests.support.systems import needs_unix, short_directory
 
 pytestmark = [pytest.mark.slow, pytest.mark.net, needs_unix("ipc transport")]
 
 PAGE: Final = "docs/from-a-hashmap.md"
+CLUSTERS: Final = ["demo.py", "sharding.py", "homes.py", "heartbeats.py"]
+
+RESTART: Final = """
+from tempfile import TemporaryDirectory
+
+from demo import run_until, show, start
+from node import Node
+
+if __name__ == "__main__":
+    with TemporaryDirectory() as directory:
+        process = start(Node, "node1", directory, "amy")
+        start(Node, "node2", directory)
+        node = Node("node0", directory)
+        run_until(node, lambda: node.members("room"))
+        node.del_client("room", "amy@node1")
+        process.kill()
+        process.join()
+        start(Node, "node1", directory, "ann")
+        run_until(node, lambda: node.members("room"))
+        node.send_msg("room", "hello")
+        show(node, "restarted")
+"""
+
+PAUSE: Final = """
+import os
+import signal
+from tempfile import TemporaryDirectory
+
+from demo import run_until, start
+from heartbeats import HeartbeatNode, show
+
+if __name__ == "__main__":
+    with TemporaryDirectory() as directory:
+        process = start(HeartbeatNode, "node1", directory, "amy")
+        node = HeartbeatNode("node0", directory)
+        node.add_channel("room")
+        node.add_client("room", "bob")
+        run_until(node, lambda: "node1" in node.alive)
+        os.kill(process.pid, signal.SIGSTOP)
+        run_until(node, lambda: "node1" not in node.alive)
+        show(node, "paused")
+        os.kill(process.pid, signal.SIGCONT)
+        run_until(node, lambda: "node1" in node.alive)
+        show(node, "resumed")
+"""
 
 
 @pytest.fixture
@@ -47,7 +93,7 @@ def run(program: Path) -> tuple[int, str, str]:
     Child processes inherit the pipes, so one that keeps running causes a timeout.
     """
     with subprocess.Popen(
-        [sys.executable, "-B", program.name],
+        [sys.executable, "-B", *STRICT, program.name],
         cwd=program.parent,
         env={**os.environ, "TMPDIR": str(program.parent)},
         stdout=subprocess.PIPE,
@@ -67,14 +113,14 @@ def leftover_files(directory: Path) -> set[str]:
     return {path.name for path in directory.iterdir()} - set(programs(PAGE))
 
 
-@pytest.mark.parametrize("name", ["control.py", "lww.py", "orset.py", "demo.py", "sharding.py"])
+@pytest.mark.parametrize("name", ["control.py", "lww.py", "orset.py", *CLUSTERS])
 def test_program_prints_the_output_on_the_page(name: str, directory: Path) -> None:
     assert run(directory / name) == (0, shown_output(name), "")
     assert not leftover_files(directory)
 
 
 @pytest.mark.parametrize("method", multiprocessing.get_all_start_methods())
-@pytest.mark.parametrize("name", ["demo.py", "sharding.py"])
+@pytest.mark.parametrize("name", CLUSTERS)
 def test_every_start_method_works(name: str, method: str, directory: Path) -> None:
     guard = 'if __name__ == "__main__":\n'
     setting = f"    multiprocessing.set_start_method({method!r})\n"
@@ -97,3 +143,38 @@ def test_nodes_exit_if_the_demo_is_killed(directory: Path) -> None:
     edit(directory / "demo.py", 'node.del_channel("room")', kill)
     code, _, _ = run(directory / "demo.py")
     assert code == -signal.SIGKILL
+
+
+def test_restarted_node_keeps_its_new_clients(directory: Path) -> None:
+    (directory / "restart.py").write_text(RESTART, "utf-8")
+    expected = (
+        "restarted\n"
+        "  node0 stores {'room': ['ann@node1']}\n"
+        "  node1 stores {'room': ['ann@node1']}\n"
+        "    ann received hello\n"
+        "  node2 stores {'room': ['ann@node1']}\n"
+    )
+    assert run(directory / "restart.py") == (0, expected, "")
+
+
+def test_paused_node_is_listed_again(directory: Path) -> None:
+    (directory / "pause.py").write_text(PAUSE, "utf-8")
+    expected = (
+        "paused: lists ['bob@node0'], hides ['amy@node1']\n"
+        "resumed: lists ['amy@node1', 'bob@node0'], hides []\n"
+    )
+    assert run(directory / "pause.py") == (0, expected, "")
+
+
+def test_false_timeouts_do_not_change_the_output(directory: Path) -> None:
+    """Running nodes often miss a timeout this short, as they would on a slow machine."""
+    edit(directory / "heartbeats.py", "TIMEOUT_S = 1", "TIMEOUT_S = 0.03")
+    assert run(directory / "heartbeats.py") == (0, shown_output("heartbeats.py"), "")
+
+
+def test_deleting_a_channel_at_its_home_reaches_its_clients(directory: Path) -> None:
+    edit(directory / "homes.py", '"send_msg", "room", "hello"', '"del_channel", "room"')
+    code, stdout, _ = run(directory / "homes.py")
+    assert code == 0
+    assert stdout.count("amy received exit") == 1
+    assert "'room'" not in stdout
