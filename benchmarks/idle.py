@@ -28,7 +28,7 @@ from benchmarks.harness.command import Parser, run_command
 from benchmarks.harness.output import ROOT, emit
 from benchmarks.harness.processes import cpu_seconds, rss_bytes
 from benchmarks.harness.progress import steps
-from crdtpubsub._transport.broker.roster import ALL, CALL, CHECK, CHECK_S, ROLL, address_of
+from crdtpubsub._transport.broker.roster import ALL, CALL, CHECK, HEARTBEAT_S, ROLL, address_of
 from crdtpubsub.names import VIA, NodeId
 from crdtpubsub.sim.checks import Checks
 from crdtpubsub.sim.process import CLUSTER, Process
@@ -112,7 +112,7 @@ async def measure(server: str, tree: Path, count: int, args: argparse.Namespace)
 
     async def check_regularly() -> None:
         while True:
-            await asyncio.sleep(CHECK_S * (10 if args.slow_timers else 1))
+            await asyncio.sleep(HEARTBEAT_S * (10 if args.slow_timers else 1))
             publish(peers.real or ALL, CHECK)
 
     async def live_peers() -> int:

@@ -1,45 +1,27 @@
 """The nodes that are connected to the broker, and the links to them. No I/O, and no clock.
 
 Each node subscribes to its *address*, a hash of its endpoint, and to `ALL`. Sorted by address, the
-nodes form a ring. A *publication* is here any message to the broker. If it reaches no other node,
-the broker says so, and `on_nobody` gets its *tag*: a local label, usually the target address.
+nodes form a ring. The engine dials a node that the roster reports as `Found`, probes one that is
+`Unheard`, and suspects one that is `Absent`.
 
-The roster reports to the engine through `events`:
+A node A finds the others by a *roll*, a list of the nodes that are connected:
 
-    Found     these nodes are connected; the engine dials them
-    Absent    that node is not connected; the engine suspects it
-    Unheard   the heartbeat of that node is overdue; the engine probes it
+    A -> all   CALL    after connecting. Each node reports A as `Found`
+    B -> A     ROLL    from the next few nodes of the ring. A reports the roll as `Found`
+    A -> C     KNOCK   if A dials C, which it knows only from gossip. C's ROLL names only C
 
-A node finds the others by a *roll*, a list of the nodes that are connected:
+Each node sends a regular HEARTBEAT to the next one in the ring. If that stops arriving, the next
+node reports the sender as `Unheard`.
 
-    A -> all   CALL(A)            after connecting. Each node reports A as `Found`, and dials it
-    B -> A     ROLL(endpoints)    from the next few nodes of the ring. A reports these as `Found`
+The broker tells a sender if its message has found no subscriber. The addressee is then *missing*,
+until a CHECK decides whether it is absent. For example, in the ring A, B, C, the process of C ends:
 
-KNOCK serves two rare cases:
+    0.0 s   B's HEARTBEAT to C finds no subscriber. C is missing, so B sends one to A in its place
+    0.3 s   B's CHECK to C finds none either. B reports C as `Absent`, and sends GONE(C) to all
+            A gets that, sends its own CHECK to C, and reports `Absent` too
 
-    A -> B     KNOCK(A)           A dials B, which is not in A's ring, as when A knows it only from
-                                  gossip. B answers with a ROLL that names only itself
-    B -> A     KNOCK(B, ms, ms)   precedes B's ROLL for a new A, if other nodes may be reconnecting.
-                                  Just after an outage, A reports none as `Absent` for the first
-                                  time. The second is the longest return time that B knows
-
-Each node watches the next one in the ring:
-
-    B -> C     CHECK(B)           regularly. If two checks find no subscriber, B reports C as
-                                  `Absent`. If B's checks stop arriving, C reports B as `Unheard`
-    B -> all   GONE(C)            each node then checks C itself
-
-A node that is far from the broker announces its *return time*, for which the others wait longer
-after an outage. It does so after connecting, when that time changes, and to each new caller:
-
-    B -> all   CHECK(B, endpoint, ms)
-
-A node is *in doubt* from the first publication that finds no subscriber at its address until a
-second check decides. For example, in the ring A, B, C, the process of C ends:
-
-    0.0 s   B's regular CHECK to C finds no subscriber. C is in doubt, and B checks A in its place
-    0.3 s   B's second CHECK to C finds none either. B reports `Absent`, and sends GONE(C)
-            A gets that, checks C once, and reports `Absent` too
+A node that is far from the broker announces its RECONNECT_TIME: after connecting, when that time
+changes, and to each new caller. After an outage, the others wait that much longer for it.
 
 A link is a table entry, and outlives the connection to the broker: the engine resends lost frames,
 whereas renewing all links would repeat every handshake after a restart of the broker.
@@ -75,34 +57,34 @@ from crdtpubsub.names import is_via
 
 FRAME: Final = b"\xc5p"  # a frame of `_protocol/wire/`
 SEALED: Final = b"\xc5S"  # any other kind, encrypted: see `seal.py`
-CALL: Final = b"\xc5C"
-ROLL: Final = b"\xc5R"
-KNOCK: Final = b"\xc5K"
-CHECK: Final = b"\xc5N"
-GONE: Final = b"\xc5G"
-KINDS: Final = (FRAME, SEALED, CALL, ROLL, KNOCK, CHECK, GONE)
+CALL: Final = b"\xc5C"  # endpoint, node id, unanswered calls, "new" (it has no roll yet) or "old"
+ROLL: Final = b"\xc5R"  # the caller's node id, or "" in answer to a KNOCK; then the endpoints
+KNOCK: Final = b"\xc5K"  # endpoint; from `_answer_call` also two durations in milliseconds
+GONE: Final = b"\xc5G"  # the address of the absent node
+# These three share their bytes, which every release accepts. Their fields distinguish them.
+HEARTBEAT: Final = b"\xc5N"  # the sender's address
+CHECK: Final = HEARTBEAT  # no fields: it only tests whether there is a subscriber
+RECONNECT_TIME: Final = HEARTBEAT  # the sender's address, its endpoint, milliseconds
+KINDS: Final = (FRAME, SEALED, CALL, ROLL, KNOCK, HEARTBEAT, GONE)
 """The first two bytes of a message. Except in FRAME and SEALED, the fields follow as lines of text.
-A later release may append fields to CALL, KNOCK and CHECK."""
+A later release may append fields to CALL, KNOCK and RECONNECT_TIME."""
 
 ALL: Final = "all"
-FIRST: Final = "first"
-"""The tag of a CHECK to `ALL` that a starting node publishes before it subscribes. If that finds no
-subscriber, the node is the first of its cluster."""
-_AGAIN: Final = "again-"  # with an address: the tag of a second check
-_UNUSED: Final = "unused"  # a tag that `on_nobody` ignores
+FIRST: Final = "first"  # the tag of a starting node's CHECK to `ALL`, sent before it subscribes
+_CHECK_TAG: Final = "again-"  # followed by an address: the tag of a CHECK to a missing node
+_IGNORED_TAG: Final = "unused"
 
-CHECK_S: Final = 0.4
+HEARTBEAT_S: Final = 0.4
 UNHEARD_S: Final = 0.5
-"""The interval of checks, and how long a node waits for one before it reports `Unheard`. Both are
-multiplied by `Roster.stretch`."""
+"""The interval of heartbeats, and how long a node waits for one. `Roster.stretch` scales both."""
 CONFIRM_S: Final = 0.3
 """A node may lack its subscription for this long, as when it moves to another server."""
 SETTLE_S: Final = 3.0
 SETTLE_PER_NODE_S: Final = 0.05
 """After a reconnection, others may be reconnecting too. No node is `Absent` until the cluster has
 *settled*, which takes this long."""
-RETURN_CHANGE_S: Final = 0.25
-"""A smaller change of this node's return time is not announced."""
+RECONNECT_CHANGE_S: Final = 0.25
+"""A smaller change of this node's reconnect time is not announced."""
 CALL_MIN_S: Final = 0.25
 CALL_MAX_S: Final = 5.0
 """Bounds of the backoff of an unanswered call. The first node of the ring keeps calling at the
@@ -115,7 +97,7 @@ CALLS_COUNTED_MAX: Final = 16
 NODES_MAX: Final = 16_384
 
 Publish = Callable[[str, bytes, str], None]
-"""Takes an address or `ALL`, a message, and the tag for `Roster.on_nobody`."""
+"""Takes an address or `ALL`, a message, and a *tag*: a local label for `Roster.on_nobody`."""
 
 
 def address_of(endpoint: str) -> str:
@@ -137,50 +119,54 @@ class Roster:
     ) -> None:
         self.endpoint = endpoint
         self.events: list[TransportEvent] = []
-        self.connected = False
-        # The server forwards frames a round trip before `on_subscribed`. They must not overtake its
-        # `BrokerState`, which gives the clients the gap of an outage.
-        self._early_frames: list[FrameIn] = []
         self.stretch = max(1.0, config.probe_interval_s / DEFAULT_INTERVAL_S)
-        """The factor for the intervals of checks and pings. Above 1 if probes are set slower."""
+        """Scales the intervals of heartbeats and pings. Above 1 if probes are set slower."""
         self.lag = BrokerLag(node_id)  # estimates how long the broker takes to answer
         self._return_times = return_times  # the engine's table; it gets each announcement
         self._node_id = node_id
         self._publish = publish
-        self._present: dict[str, str] = {}  # address -> endpoint, of the other connected nodes
-        self._ring: list[str] = []  # the keys of `_present`, sorted
-        self._callers: dict[str, str] = {}  # address -> the node id in its last call
-        self._dialled: dict[str, str] = {}  # address -> endpoint, of the links that are wanted
-        self._up: dict[str, str] = {}  # endpoint -> address, of the links that are up
-        self._blocked: dict[str, None] = {}  # endpoints that get a `Writable` after the reconnect
-        # Address -> when to send the second check; inf once it is sent. The broker reports nothing
-        # if that check finds a subscriber, so the entry then stays at inf.
-        self._doubts: dict[str, float] = {}
-        # The addresses for which this node would send GONE: the next node in the ring, and those
-        # that it checks while that node is in doubt.
-        self._watched: set[str] = set()
-        self._has_roll = False  # a call of this node was answered, or found no listener
-        self._was_lost = False  # a connection has ended or failed before
-        # When this node begins to answer calls. It waits for its own roll, because until then it
-        # may not know all nodes: those that ignore its call may just be paused. But it waits for at
-        # most `resume_s`. Its only listener may be another program with a wildcard subscription,
-        # which never answers, and then no node would ever get a roll.
-        self._may_answer_at = now + config.resume_s
-        self._unanswered_calls = 0
+
+        self.connected = False
+        self._was_lost = False  # a connection has ended or failed; never reset
+        self._settled_at = now  # the earliest CHECK of a node that goes missing
+        # Empty while `connected`. The server forwards frames a round trip before `on_subscribed`.
+        # They must not overtake its `BrokerState`, which gives the clients the gap of an outage.
+        self._early_frames: list[FrameIn] = []
+
+        # The other nodes that count as connected, at most `NODES_MAX`.
+        self._present: dict[str, str] = {}  # address -> endpoint
+        self._ring: list[str] = []  # always `sorted(_present)`
+        self._callers: dict[str, str] = {}  # address in `_present` -> the node id of its last call
+
+        # The links. Each of these tables is a subset of the one above it.
+        self._dialled: dict[str, str] = {}  # address -> endpoint, from `connect` to `disconnect`
+        self._up: dict[str, str] = {}  # endpoint -> address, from `Connected` to `Disconnected`
+        self._blocked: dict[str, None] = {}  # endpoints owed a `Writable`; empty while `connected`
+
+        # The roll call.
+        self._has_roll = False  # a call was answered, or found no subscriber; never reset
+        self._unanswered_calls = 0  # on this connection, since the last answer
         self._last_call_at = now
         self._next_call_at = now
-        self._next_check_at = now
-        self._unheard_at = now  # when to report the previous node, unless its check arrives
-        self._settled_at = now  # until then, a missing subscriber may just be reconnecting
+        # -inf once this node has a roll, or is the first. Until then it may not know all nodes, as
+        # those that ignore its call may be paused. The wait is bounded, because the only subscriber
+        # may be another program with a wildcard, and then no node would ever get a roll.
+        self._may_answer_at = now + config.resume_s
+
+        # Failure detection.
+        self._next_heartbeat_at = now
+        self._unheard_at = now  # each heartbeat of the previous node postpones this
+        # Address in `_present` or `_dialled` -> when its CHECK is due; inf once that is sent. The
+        # broker reports nothing if the CHECK finds a subscriber, so the entry then stays at inf.
+        self._missing: dict[str, float] = {}
+        # The addresses in `_present` for which this node would send GONE: the next one in the ring,
+        # and those after it while it is missing.
+        self._watched: set[str] = set()
 
     # ---------------------------------------------------------------- the connection
 
     def on_subscribed(self, now: float, *, counts_right: bool = True) -> None:
-        """Handle a new connection.
-
-        `counts_right` is False if the broker fails to report missing subscribers, as behind some
-        proxies. It is only passed on, for a warning.
-        """
+        """Handle a new connection. `counts_right` is only passed on: see `BrokerState`."""
         self.connected = True
         self._unanswered_calls = 0
         self._unheard_at = now + UNHEARD_S * self.stretch
@@ -194,7 +180,7 @@ class Roster:
         self._early_frames.clear()
         self.events += map(Writable, self._blocked)
         self._blocked.clear()
-        self._update_return_time(is_news=self._return_times.of(self.endpoint) > 0)
+        self._update_reconnect_time(is_news=self._return_times.of(self.endpoint) > 0)
         self._call(now)
 
     def on_lost(self, why: str) -> None:
@@ -202,7 +188,7 @@ class Roster:
         self.connected = False
         self._was_lost = True
         self._early_frames.clear()  # they are unacknowledged, so their senders resend them
-        self._doubts.clear()
+        self._missing.clear()
         self._blocked.update(dict.fromkeys(self._up))
         self.events.append(BrokerState(connected=False, why=why))
 
@@ -267,46 +253,41 @@ class Roster:
                 self._early_frames.append(FrameIn(message))
             return True
         match message[2:].decode(errors="replace").split("\n", NODES_MAX + 2):
-            case [endpoint, node_id, pluses, age, *_] if kind == CALL and _is_node(endpoint):
+            case [endpoint, node_id, repeats, age, *_] if kind == CALL and _is_node(endpoint):
                 if endpoint != self.endpoint:
-                    repeats = min(len(pluses), CALLS_COUNTED_MAX)  # a + for each unanswered call
-                    is_new = age == "new"
-                    self._on_call(endpoint, node_id[:32], repeats, is_new, now)
+                    self._on_call(endpoint, node_id[:32], _decode_count(repeats), age == "new", now)
             case [node_id, *endpoints] if kind == ROLL and all(map(_is_node, endpoints)):
-                # A roll begins with the id of the caller, or with '' if it answers a KNOCK.
                 self._on_roll(endpoints, answers_call=node_id == self._node_id)
             case [endpoint, *durations] if kind == KNOCK and _is_node(endpoint):
                 self._on_knock(endpoint, now, *map(_seconds, durations[:2]))
             case [address] if kind == GONE:
                 if address in self._present:
-                    # Another node has sent GONE, so this one need not. Its report replaces the
-                    # first check, and the second is due at once.
-                    self._watched.discard(address)
-                    self._doubts[address] = max(now, self._settled_at)
-            case [_, endpoint, return_ms, *_] if kind == CHECK and _is_node(endpoint):
-                if return_ms.isdecimal() and len(self._return_times) < NODES_MAX:
-                    self._return_times.record(endpoint, _seconds(return_ms))
-            case [address, *_] if kind == CHECK:
-                # A check from the previous node is its heartbeat. So is one that names no sender:
-                # a check of release 0.3, a `FIRST` check or a second check.
-                if address in ("", self._previous()):
+                    self._watched.discard(address)  # one GONE is enough
+                    self._missing[address] = max(now, self._settled_at)  # without `CONFIRM_S`
+            case [_, endpoint, duration, *_] if kind == RECONNECT_TIME and _is_node(endpoint):
+                if duration.isdecimal() and len(self._return_times) < NODES_MAX:
+                    self._return_times.record(endpoint, _seconds(duration))
+            case [sender, *_] if kind == HEARTBEAT:
+                # A heartbeat of release 0.3 names no sender. So a CHECK counts as one too.
+                if sender in ("", self._previous()):
                     self._unheard_at = now + UNHEARD_S * self.stretch
             case _:
                 return False
         return True
 
     def _previous(self) -> str | None:
-        """Return the address before this node's in the ring. That node checks this one."""
+        """Return the address before this node's in the ring."""
         ring = self._ring
         return ring[bisect_left(ring, address_of(self.endpoint)) - 1] if ring else None
 
-    def _send(self, to: str, kind: bytes, *fields: str) -> None:
-        """Publish a message to an address or to `ALL`, which is also its tag."""
-        self._publish(to, kind + "\n".join(fields).encode(), to)
+    def _send(self, to: str, kind: bytes, *fields: str, tag: str | None = None) -> None:
+        """Publish a control message. By default, its tag is `to`: an address or `ALL`."""
+        self._publish(to, kind + "\n".join(fields).encode(), tag or to)
 
     def _call(self, now: float) -> None:
+        repeats = _encode_count(self._unanswered_calls)
         age = "old" if self._has_roll else "new"
-        self._send(ALL, CALL, self.endpoint, self._node_id, "+" * self._unanswered_calls, age)
+        self._send(ALL, CALL, self.endpoint, self._node_id, repeats, age)
         self._last_call_at = now
         pause_s = CALL_MIN_S * 2**self._unanswered_calls
         # Wait 20 ms longer for each node. When many start at once, they answer late, and each
@@ -315,57 +296,58 @@ class Roster:
         self._unanswered_calls = min(self._unanswered_calls + 1, CALLS_COUNTED_MAX)
 
     def _on_call(self, endpoint: str, node_id: str, repeats: int, is_new: bool, now: float) -> None:
-        """Add the caller, and answer if it is this node's turn. A new caller has no roll yet."""
+        """Add the caller, and answer if this node is among the next few after it in the ring."""
         address = address_of(endpoint)
         if is_new and not is_via(endpoint) and self._callers.get(address) != node_id:
             # A `via://` endpoint contains its node's id. Any other can be the same after a restart,
             # so a link that is up may belong to the previous process.
             self._link_down(endpoint)
-        self._doubts.pop(address, None)
+        self._missing.pop(address, None)
         self._add(endpoint)
         if address not in self._present:  # the ring is full
             return
         if self._callers.get(address) != node_id and self._return_times.of(self.endpoint):
-            self._announce_return_time(address)
+            self._announce_reconnect_time(address)
         self._callers[address] = node_id
         self.lag.on_call(len(self._ring))  # each call is load on the broker
         if address not in self._dialled:
-            # `late`: the caller is no new node, so it may have missed this node's first messages.
+            # An old caller may have missed this node's first messages.
             self.events.append(Found((endpoint,), late=not is_new))
-        # Only the first few nodes after the caller in the ring answer. Count the nodes that lie
-        # between the caller and this one; the ring wraps around.
-        ring = self._ring
-        own_place = bisect_left(ring, address_of(self.endpoint))
-        nodes_between = (own_place - bisect_right(ring, address)) % len(ring)
-        is_answerer = nodes_between < ANSWERERS * 2**repeats
-        if is_answerer and now >= self._may_answer_at:
-            settle_ms = int(1000 * max(0.0, self._settled_at - now))
-            return_ms = int(1000 * self._return_times.longest_s)
-            if is_new and (settle_ms or return_ms):
-                self._send(address, KNOCK, self.endpoint, str(settle_ms), str(return_ms))
-            self._send(address, ROLL, node_id, self.endpoint, *self._present.values())
+        if now >= self._may_answer_at and self._nodes_between(address) < ANSWERERS * 2**repeats:
+            self._answer_call(address, node_id, is_new, now)
+
+    def _nodes_between(self, address: str) -> int:
+        """Count the nodes of the ring that come after `address` and before this node."""
+        own_place = bisect_left(self._ring, address_of(self.endpoint))
+        return (own_place - bisect_right(self._ring, address)) % len(self._ring)
+
+    def _answer_call(self, address: str, node_id: str, is_new: bool, now: float) -> None:
+        """Send the roll. A new caller first learns how long others may need to reconnect."""
+        settle_ms = int(1000 * max(0.0, self._settled_at - now))
+        reconnect_ms = int(1000 * self._return_times.longest_s)
+        if is_new and (settle_ms or reconnect_ms):
+            self._send(address, KNOCK, self.endpoint, str(settle_ms), str(reconnect_ms))
+        self._send(address, ROLL, node_id, self.endpoint, *self._present.values())
 
     def _on_knock(
-        self, endpoint: str, now: float, settle_s: float = 0.0, return_s: float = 0.0
+        self, endpoint: str, now: float, settle_s: float = 0.0, reconnect_s: float = 0.0
     ) -> None:
         if not self._has_roll:
             self._settled_at = max(self._settled_at, now + settle_s)
-            self._return_times.on_relayed(return_s)
+            self._return_times.on_relayed(reconnect_s)
         self._add(endpoint)
         self._send(address_of(endpoint), ROLL, "", self.endpoint)
 
     def _on_roll(self, endpoints: Sequence[str], *, answers_call: bool) -> None:
         """Add the nodes of a roll, which answers either a call of this node or a KNOCK."""
         others = [x for x in endpoints if x != self.endpoint]
-        is_first_roll = answers_call and not self._has_roll
         new = [endpoint for endpoint in others if endpoint not in self._up]
         for endpoint in new:
             self._add(endpoint)
-        if new or is_first_roll:
-            # The first roll is `complete`: it names all nodes that connected before this one.
-            self.events.append(
-                Found(tuple(others if is_first_roll else new), complete=is_first_roll)
-            )
+        if answers_call and not self._has_roll:  # the first roll
+            self.events.append(Found(tuple(others), complete=True))
+        elif new:
+            self.events.append(Found(tuple(new)))
         if answers_call and self._unanswered_calls:  # several nodes answer; only the first counts
             self._has_roll = True
             self._unanswered_calls = 0
@@ -383,57 +365,56 @@ class Roster:
         if self._present.pop(address, None) is not None:
             del self._ring[bisect_left(self._ring, address)]
         self._callers.pop(address, None)
-        self._doubts.pop(address, None)
+        self._missing.pop(address, None)
         self._watched.discard(address)
 
     # ---------------------------------------------------------------- distance
 
-    def _update_return_time(self, *, is_news: bool = False) -> None:
-        """Announce this node's return time if it has changed, or is news to some nodes anyway."""
-        return_s = min(self.lag.return_s, RETURN_MAX_S)
-        if is_news or abs(return_s - self._return_times.of(self.endpoint)) >= RETURN_CHANGE_S:
-            self._return_times.record(self.endpoint, return_s)
-            self._announce_return_time(ALL)
+    def _update_reconnect_time(self, *, is_news: bool = False) -> None:
+        """Announce this node's reconnect time if it has changed, or some nodes may lack it."""
+        reconnect_s = min(self.lag.return_s, RETURN_MAX_S)
+        if is_news or abs(reconnect_s - self._return_times.of(self.endpoint)) >= RECONNECT_CHANGE_S:
+            self._return_times.record(self.endpoint, reconnect_s)
+            self._announce_reconnect_time(ALL)
 
-    def _announce_return_time(self, to: str) -> None:
-        return_ms = int(1000 * self._return_times.of(self.endpoint))
-        fields = f"{address_of(self.endpoint)}\n{self.endpoint}\n{return_ms}"
-        self._publish(to, CHECK + fields.encode(), _UNUSED)
+    def _announce_reconnect_time(self, to: str) -> None:
+        reconnect_ms = int(1000 * self._return_times.of(self.endpoint))
+        own = address_of(self.endpoint)
+        self._send(to, RECONNECT_TIME, own, self.endpoint, str(reconnect_ms), tag=_IGNORED_TAG)
 
-    # ---------------------------------------------------------------- absence
+    # ---------------------------------------------------------------- failure detection
 
     def on_nobody(self, tag: str, now: float) -> None:
-        """Handle a publication that no other node had subscribed to."""
-        address = tag.removeprefix(_AGAIN)
+        """Handle the broker's report that the message with this tag has reached no other node."""
+        address = tag.removeprefix(_CHECK_TAG)
         if tag == FIRST:
             # No node was connected before this one, so it can answer calls without a roll.
             # Otherwise nodes that start together would all wait for a roll from each other.
             self._may_answer_at = -inf
         elif tag == ALL:  # this node is alone, which counts as an empty roll
             self._on_roll((), answers_call=True)
-        elif tag.startswith(_AGAIN):  # the second check has failed too
-            if address in self._doubts:  # else the node has called since, or was removed
+        elif tag.startswith(_CHECK_TAG):
+            if address in self._missing:  # else the node has called since, or was removed
                 self._on_absent(address)
-        elif address in self._present or address in self._dialled:  # the node is now in doubt
-            if not self._awaits_second_check(address):
-                self._doubts[address] = max(now + CONFIRM_S, self._settled_at)
+        elif address in self._present or address in self._dialled:
+            if not self._awaits_check(address):
+                self._missing[address] = max(now + CONFIRM_S, self._settled_at)
             if address in self._watched and now >= self._settled_at:
-                # The node in doubt has watched the one after it, which may have died with it.
-                self._check_next(address)
+                # The missing node has watched the one after it, which may have died with it.
+                self._send_heartbeat(after=address)
 
-    def _awaits_second_check(self, address: str) -> bool:
-        """Return whether `address` is in doubt, and its second check is not sent yet."""
-        return self._doubts.get(address, inf) != inf
+    def _awaits_check(self, address: str) -> bool:
+        return self._missing.get(address, inf) != inf
 
-    def _check_next(self, address: str) -> None:
-        """Check the node after `address` in the ring, skipping those that await a second check."""
+    def _send_heartbeat(self, after: str) -> None:
+        """Send it to the next node after this address, skipping those that await a CHECK."""
         ring = self._ring
-        start = bisect_right(ring, address)
+        start = bisect_right(ring, after)
         for index in range(start, start + len(ring)):
             following = ring[index % len(ring)]
             self._watched.add(following)
-            if not self._awaits_second_check(following):
-                self._send(following, CHECK, address_of(self.endpoint))
+            if not self._awaits_check(following):
+                self._send(following, HEARTBEAT, address_of(self.endpoint))
                 return
 
     def _on_absent(self, address: str) -> None:
@@ -441,9 +422,9 @@ class Roster:
         ring = self._ring
         after_own = bisect_right(ring, address_of(self.endpoint))
         next_in_ring = ring[after_own % len(ring)] if ring else None
-        # `_watched` may lack the next node, as when the ring has changed since the last check.
+        # `_watched` may lack the next node, as when the ring has changed since the last heartbeat.
         if address in self._watched or address == next_in_ring:
-            self._publish(ALL, GONE + address.encode(), _UNUSED)
+            self._send(ALL, GONE, address, tag=_IGNORED_TAG)
         if address not in self._dialled:  # else the engine needs it, until `disconnect`
             self._return_times.forget(self._present.get(address, ""))
         self._remove(address)
@@ -456,23 +437,22 @@ class Roster:
         if not self.connected:
             return inf
         return min(
-            self._next_call_at, self._next_check_at, self._unheard_at, *self._doubts.values()
+            self._next_call_at, self._next_heartbeat_at, self._unheard_at, *self._missing.values()
         )
 
     def tick(self, now: float, slowdown: int) -> None:
-        """Send the checks and calls that are due. `slowdown` exceeds 1 on an overloaded node."""
+        """Send the messages that are due. `slowdown` exceeds 1 on an overloaded node."""
         if now < self.due_at:
             return
-        for address in [address for address, at in self._doubts.items() if now >= at]:
-            self._doubts[address] = inf
-            self._publish(address, CHECK, _AGAIN + address)
+        for address in [address for address, at in self._missing.items() if now >= at]:
+            self._missing[address] = inf
+            self._send(address, CHECK, tag=_CHECK_TAG + address)
         own = address_of(self.endpoint)
-        if now >= self._next_check_at:
-            self._next_check_at = now + CHECK_S * self.stretch * slowdown
-            # Keep watching only the nodes in doubt. `_check_next` adds the next node again.
-            self._watched &= self._doubts.keys()
-            self._check_next(own)
-            self._update_return_time()
+        if now >= self._next_heartbeat_at:
+            self._next_heartbeat_at = now + HEARTBEAT_S * self.stretch * slowdown
+            self._watched &= self._missing.keys()  # the heartbeat adds the next node again
+            self._send_heartbeat(after=own)
+            self._update_reconnect_time()
         if now >= self._unheard_at:
             self._unheard_at = now + UNHEARD_S * self.stretch * slowdown
             if (previous := self._previous()) is not None:
@@ -489,6 +469,15 @@ class Roster:
             self._next_call_at = min(answer_due_at, now + CALL_MAX_S)  # the lag may fall meanwhile
         else:
             self._call(now)
+
+
+def _encode_count(count: int) -> str:
+    """Write the number of unanswered calls in unary, as all releases read it: 3 is "+++"."""
+    return "+" * count
+
+
+def _decode_count(field: str) -> int:
+    return min(len(field), CALLS_COUNTED_MAX)
 
 
 def _seconds(milliseconds: str) -> float:

@@ -13,7 +13,7 @@ import pytest
 
 from crdtpubsub import ConfigError, Node, PeerDown, SyncNode
 from crdtpubsub._transport.broker import lag, loop, loop_errors, tls
-from crdtpubsub._transport.broker.roster import CHECK_S, CONFIRM_S
+from crdtpubsub._transport.broker.roster import CONFIRM_S, HEARTBEAT_S
 from crdtpubsub._transport.broker.tls import tls_context
 from crdtpubsub._transport.broker.urls import read_broker
 from crdtpubsub._util.system import SHORT_TMP
@@ -266,7 +266,7 @@ async def test_proxy_that_counts_no_receiver_hides_no_peer(caplog):
                 await other.wait_for("room", timeout=WAIT_S)
                 async with other.events() as events:
                     with suppress(TimeoutError):
-                        async with asyncio.timeout(3 * (CHECK_S + CONFIRM_S)):
+                        async with asyncio.timeout(3 * (HEARTBEAT_S + CONFIRM_S)):
                             async for event in events:
                                 assert not isinstance(event, PeerDown)
     assert "miscounts the receivers" in caplog.text
