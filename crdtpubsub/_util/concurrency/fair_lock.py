@@ -12,7 +12,15 @@ _NOTHING_UNREAD: Final = (0,)
 
 
 class FairLock:
-    """A roughly fair mutex that is safe against a KeyboardInterrupt at any moment.
+    """The lock of a node: roughly fair, and safe against a KeyboardInterrupt at any moment.
+
+    Acquiring it can change the state that it guards. Before the body of `with lock:` runs:
+
+    1. It merges the node's pipe, into which other processes write their members (`catch_up_when`).
+    2. It runs the changes in `postponed`.
+
+    A signal handler or finalizer may find the lock held by its own thread. Such reentrant code
+    enters at once, without these steps, and must only read. It queues its changes in `postponed`.
 
     With a plain `Lock`, a thread that works in slices reacquires the lock before the woken thread
     runs: a second thread waited 133 ms at the median and 4.4 s at worst. Here a thread holds a
@@ -24,10 +32,6 @@ class FairLock:
 
     The last step prevents a lock convoy. If A and B took strict turns, each turn would release the
     GIL, and a computing thread would then keep it for 5 ms.
-
-    A signal handler or finalizer may find the lock held by its own thread. Such reentrant code
-    enters at once and must only read. It queues changes in `postponed`, which the next thread to
-    acquire the lock runs first.
     """
 
     __slots__ = (
@@ -54,7 +58,6 @@ class FairLock:
     """Return whether the calling thread is next in line, so that no other can get the lock."""
 
     def __init__(self, run_postponed: Callable[[], object]) -> None:
-        """Each holder first calls `run_postponed` if `postponed` is not empty."""
         self._turnstile = RLock()  # reentrant: a signal handler may run in the thread that holds it
         self._is_wanted = False  # the holder of the turnstile waits for the mutex
         self.mutex = RLock()  # a caller that does not wait may try it directly
@@ -64,10 +67,10 @@ class FairLock:
         self.postponed: deque[Callable[[], object]] = deque()
         self.run_postponed = run_postponed
         self.unread: Sequence[int] = _NOTHING_UNREAD
-        """While `unread[0]` is set, the guarded state is stale, and no read may skip the lock."""
+        """The pipe's shared flag. While `unread[0]` is set, no read may skip the lock."""
 
     def catch_up_when(self, unread: Sequence[int], catch_up: Callable[[], object]) -> None:
-        """Have each holder first call `catch_up` if `unread[0]` is set, as by another process."""
+        """Have each holder first call `catch_up`, which merges the pipe, if `unread[0]` is set."""
         self._catch_up = catch_up
         self.unread = unread
 
