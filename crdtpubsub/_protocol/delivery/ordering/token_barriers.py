@@ -1,4 +1,4 @@
-"""Holds the messages for a node until it has seen a token that their publisher could not await.
+"""Holds back the messages for a node until it confirms that it has seen a token.
 
 `publish(after=token)` promises that each receiver sees the token's membership changes before the
 message. Usually the message itself carries those changes. If it cannot, as with more than 256 of
@@ -7,11 +7,11 @@ has not confirmed by then, or is not discovered yet, gets a `Barrier` in its que
 
     publish("x", a, after=token); publish("y", b)    that node's queue has Barrier, a, b
 
-Once the node has a link, it gets the token's changes, and a query asks whether it has seen them.
-Its yes lifts the barrier. After a no, the query repeats itself, for up to `WAIT_AFTER_DENIAL_S`.
+Once the node has a link, `tick` sends it the changes, and asks whether it has seen the token. A yes
+lifts the barrier. After a no, the query repeats for up to `WAIT_AFTER_DENIAL_S`.
 
-A later token never joins an open query, or a node that answers more slowly than tokens are
-published would get no messages at all. The later tokens share a second barrier and the next query.
+Tokens that are published during a query are merged, and share a second barrier and the next query.
+If they joined the open query, a node that answers slowly might never get its messages.
 """
 
 from __future__ import annotations
@@ -32,15 +32,21 @@ from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.names import NodeId
 
 WAIT_AFTER_DENIAL_S: Final = 10.0
-"""A node that has not discovered an owner of the token's members never confirms the token."""
+"""The wait needs a limit: a node that cannot discover an owner in the token never confirms it."""
 
 
 @mutable_dataclass
 class _UnconfirmedToken:
     token: Token  # merged from the tokens that were published until the node was asked
-    since: float  # the barriers from this time on wait for it
+    since: float  # it blocks each barrier that was queued at this time or later
     query: Query | None = None  # None until the node is asked on its current link
-    deadline: float = inf
+    deadline: float = inf  # on the cluster's clock; inf until the node answers no to `query`
+
+    def stop_asking(self) -> None:
+        if self.query is not None:
+            self.query.close()
+        self.query = None
+        self.deadline = inf
 
 
 class TokenBarriers:
@@ -54,7 +60,7 @@ class TokenBarriers:
         self._queues = queues
 
     def add(self, token: Token, confirmed: Container[NodeId]) -> None:
-        """Put a barrier before the next message for each node of the scope but the `confirmed`."""
+        """Put a barrier before the next message for each node of the scope not in `confirmed`."""
         cluster = self._engine.cluster
         queues = self._queues
         scope = token.scope
@@ -64,13 +70,10 @@ class TokenBarriers:
         if cluster.clock.recent_pause_s > cluster.config.suspicion_min_s(nodes=1):
             confirmed = ()
         for node_id, peer in sorted(cluster.peers.items()):
-            if (
-                scope in peer.info.scopes
-                and node_id not in confirmed
-                and queues.has_buffer(node_id)
-            ):
+            lacks_token = scope in peer.info.scopes and node_id not in confirmed
+            if lacks_token and queues.has_buffer(node_id):
                 self._add_to_next_query(node_id, token, since=queues.clock())
-                if not self._has_barrier_for_newest(node_id, scope):
+                if not self._has_barrier_for_last_token(node_id, scope):
                     queues.add_unlimited(node_id, Barrier(scope, queues.clock()))
         if cluster.doubts.keeps_log:  # nodes that are found later need the barrier too
             self._replay_tokens[scope] = merged(self._replay_tokens.get(scope, token), token)
@@ -80,7 +83,7 @@ class TokenBarriers:
         tokens = self.unconfirmed.get((node_id, barrier.audience.scope), ())
         return any(unconfirmed.since <= barrier.since for unconfirmed in tokens)
 
-    def _has_barrier_for_newest(self, node_id: NodeId, scope: str) -> bool:
+    def _has_barrier_for_last_token(self, node_id: NodeId, scope: str) -> bool:
         since = self.unconfirmed[node_id, scope][-1].since
         held = self._queues.held.get(node_id)
         # The queue may be long, so search only as many entries as there can be scopes. If that
@@ -104,25 +107,24 @@ class TokenBarriers:
         self._engine.set_alarm(self._queues.clock())
 
     def tick(self, now: float) -> None:
-        """Ask the linked nodes, and lift the barriers that are confirmed, overdue or needless."""
-        clock = self._engine.cluster.clock  # unlike `now`, it stops while this process is paused
+        """Ask the linked nodes, and lift the barriers that are needless, confirmed or overdue."""
         for (node_id, scope), tokens in [*self.unconfirmed.items()]:
-            unconfirmed = tokens[0]
             if not self._needs_barrier(node_id, scope):
                 self._lift_first(node_id, scope)
                 continue
+            first = tokens[0]
             peer = self._engine.cluster.peers[node_id]
             if not peer.linked:
-                self._stop_asking(unconfirmed)
+                first.stop_asking()
                 continue
-            query = self._ask_once(peer, unconfirmed, now)
+            query = self._ensure_query(peer, first, now)
+            running_time = self._engine.cluster.clock.now  # unlike `now`, it stops during a pause
+            if query.denied:
+                first.deadline = min(first.deadline, running_time + WAIT_AFTER_DENIAL_S)
             if query.confirmed:
                 self._lift_first(node_id, scope)
-                continue
-            if query.denied:
-                unconfirmed.deadline = min(unconfirmed.deadline, clock.now + WAIT_AFTER_DENIAL_S)
-            if clock.now >= unconfirmed.deadline:
-                self._warn_of(peer, scope)
+            elif running_time >= first.deadline:
+                self._warn_unconfirmed(peer, scope)
                 self._lift_first(node_id, scope)
 
     def _needs_barrier(self, node_id: NodeId, scope: str) -> bool:
@@ -132,15 +134,14 @@ class TokenBarriers:
             return False
         return scope in self._engine.replication.scopes and scope in peer.info.scopes
 
-    def _ask_once(self, peer: KnownPeer, unconfirmed: _UnconfirmedToken, now: float) -> Query:
+    def _ensure_query(self, peer: KnownPeer, unconfirmed: _UnconfirmedToken, now: float) -> Query:
         engine = self._engine
         scope = unconfirmed.token.scope
         writes = unconfirmed.token.writes
-        # Leave out the owners that are hidden or unknown here. The peer may never have met such a
-        # node, and could then never answer yes.
+        # Omit the owners that are hidden or unknown here: the peer may never discover them.
         token = Token(scope, tuple([x for x in writes if engine.is_visible(x.owner)]))
         if unconfirmed.query is None or unconfirmed.query.token != token:
-            self._stop_asking(unconfirmed)
+            unconfirmed.stop_asking()
             state = engine.replication.scopes[scope]
             if state.shares(peer):
                 state.send_changes(peer.node, {x.owner: x.seqs for x in writes})
@@ -148,22 +149,16 @@ class TokenBarriers:
             unconfirmed.query = queries.open(token, [peer.node], accepts_early_answers=True)
         return unconfirmed.query
 
-    def _stop_asking(self, unconfirmed: _UnconfirmedToken) -> None:
-        if unconfirmed.query is not None:
-            unconfirmed.query.close()
-        unconfirmed.query = None
-        unconfirmed.deadline = inf
-
     def _lift_first(self, node_id: NodeId, scope: str) -> None:
         first, *later = self.unconfirmed[node_id, scope]
-        self._stop_asking(first)
+        first.stop_asking()
         if later:
             self.unconfirmed[node_id, scope] = later
             self._engine.set_alarm(self._queues.clock())
         else:
             del self.unconfirmed[node_id, scope]
 
-    def _warn_of(self, peer: KnownPeer, scope: str) -> None:
+    def _warn_unconfirmed(self, peer: KnownPeer, scope: str) -> None:
         self._engine.cluster.report(
             "token_unconfirmed",
             f"{peer.name} has not confirmed a token of scope {scope!r}, and gets the later "
