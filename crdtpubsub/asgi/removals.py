@@ -44,7 +44,7 @@ from crdtpubsub._api.for_integrations import (
     known_members,
     may_be_running,
     may_miss_members,
-    may_return,
+    may_reconnect,
     possible_owners,
     remove_within,
     runtime_of,
@@ -57,10 +57,7 @@ REMOVALS: Final = "crdtpubsub.asgi.removals"
 """The channel of the messages, each a `Removal` as a list."""
 
 NEWER_WORKERS: Final = f"{REMOVALS}.all"
-"""A channel without messages, which serves as a version marker: workers after 0.4 join it.
-
-Workers of 0.4 understand only a `Removal` that has both a channel and a key.
-"""
+"""A channel without messages, which serves as a version marker: workers after 0.4 join it."""
 
 CONFIRM_S: Final = 2.0
 """Without `confirm=`, the longest wait for a worker that does not answer, beyond round trips."""
@@ -69,25 +66,21 @@ LIST_S: Final = 0.5
 """The longest wait of step 1 in a sharded scope. It delays the removal for all workers."""
 
 _authorizing: Final = ContextVar[Sequence[str]]("authorizing", default=())
-"""Holds the id of the join whose `authorize` is running, if any.
-
-It is a list so that it can also be emptied for the tasks that have copied the context.
-"""
+"""The id of the join whose `authorize` is running, as a list of one; otherwise empty."""
 
 
 @contextmanager
 def spared_by_own_removals(attempt_id: str) -> Iterator[None]:
     """Exempt a join from the removals that its own `authorize` sends inside this block.
 
-    So `authorize` can remove the other tabs of its user. The exemption ends with the block, also
-    for the tasks that `authorize` has started.
+    So `authorize` can remove the other tabs of its user.
     """
     running = [attempt_id]
     token = _authorizing.set(running)
     try:
         yield
     finally:
-        running.clear()
+        running.clear()  # ends the exemption in the tasks that `authorize` has started, too
         _authorizing.reset(token)
 
 
@@ -120,35 +113,33 @@ def read(message: Message) -> Removal | None:
         return None
     match data:
         case [str() | None, str() | None, _, str() | None, str(), *_]:
-            channel, key, spared, reason, prefix, *_ = data  # a later release may send more
-            return Removal(channel, key, spared, reason, prefix)
+            return Removal(*data[:5])  # a later release may send more fields
         case [str(channel), str(key), spared, *_]:  # from a node of 0.4
             return Removal(channel, key, spared)
     return None
 
 
 async def carry_out(node: Node | Scope, removal: Removal, confirm_s: float | None) -> list[str]:
-    """Send a removal to all workers, and wait until they have it. Return what is unconfirmed."""
+    """Send a removal to all workers, and wait until they have it. Return the warnings to log."""
     confirm_s = confirm_s or with_round_trips(node, CONFIRM_S, TRANSFER_TRIPS)
     old_workers: set[NodeId] = set()
     if removal.channel is None or removal.key is None:  # workers of 0.4 ignore such a removal
         old_workers = _workers_of_0_4(node)
-    members = []  # step 1
-    for member in await _listed(node, removal, old_workers):
-        key = key_of(member)
-        if key is not None and removal.covers(key):
-            members.append((member.channel, Address(member.node, member.id)))
-    until = monotonic() + confirm_s
-    left_s = 0.0  # if `publish` fails or is cancelled, the members are removed without a wait
+    memberships = [  # step 1
+        (member.channel, Address(member.node, member.id))
+        for member in await _members_in_topics(node, removal, old_workers)
+        if (key := key_of(member)) is not None and removal.covers(key)
+    ]
+    deadline = monotonic() + confirm_s
+    left_s = 0.0  # if `publish` fails or is cancelled, step 3 does not wait
     try:  # step 2
-        authorizing = _authorizing.get()
-        spared = next(iter(authorizing), None)  # None unless the caller is an `authorize`
+        spared = next(iter(_authorizing.get()), None)  # None unless the caller is an `authorize`
         announced = removal._replace(spared=spared)
         receipt = await node.publish(REMOVALS, [*announced], confirm=confirm_s)
-        left_s = until - monotonic()
-        causes = _unconfirmed(node, removal, receipt)
+        left_s = deadline - monotonic()
+        causes = _describe_unconfirmed(node, removal, receipt)
     finally:
-        await remove_within(node, members, left_s)  # step 3
+        await remove_within(node, memberships, left_s)  # step 3
     problems = []
     if causes:
         problems.append(f"a worker has not confirmed that {removal}: {'; '.join(causes)}")
@@ -171,13 +162,13 @@ def _workers_of_0_4(node: Node | Scope) -> set[NodeId]:
     return unmarked
 
 
-async def _listed(
+async def _members_in_topics(
     node: Node | Scope, removal: Removal, old_workers: Collection[NodeId]
 ) -> list[Member]:
-    """Return the members among which to remove memberships."""
+    """Return the members, of any user, in the topics from which step 3 removes."""
     if removal.channel is not None:
         # Waiting for 0 members makes a sharded scope fetch the list. If a worker is silent, the
-        # wait times out, and `_unconfirmed` names that worker.
+        # wait times out, and `_describe_unconfirmed` names that worker.
         with suppress(TimeoutError):
             await node.wait_for(removal.channel, 0, timeout=with_round_trips(node, LIST_S))
         return known_members(node, removal.channel)
@@ -197,7 +188,7 @@ async def _listed(
     ]
 
 
-def _unconfirmed(node: Node | Scope, removal: Removal, receipt: Receipt) -> list[str]:
+def _describe_unconfirmed(node: Node | Scope, removal: Removal, receipt: Receipt) -> list[str]:
     """Describe the workers that may have the user, and have not confirmed the removal."""
     causes: list[str] = []
     try:
@@ -205,12 +196,12 @@ def _unconfirmed(node: Node | Scope, removal: Removal, receipt: Receipt) -> list
     except NoMembersError:
         pass  # no worker has a browser
     except UnreachableError as error:
-        if not _only_lacks_browsers(node, receipt):
+        if not _unconfirmed_have_no_browsers(node, receipt):
             causes.append(str(error))
     others_confirmed = not causes
     # The receipt omits hidden nodes. Report those that may have the user, and may still run.
     owners = possible_owners(node, REMOVALS if removal.channel is None else removal.channel)
-    hidden = [owner for owner in owners - receipt.owners.keys() if may_return(node, owner)]
+    hidden = [owner for owner in owners - receipt.owners.keys() if may_reconnect(node, owner)]
     causes += [describe_hidden(node, owner) for owner in sorted(hidden)]
     # These nodes were hidden before this one learned their members, so they may have any user.
     causes += [f"no answer from {name}" for name in hidden_strangers(node)]
@@ -219,14 +210,12 @@ def _unconfirmed(node: Node | Scope, removal: Removal, receipt: Receipt) -> list
     return causes
 
 
-def _only_lacks_browsers(node: Node | Scope, receipt: Receipt) -> bool:
-    """Return whether each worker that has not confirmed has no browsers any more.
-
-    It has ended meanwhile, or it runs 0.5 and its last browser has just left.
-    """
-    owners = receipt.owners
-    unconfirmed = [owner for owner in owners if owners[owner] is not Outcome.DELIVERED]
-    failures = {owners[x] for x in unconfirmed if may_be_running(node, x) or may_return(node, x)}
-    if not failures:
+def _unconfirmed_have_no_browsers(node: Node | Scope, receipt: Receipt) -> bool:
+    """Return whether each unconfirmed worker has ended, or runs 0.5 and its last browser left."""
+    outcomes = receipt.owners
+    unconfirmed = [worker for worker in outcomes if outcomes[worker] is not Outcome.DELIVERED]
+    running = [x for x in unconfirmed if may_be_running(node, x) or may_reconnect(node, x)]
+    if not running:
         return bool(unconfirmed)
-    return failures == {Outcome.REFUSED_NOBODY} and not may_miss_members(node, REMOVALS)
+    all_are_empty = all(outcomes[worker] is Outcome.REFUSED_NOBODY for worker in running)
+    return all_are_empty and not may_miss_members(node, REMOVALS)

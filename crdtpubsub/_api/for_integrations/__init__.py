@@ -37,7 +37,7 @@ from crdtpubsub._api.for_integrations.joining import (
     invite_and_wait,
     join_and_wait,
     may_be_running,
-    may_return,
+    may_reconnect,
     remove_channel,
     remove_members,
     remove_within,
