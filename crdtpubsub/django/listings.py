@@ -4,7 +4,8 @@ Any process may read such a channel, or none. So `group_add("chat", "jobs")` cre
 member of `GROUP_OF_NORMAL + "chat"` that receives nothing, and has "jobs" as its metadata. Senders
 of all releases find the group's channels there, and send to them one by one.
 
-`direct_members.py` adds a shortcut for the channels that only this process reads.
+A channel that this process has read expires: after `group_expiry` without a reader in any process,
+it leaves all its groups. `direct_members.py` has a shortcut for those that only this process reads.
 """
 
 from __future__ import annotations
@@ -27,8 +28,8 @@ class _ListedChannel:
 
     client: Client  # the member of each `GROUP_OF_NORMAL + group`; it receives no messages
     direct: DirectMembers
-    used_at: float = 0.0  # when the channel was last added, or had a reader in any process
-    was_read_here: bool = False
+    used_at: float = 0.0  # when the channel was last added here, or had a reader in any process
+    was_read_here: bool = False  # never reset; until it is set, the channel does not expire
 
     def groups(self) -> set[str]:
         return groups_of(self.client, GROUP_OF_NORMAL)
@@ -56,10 +57,10 @@ class Listings:
     def note_use(self, channel: str) -> None:
         """Restart `group_expiry` for a channel that was added, or has a new reader."""
         with self._lock:
-            listing = self.by_name.get(channel)
-            if listing is not None:
-                listing.used_at = monotonic()
-                self._join_directly(channel, listing)
+            listed = self.by_name.get(channel)
+            if listed is not None:
+                listed.used_at = monotonic()
+                self._note_local_reader(channel, listed)
 
     def is_direct(self, channel: str) -> bool:
         """Return whether the inbox of a channel is a direct member, and so must stay open."""
@@ -77,52 +78,44 @@ class Listings:
         inbox = self._inboxes.by_name.get(channel)
         return inbox if inbox is not None and inbox.joined else None
 
-    def _join_directly(self, channel: str, listing: _ListedChannel) -> None:
-        """Make the inbox a direct member of the channel's groups, if it is the only reader."""
-        inbox = self._reading_inbox(channel)
-        if inbox is None:
-            return
-        listing.was_read_here = True
-        listing.direct.join(inbox, listing.groups())
-
-    # ---------------------------------------------------------------- maintenance
+    def _note_local_reader(self, channel: str, listed: _ListedChannel) -> None:
+        """If this process reads the channel, record that, and try to become a direct member."""
+        if (inbox := self._reading_inbox(channel)) is not None:
+            listed.was_read_here = True
+            listed.direct.join(inbox, listed.groups())
 
     def sweep(self) -> None:
         """End expired listings, and update the direct members. Runs about once a second."""
-        listings = self.by_name.copy()  # other threads change it
-        has_retired = any(listing.direct.retired for listing in listings.values())
-        peers_know_retired = has_retired and confirm_retirements(self._scope)
-        for channel, listing in listings.items():
+        snapshot = self.by_name.copy()  # other threads change it
+        has_retired = any(listed.direct.retired for listed in snapshot.values())
+        peers_know_retired = has_retired and confirm_retirements(self._scope)  # waits, so no lock
+        for channel, listed in snapshot.items():
             with self._lock:
-                if self.by_name.get(channel) is not listing:
+                if self.by_name.get(channel) is not listed:
                     continue  # it was closed meanwhile
                 if peers_know_retired:
-                    listing.direct.remove_retired(self._reading_inbox(channel))
-                self._check_readers(channel, listing)
-                self._join_directly(channel, listing)
+                    listed.direct.remove_retired(self._reading_inbox(channel))
+                if listed.was_read_here:
+                    self._expire_if_unread(channel, listed)
+                self._note_local_reader(channel, listed)
                 if (inbox := self._reading_inbox(channel)) is not None:
-                    listing.direct.retire(inbox, listing.groups())
-                if not listing.client.channels and not listing.direct.retired:  # it is in no group
+                    listed.direct.retire(inbox, listed.groups())
+                if not listed.client.channels and not listed.direct.retired:  # it is in no group
                     run(self.by_name.pop(channel).client.close())
 
-    def _check_readers(self, channel: str, listing: _ListedChannel) -> None:
-        """Note who reads the channel, and leave all its groups after `group_expiry` without any.
-
-        Only a channel that this process has read expires.
-        """
-        if not listing.was_read_here:
-            return
-        scope = self._scope
+    def _expire_if_unread(self, channel: str, listed: _ListedChannel) -> None:
+        """Note who reads the channel. After `group_expiry` without a reader, leave its groups."""
+        readers = READERS + channel
         inbox = self._reading_inbox(channel)
         now = monotonic()
         own_readers = 0 if inbox is None else 1
-        if scope.count(READERS + channel) > own_readers:
-            listing.used_at = now
-            listing.direct.on_other_reader()
+        if self._scope.count(readers) > own_readers:
+            listed.used_at = now
+            listed.direct.on_other_reader()
         elif inbox is not None:
-            listing.used_at = max(listing.used_at, now - inbox.idle_s())
-        is_due = now - listing.used_at > self._group_expiry_s
+            listed.used_at = max(listed.used_at, now - inbox.idle_s())
+        is_due = now - listed.used_at > self._group_expiry_s
         # A reader on a hidden node also keeps the channel in its groups.
-        if is_due and len(scope.members(READERS + channel, include_down=True)) <= own_readers:
-            for prefixed_group in listing.client.channels:
-                run(listing.client.leave(prefixed_group))
+        if is_due and len(self._scope.members(readers, include_down=True)) <= own_readers:
+            for prefixed_group in listed.client.channels:
+                run(listed.client.leave(prefixed_group))
