@@ -122,7 +122,7 @@ class Roster:
         self.stretch = max(1.0, config.probe_interval_s / DEFAULT_INTERVAL_S)
         """Scales the intervals of heartbeats and pings. Above 1 if probes are set slower."""
         self.lag = BrokerLag(node_id)  # estimates how long the broker takes to answer
-        self._return_times = return_times  # the engine's table; it gets each announcement
+        self._reconnect_times = return_times  # the engine's table; it gets each announcement
         self._node_id = node_id
         self._publish = publish
 
@@ -180,7 +180,7 @@ class Roster:
         self._early_frames.clear()
         self.events += map(Writable, self._blocked)
         self._blocked.clear()
-        self._update_reconnect_time(is_news=self._return_times.of(self.endpoint) > 0)
+        self._update_reconnect_time(is_news=self._reconnect_times.of(self.endpoint) > 0)
         self._call(now)
 
     def on_lost(self, why: str) -> None:
@@ -211,7 +211,7 @@ class Roster:
         address = address_of(endpoint)
         self._remove(address)
         self._dialled.pop(address, None)
-        self._return_times.forget(endpoint)
+        self._reconnect_times.forget(endpoint)
         self._up.pop(endpoint, None)
         self._blocked.pop(endpoint, None)
         self.events = [x for x in self.events if getattr(x, "endpoint", None) != endpoint]
@@ -265,8 +265,8 @@ class Roster:
                     self._watched.discard(address)  # one GONE is enough
                     self._missing[address] = max(now, self._settled_at)  # without `CONFIRM_S`
             case [_, endpoint, duration, *_] if kind == RECONNECT_TIME and _is_node(endpoint):
-                if duration.isdecimal() and len(self._return_times) < NODES_MAX:
-                    self._return_times.record(endpoint, _seconds(duration))
+                if duration.isdecimal() and len(self._reconnect_times) < NODES_MAX:
+                    self._reconnect_times.record(endpoint, _seconds(duration))
             case [sender, *_] if kind == HEARTBEAT:
                 # A heartbeat of release 0.3 names no sender. So a CHECK counts as one too.
                 if sender in ("", self._previous()):
@@ -306,7 +306,7 @@ class Roster:
         self._add(endpoint)
         if address not in self._present:  # the ring is full
             return
-        if self._callers.get(address) != node_id and self._return_times.of(self.endpoint):
+        if self._callers.get(address) != node_id and self._reconnect_times.of(self.endpoint):
             self._announce_reconnect_time(address)
         self._callers[address] = node_id
         self.lag.on_call(len(self._ring))  # each call is load on the broker
@@ -324,7 +324,7 @@ class Roster:
     def _answer_call(self, address: str, node_id: str, is_new: bool, now: float) -> None:
         """Send the roll. A new caller first learns how long others may need to reconnect."""
         settle_ms = int(1000 * max(0.0, self._settled_at - now))
-        reconnect_ms = int(1000 * self._return_times.longest_s)
+        reconnect_ms = int(1000 * self._reconnect_times.longest_s)
         if is_new and (settle_ms or reconnect_ms):
             self._send(address, KNOCK, self.endpoint, str(settle_ms), str(reconnect_ms))
         self._send(address, ROLL, node_id, self.endpoint, *self._present.values())
@@ -334,7 +334,7 @@ class Roster:
     ) -> None:
         if not self._has_roll:
             self._settled_at = max(self._settled_at, now + settle_s)
-            self._return_times.on_relayed(reconnect_s)
+            self._reconnect_times.on_relayed(reconnect_s)
         self._add(endpoint)
         self._send(address_of(endpoint), ROLL, "", self.endpoint)
 
@@ -373,12 +373,13 @@ class Roster:
     def _update_reconnect_time(self, *, is_news: bool = False) -> None:
         """Announce this node's reconnect time if it has changed, or some nodes may lack it."""
         reconnect_s = min(self.lag.return_s, RETURN_MAX_S)
-        if is_news or abs(reconnect_s - self._return_times.of(self.endpoint)) >= RECONNECT_CHANGE_S:
-            self._return_times.record(self.endpoint, reconnect_s)
+        announced_s = self._reconnect_times.of(self.endpoint)
+        if is_news or abs(reconnect_s - announced_s) >= RECONNECT_CHANGE_S:
+            self._reconnect_times.record(self.endpoint, reconnect_s)
             self._announce_reconnect_time(ALL)
 
     def _announce_reconnect_time(self, to: str) -> None:
-        reconnect_ms = int(1000 * self._return_times.of(self.endpoint))
+        reconnect_ms = int(1000 * self._reconnect_times.of(self.endpoint))
         own = address_of(self.endpoint)
         self._send(to, RECONNECT_TIME, own, self.endpoint, str(reconnect_ms), tag=_IGNORED_TAG)
 
@@ -426,7 +427,7 @@ class Roster:
         if address in self._watched or address == next_in_ring:
             self._send(ALL, GONE, address, tag=_IGNORED_TAG)
         if address not in self._dialled:  # else the engine needs it, until `disconnect`
-            self._return_times.forget(self._present.get(address, ""))
+            self._reconnect_times.forget(self._present.get(address, ""))
         self._remove(address)
         if (endpoint := self._dialled.get(address)) is not None:
             self._link_down(endpoint)
