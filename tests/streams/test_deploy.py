@@ -1,4 +1,8 @@
-"""A whole deploy with the guide's code: nginx, gunicorn, Celery, and a browser in mid-answer."""
+"""A whole deploy with the guide's code: nginx, gunicorn, Celery, and a browser in mid-answer.
+
+A Celery task streams 40 tokens to the browser. It waits for a file before each batch of ten, so the
+test decides how far the answer has got when a process restarts.
+"""
 
 from __future__ import annotations
 
@@ -32,8 +36,8 @@ http {
   client_body_temp_path body; proxy_temp_path proxy;
   fastcgi_temp_path fastcgi; uwsgi_temp_path uwsgi; scgi_temp_path scgi;
   server {
-    listen 127.0.0.1:FRONT; root .;
-    location /answers/ { proxy_pass http://127.0.0.1:BACK; proxy_http_version 1.1; }
+    listen 127.0.0.1:NGINX_PORT; root .;
+    location /answers/ { proxy_pass http://127.0.0.1:WEB_PORT; proxy_http_version 1.1; }
   }
 }
 """
@@ -42,16 +46,30 @@ import os, time
 
 def model(question):
     for number, token in enumerate(question.split()):
-        while not os.path.exists(f"gate{number // 10}"):
+        while not os.path.exists(f"batch{number // 10}"):
             time.sleep(0.05)
         yield token
 """
 GUNICORN = "-m gunicorn -w 2 -k uvicorn.workers.UvicornWorker --graceful-timeout 3 -b"
-SEND = "import project, sys; project.tasks.answer.apply_async(sys.argv[2:], task_id=sys.argv[1])"
+CELERY = "-m celery -A project worker -c 1"
+SEND_TASK = """
+import sys, project
+
+job, question = sys.argv[1:]
+project.tasks.answer.apply_async([question], task_id=job)
+"""
 TOKENS = [f"t{number}" for number in range(40)]
 
 
-def save_site(directory):
+def page_script() -> str:
+    """Adapt the guide's script, so that it logs each token and sets `window.ending`."""
+    guide = (ROOT / "docs/guide/streams/fastapi.md").read_text("utf-8")
+    script = guide.partition("```js\n")[2].partition("```")[0]
+    script = script.replace("/jobs/", "/answers/").replace(".percent", "")
+    return script.replace("source.close()", "source.close(); window.ending = data")
+
+
+def save_site(directory, nginx_port, web_port):
     pytest.importorskip("celery")
     if reason := tools.missing("nginx"):
         pytest.skip(reason)
@@ -60,75 +78,88 @@ def save_site(directory):
     tasks.write_text(tasks.read_text().replace("question.split()", "model(question)") + MODEL)
     (directory / "project.py").write_text(PROJECT)
     (directory / "queue").mkdir()
-    guide = (ROOT / "docs/guide/streams/fastapi.md").read_text("utf-8")
-    script = guide.partition("```js\n")[2].partition("```")[0]
-    script = script.replace("/jobs/", "/answers/").replace(".percent", "")
-    script = script.replace("source.close()", "source.close(); window.ending = data")
-    (directory / "index.html").write_text(PAGE.format(script))
+    (directory / "index.html").write_text(PAGE.format(page_script()))
+    config = NGINX.replace("NGINX_PORT", str(nginx_port)).replace("WEB_PORT", str(web_port))
+    (directory / "nginx.conf").write_text(config)
+
+
+async def kill_group(process):
+    with suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGKILL)
+    await process.wait()
+
+
+async def expect_tokens(tab, count):
+    """Wait until the tab has logged exactly the first `count` tokens, and after all, the end."""
+    await evaluates(tab, "window.logged", lambda seen: seen and len(seen) >= count)
+    assert await tab.eval("window.logged") == TOKENS[:count]
+    if count == len(TOKENS):
+        assert await evaluates(tab, "window.ending") == "finished"
 
 
 @needs_chromium
 @async_test
 async def test_answer_is_complete_after_web_and_worker_have_restarted(tmp_path, monkeypatch):
-    front, back, job = free_port(), free_port(), uuid4()
-    save_site(tmp_path)
-    (tmp_path / "nginx.conf").write_text(
-        NGINX.replace("FRONT", str(front)).replace("BACK", str(back))
-    )
+    nginx_port, web_port = free_port(), free_port()
+    save_site(tmp_path, nginx_port, web_port)
     monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "project")
     monkeypatch.setenv("HOME", str(tmp_path))
-    web_command = sys.executable, *GUNICORN.split(), f"127.0.0.1:{back}", "asgi:application"
-    worker_command = sys.executable, "-m", "celery", "-A", "project", "worker", "-c", "1"
-
-    async def kill(process):
-        with suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
-        await process.wait()
+    web_command = sys.executable, *GUNICORN.split(), f"127.0.0.1:{web_port}", "asgi:application"
+    worker_command = sys.executable, *CELERY.split()
+    stack = AsyncExitStack()
 
     async def start(*command):
         process = await asyncio.create_subprocess_exec(
             *command, cwd=tmp_path, start_new_session=True
         )
-        stack.push_async_callback(kill, process)
+        stack.push_async_callback(kill_group, process)
         return process
 
-    async def ask(job):
-        sender = await start(sys.executable, "-c", SEND, str(job), " ".join(TOKENS))
+    async def ask():
+        """Send a question to Celery, and return the URL of the page that shows its answer."""
+        job = str(uuid4())
+        sender = await start(sys.executable, "-c", SEND_TASK, job, " ".join(TOKENS))
         assert await sender.wait() == 0
+        return f"http://127.0.0.1:{nginx_port}/#{job}"
 
-    async def shows(count):
-        await evaluates(tab, "window.logged", lambda seen: seen and len(seen) >= count)
-        assert await tab.eval("window.logged") == TOKENS[:count]
-        if count == len(TOKENS):
-            assert await evaluates(tab, "window.ending") == "finished"
+    def release_batch(number):
+        (tmp_path / f"batch{number}").touch()
 
-    async with AsyncExitStack() as stack:
+    def browser_got_bad_gateway():
+        return '" 502 ' in (tmp_path / "access.log").read_text()
+
+    async with stack:
         await start("nginx", "-p", tmp_path, "-c", "nginx.conf", "-e", "stderr")
-        server, worker = await start(*web_command), await start(*worker_command)
-        await until(lambda: answers(front) and answers(back), timeout=WAIT_S)
-        await ask(job)
+        web = await start(*web_command)
+        worker = await start(*worker_command)
+        await until(lambda: answers(nginx_port) and answers(web_port), timeout=WAIT_S)
+        url = await ask()
         chromium = await stack.enter_async_context(browser())
-        tab = await chromium.tab(f"http://127.0.0.1:{front}/#{job}")
-        (tmp_path / "gate0").touch()
-        await shows(10)
+        tab = await chromium.tab(url)
+        release_batch(0)
+        await expect_tokens(tab, 10)
 
-        server.terminate()
-        await server.wait()
-        (tmp_path / "gate1").touch()
-        await until(lambda: '" 502 ' in (tmp_path / "access.log").read_text(), timeout=WAIT_S)
+        # The browser gets the tokens that were written while the web server was down.
+        web.terminate()
+        await web.wait()
+        release_batch(1)
+        await until(browser_got_bad_gateway, timeout=WAIT_S)
         await start(*web_command)
-        await shows(20)
+        await expect_tokens(tab, 20)
 
-        worker.terminate()  # a warm shutdown, which finishes the task
-        (tmp_path / "gate2").touch()
-        await shows(30)
-        (tmp_path / "gate3").touch()
-        await shows(40)
+        # Celery's warm shutdown finishes the task.
+        worker.terminate()
+        release_batch(2)
+        await expect_tokens(tab, 30)
+        release_batch(3)
+        await expect_tokens(tab, 40)
         await worker.wait()
+
+        # The answer outlives the worker that wrote it.
         await start(*worker_command)
         await reload(tab)
-        await shows(40)
+        await expect_tokens(tab, 40)
 
-        await ask(job := uuid4())
-        tab = await chromium.tab(f"http://127.0.0.1:{front}/#{job}")
-        await shows(40)
+        # The new processes answer a new question.
+        new_tab = await chromium.tab(await ask())
+        await expect_tokens(new_tab, 40)
