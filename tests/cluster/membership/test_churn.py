@@ -15,25 +15,33 @@ from tests.support.nodes import WAIT_S, until
 pytestmark = pytest.mark.net
 
 USERS = 600
+STRIDE = 7
+"""Coprime to `USERS`, so all users are replaced in turn, but not in the order of their joins."""
 
 
 async def keep_changing(scope):
+    """Fill the channel "online". Then keep replacing one user, and updating another."""
     users = [scope.client(max_pending=0) for _ in range(USERS)]
     await scope.join_many(("online", user) for user in users)
     for number in count():
-        await users[at := 7 * number % USERS].close()
-        users[at] = scope.client(max_pending=0)
-        await users[at].join("online")
-        await users[-at].update("online", meta=number)
+        replaced = STRIDE * number % USERS
+        await users[replaced].close()
+        users[replaced] = scope.client(max_pending=0)
+        await users[replaced].join("online")
+        updated = (USERS - replaced) % USERS
+        await users[updated].update("online", meta=number)
         await asyncio.sleep(0.002)
 
 
 @asynccontextmanager
 async def busy_site(kind, sharded):
     """Yield the scopes of three nodes, and the options for another."""
-    with network(kind) as (first, others):
+    with network(kind) as (first_options, options):
         async with AsyncExitStack() as stack:
-            nodes = [await stack.enter_async_context(Node(**x)) for x in (first, others, others)]
+            nodes = [
+                await stack.enter_async_context(Node(**each))
+                for each in (first_options, options, options)
+            ]
             scopes = [node.scope("site", sharded=sharded) for node in nodes]
             for scope in scopes:
                 await scope.client("stays").join("staff", wait="all", timeout=WAIT_S)
@@ -41,7 +49,7 @@ async def busy_site(kind, sharded):
                 await scope.wait_for("staff", 3, timeout=WAIT_S)
             tasks = [asyncio.create_task(keep_changing(scope)) for scope in scopes]
             try:
-                yield scopes, others
+                yield scopes, options
             finally:
                 for task in tasks:
                     task.cancel()
@@ -50,16 +58,19 @@ async def busy_site(kind, sharded):
 
 
 async def check_waits(scopes, options, sharded):
+    """The waits of a new node and of running ones end, although no moment is quiet."""
     async with Node(**options) as node:
         new = node.scope("site", sharded=sharded)
         await node.met(3, timeout=WAIT_S)
-        assert len(await new.wait_for("staff", 0, timeout=WAIT_S)) == 3
+        staff = await new.wait_for("staff", 0, timeout=WAIT_S)  # 0: wait only for the list
+        assert len(staff) == 3
     for scope in scopes:
         await scopes[0].synced(scope.token(), timeout=WAIT_S)
         await scope.synced(timeout=WAIT_S)
 
 
 async def check_rejoin(remover, owner, room):
+    """A removal does not undo a join that follows it."""
     ann = owner.client()
     await ann.join(room, wait="all", timeout=WAIT_S)
     assert await remover.del_channel(room) == 1
@@ -69,21 +80,24 @@ async def check_rejoin(remover, owner, room):
 
 
 async def check_second_subscriber(remover, owner, room):
+    """After one subscriber is removed, the other gets the next message, or else a gap."""
     gaps = []
     async with owner.subscribe(room) as first:
         await remover.wait_for(room, timeout=WAIT_S)
         async with owner.subscribe(room, on_gap=lambda: gaps.append(room)) as second:
             await remover.leave(room, first.client.address)
             await remover.publish(room, "your turn")
-            await remover.send(second.client.address, "end")
-            assert (await second.get(timeout=WAIT_S)).data == "your turn" or gaps
+            await remover.send(second.client.address, "end")  # so `get` ends even after a loss
+            message = await second.get(timeout=WAIT_S)
+            assert message.data == "your turn" or gaps
 
 
 async def check_remote_join(caller, owner, room):
+    """A join for another node's client ends, even if that client closes right after joining."""
     guest = owner.client()
     joining = asyncio.create_task(caller.join(room, guest.address, timeout=WAIT_S))
     await until(lambda: guest.channels)
-    with core_of(caller.node).lock:
+    with core_of(caller.node).lock:  # the caller handles nothing until the guest has closed
         await guest.close()
     await joining
 
@@ -94,6 +108,7 @@ async def check_remote_join(caller, owner, room):
 async def test_calls_work_on_a_busy_site(kind, sharded):
     async with busy_site(kind, sharded) as (scopes, options):
         await check_waits(scopes, options, sharded)
+        caller, owner, _ = scopes
         for number in range(3):
             for check in (check_rejoin, check_second_subscriber, check_remote_join):
-                await check(*scopes[:2], f"{check.__name__}-{number}")
+                await check(caller, owner, room=f"{check.__name__}-{number}")
