@@ -1,4 +1,7 @@
-"""Messages for consumers that have just ended are no loss."""
+"""Messages for consumers that have just ended are no loss.
+
+`silent_nodes` makes the main assertion: when its block ends, no node has reported anything.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +22,8 @@ from tests.support.internals import silence
 from tests.support.nodes import WAIT_S, until
 
 pytestmark = [pytest.mark.net, pytest.mark.usefixtures("backend")]
+
+SENDS = 10
 
 
 class Chat(AsyncJsonWebsocketConsumer):
@@ -41,8 +46,14 @@ async def connect(layer: ChannelLayer, monkeypatch) -> tuple[WebsocketCommunicat
     return socket, await socket.receive_json_from(timeout=WAIT_S)
 
 
-async def send_to(layer: ChannelLayer, channel: str) -> None:
-    for _ in range(10):
+async def close_ended_inboxes(layer: ChannelLayer, later) -> None:
+    """Advance the clock until the layer regards its ended consumers as gone, and let it sweep."""
+    later(inbox.GONE_S)
+    await swept(layer)
+
+
+async def send_to_channel_and_room(layer: ChannelLayer, channel: str) -> None:
+    for _ in range(SENDS):
         await layer.send(channel, HELLO)
         await layer.group_send("room", HELLO)
 
@@ -52,9 +63,10 @@ async def send_to(layer: ChannelLayer, channel: str) -> None:
 async def test_messages_for_a_consumer_that_ends_cause_no_report(
     ending, caplog, later, monkeypatch
 ):
-    async with silent_nodes(3, caplog) as made:
-        sender, worker, other = (new_layer(node=node) for node in made)
-        stays = await joined(other, "room")
+    async with silent_nodes(3, caplog) as nodes:
+        sender, worker, other = (new_layer(node=node) for node in nodes)
+        _, worker_node, _ = nodes
+        bystander = await joined(other, "room")
         socket, channel = await connect(worker, monkeypatch)
         await sender.send(channel, HELLO)
         assert await socket.receive_json_from(timeout=WAIT_S) == "hello"
@@ -63,15 +75,17 @@ async def test_messages_for_a_consumer_that_ends_cause_no_report(
             await socket.disconnect(timeout=WAIT_S)
             await sender.send(channel, HELLO)  # it stays unread
             if ending == "browser":
-                later(inbox.GONE_S)
-                await swept(worker)
+                await close_ended_inboxes(worker, later)
+            elif ending == "worker":
+                await worker_node.close()
             else:
-                await (made[1].close() if ending == "worker" else made[1].drain())
+                await worker_node.drain()
 
-        await asyncio.gather(send_to(sender, channel), end())
-        await send_to(sender, channel)
+        await asyncio.gather(send_to_channel_and_room(sender, channel), end())
+        await send_to_channel_and_room(sender, channel)
         await sender.group_discard("room", channel)
-        assert [await got(other, stays) for _ in range(20)] == [HELLO] * 20
+        for _ in range(2 * SENDS):
+            assert await got(other, bystander) == HELLO
 
 
 @async_test
@@ -82,18 +96,19 @@ async def test_held_message_for_a_consumer_that_has_ended_causes_no_report(
     async with pair_of("node") as pair:
         events = pair.here.events()
         sender, worker = new_layer(node=pair.here), new_layer(node=pair.there)
-        stays = await joined(worker, "lobby")
+        bystander = await joined(worker, "lobby")
         socket, channel = await connect(worker, monkeypatch)
         await sender.send(channel, HELLO)
         await socket.disconnect(timeout=WAIT_S)
-        later(inbox.GONE_S)
-        await swept(worker)
+        await close_ended_inboxes(worker, later)
+
         await pair.cut()
         silence(pair.here, pair.peer)
         await sender.send(channel, HELLO)
-        await sender.send(stays, HELLO)
+        await sender.send(bystander, HELLO)
+
         pair.line.mend()
-        assert await got(worker, stays) == HELLO
+        assert await got(worker, bystander) == HELLO
         await pair.here.flush(timeout=WAIT_S)
     assert [event async for event in events if isinstance(event, Lost)] == []
     assert "closed or left" not in caplog.text
@@ -106,19 +121,20 @@ async def test_send_to_a_consumer_that_is_known_to_have_ended_causes_no_report(
     ending, is_confirmed, caplog, later, monkeypatch
 ):
     async def refuse(*_args, **_options):
-        raise QueueFullError("the layer then sends without confirm=")
+        """Make the layer fall back to a send without `confirm=`."""
+        raise QueueFullError("refused by the test")
 
-    async with silent_nodes(3, caplog) as made:
-        sender, worker, other = (new_layer(node=node) for node in made)
-        stays = await joined(other, "room")
+    async with silent_nodes(3, caplog) as nodes:
+        sender, worker, other = (new_layer(node=node) for node in nodes)
+        sender_node, worker_node, _ = nodes
+        bystander = await joined(other, "room")
         owner = worker if ending == "worker" else sender
         socket, channel = await connect(owner, monkeypatch)
-        await sender.send(stays, HELLO)
+        await sender.send(bystander, HELLO)
         await socket.disconnect(timeout=WAIT_S)
-        later(inbox.GONE_S)
-        await swept(owner)
-        await made[1].close()
-        await until(lambda: len(made[0].peers()) == 1)
+        await close_ended_inboxes(owner, later)
+        await worker_node.close()
+        await until(lambda: len(sender_node.peers()) == 1)
         if not is_confirmed:
             monkeypatch.setattr(peers, "confirm_or_hold", refuse)
         await sender.send(channel, HELLO)
