@@ -36,31 +36,6 @@ markdown_extensions:
 plugins:
   - search:
       separator: '[\s\-,:!=\[\]()"`/]+|\.(?!\d)' # finds `drain` in `node.drain()`
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [.]
-          options:
-            extensions: [docs/site/internals.py]
-            docstring_section_style: list
-            docstring_options:
-              returns_multiple_items: false
-              returns_named_value: false
-              warn_missing_types: false
-            filters: ["!^_"]
-            group_by_category: false
-            heading_level: 2
-            inherited_members: true
-            line_length: 80
-            members_order: source
-            merge_init_into_class: true
-            separate_signature: true
-            show_attribute_values: false
-            show_bases: false
-            show_root_full_path: false
-            show_root_heading: true
-            show_signature_annotations: true
-            show_source: false
 
 nav:
   - Home: index.md
@@ -126,7 +101,6 @@ nav:
   - FAQ: faq.md
   - Glossary: glossary.md
   - Reference:
-      - reference/summary.md
       - API:
           - Overview: reference/api.md
           - reference/api/node.md
@@ -140,7 +114,7 @@ nav:
           - reference/api/blocking.md
           - reference/api/coordination.md
           - reference/api/streams.md
-          - reference/api/channel-map.md
+          - ChannelMap: reference/api/channel-map.md
           - reference/api/asgi.md
           - reference/api/backends.md
           - reference/api/testing.md

@@ -2,8 +2,7 @@
 
 The pages are written for readers of the repository, so they are first copied to build/docs with the
 links that a site needs. Whatever they link to outside docs/ joins the site: the README as the home
-page, a source file as a page of code, and a directory as its README or a list of its files. A link
-to `api.md#crdtpubsub.Node.drain` leads to whichever page of the API has that name.
+page, a source file as a page of code, and a directory as its README or a list of its files.
 """
 
 from __future__ import annotations
@@ -23,7 +22,6 @@ STAGED: Final = ROOT / "build" / "docs"
 CODE_OR_LINK: Final = re.compile(
     r"^(?P<fence>`{3,}).*?^(?P=fence)$|\]\((?!\w+:)(?P<target>[^)#\s]+)", re.DOTALL | re.MULTILINE
 )
-API_LINK: Final = re.compile(r"\]\([\w./]*\bapi\.md#(crdtpubsub\.[\w.]+)\)")
 UNLISTED: Final = re.compile(r"(^|/)(\.|__pycache__|__init__|node_modules|package-lock)")
 UNSEARCHED: Final = "---\nsearch:\n  exclude: true\n---\n"
 
@@ -48,7 +46,7 @@ def stage() -> None:
             continue
         text, targets = _rewrite_links(source)
         page.parent.mkdir(parents=True, exist_ok=True)
-        page.write_text(API_LINK.sub(r"][\1]", text), "utf-8")
+        page.write_text(text, "utf-8")
         pending += targets
 
 

@@ -2,6 +2,7 @@
 
 A Python block runs as it stands, unless its title is a file name. That is a program, which a
 test of its page must start: the test takes it from `programs`, and names it in a command.
+A `pyi` block is a signature, which cannot run.
 """
 
 from __future__ import annotations
@@ -68,8 +69,6 @@ def broken(page: Path) -> Iterator[str]:
         if re.match(r"\w+:", target):
             continue
         there = page.parent / target if target else page
-        if anchor.startswith("crdtpubsub."):  # only the site has it, and its build checks it
-            anchor = ""
         if not there.exists() or (anchor and anchor not in anchors(there)):
             yield f"{target}#{anchor}"
 
@@ -77,14 +76,6 @@ def broken(page: Path) -> Iterator[str]:
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_links_resolve(page: Path) -> None:
     assert [*broken(page)] == []
-
-
-def test_links_to_the_api_lead_to_its_note_for_readers_without_the_site() -> None:
-    """In the repository, only an anchor of a heading skips the top of that page."""
-    links = [link for page in PAGES for link in LINK.findall(page.read_text("utf-8"))]
-    assert {anchor for to, anchor in links if to.endswith("api.md")}.isdisjoint(
-        anchors(ROOT / "docs/reference/api.md")
-    )
 
 
 def test_site_lists_every_page() -> None:
@@ -101,7 +92,7 @@ def test_no_python_block_escapes_the_tests() -> None:
         (page.name, fence)
         for page in PAGES
         for fence in FENCE.findall(page.read_text("utf-8"))
-        if not re.fullmatch(r'```python( title="[\w.]+\.py")?', fence)
+        if not re.fullmatch(r'```python( title="[\w.]+\.py")?|```pyi', fence)
     ]
     assert others == []
 
