@@ -73,7 +73,6 @@ nav:
       - guide/consistency.md
       - guide/requests.md
       - guide/work-queues.md
-      - guide/service-registry.md
       - guide/streams.md
       - guide/routing-by-key.md
       - guide/leader-election.md
@@ -91,16 +90,12 @@ nav:
           - guide/browsers/logout.md
           - guide/browsers/fastapi.md
           - guide/browsers/django.md
-          - guide/browsers/quart.md
-          - guide/browsers/moving.md
       - Server-Sent Events:
           - FastAPI: guide/streams/fastapi.md
           - Django and Celery: guide/streams/django.md
       - Socket.IO: guide/socketio.md
-      - broadcaster: guide/broadcaster.md
-      - Litestar: guide/litestar.md
-      - MCP: guide/mcp.md
       - guide/other-languages.md
+      - guide/recipes.md
   - Examples: examples/index.md
   - Configuration: configuration.md
   - Deployment:
@@ -153,6 +148,8 @@ nav:
       - reference/system-calls.md
       - reference/broker.md
       - reference/browsers.md
+      - reference/processes.md
+      - reference/request-backoff.md
       - reference/limits.md
       - reference/counters.md
   - Changelog: CHANGELOG.md

@@ -1,4 +1,4 @@
-"""Instances of the service "greeter". docs/guide/service-registry.md explains the example.
+"""Instances of the service "greeter". examples/registry/README.md explains the example.
 
 python -m examples.registry.worker --version 1 --processes 2
 """

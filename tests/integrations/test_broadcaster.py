@@ -207,7 +207,7 @@ async def test_recipe_for_fastapi_websocket_pubsub() -> None:
         pytest.skip("its fork replaces broadcaster, so test_versions.py runs this")
     received, one, other = asyncio.Queue(), {}, {}
     for worker in (one, other):
-        exec(programs("docs/guide/broadcaster.md")["pubsub.py"], worker)
+        exec(programs("examples/recipes/broadcaster.md")["pubsub.py"], worker)
 
     async def receive(_subscription: object, data: object) -> None:
         received.put_nowait(data)

@@ -12,7 +12,10 @@ import pytest
 from tests.support.ports import free_port
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-PAGES: Final = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
+_BESIDE_EXAMPLES: Final = [
+    path for path in (ROOT / "examples").rglob("*.md") if "node_modules" not in path.parts
+]
+PAGES: Final = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *_BESIDE_EXAMPLES])
 BLOCK: Final = re.compile(
     r'^```python(?: title="([^"]*)")?\n(.*?)^```[ \t]*$', re.DOTALL | re.MULTILINE
 )

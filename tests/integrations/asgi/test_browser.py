@@ -330,12 +330,12 @@ TOKEN_PAGE: Final = """void (async () => {
     states: () => Object.fromEntries(Object.entries(channels).map(([k, v]) => [k, v.state])),
   })
 })()"""
-"""The recipe of logout.md, in a page whose first token has expired before its first join."""
+"""The recipe of jwt.md, in a page whose first token has expired before its first join."""
 
 
 @async_test
 async def test_page_of_the_guide_refreshes_its_token_once(tmp_path: Path) -> None:
-    recipe = snippets("docs/guide/browsers/logout.md", "js")[0]
+    recipe = snippets("examples/recipes/jwt.md", "js")[0]
     command = ("uvicorn", "--port", "{port}", "tests.integrations.asgi.logins:app")
     async with workers(1, command, tmp_path) as (server,), browser() as chromium:
 

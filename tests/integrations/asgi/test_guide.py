@@ -1,4 +1,4 @@
-"""The applications of docs/guide/browsers/, with the users that their sessions name."""
+"""The applications of the pages on browsers, with the users that their sessions name."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ pytestmark = pytest.mark.net
 PAGES: Final = (
     "docs/guide/browsers/fastapi.md",
     "docs/guide/browsers/django.md",
-    "docs/guide/browsers/quart.md",
+    "examples/recipes/quart.md",
 )
 LONG_AGO_S: Final = 400 * 86_400
 SETTINGS: Final = """
@@ -160,7 +160,7 @@ async def test_the_application_for_fastapi(here: Path) -> None:
 @pytest.mark.nightly
 @async_test
 async def test_frames_of_the_guide_are_those_of_its_server(here: Path) -> None:
-    page = "docs/guide/other-languages.md"
+    page = "docs/reference/browsers.md"
     save_programs("docs/guide/browsers.md", here)
     frames = re.findall(r"^([<>]) (\[.*)$", (ROOT / page).read_text("utf-8"), re.MULTILINE)
     assert frames

@@ -1,4 +1,4 @@
-"""The programs of docs/guide/leader-election.md."""
+"""The programs of docs/guide/leader-election.md and examples/recipes/scheduled-jobs.md."""
 
 from __future__ import annotations
 
@@ -29,6 +29,7 @@ from tests.support.ports import free_port
 pytestmark = pytest.mark.net
 
 PAGE: Final = "docs/guide/leader-election.md"
+RECIPES: Final = "examples/recipes/scheduled-jobs.md"
 DATABASE: Final = """
 import os
 
@@ -62,6 +63,7 @@ async def kill_lifespan():
 @pytest.fixture
 def recipes(tmp_path: Path, crdtpubsub_cluster: None) -> Path:
     save_programs(PAGE, tmp_path)
+    save_programs(RECIPES, tmp_path)
     (tmp_path / "database.py").write_text(DATABASE, "utf-8")
     (tmp_path / "runs").touch()
     return tmp_path
@@ -106,7 +108,7 @@ async def test_probe_fails_when_the_lifespan_has_died(recipes: Path) -> None:
 @async_test
 async def test_hourly_job_is_not_repeated_by_a_new_leader(recipes, monkeypatch) -> None:
     pytest.importorskip("fastapi", reason="fastapi is not installed: pip install -e '.[dev]'")
-    (claim,) = snippets(PAGE, "sql")
+    (claim,) = snippets(RECIPES, "sql")
     clock = SimpleNamespace(now=100 * 3600 + 1800.0)
     claims, runs = [], []
 

@@ -66,7 +66,7 @@ async def fetch(client, name, after):
 
 
 def test_the_page_shows_the_code_of_the_example():
-    (sql,), (script,) = snippets(PAGE, "sql"), snippets(PAGE, "js")
+    (sql,), (script,) = snippets("examples/notifications/README.md", "sql"), snippets(PAGE, "js")
     assert sql.strip() == store.NEXT_SEQ.strip()
     client = (app.HERE / "client.js").read_text("utf-8")
     client = client.replace(", worker }", " }").replace("showConnected(worker)", "")

@@ -51,7 +51,7 @@ def test_concurrent_transactions_for_several_users_all_commit(psql, tmp_path, mo
         statements.append(store.NEXT_SEQ.replace(":name", f"'{name}'"))
 
     monkeypatch.setitem(sys.modules, "inbox", SimpleNamespace(add_notification=add_notification))
-    save_programs("docs/guide/browsers/notifications.md", tmp_path)
+    save_programs("examples/notifications/README.md", tmp_path)
     notify_all = runpy.run_path(str(tmp_path / "several.py"))["notify_all"]
     scripts = []
     for names in permutations(["ann", "bob", "cat"]):

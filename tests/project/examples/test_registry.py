@@ -28,7 +28,7 @@ from tests.cluster.cluster import suspend
 from tests.project.pages import ROOT, programs, snippets
 from tests.support.waiting import wait_until
 
-PAGE: Final = "docs/guide/service-registry.md"
+PAGE: Final = "examples/registry/README.md"
 WAIT_S: Final = 60.0
 
 pytestmark = pytest.mark.net
