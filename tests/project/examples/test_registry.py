@@ -99,7 +99,7 @@ def get_greeting(port: int) -> object:
 
 
 def test_page_shows_the_code_of_the_example() -> None:
-    assert [*programs(PAGE)] == ["worker.py", "discovery.py", "settings.py"]
+    assert [*programs(PAGE)] == ["worker.py"]
     for name, excerpt in programs(PAGE).items():
         assert excerpt in (ROOT / "examples/registry" / name).read_text("utf-8")
 
