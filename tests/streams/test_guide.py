@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import subprocess
 import sys
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -16,7 +17,7 @@ pytest.importorskip("aiohttp", reason="aiohttp is not installed: pip install -e 
 import aiohttp
 
 from tests.cluster.cluster import ROOT, until
-from tests.integrations.asgi.workers import workers
+from tests.integrations.asgi.workers import answers, workers
 from tests.project.examples.browser import browser
 from tests.project.examples.page import evaluates, needs_chromium, reload
 from tests.project.pages import save_programs
@@ -31,6 +32,17 @@ WITH_PAGE = """
 from fastapi.staticfiles import StaticFiles
 from events import app
 app.mount("/", StaticFiles(directory=".", html=True))
+"""
+NATIVE = """
+from fastapi import Request
+from fastapi.sse import EventSourceResponse, ServerSentEvent
+from events import app
+
+@app.get("/native/{job}", response_class=EventSourceResponse)
+async def native(job: str, request: Request):
+    after = request.headers.get("last-event-id")
+    async for entry in request.state.streams.read(f"job.{job}", after=after):
+        yield ServerSentEvent(id=entry.id, data=entry.data)
 """
 
 
@@ -65,6 +77,38 @@ async def test_fastapi_stops_with_an_open_stream_and_the_client_resumes(tmp_path
         async with cluster(1, keep_copies=False) as (job,):
             await write(job, "job.8", [{"$type": "Progress", "percent": "many"}])
         assert values(await get(two.port, "/jobs/8"), "data") == ["undecodable"]
+
+
+@pytest.mark.slow
+@async_test
+async def test_fastapis_own_response_resumes_and_outlasts_sigterm(tmp_path: Path) -> None:
+    pytest.importorskip("fastapi.sse")
+    save_programs("docs/guide/streams/fastapi.md", tmp_path)
+    (tmp_path / "native.py").write_text(NATIVE)
+    async with (
+        workers(1, ("uvicorn", "native:app", "--port", "{port}"), tmp_path) as (web,),
+        cluster(1, keep_copies=False) as (job,),
+        aiohttp.ClientSession(f"http://127.0.0.1:{web.port}") as session,
+    ):
+        await meet(job, 1)
+        async with job.writer("job.7") as writer:
+            cursor = await writer.append(1)
+            await writer.append(2)
+            reply = await session.get("/native/7", headers={"Last-Event-ID": cursor})
+            assert values((await reply.content.readuntil(b"\n\n")).decode(), "data") == ["2"]
+            web.process.terminate()
+            await until(lambda: not answers(web.port), timeout=WAIT_S)
+            await writer.append(3)
+        assert values(await reply.text(), "data") == ["3"]
+
+
+@pytest.mark.slow
+def test_the_tests_of_the_testing_page_pass(tmp_path: Path) -> None:
+    pytest.importorskip("httpx2")
+    save_programs("docs/guide/streams/fastapi.md", tmp_path)
+    save_programs("docs/guide/testing.md", tmp_path)
+    command = [sys.executable, "-m", "pytest", "-W", "error", "-p", "no:hypothesispytest"]
+    subprocess.run([*command, "test_resume.py"], cwd=tmp_path, check=True, timeout=60)
 
 
 @asynccontextmanager
