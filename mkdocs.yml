@@ -123,7 +123,6 @@ nav:
       - failures.md
       - performance.md
       - alternatives.md
-  - FAQ: faq.md
   - Glossary: glossary.md
   - Reference:
       - reference/summary.md
@@ -154,6 +153,10 @@ nav:
       - reference/broker.md
       - reference/browsers.md
       - reference/limits.md
+      - reference/detailed-guarantees.md
+      - reference/rare-failures.md
+      - reference/measurements.md
+      - reference/earlier-versions.md
       - reference/counters.md
   - Changelog: CHANGELOG.md
   - Development:

@@ -1,4 +1,4 @@
-"""The recorded run: the figures of docs/performance.md and of the README, by one command.
+"""The recorded run: the figures of the manual and of the README, by one command.
 
 Setup     The parts run one after the other in their own processes. Keep the machine otherwise idle.
           A part that fails leaves dashes on the pages, until `--only` runs it again.
@@ -9,7 +9,7 @@ Run       python -m benchmarks.record
           python -m benchmarks.record --pages                      # no run: pages from the files
 Prints    Each part and its duration. Writes PART.jsonl and the plots into `--into`. With the
           default, docs/benchmarks, it also updates the text between the markers in
-          docs/performance.md and README.md.
+          docs/performance.md, docs/reference/measurements.md and README.md.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ from benchmarks.report.plots import plots
 from benchmarks.suite import BENCHMARKS, run_module
 
 RECORDED: Final = ROOT / "docs" / "benchmarks"
-PAGES: Final = (ROOT / "docs" / "performance.md", ROOT / "README.md")
+MANUAL_PAGES: Final = (ROOT / "docs/performance.md", ROOT / "docs/reference/measurements.md")
+PAGES: Final = (*MANUAL_PAGES, ROOT / "README.md")
 
 PARTS: Final = {
     "everyday": (
@@ -122,7 +123,7 @@ def main() -> int:
         for page in PAGES:
             page.write_text(rewritten(page.read_text("utf-8"), filled(page.name, into)), "utf-8")
     else:
-        sys.stdout.write(filled(PAGES[0].name, into))
+        sys.stdout.write("\n".join(filled(page.name, into) for page in MANUAL_PAGES))
     return int(bool(failed))
 
 

@@ -1,4 +1,4 @@
-"""Fill the templates of docs/performance.md and of the README with the recorded figures.
+"""Fill the templates of the manual's pages and of the README with the recorded figures.
 
 The template of a page is `PAGE.in`, beside this file. Its placeholders are:
 

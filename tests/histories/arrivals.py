@@ -42,7 +42,7 @@ class Arrivals:
 
 
 def _has_awaited(flush: Call, peer: Process) -> bool:
-    """failures.md: `flush` does not wait for a peer that "was already hidden before the call"."""
+    """rare-failures.md: `flush` skips a peer that "was already down before the call"."""
     changes = [
         event
         for event in flush.process.events("PeerUp", "PeerDown", "PeerLeft", about=peer)

@@ -87,7 +87,7 @@ def find_starvation(lags: list[Lag], round_trip_s: float) -> list[Starvation]:
 def find_backlogs(lags: list[Lag], starvations: list[Starvation]) -> list[Fault]:
     """Return a period for each late message of a throttled process, or on a starved machine.
 
-    failures.md: a token holds a message back for a peer "that has not confirmed". If another
+    rare-failures.md: a token holds a message back for a peer "that has not confirmed". If another
     process has a backlog meanwhile, that gives the publisher one too.
     """
     late = [lag for lag in lags if lag.seconds > BACKLOG_MIN_S]

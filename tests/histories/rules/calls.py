@@ -112,7 +112,7 @@ def _has_met_backlog(call: Call, outages: Outages) -> bool:
 
 def false_flush(history: History, outages: Outages) -> Violations:
     """Enforces "`flush` and `drain` wait until the peers have acknowledged your messages, or raise
-    a `DrainError`". failures.md exempts a peer that "was already hidden before the call".
+    a `DrainError`". rare-failures.md exempts a peer that "was already down before the call".
 
     The judge is sure that a message had not arrived only if a fault blocked its way all the time.
     """

@@ -54,7 +54,7 @@ def wrong_message(history: History, outages: Outages) -> Violations:
 
 def wrong_order(history: History, outages: Outages) -> Violations:
     """Enforces "One node's messages reach another node in the order in which you sent them", with
-    the exceptions of failures.md.
+    the exceptions of rare-failures.md.
     """
     for subscription in history.subscriptions():
         newest: dict[str, Call] = {}
@@ -70,7 +70,7 @@ def wrong_order(history: History, outages: Outages) -> Violations:
 def precedes(first: Call, second: Call, outages: Outages) -> bool:
     """Whether two calls of a process have a call order.
 
-    Calls of one event loop have one even if they overlap, with this exception of failures.md:
+    Calls of one event loop have one even if they overlap, with this exception of rare-failures.md:
     "Calls with `after=` [...] calls that need a member list: on a new node, on one that has just
     found a running peer, or in a sharded scope".
     """
@@ -90,8 +90,8 @@ def precedes(first: Call, second: Call, outages: Outages) -> bool:
 
 
 def _may_be_rerouted(delivery: Delivery, outages: Outages) -> bool:
-    """failures.md: "A job or request that moves to another worker joins the end of that worker's
-    queue." guarantees.md, on a waiting job: "Other messages overtake it".
+    """rare-failures.md: "A job or request that moves to another worker joins the end of that
+    worker's queue." detailed-guarantees.md, on a waiting job: "Other messages overtake it".
     """
     call, worker = delivery.call, delivery.subscription.process
     if call.operation not in ("job", "request") or call.receiver is not None:

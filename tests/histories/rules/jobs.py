@@ -200,7 +200,8 @@ def _add_wait(job: LostJob, outages: Outages) -> None:
 
 
 def _handed_over_by(job: LostJob, outages: Outages) -> float:
-    """guarantees.md: "`flush`, `drain`, `close` and a normal exit hand the waiting jobs over".
+    """detailed-guarantees.md: "`flush`, `drain`, `close` and a normal exit hand the waiting jobs
+    over".
 
     A flush skips a hidden worker. That may return the job later, which then needs another flush.
     """
@@ -282,8 +283,8 @@ def _had_no_reachable_worker(job: LostJob, outages: Outages) -> bool:
 
 
 def _may_be_replaced_unseen(worker: Process, call: Call, outages: Outages) -> bool:
-    """failures.md: if "You replace a group's only worker just as a publisher starts", the job is
-    lost without a report. A publisher also has no worker to name once that has begun to leave.
+    """rare-failures.md: if "You replace a group's only worker just as a publisher starts", the job
+    is lost without a report. A publisher also has no worker to name once that has begun to leave.
     """
     publisher = call.process
     if worker.closing_at > outages.read_by(publisher, worker, call.ended_at):
@@ -315,8 +316,8 @@ def _has_cause(job: LostJob, outages: Outages) -> bool:
 
 
 def _has_waited_without_worker(job: LostJob, outages: Outages) -> bool:
-    """guarantees.md: a publisher reports its waiting jobs "as `Lost` if their group has had no
-    worker for `resume_s`", or has none when it closes.
+    """detailed-guarantees.md: a publisher reports its waiting jobs "as `Lost` if their group has
+    had no worker for `resume_s`", or has none when it closes.
     """
     publisher, served_at = job.call.process, job.call.at
     reports = [*publisher.events("Lost"), *publisher.warnings("waited", job.call.at)]
@@ -335,8 +336,8 @@ def _is_reachable(member: Subscription, job: Call, at: float, outages: Outages) 
 
 
 def _had_nowhere_to_move(job: LostJob, outages: Outages) -> bool:
-    """guarantees.md: "If there is none, or the message was for one client or had a key, it reports
-    `Lost`". A worker that drains returns only a job that was sent after it had begun to.
+    """detailed-guarantees.md: "If there is none, or the message was for one client or had a key, it
+    reports `Lost`". A worker that drains returns only a job that was sent after it had begun to.
     """
     call = job.call
     may_be_returned = any(
@@ -379,7 +380,7 @@ def _has_ended_first(worker: Process, call: Call, outages: Outages) -> bool:
 def _has_drained_in_fault(worker: Process, call: Call, outages: Outages) -> bool:
     """Whether the worker may have drained without waiting for the job.
 
-    failures.md allows that if its node drains "while it has no connection to the publisher". A
+    rare-failures.md allows that if its node drains "while it has no connection to the publisher". A
     short outage of either node is no such case. A backlog is one only if `drain` has raised, or in
     a sharded scope if the publisher "has not routed the job yet".
     """
@@ -400,8 +401,8 @@ def _has_drained_in_fault(worker: Process, call: Call, outages: Outages) -> bool
 def _exited_while_disconnected(call: Call, worker: Process, outages: Outages) -> bool:
     """guarantees.md: "So does a publisher that exits while disconnected, but it logs a warning."
 
-    A closing node waits for longer than a short outage. failures.md: it also gives up on a peer
-    that "accepts them slowly".
+    A closing node waits for longer than a short outage. rare-failures.md: it also gives up on a
+    peer that "accepts them slowly".
     """
     publisher = call.process
     if publisher.closing_at > outages.read_by(publisher, worker, call.ended_at):

@@ -102,7 +102,7 @@ def needless_gap(history: History, outages: Outages) -> Violations:
     """Enforces "`on_gap` is not called just because a message expires, a direct
     connection is briefly interrupted, or a peer starts, exits or is killed."
 
-    failures.md adds the gaps of a subscriber that skipped a peer, and of a new seed.
+    rare-failures.md adds the gaps of a subscriber that skipped a peer, and of a new seed.
     """
     causes = outages.all + outages.stalls + outages.seed_absences + _slow_subscribes(history)
     if history.run.has_broker:  # over a broker, a killed peer seems to hang
@@ -156,8 +156,8 @@ def was_hidden_at_start(receiver: Process, sender: Process, at: float, outages: 
 def started_in_failover(new: Process, moved: Process, at: float, outages: Outages) -> bool:
     """Whether `moved` reached the new primary only after `new` had started, and `at` is near that.
 
-    failures.md: "it may reach the server before all other nodes, and assume that it is the only
-    node."
+    rare-failures.md: "A script that starts on the old primary may exit before it discovers the
+    nodes on the new one."
     """
     since, failovers = new.started.since, [x for x in outages.all if x.name in FAILOVERS]
     return any(
@@ -268,10 +268,10 @@ def _may_have_skipped(miss: Miss, outages: Outages) -> bool:
 def _is_undiscoverable(miss: Miss, outages: Outages) -> bool:
     """Whether neither node could know of the other, so that neither can report the loss.
 
-    failures.md, if a seed refuses connections: "You can miss messages from publishers that your
-    node could discover only through this seed." A new node "keeps its first messages for
-    `resume_s`", and no longer. "A script that starts on the old primary may exit before it
-    discovers the nodes on the new one."
+    rare-failures.md, if a seed refuses connections: "You can miss messages from publishers that
+    your node could discover only through this seed." Also: "A script that starts on the old primary
+    may exit before it discovers the nodes on the new one." failures.md: a new node "keeps its first
+    messages for `resume_s`", and no longer.
     """
     if miss.publisher_knew:
         return False

@@ -31,8 +31,8 @@ def exceeded_prefetch(history: History, outages: Outages) -> Violations:
 
 
 def _may_be_handed_over(job: Call, worker: Subscription, by: float) -> bool:
-    """guarantees.md: "`flush`, `drain`, `close` and a normal exit hand the waiting jobs over", and
-    so does "the leave of the publisher's own last one".
+    """detailed-guarantees.md: "`flush`, `drain`, `close` and a normal exit hand the waiting jobs
+    over", and so does "the leave of the publisher's own last one".
     """
     if worker.process is job.process and worker.left_at <= by:
         return True

@@ -28,8 +28,8 @@ def early_exit(history: History, outages: Outages) -> Violations:
     """Enforces "If your node publishes and then calls `leave` or `del_channel`, the removed client
     gets the message and then its `Exit`."
 
-    failures.md allows the reverse, with a warning, if "The member's node has not acknowledged your
-    earlier messages: it is unreachable, 10 s have passed".
+    rare-failures.md allows the reverse, with a warning, if "The member's node has not acknowledged
+    your earlier messages: it is unreachable, 10 s have passed".
     """
     for member in history.memberships:
         if member.removal and member.removed_at < inf and not _may_overtake(member, outages):
@@ -98,7 +98,7 @@ def wrong_removal_count(history: History, outages: Outages) -> Violations:
 
 
 def needless_removal_error(history: History, outages: Outages) -> Violations:
-    """Enforces failures.md, on sharded scopes: "an `UnreachableError` that names the node". An
+    """Enforces rare-failures.md, on sharded scopes: "an `UnreachableError` that names the node". An
     owner that is known to have ended is not silent, and a full scope raises nothing.
     """
     for removal in history.calls(*REMOVALS):
@@ -140,9 +140,9 @@ def _may_be_unreachable(owner: Process, call: Call, outages: Outages) -> bool:
 def _must_find(member: Membership, history: History, outages: Outages) -> bool:
     """Whether the removal has to cover the member.
 
-    failures.md: "On a new node or in a new scope, both calls first wait for the member list", and
-    `removal_incomplete` warns if "the list took more than 10 s, the peer has been unreachable since
-    your node started". A sharded scope raises instead, for the nodes it knows.
+    rare-failures.md: "On a new node or in a new scope, both calls first wait for the member list",
+    and `removal_incomplete` warns if "the list took more than 10 s, the peer has been unreachable
+    since your node started". A sharded scope raises instead, for the nodes it knows.
     """
     removal, owner = member.removal, member.owner
     remover = removal.process
@@ -169,8 +169,8 @@ def _must_find(member: Membership, history: History, outages: Outages) -> bool:
 def _is_exit_due(member: Membership, history: History, outages: Outages) -> bool:
     """Whether the owner ran long enough, and a node that knew of the removal could reach it.
 
-    failures.md: a member can reappear "only if all other nodes have forgotten the removal. They
-    forget it when they exit".
+    rare-failures.md: a member can reappear "only if all other nodes have forgotten the removal.
+    They forget it when they exit".
     """
     removal, owner = member.removal, member.owner
     remover = removal.process

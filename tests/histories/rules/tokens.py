@@ -19,7 +19,8 @@ READ_LAG_S: Final = 0.5
 def message_before_token(history: History, outages: Outages) -> Violations:
     """Enforces "`publish(after=token)` delivers membership changes first".
 
-    failures.md exempts a receiver that "has not yet discovered the node that made the changes".
+    rare-failures.md exempts a receiver that "has not yet discovered the node that made the
+    changes".
     """
     for delivery, maker, token in _token_deliveries(history):
         listed = delivery.received.listed

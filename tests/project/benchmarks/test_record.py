@@ -69,8 +69,9 @@ def test_pages_show_recorded_figures_and_a_dash_for_the_others(tmp_path: Path) -
     assert "| until another process sees a join, p50 | - | 470 µs | - |" in text
     assert "crdtpubsub lost 0 messages; redis lost 7." in text
     assert f"any benchmark: {MISSING}." in text
-    assert "| 260 ms, 506 kB |" in text
-    assert f"| {MISSING} times the normal |" in text
+    further = filled("measurements.md", tmp_path)
+    assert "| 260 ms, 506 kB |" in further
+    assert f"| {MISSING} times the normal |" in further
     rooms = {"benchmark": "workloads", "case": "rooms"}
     write(tmp_path / "everyday.jsonl", throughput("nats", 499_910.0) | rooms)
     row = f"rooms in four processes | {MISSING} | {MISSING} | {MISSING} | 500 k |"
