@@ -93,7 +93,6 @@ nav:
       - failures.md
       - performance.md
       - alternatives.md
-  - FAQ: faq.md
   - Glossary: glossary.md
   - Reference:
       - API:
@@ -125,6 +124,10 @@ nav:
       - reference/processes.md
       - reference/request-backoff.md
       - reference/limits.md
+      - reference/detailed-guarantees.md
+      - reference/rare-failures.md
+      - reference/measurements.md
+      - reference/earlier-versions.md
       - reference/counters.md
   - Changelog: CHANGELOG.md
   - Development:
