@@ -39,10 +39,10 @@ plugins:
 
 nav:
   - Home: index.md
+  - Contents: contents.md
   - Tutorial: tutorial.md
   - From a HashMap to pub/sub: from-a-hashmap.md
   - Guide:
-      - Overview: guide/README.md
       - guide/messages.md
       - guide/membership.md
       - guide/consistency.md

@@ -75,6 +75,8 @@ def _uri(path: Path) -> str:
     place = path.relative_to(DOCS if in_docs else ROOT)
     if path.is_dir():
         place /= "files.md"
+    elif path == DOCS / "README.md":  # the site's index.md is the project's README
+        place = place.with_name("contents.md")
     elif not in_docs and path.name == "README.md":
         place = place.with_name("index.md")
     elif not in_docs and path.suffix != ".md":

@@ -80,7 +80,8 @@ def test_links_resolve(page: Path) -> None:
 
 def test_site_lists_every_page() -> None:
     listed = re.findall(r"[\w/-]+\.md$", (ROOT / "mkdocs.yml").read_text("utf-8"), re.MULTILINE)
-    assert {*(ROOT / "docs").rglob("*.md")} <= {ROOT / "docs" / name for name in listed}
+    names = [name.replace("contents.md", "README.md") for name in listed]
+    assert {*(ROOT / "docs").rglob("*.md")} <= {ROOT / "docs" / name for name in names}
 
 
 NAMED: Final = [(at.partition(":")[0], info) for at, (info, _) in blocks().items() if info]

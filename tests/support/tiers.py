@@ -18,6 +18,7 @@ QUICK: Final = {
     "tests/crdt": WHOLE,
     "tests/protocol": WHOLE,
     "tests/api": WHOLE,
+    "tests/project/test_reference.py": WHOLE,
     # Simulated clusters
     "tests/sim/test_worlds.py": WHOLE,
     "tests/sim/delivery/test_deliveries.py": WHOLE,

@@ -1,4 +1,4 @@
-"""The chat of docs/tutorial.md, started as its reader would: chats, commands, who is online."""
+"""The programs of the README and of the tutorial, started as their reader would."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from typing import Final
 
 import pytest
 
-from tests.project.pages import save_programs, several_hosts
+from tests.project.pages import save_programs, several_hosts, snippets
 from tests.support.forking import python
 
-pytestmark = [pytest.mark.net, pytest.mark.slow]
+pytestmark = pytest.mark.net
 
 PAGE: Final = "docs/tutorial.md"
 CLI: Final = ("-m", "crdtpubsub.cli")
@@ -46,6 +46,20 @@ def type_until(process: subprocess.Popen[str], text: str, read: Event) -> None:
         process.stdin.flush()
 
 
+def test_readme_shows_what_ann_prints(tmp_path: Path) -> None:
+    save_programs("README.md", tmp_path)
+    alone, joined, greeted, left = snippets("README.md", "text")[0].splitlines()
+    with ExitStack() as stack:
+        ann = start(stack, tmp_path, "room.py", "Ann")
+        assert line_of(ann) == alone
+        bob = start(stack, tmp_path, "room.py", "Bob")
+        assert {line_of(ann), line_of(ann)} == {joined, greeted}  # two tasks print them
+        assert line_of(bob) == joined
+        bob.kill()
+        assert line_of(ann) == left
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("machines", [1, pytest.param(2, marks=pytest.mark.nightly)])
 def test_two_chats_exchange_messages_and_are_listed(
     machines: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
