@@ -155,7 +155,7 @@ class Backend(BroadcastBackend):
         # `held` names the nodes that get the message later. The warning of `_check_isolation` is
         # only for a process that publishes and has never subscribed.
         self._unheard = not (receipt.members or receipt.held or self._has_subscribed)
-        if self._unheard and runtime_of(self._scope).queries.is_discovering():
+        if self._unheard and runtime_of(self._scope).lookups.is_discovering():
             return  # a peer may still be found; the next `publish` or `disconnect` checks that
         self._check_isolation()
 

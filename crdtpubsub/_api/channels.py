@@ -40,16 +40,17 @@ async def _change_and_save(
 ) -> T:
     """A caller that cannot wait, such as a signal handler, leaves the saving to the node."""
     runtime.status.check()
-    keeper = runtime.keeper
-    kept = None if keeper is None else keeper.find(scope)  # None also for a sharded scope
+    disk_thread = runtime.disk_thread
+    replica = disk_thread.find(scope) if disk_thread else None  # a sharded scope has none either
     result = await change()
-    if keeper is None or kept is None:
+    if disk_thread is None or replica is None:
         return result
     try:
         with suppress(WouldBlockError):
-            await keeper.wait_until_saved(kept, channel)
+            await disk_thread.wait_until_saved(replica, channel)
     except StorageError as error:
-        others = "other nodes have it too" if kept.is_shared else "no other node has confirmed it"
+        is_shared = replica.lasting.confirmations.are_changes_shared
+        others = "other nodes have it too" if is_shared else "no other node has confirmed it"
         outcome = f"The change of {channel!r} is made in memory, and {others}"
         raise with_outcome(error, outcome) from None
     return result

@@ -113,7 +113,7 @@ class Joining:
     def meta_of(self, channel: str, mailbox: Inbox) -> bytes:
         """Return a member's packed metadata; raise `ConfigError` if the client is no member."""
         check_open(mailbox)
-        meta = self.runtime.queries.meta_of(self.scope, check_channel(channel), mailbox.client)
+        meta = self.runtime.lookups.meta_of(self.scope, check_channel(channel), mailbox.client)
         if meta is None:
             meta = self.runtime.drain.last_meta(channel, mailbox)
         if meta is None:

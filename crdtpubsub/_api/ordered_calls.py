@@ -115,7 +115,7 @@ class OrderedCalls:
         """Return the names of the nodes whose members a call would leave out."""
         if not self._runtime.is_learning(self._scope):
             return []
-        return self._runtime.queries.names_of_missing(self._scope)
+        return self._runtime.lookups.names_of_missing(self._scope)
 
     def check_key(self, message: Outgoing) -> None:
         """Raise `QueueFullError` if a call with this key would have to wait."""
@@ -124,7 +124,7 @@ class OrderedCalls:
             return
         blocking = self._runtime.check_once(self._new_wait(KEY, channel=channel))
         if blocking:
-            names = self._runtime.queries.names_of(blocking)
+            names = self._runtime.lookups.names_of(blocking)
             raise QueueFullError(f"{_describe(channel, names)}: try again, or use publish()")
         # `loop_here` raises if this is no blocking call, and the thread runs no event loop either.
         # Such a caller has no earlier calls in `waiting`.
@@ -160,7 +160,7 @@ class OrderedCalls:
         owner = message.owner
         wait = self._new_wait(CLIENT if owner else RECEIPT, channel=channel, owner=owner)
         await self._in_turn((channel, owner), wait, turn_s=timeout_s, timeout_s=timeout_s)
-        return self._runtime.queries.names_of(wait.unknown.awaited_or_overdue)
+        return self._runtime.lookups.names_of(wait.unknown.awaited_or_overdue)
 
     async def for_request(
         self, message: Outgoing, skip: set[tuple[str, NodeId]], timeout_s: float

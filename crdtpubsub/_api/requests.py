@@ -161,7 +161,7 @@ class Requester:
         is_recipient_gone = partial(self._runtime.requests.is_recipient_gone, self._scope, pending)
         if pending.discarded:  # its node may be closing: wait a moment to find out
             with suppress(TimeoutError):
-                goodbye_s = self._runtime.queries.with_round_trips(_GOODBYE_S)
+                goodbye_s = self._runtime.lookups.with_round_trips(_GOODBYE_S)
                 wait_s = min(goodbye_s, until - monotonic())
                 await wait_until(self._runtime.bell, is_recipient_gone, timeout_s=wait_s)
         return is_recipient_gone()
@@ -201,7 +201,7 @@ class Requester:
         return UnreachableError(f"no connection to {whom}; nothing was sent")
 
     def _name_of(self, node_id: NodeId) -> str:
-        return self._runtime.queries.names_of([node_id])[0]
+        return self._runtime.lookups.names_of([node_id])[0]
 
     def _describe_refusals(self, refusals: Mapping[tuple[str, NodeId], str]) -> str:
         refused = [

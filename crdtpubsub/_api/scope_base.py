@@ -1023,7 +1023,7 @@ class ScopeBase:
         runtime.status.check()
         runtime.status.check_can_wait()
         # This bell rings whenever the members of the channel change.
-        bell = runtime.queries.begin_waiting(self._scope_name, channel)
+        bell = runtime.lookups.begin_waiting(self._scope_name, channel)
         try:
             await wait_until(
                 bell,
@@ -1035,7 +1035,7 @@ class ScopeBase:
                 ),
             )
         finally:
-            runtime.queries.end_waiting(self._scope_name, channel, bell)
+            runtime.lookups.end_waiting(self._scope_name, channel, bell)
         return members
 
     def token(self) -> Token:

@@ -184,7 +184,7 @@ class Sending:
         else:
             await self.pace(message.payload)
         is_for_channel = message.owner is None
-        return ticket.receipt(self.runtime.queries.names_of, unanswered if is_for_channel else ())
+        return ticket.receipt(self.runtime.lookups.names_of, unanswered if is_for_channel else ())
 
     async def pace(self, payload: bytes) -> None:
         """Count a message that was sent without waiting, and yield at the end of a burst."""

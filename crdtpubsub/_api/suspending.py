@@ -109,7 +109,7 @@ async def wait_for_nodes(
         runtime.check_once(wait)  # only updates `wait.blocking`
     else:
         await run_steps(runtime, wait.steps(timeout_s), is_enough)
-    return runtime.queries.names_of(wait.blocking)
+    return runtime.lookups.names_of(wait.blocking)
 
 
 async def wait_for_members(
@@ -152,7 +152,7 @@ async def remove(
         if removal.is_sharded or not removal.is_sent:
             raise
     if removal.unanswered:
-        names = ", ".join(sorted(runtime.queries.names_of(removal.unanswered)))
+        names = ", ".join(sorted(runtime.lookups.names_of(removal.unanswered)))
         raise UnreachableError(
             f"members of {removal.channel!r} may not have been removed: no answer from {names}"
         )

@@ -220,7 +220,7 @@ def _stats(counters: dict[str, int], peers: dict[str, int], *others: Any) -> Sta
 
 def peers_of(runtime: Runtime) -> tuple[Peer, ...]:
     # Each peer is a pair: the fields of `Peer` from `node` to `linked`, and its `ProcessInfo`.
-    rows = runtime.queries.peers()
+    rows = runtime.lookups.peers()
     return tuple([Peer(*row, **process_fields(process)) for row, process in rows])
 
 
@@ -238,5 +238,5 @@ def process_fields(process: ProcessInfo | None) -> dict[str, Any]:
 
 
 def stats_of(runtime: Runtime, scope: str) -> Stats:
-    # `queries.stats` returns the fields of `Stats` from `counters` to `clients`.
-    return _stats(*runtime.queries.stats(scope), runtime.queries.elections())
+    # `lookups.stats` returns the fields of `Stats` from `counters` to `clients`.
+    return _stats(*runtime.lookups.stats(scope), runtime.lookups.elections())

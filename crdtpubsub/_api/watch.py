@@ -167,15 +167,15 @@ class FeedReader(ABC, Generic[C, S, Item]):
                 self._changes.clear()
                 if self.feed.closed:  # it gets no snapshot, so drop its unread changes
                     self.feed.reset()
-                self.runtime.queries.unregister_feed(self.feed)
+                self.runtime.lookups.unregister_feed(self.feed)
                 raise
         return None
 
     def close(self) -> None:
         """Close the feed, which keeps its unread changes, and wake the waiting callers."""
-        self.runtime.queries.merge_pipe()
+        self.runtime.lookups.merge_pipe()
         self.feed.closed = True  # now, so that no other thread registers the feed again
-        self.runtime.queries.unregister_feed(self.feed)
+        self.runtime.lookups.unregister_feed(self.feed)
         self.feed.close()  # wakes the callers
 
     def _begin(self) -> Generator[None, None, Item | None] | None:
@@ -189,7 +189,7 @@ class FeedReader(ABC, Generic[C, S, Item]):
             return None
         now = monotonic()
         # This moves the unread changes of a registered feed to `_changes`, and returns None.
-        snapshot = self.runtime.queries.read_feed(self.feed, self._changes)
+        snapshot = self.runtime.lookups.read_feed(self.feed, self._changes)
         self._read_at, self._next_at = now, now + self._interval_s
         if snapshot is not None:  # the feed was unregistered
             return self._snapshot(snapshot)

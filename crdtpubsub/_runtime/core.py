@@ -233,6 +233,9 @@ class Core:
         with self.lock:
             return query()
 
+    mutate = read
+    """The same, for a function that changes state. Unlike `write`, it performs no effects."""
+
     def handle(self, event: ev.Event) -> None:
         """Pass an event to the engine, in the I/O thread."""
         self.run_locked(lambda: self.engine.handle(event, monotonic()))

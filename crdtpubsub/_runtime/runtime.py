@@ -33,15 +33,15 @@ from crdtpubsub._runtime.operations.clients import Clients
 from crdtpubsub._runtime.operations.consistency import Consistency
 from crdtpubsub._runtime.operations.drain import Drain
 from crdtpubsub._runtime.operations.flush import Flush, request_acks
+from crdtpubsub._runtime.operations.lookups import Lookups
 from crdtpubsub._runtime.operations.memberships import Memberships
 from crdtpubsub._runtime.operations.publisher import Publisher
-from crdtpubsub._runtime.operations.queries import Lookups
 from crdtpubsub._runtime.operations.requests import RequestOperations
 from crdtpubsub._runtime.operations.scopes import Scopes
 from crdtpubsub._runtime.reports.logs import LogThread, log, log_fields
 from crdtpubsub._runtime.reports.process import WallSteps, this_process
 from crdtpubsub._runtime.status import CLOSE_MAX_S, Status
-from crdtpubsub._runtime.storage.keeper import Keeper
+from crdtpubsub._runtime.storage.disk_thread import DiskThread
 from crdtpubsub._transport import CurveSecurity
 from crdtpubsub._transport.broker.settings import BrokerSettings
 from crdtpubsub._transport.broker.transport import CREDIT_BYTES, BrokerTransport
@@ -90,7 +90,7 @@ class Runtime:
         self.status = Status(name)
         self.cluster_name = cluster
         self.core = core = Core(self.status, config, cluster, codec, self._create_driver)
-        self.keeper: Keeper | None = None  # `start` creates it, if there is a state directory
+        self.disk_thread: DiskThread | None = None  # `start` creates it for a state directory
         self.memberships = Memberships(core)
         self.clients = Clients(core, self.memberships)
         self.scopes = Scopes(core)
@@ -100,7 +100,7 @@ class Runtime:
         self.replies = self._driver.replies
         self.surveys = self._driver.surveys
         self.consistency = Consistency(core)
-        self.queries = Lookups(core)
+        self.lookups = Lookups(core)
         self.loops = core.loops
         self.leader_jobs = core.leader_jobs
         self.candidates = core.candidates
@@ -144,7 +144,7 @@ class Runtime:
         try:
             refuse_eventlet()
             if state_dir is not None:
-                self.keeper = Keeper(self.core, state_dir, self.cluster_name)
+                self.disk_thread = DiskThread(self.core, state_dir, self.cluster_name)
             self._thread = thread(self._run, f"crdtpubsub-{status.name}")
             register(self)
             if status.closing:
@@ -328,14 +328,14 @@ class Runtime:
 
     @contextlib.contextmanager
     def _keeping_state(self) -> Iterator[None]:
-        if self.keeper is None:
+        if self.disk_thread is None:
             yield
             return
         try:
-            self.keeper.start()
+            self.disk_thread.start()
             yield
         finally:
-            self.keeper.close()
+            self.disk_thread.close()
 
     def _ring_at_end(self) -> None:
         for bell in (self.bell, self.end_bell):

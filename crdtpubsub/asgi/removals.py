@@ -153,7 +153,7 @@ async def carry_out(node: Node | Scope, removal: Removal, confirm_s: float | Non
     if causes:
         problems.append(f"a worker has not confirmed that {removal}: {'; '.join(causes)}")
     if old_workers:
-        names = sorted(runtime_of(node).queries.names_of(old_workers))
+        names = sorted(runtime_of(node).lookups.names_of(old_workers))
         problems.append(
             f"{removal}, but {', '.join(names)} runs 0.4 or older: there "
             "only the memberships that this node lists were removed, and the sockets stay open; "

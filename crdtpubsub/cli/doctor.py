@@ -39,7 +39,7 @@ from crdtpubsub import (
 from crdtpubsub._api.for_integrations import runtime_of, survey_nodes
 from crdtpubsub._api.validation import read_seeds
 from crdtpubsub._protocol.wire.messages import NodeInfo
-from crdtpubsub._runtime.operations.queries import CONNECT_TRIPS
+from crdtpubsub._runtime.operations.lookups import CONNECT_TRIPS
 from crdtpubsub._transport.discovery.local import RUNTIME_DIR
 from crdtpubsub._transport.discovery.seeds import default_secret, rendezvous
 from crdtpubsub._transport.endpoints import is_loopback_or_path, is_on_this_machine
@@ -154,7 +154,7 @@ async def _run(session: Session) -> int:
         reader = asyncio.create_task(_collect_notices(notices, unanswered, rejections))
         answered = await _wait_for_peers(node, candidates, args)  # up to --timeout
         reader.cancel()
-        unresponsive_nodes = runtime_of(node).queries.unanswered_nodes()
+        unresponsive_nodes = runtime_of(node).lookups.unanswered_nodes()
         # Step 3.
         if broker is not None:
             _check_broker(findings, node, broker.label, cluster_of(args), rejections)
@@ -200,13 +200,13 @@ async def _check_frozen(
     reports = await survey_nodes(node, SETTLE_S, same_host=False, census=False)
     seeds = runtime_of(node).addresses.seeds.configured
     processes = {report.node: report.process for report in reports}
-    answered = runtime_of(node).queries.nodes_by_endpoint()
+    answered = runtime_of(node).lookups.nodes_by_endpoint()
     for endpoint, info in sorted(unresponsive.items()):
         if endpoint in answered:
             continue  # it was only starting
         if info is None and endpoint in seeds:
             continue  # `_check_seeds` and `_check_unresponsive` say more about a seed
-        (place,) = runtime_of(node).queries.names_of([endpoint])  # describes it for people
+        (place,) = runtime_of(node).lookups.names_of([endpoint])  # describes it for people
         label = place if info is None else f"{info.name} ({info.node[:8]})"
         process = None if info is None else processes.get(info.node)
         if process is not None:
@@ -370,7 +370,7 @@ def _check_broker(
 ) -> None:
     """Report the connection, other secrets on it, and why no node answers through it."""
     runtime = runtime_of(node)
-    if problem := runtime.queries.broker_problem():
+    if problem := runtime.lookups.broker_problem():
         words = f"{problem}. Check the URL, the firewall, and that the server runs"
         findings.report(label, "broker_unreachable", words)
         return
@@ -418,7 +418,7 @@ async def _wait_for_peers(
         now = monotonic()
         peers = node.peers()
         # This lists each node under its own endpoint, and under each seed that has led to it.
-        answered |= runtime_of(node).queries.nodes_by_endpoint()
+        answered |= runtime_of(node).lookups.nodes_by_endpoint()
         if peers != before:
             quiet_since = now
             before = peers
@@ -427,7 +427,7 @@ async def _wait_for_peers(
             len(alive) > 0
             and all(peer.linked for peer in alive)
             and all(address in answered for address in addresses)
-            and not runtime_of(node).queries.unknown(DEFAULT_SCOPE).awaited  # no answer is due
+            and not runtime_of(node).lookups.unknown(DEFAULT_SCOPE).awaited  # no answer is due
         )
         # If this node uses only the broker and a peer also listens, that peer may know nodes that
         # do not use the broker. Only gossip names those, so wait for the whole time.
@@ -496,7 +496,7 @@ async def _check_path(findings: _Findings, node: Node, peer: Peer, within_s: flo
         # No client has this id, so the peer answers with a refusal. UNKNOWN means no answer.
         nobody = Address(peer.node, f"doctor-{node.id}")
         receipt = await node.send(nobody, bytes(size_bytes), confirm=within_s)
-        has_ended = runtime_of(node).queries.has_ended(peer.node)
+        has_ended = runtime_of(node).lookups.has_ended(peer.node)
         return has_ended or receipt.owners[peer.node] is not Outcome.UNKNOWN
 
     if await answers(1) and not await answers(LARGE_BYTES):

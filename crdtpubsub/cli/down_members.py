@@ -32,7 +32,7 @@ async def fetch_down_nodes(scope: Node | Scope, channel: str, timeout_s: float) 
 
     `timeout_s` limits the wait for each answer.
     """
-    queries = runtime_of(scope).queries
+    lookups = runtime_of(scope).lookups
     linked = tuple([peer.node for peer in scope.node.peers() if peer.linked])
     request = CopiesRequest(id=0, scope=name_of(scope), channel=channel, skipped=linked)
     survey = Survey(request, Copies, only=linked)
@@ -49,7 +49,7 @@ async def fetch_down_nodes(scope: Node | Scope, channel: str, timeout_s: float) 
     return [
         down
         for down in found
-        if not (queries.is_linked(down.info.node) or queries.has_left(down.info.node))
+        if not (lookups.is_linked(down.info.node) or lookups.has_left(down.info.node))
     ]
 
 

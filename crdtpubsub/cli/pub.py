@@ -100,7 +100,7 @@ async def _publish_when_read(
     """Publish at once. If that finds no member, wait for one, and publish again."""
     # While a node is still discovering its peers, it keeps each message for those that it finds
     # later. They would get both attempts, so such a node skips the first.
-    if not runtime_of(scope).queries.is_discovering():
+    if not runtime_of(scope).lookups.is_discovering():
         receipt = await _publish(scope, args, data)
         if receipt.owners or receipt.groups:  # the message went to some node or queue group
             return receipt
@@ -129,7 +129,7 @@ async def _publish(scope: Node | Scope, args: argparse.Namespace, data: object) 
 
 def _has_readers(scope: Node | Scope, channel: str) -> bool:
     """Return whether the channel has subscribers, including invisible and pattern ones."""
-    return runtime_of(scope).queries.has_receivers(name_of(scope), channel)
+    return runtime_of(scope).lookups.has_receivers(name_of(scope), channel)
 
 
 async def _lines(scope: Node | Scope, args: argparse.Namespace) -> int:

@@ -42,7 +42,7 @@ async def joined_scope(
 
 
 def _open_scopes(scope: Node | Scope) -> set[str]:
-    names = set[str]().union(*runtime_of(scope).queries.scopes_of_peers().values())
+    names = set[str]().union(*runtime_of(scope).lookups.scopes_of_peers().values())
     # A sharded node lists each of its scopes under a second, internal name too. Omit those names.
     return names - {marks_scope(name) for name in names}
 

@@ -100,7 +100,7 @@ def causes(scope: Scope) -> str:
 
 def describe_peers(scope: Scope) -> list[tuple[Peer, bool, str]]:
     """Return each known process, whether this layer reaches it, and a description."""
-    scopes = runtime_of(scope).queries.scopes_of_peers()
+    scopes = runtime_of(scope).lookups.scopes_of_peers()
     other_key = {peer.node for peer in _with_other_key(scope)}
     channels = (SERVERS, *scope.channels(GROUP))
     servers = {member.node for channel in channels for member in scope.members(channel)}
@@ -128,7 +128,7 @@ def _with_other_key(scope: Scope) -> list[Peer]:
         return []
     nodes = {
         node
-        for node, scopes in runtime_of(scope).queries.scopes_of_peers().items()
+        for node, scopes in runtime_of(scope).lookups.scopes_of_peers().items()
         if scope.name not in scopes and prefix in map(prefix_of, scopes)
     }
     return [peer for peer in scope.node.peers() if peer.node in nodes] if nodes else []

@@ -93,4 +93,4 @@ def memberships_of(scope: Scope, group: str, channel: str) -> list[tuple[str, Ad
 
 def may_lack_members(scope: Scope) -> bool:
     """Return whether there may be a process whose members this one does not know yet."""
-    return runtime_of(scope).queries.is_discovering() or is_loading_members(scope)
+    return runtime_of(scope).lookups.is_discovering() or is_loading_members(scope)

@@ -249,7 +249,7 @@ class StreamService:
                 return None
             payloads = [] if start < log.first else log.page(start, self.store.page_bytes)
             page: list[object] = [max(start, log.first), payloads, log.count, log.end]
-        origin_may_run = bool(self.runtime.queries.may_be_alive(log.origin.node))
+        origin_may_run = bool(self.runtime.lookups.may_be_alive(log.origin.node))
         return [*page, origin_may_run]
 
     # ---------------------------------------------------------------- in the thread

@@ -32,7 +32,7 @@ NEVER_IN_MAIN_THREAD: Final = {
     "FinalFlush",  # the I/O thread
     "Runtime._serve",  # the I/O thread
     "choose_listening_key",  # the I/O thread
-    "Keeper._run",  # the disk thread
+    "DiskThread._run",
     "LocalLayer._sweep",  # the maintenance thread
 }
 """Only the main thread gets signals."""
@@ -141,7 +141,7 @@ def test_interrupt_anywhere_in_a_filtering_read_frees_the_lock() -> None:
         for client in clients:
             client.join("room")
         core = core_of(node)
-        read = partial(runtime_of(node).queries.may_miss_members, DEFAULT_SCOPE, "room")
+        read = partial(runtime_of(node).lookups.may_miss_members, DEFAULT_SCOPE, "room")
         place, left_locked = 0, []
         while interrupted(place, read):
             if core.lock.held_here():

@@ -196,7 +196,7 @@ def test_watch_follows_the_model(cluster: list[SyncNode], steps: list[Any], inte
                     wait_until(lambda: all(p.linked and p.state == "alive" for p in here.peers()))
                     assert members() == before
                 case ("overflow",):
-                    runtime_of(here).queries.unregister_feed(reader_of(watch).feed)
+                    runtime_of(here).lookups.unregister_feed(reader_of(watch).feed)
                     model.seen = set()
                 case what, seconds:
                     clock.now += seconds
@@ -248,7 +248,7 @@ def test_watch_by_key_reports_each_key_once(cluster, grace_s, steps, interval) -
         for who, what in [("read", 0), *steps, ("read", GRACE_S), ("read", GRACE_S)]:
             before = {member.meta for member in node.members(channel)}
             if who == "overflow":
-                runtime_of(node).queries.unregister_feed(reader_of(watch).feed)
+                runtime_of(node).lookups.unregister_feed(reader_of(watch).feed)
                 absent_since.clear()  # a brief return may be lost
             elif who == "read":
                 clock.now += what
@@ -362,7 +362,7 @@ async def test_many_members_leave_in_slices_and_in_one_change(
         snapshot = next_item()
         assert await node.del_channel("room") == many
         assert next_item() in (None, snapshot)  # 100,000 leaves overflow the feed
-        runtime_of(node).queries.unregister_feed(reader.feed)
+        runtime_of(node).lookups.unregister_feed(reader.feed)
         assert next_item() == snapshot
         clock.now += GRACE_S
         assert len(next_item().left) == many
@@ -462,7 +462,7 @@ def test_interrupted_reader_is_left_with_no_ghost(clock: Clock) -> None:
 
             broken = interrupted(place, work)
             items(watch)
-            runtime_of(node).queries.unregister_feed(reader.feed)
+            runtime_of(node).lookups.unregister_feed(reader.feed)
             shown.apply(*items(watch))
             assert {id for _, id in shown.by_id} >= {"bob", "cid"}
             clock.now += GRACE_S

@@ -159,7 +159,7 @@ class WatchedChannels(RuleBasedStateMachine):
     @rule(number=NODES)
     def recover(self, number):
         core = core_of(self.nodes[number])
-        core.read(core.recover)
+        core.mutate(core.recover)
         core.wake_all()
 
     @rule()

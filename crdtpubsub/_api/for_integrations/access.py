@@ -21,7 +21,7 @@ from crdtpubsub._api.types import Member
 from crdtpubsub._runtime.clients.gap_mark import GapMark
 from crdtpubsub._runtime.clients.inbox import Inbox
 from crdtpubsub._runtime.clients.mailbox import ClientOptions, Mailbox
-from crdtpubsub._runtime.operations.queries import ANSWER_TRIPS
+from crdtpubsub._runtime.operations.lookups import ANSWER_TRIPS
 from crdtpubsub._runtime.runtime import Runtime
 from crdtpubsub.names import NodeId
 
@@ -81,7 +81,7 @@ def job_flusher_of(node: Node) -> JobFlusher | None:
 
 def may_miss_members(scope: ScopeBase, channel: str) -> bool:
     """Return whether a node that may have members of this channel has not sent its list yet."""
-    return runtime_of(scope).queries.may_miss_members(name_of(scope), channel)
+    return runtime_of(scope).lookups.may_miss_members(name_of(scope), channel)
 
 
 def known_members(scope: ScopeBase, channel: str) -> list[Member]:
@@ -101,12 +101,12 @@ def nodes_with_unknown_members(scope: ScopeBase) -> list[str]:
 
 def possible_owners(scope: ScopeBase, channel: str) -> set[NodeId]:
     """Return the nodes that may have members of a channel. Hidden and unlisted ones count too."""
-    return runtime_of(scope).queries.possible_owners(name_of(scope), channel)
+    return runtime_of(scope).lookups.possible_owners(name_of(scope), channel)
 
 
 def with_round_trips(scope: ScopeBase, limit_s: float, count: int = ANSWER_TRIPS) -> float:
     """Return `limit_s`, which peers on this host get, plus round trips to the farthest peer."""
-    return runtime_of(scope).queries.with_round_trips(limit_s, count)
+    return runtime_of(scope).lookups.with_round_trips(limit_s, count)
 
 
 async def learn_members(scope: ScopeBase, is_enough: Callable[[], object] | None = None) -> None:

@@ -35,7 +35,7 @@ from crdtpubsub._api.types import Address, Member
 from crdtpubsub._crdt.delta import INVISIBLE
 from crdtpubsub._protocol.waits.changes import seen_unless_silent
 from crdtpubsub._runtime.operations.consistency import SILENT_S
-from crdtpubsub._runtime.operations.queries import RECONNECT_TRIPS
+from crdtpubsub._runtime.operations.lookups import RECONNECT_TRIPS
 from crdtpubsub.names import NodeId, check_channel
 
 
@@ -95,11 +95,11 @@ async def wait_for_owner(scope: ScopeBase, node_id: NodeId, timeout_s: float) ->
     The wait also ends when all discovered nodes have sent their members.
     """
     runtime = runtime_of(scope)
-    queries = runtime.queries
+    lookups = runtime.lookups
 
     def is_linked_or_has_ended() -> bool:
         # `may_be_alive` is None for an unknown node, which may yet be discovered.
-        return queries.is_linked(node_id) or queries.may_be_alive(node_id) is False
+        return lookups.is_linked(node_id) or lookups.may_be_alive(node_id) is False
 
     await wait_for_members(runtime, name_of(scope), timeout_s, is_linked_or_has_ended)
 
@@ -107,19 +107,19 @@ async def wait_for_owner(scope: ScopeBase, node_id: NodeId, timeout_s: float) ->
 def may_be_running(scope: ScopeBase, node_id: NodeId) -> bool:
     """Return False if a node has ended, or is unknown although all others have answered."""
     runtime = runtime_of(scope)
-    may_be_alive = runtime.queries.may_be_alive(node_id)
+    may_be_alive = runtime.lookups.may_be_alive(node_id)
     if may_be_alive is None:  # an unknown node may be one of those that have not answered
         # These are the nodes that still owe their members, and processes that never answered.
         return bool(
-            sending_of(scope).waiting.names_of_missing() or runtime.queries.unanswered_processes()
+            sending_of(scope).waiting.names_of_missing() or runtime.lookups.unanswered_processes()
         )
     return may_be_alive
 
 
 def is_out_of_reach(scope: ScopeBase, node_id: NodeId) -> bool:
     """Return whether a node may be running, although it is hidden or has no link to this one."""
-    queries = runtime_of(scope).queries
-    is_reached = queries.is_linked(node_id) and queries.is_visible(node_id)
+    lookups = runtime_of(scope).lookups
+    is_reached = lookups.is_linked(node_id) and lookups.is_visible(node_id)
     return not is_reached and may_be_running(scope, node_id)
 
 
@@ -128,22 +128,22 @@ def may_return(scope: ScopeBase, node_id: NodeId) -> bool:
 
     That covers up to `resume_s` after it has left the broker.
     """
-    return is_out_of_reach(scope, node_id) or runtime_of(scope).queries.is_held(node_id)
+    return is_out_of_reach(scope, node_id) or runtime_of(scope).lookups.is_held(node_id)
 
 
 def describe_hidden(scope: ScopeBase, node_id: NodeId) -> str:
     """Say for how long a peer has been hidden, and when this node forgets it."""
     runtime = runtime_of(scope)
-    (name,) = runtime.queries.names_of([node_id])
+    (name,) = runtime.lookups.names_of([node_id])
     return (
-        f"{name} is hidden, and has been for {runtime.queries.hidden_for_s(node_id):.0f} s (it is "
+        f"{name} is hidden, and has been for {runtime.lookups.hidden_for_s(node_id):.0f} s (it is "
         f"forgotten after at most {runtime.config.forget_after_s:g} s)"
     )
 
 
 def hidden_strangers(scope: ScopeBase) -> list[str]:
     """Return the names of the nodes that were hidden before this one could learn their members."""
-    return runtime_of(scope).queries.hidden_strangers(name_of(scope))
+    return runtime_of(scope).lookups.hidden_strangers(name_of(scope))
 
 
 async def remove_members(

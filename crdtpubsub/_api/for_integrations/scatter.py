@@ -166,17 +166,17 @@ class Scatter:
         These are processes that have never answered this node, and silent or hidden peers whose
         members are unknown. Such a peer counts only while messages are held for it.
         """
-        queries = self._runtime.queries
+        lookups = self._runtime.lookups
         skipped = {NodeId(node) for node in wait.unknown.overdue + wait.unknown.hidden}
         skipped -= {member.node for member in to_ask}  # these get a result of their own
         skipped -= {*wait.blocking}  # `wait_for_nodes` has named these
-        held = [node for node in sorted(skipped) if queries.is_held(node)]
-        return queries.names_of([*queries.unanswered_processes(), *held])
+        held = [node for node in sorted(skipped) if lookups.is_held(node)]
+        return lookups.names_of([*lookups.unanswered_processes(), *held])
 
     def _enqueue(self, members: list[Member]) -> None:
         """Queue a request for each visible member, and an error for each hidden one."""
         hidden = sorted({member.node for member in members if member.down})
-        names = dict(zip(hidden, self._runtime.queries.names_of(hidden), strict=True))
+        names = dict(zip(hidden, self._runtime.lookups.names_of(hidden), strict=True))
         for member in members:
             if member.down:
                 text = f"{member.id!r} on {names[member.node]} did not get the request"
@@ -271,7 +271,7 @@ class Scatter:
         why = "discarded unread"
         if pending.outcome and pending.outcome.reason:
             why = pending.outcome.reason
-        (node,) = self._runtime.queries.names_of([pending.owner])
+        (node,) = self._runtime.lookups.names_of([pending.owner])
         return UnreachableError(f"{pending.client!r} on {node} did not get the request: {why}")
 
     def _give_up(self) -> None:

@@ -26,8 +26,8 @@ from crdtpubsub._protocol.delivery.receipt import Receipt
 from crdtpubsub._protocol.waits.digests import LAST_CHANCE_S, CatchUp
 from crdtpubsub._protocol.waits.members import ALL_MEMBERS, GROUPS, MemberWait
 from crdtpubsub._protocol.wire.payload import check_headers
+from crdtpubsub._runtime.operations.lookups import START_TRIPS, TRANSFER_TRIPS
 from crdtpubsub._runtime.operations.publisher import wait_until_ready
-from crdtpubsub._runtime.operations.queries import START_TRIPS, TRANSFER_TRIPS
 from crdtpubsub._runtime.operations.requests import Outcome
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.errors import ConfigError, DrainError, QueueFullError, short_repr
@@ -53,26 +53,26 @@ def check_node_type(node: object, types: tuple[type, ...], advice: str = "") -> 
 def _is_any_node_awaited(scope: ScopeBase) -> bool:
     runtime = runtime_of(scope)
     name = name_of(scope)
-    return runtime.is_learning(name) and bool(runtime.queries.unknown(name).awaited)
+    return runtime.is_learning(name) and bool(runtime.lookups.unknown(name).awaited)
 
 
 def answers_due_within_s(scope: ScopeBase) -> float:
     """Return for how long a call should wait for a node that may only be paused."""
     if not _is_any_node_awaited(scope):
         return 0.0
-    return with_round_trips(scope, runtime_of(scope).queries.patience_s, START_TRIPS)
+    return with_round_trips(scope, runtime_of(scope).lookups.patience_s, START_TRIPS)
 
 
 def awaited_dials(scope: ScopeBase) -> list[str]:
     """Return the endpoints that have not answered, as long as any node is awaited."""
     return (
-        sorted(runtime_of(scope).queries.unanswered_dials()) if _is_any_node_awaited(scope) else []
+        sorted(runtime_of(scope).lookups.unanswered_dials()) if _is_any_node_awaited(scope) else []
     )
 
 
 async def wait_for_links(scope: ScopeBase) -> None:
     """Wait until the dialled nodes have answered or are silent, but not for their members."""
-    await learn_members(scope, lambda: not runtime_of(scope).queries.unanswered_dials())
+    await learn_members(scope, lambda: not runtime_of(scope).lookups.unanswered_dials())
 
 
 async def limit_after_links(scope: ScopeBase, limit_s: float) -> float:
@@ -102,7 +102,7 @@ async def wait_until_known(
 async def wait_for_all_members(scope: ScopeBase) -> None:
     """Like `wait_until_known`, but also wait for the nodes that have stopped answering."""
     runtime = runtime_of(scope)
-    timeout_s = await limit_after_links(scope, runtime.queries.patience_s)
+    timeout_s = await limit_after_links(scope, runtime.lookups.patience_s)
     wait = MemberWait(runtime.dispatcher, ALL_MEMBERS, name_of(scope))
     await wait_for_nodes(runtime, wait, timeout_s)
 
@@ -111,9 +111,9 @@ def is_loading_members(scope: ScopeBase) -> bool:
     """Return whether a node has answered, but its members have not arrived yet."""
     if not runtime_of(scope).is_learning(name_of(scope)):  # all members are known
         return False
-    queries = runtime_of(scope).queries
-    unanswered = queries.unanswered_dials()
-    awaited = queries.unknown(name_of(scope)).awaited
+    lookups = runtime_of(scope).lookups
+    unanswered = lookups.unanswered_dials()
+    awaited = lookups.unknown(name_of(scope)).awaited
     return any(node not in unanswered for node in awaited)
 
 
@@ -129,19 +129,19 @@ async def catch_up(scope: ScopeBase, timeout_s: float) -> bool:
 
 def knows_groups(scope: ScopeBase, channel: str) -> bool:
     """Return whether no node is about to report further queue groups of this channel."""
-    return not runtime_of(scope).queries.unknown(name_of(scope), channel, GROUPS.need).awaited
+    return not runtime_of(scope).lookups.unknown(name_of(scope), channel, GROUPS.need).awaited
 
 
 async def has_receivers(scope: ScopeBase, channel: str) -> bool:
     """Wait for a receiver; return False only if none is known and no node is still awaited."""
-    found = partial(runtime_of(scope).queries.has_receivers, name_of(scope), channel)
+    found = partial(runtime_of(scope).lookups.has_receivers, name_of(scope), channel)
     await learn_members(scope, found)
     return _is_any_node_awaited(scope) or found()
 
 
 async def finds_peers(scope: ScopeBase) -> bool:
     """Wait for a peer; return False only if there is none and no node is still awaited."""
-    has_peers = runtime_of(scope).queries.has_peers
+    has_peers = runtime_of(scope).lookups.has_peers
     if has_peers():
         return True
     await learn_members(scope, has_peers)
@@ -179,8 +179,8 @@ async def confirm_or_hold(
 
 def _may_get_link(scope: ScopeBase, node_id: NodeId) -> bool:
     """Return whether messages are held for a node, or it may be one that has yet to answer."""
-    queries = runtime_of(scope).queries
-    return queries.is_held(node_id) or bool(queries.unknown(name_of(scope)).awaited)
+    lookups = runtime_of(scope).lookups
+    return lookups.is_held(node_id) or bool(lookups.unknown(name_of(scope)).awaited)
 
 
 async def confirmed(
@@ -221,7 +221,7 @@ async def confirmed_or_silent(
         # For each queue group that has not answered, add the node of the worker that was picked.
         silent.update([ticket.picked[group] for group in ticket.waiting_groups.copy()])
         return silent
-    return ticket.receipt(runtime.queries.names_of)
+    return ticket.receipt(runtime.lookups.names_of)
 
 
 async def publish_and_flush(
@@ -237,8 +237,8 @@ async def publish_and_flush(
     """
     sending = sending_of(scope)
     runtime = sending.runtime
-    unknown = runtime.queries.unknown(name_of(scope), channel, GROUPS.need)
-    may_miss_nodes = unknown.awaited_or_overdue or runtime.queries.is_discovering()
+    unknown = runtime.lookups.unknown(name_of(scope), channel, GROUPS.need)
+    may_miss_nodes = unknown.awaited_or_overdue or runtime.lookups.is_discovering()
     if not (may_miss_nodes or runtime.status.cannot_wait()):
         payload = sending.pack(data)
         message = sending.outgoing(channel, payload, {})
@@ -249,11 +249,11 @@ async def publish_and_flush(
             await wait_until_ready(ticket)
             silent = ticket.in_doubt()
             if silent:
-                named = zip(silent, runtime.queries.names_of(silent), strict=True)
+                named = zip(silent, runtime.lookups.names_of(silent), strict=True)
                 missing = {str(node_id): (name, 1) for node_id, name in named}  # 1 message each
                 waited_s = monotonic() - ticket.since
                 raise DrainError(publications=missing, waited_s=waited_s, closed=False)
-            return ticket.receipt(runtime.queries.names_of)
+            return ticket.receipt(runtime.lookups.names_of)
     receipt = await scope.publish(channel, data)
     await scope.node.flush(timeout=await limit_after_links(scope, timeout_s))
     return receipt

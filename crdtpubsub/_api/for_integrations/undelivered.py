@@ -59,7 +59,7 @@ def losses_of(client: Client) -> tuple[int, int]:
 def is_open_on_a_peer(scope: ScopeBase) -> bool:
     """Return whether a peer that is not down has opened this scope."""
     return any(
-        name_of(scope) in names for names in runtime_of(scope).queries.scopes_of_peers().values()
+        name_of(scope) in names for names in runtime_of(scope).lookups.scopes_of_peers().values()
     )
 
 
@@ -72,7 +72,7 @@ def causes_of_isolation(scope: ScopeBase, setting: str = "") -> str:
     if setting:
         same = f"the same {setting}, cluster name and secret"
     runtime = runtime_of(scope)
-    if problem := runtime.queries.broker_problem():
+    if problem := runtime.lookups.broker_problem():
         return f"This process is not connected to its broker: {problem}."
     if runtime.broker is not None and not runtime.addresses.listens:  # it uses only the broker
         return (

@@ -269,7 +269,7 @@ def _stop_after_job() -> None:
     nodes = list(_running)
     for node in nodes:
         # A node that waits for an unresponsive peer may say no goodbye. So end that wait early.
-        node.status.limit_close(node.queries.with_round_trips(JOB_FLUSH_MAX_S))
+        node.status.limit_close(node.lookups.with_round_trips(JOB_FLUSH_MAX_S))
         node.on_process_exit()
     try:
         for node in nodes:

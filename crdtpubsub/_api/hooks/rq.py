@@ -18,7 +18,7 @@ from functools import wraps
 from typing import Any, Final
 
 from crdtpubsub._api.suspending import wait_until_flushed, wait_until_replicated
-from crdtpubsub._runtime.operations.queries import START_TRIPS
+from crdtpubsub._runtime.operations.lookups import START_TRIPS
 from crdtpubsub._runtime.reports.logs import log, log_fields
 from crdtpubsub._runtime.runtime import CLOSE_WAIT_MAX_S, Runtime
 from crdtpubsub._util.system import monotonic
@@ -111,7 +111,7 @@ class JobFlusher:
                 break
             now = monotonic()
             # Each job has a new node, which learns the distance of its peers during this wait.
-            until = began_at + self._runtime.queries.with_round_trips(patience_s, START_TRIPS)
+            until = began_at + self._runtime.lookups.with_round_trips(patience_s, START_TRIPS)
             has_failed_early = now < poll_at  # such a flush has nothing left to wait for
             if has_failed_early or now >= until:
                 break
@@ -127,8 +127,8 @@ class JobFlusher:
             )
 
     def _is_hidden(self, peer: str) -> bool:
-        queries = self._runtime.queries
-        return queries.is_held(NodeId(peer)) and not queries.is_visible(NodeId(peer))
+        lookups = self._runtime.lookups
+        return lookups.is_held(NodeId(peer)) and not lookups.is_visible(NodeId(peer))
 
     async def _missing_after(self, timeout_s: float) -> Missing:
         """Flush for up to `timeout_s`, and return what is still unacknowledged."""

@@ -139,7 +139,7 @@ class IOThread:
         self._polls_failed = 0
         self._process_for(TURN_S)
         if core.lock.unread[0]:
-            attempt("pipes", core.read, lambda: None)  # taking the lock merges the pipe
+            attempt("pipes", core.mutate, lambda: None)  # taking the lock merges the pipe
         if core.receiver.answers_due:  # before waking readers, which may delay this thread
             attempt("answers", core.send_answers)
             attempt("send", self._send)
@@ -293,7 +293,7 @@ class IOThread:
             attempt("pipes", self._pipes.free_descriptors)
         attempt("notices", self.isolation.check, now)
         if core.unread_jobs.collected:
-            attempt("notices", core.read, core.unread_jobs.count_collected)
+            attempt("notices", core.mutate, core.unread_jobs.count_collected)
         attempt("requests", self._replies.withdraw_expired)
 
     # ---------------------------------------------------------------- out

@@ -41,7 +41,7 @@ class Consistency:
 
     def all_changes(self, scope: str) -> Token:
         self._core.status.check()
-        return self._core.read(lambda: self._core.engine.seen_tokens.all_changes(scope))
+        return self._core.mutate(lambda: self._core.engine.seen_tokens.all_changes(scope))
 
     def membership_token(self, scope: str, channel: str, owner: NodeId, client: str) -> Token:
         """Return a token for one membership as it is now; an empty token if there is none."""

@@ -89,11 +89,11 @@ class Flush:
     def end(self) -> Missing:
         """Stop tracking; return the messages that are lost or unacknowledged."""
 
-        def query() -> Missing:
+        def close_backlog() -> Missing:
             self._backlog.close()
             return with_names(self._core, self._backlog.undelivered())
 
-        missing = self._core.read(query)
+        missing = self._core.mutate(close_backlog)
         self._core.reporter.log_returned()
         return missing
 
@@ -122,7 +122,7 @@ class FinalFlush:
         self._undelivered: dict[NodeId, int] = {}  # what each peer owes, even if it is down
         self._owed: dict[NodeId, int] = {}  # the same, for the peers that this node waits for
         self._discovering = False  # a node may yet be found, and must get messages or a gap
-        self._backlog = core.read(lambda: core.dispatcher.backlog(later=True))
+        self._backlog = core.mutate(lambda: core.dispatcher.backlog(later=True))
         self._gaps_flagged_at: set[NodeId] = set()
         self.last_removals = core.read(lambda: LastRemovals(core.engine, core.sender))
         self._replicating = False  # a removal is pending, or a peer may yet confirm a change

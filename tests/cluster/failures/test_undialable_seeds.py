@@ -54,7 +54,7 @@ def node(bind, *seeds, **options):
     return SyncNode(bind, seeds=seeds, insecure=True, **options)
 
 def is_waiting(node):
-    return node._node._runtime.queries.unanswered_dials()
+    return node._node._runtime.lookups.unanswered_dials()
 
 def until(condition):
     deadline = time.monotonic() + WAIT_S

@@ -442,7 +442,7 @@ async def test_participants_names_a_hidden_server_whose_sessions_are_unknown(
         await until(
             lambda: (
                 "socketio-sessions.socketio"
-                in runtime_of(seed).queries.scopes_of_peers()[paused.id]
+                in runtime_of(seed).lookups.scopes_of_peers()[paused.id]
             )
         )
         newcomer = Node(bind="tcp://127.0.0.1:*", seeds=[seed.endpoint], config=PATIENT)

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from crdtpubsub import SyncNode
-from crdtpubsub._runtime.storage import keeper
+from crdtpubsub._runtime.storage import disk_thread
 from crdtpubsub._runtime.storage.database import FILE_NAME
 from crdtpubsub._runtime.storage.stored_scope import FIRST_NOTE_S
 from tests.runtime.storage.helpers import added, stored_scope
@@ -61,7 +61,7 @@ def test_only_a_short_process_without_changes_adds_no_running_time(
 
 def test_periodic_save_is_never_skipped():
     """The disk thread would repeat it without a pause."""
-    assert FIRST_NOTE_S < keeper.NOTE_S
+    assert FIRST_NOTE_S < disk_thread.NOTE_S
 
 
 def test_process_that_has_saved_nothing_notices_a_deleted_file(tmp_path):

@@ -14,7 +14,7 @@ from contextlib import closing
 import pytest
 
 from crdtpubsub import Config, ConfigError, Node, StorageError, SyncNode
-from crdtpubsub._runtime.storage import database, keeper
+from crdtpubsub._runtime.storage import database, disk_thread
 from crdtpubsub._runtime.storage.database import FILE_NAME, Database
 from crdtpubsub.testing import private_cluster
 from tests.runtime.storage.helpers import LOOPBACK, on_disk, save, stalled
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.net
 
 @pytest.fixture
 def only_callers_save(monkeypatch):
-    monkeypatch.setattr(keeper, "BATCH_S", 10 * WAIT_S)
+    monkeypatch.setattr(disk_thread, "BATCH_S", 10 * WAIT_S)
 
 
 def test_lasting_channels_and_their_deletions_survive_a_restart(tmp_path, caplog):
@@ -64,15 +64,15 @@ async def test_met_and_del_channel_wait_for_the_channels_of_another_scope(tmp_pa
 @pytest.mark.parametrize("covered_by", ["met", "converged", "del_channel", "no call"])
 def test_changes_of_a_process_that_ends_while_this_one_starts(covered_by, tmp_path, monkeypatch):
     def start_during_a_reload(self):
-        monkeypatch.setattr(keeper.Keeper, "start", start)
+        monkeypatch.setattr(disk_thread.DiskThread, "start", start)
         start(self)
         with SyncNode(LOOPBACK, state_dir=tmp_path) as old:
             old.del_channel("chess")
             old.add_channel("go", outlives_node=True)
 
     save(tmp_path, "chess")
-    start = keeper.Keeper.start
-    monkeypatch.setattr(keeper.Keeper, "start", start_during_a_reload)
+    start = disk_thread.DiskThread.start
+    monkeypatch.setattr(disk_thread.DiskThread, "start", start_during_a_reload)
     with SyncNode(LOOPBACK, state_dir=tmp_path) as new:
         if covered_by in ("met", "converged"):
             new.met(0) if covered_by == "met" else new.converged()
@@ -143,7 +143,7 @@ async def test_stalled_disk_delays_only_the_calls_that_wait_for_it(tmp_path):
 
 @async_test
 async def test_close_gives_up_a_stalled_disk_and_says_so(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(keeper, "CLOSE_MAX_S", 0.05)
+    monkeypatch.setattr(disk_thread, "CLOSE_MAX_S", 0.05)
     async with Node(LOOPBACK, state_dir=tmp_path) as node:
         await node.met(0)
         with stalled(tmp_path):

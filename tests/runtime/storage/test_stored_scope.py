@@ -35,7 +35,7 @@ class Site:
 
 
 class Process:
-    """Does what `Keeper` does, in the test's thread."""
+    """Does what `DiskThread` does, in the test's thread."""
 
     def __init__(self, site, cluster="default", *, loads=True):
         self.site = site

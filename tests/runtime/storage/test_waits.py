@@ -8,7 +8,7 @@ import pytest
 from crdtpubsub import Config, Exit, Node, StorageError
 from crdtpubsub._protocol.engine.lasting import loads
 from crdtpubsub._runtime.storage import database
-from crdtpubsub._runtime.storage.keeper import Keeper
+from crdtpubsub._runtime.storage.disk_thread import DiskThread
 from crdtpubsub._runtime.storage.stored_scope import StoredScope
 from tests.runtime.storage.helpers import LOOPBACK, on_disk, save, stalled
 from tests.support.coroutines import async_test
@@ -162,8 +162,8 @@ async def test_scope_that_closes_during_the_wait_is_no_error(call, tmp_path):
 async def test_disk_thread_sleeps_until_the_engine_has_met_its_peers(tmp_path, monkeypatch):
     monkeypatch.setattr(loads, "MEETING_MAX_S", 10 * WAIT_S)
     checks = []
-    schedule = Keeper._schedule
-    monkeypatch.setattr(Keeper, "_schedule", lambda self: checks.append(1) or schedule(self))
+    schedule = DiskThread._schedule
+    monkeypatch.setattr(DiskThread, "_schedule", lambda self: checks.append(1) or schedule(self))
     with socket.create_server(("127.0.0.1", 0)) as seed:
         seeds = [f"tcp://127.0.0.1:{seed.getsockname()[1]}"]
         node = Node(seeds=seeds, state_dir=tmp_path, config=PATIENT_WITH_SEEDS)

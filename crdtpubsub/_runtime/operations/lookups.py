@@ -298,7 +298,7 @@ class Lookups:
         if self._core.lock.unread[0]:
             detect_fork()
             if not self._core.status.forked:
-                self._core.read(lambda: None)
+                self._core.mutate(lambda: None)  # taking the lock merges the pipe
 
     def unregister_feed(self, feed: AnyFeed) -> None:
         """Queue no more changes for a watcher.

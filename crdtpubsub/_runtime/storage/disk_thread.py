@@ -26,6 +26,7 @@ from crdtpubsub._util.concurrency.bell import Bell
 from crdtpubsub._util.concurrency.conditions import wait_until
 from crdtpubsub._util.concurrency.native import Thread, thread
 from crdtpubsub._util.concurrency.threads import run
+from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.errors import ClosedError, StorageError
 from crdtpubsub.names import DEFAULT_SCOPE
@@ -45,33 +46,35 @@ CLOSE_MAX_S: Final = 4.0
 STOP_CHECK_S: Final = 0.05
 
 
-class Kept:
-    """One opening of a scope. Only the thread changes these fields, except `is_awaited`."""
+@mutable_dataclass
+class ScopeReplica:
+    """The replica of one scope on disk, from the scope's opening until its last save."""
 
-    def __init__(
-        self, lasting: LastingChannels, loads: Loads, unsaved: Unsaved, stored: StoredScope
-    ) -> None:
-        self.lasting = lasting
-        self.loads = loads
-        self.unsaved = unsaved
-        self.stored = stored
-        self.is_awaited = False  # a caller waits for a save
-        self.due_at = inf  # of the next load or save
-        self.attempts = 0  # that have begun
-        self.failure: tuple[int, StorageError] | None = None  # the last, and its attempt
+    lasting: LastingChannels
+    """Holds the channels in memory. Once it is closed, the next successful save is the last."""
+    loads: Loads
+    """Is current only if the channels in memory need nothing more from the disk."""
+    unsaved: Unsaved
+    """Holds each change in memory until a write of it has succeeded."""
+    stored: StoredScope
+    """Reads and writes the rows, only in the disk thread and never under the node's lock."""
+    is_awaited: bool = False
+    """Is true from a caller's request for a save until the next attempt begins. Callers set it,
+    whereas only the disk thread changes the fields below."""
+    due_at: float = inf
+    """Is when the next attempt must begin. Until then, it can only move earlier."""
+    attempts: int = 0
+    """Counts the attempts to load and save that have begun, so it numbers the latest one."""
+    failure: tuple[int, StorageError] | None = None
+    """Has the number and the error of the last failed attempt, until an attempt succeeds."""
 
-    @property
-    def is_shared(self) -> bool:
-        """Whether some peer has confirmed this node's last change."""
-        return self.lasting.confirmations.are_changes_shared
 
-
-class Keeper:
+class DiskThread:
     def __init__(self, core: Core, directory: Path, cluster: str) -> None:
         self._core = core
         self._database = Database(directory)
         self._cluster = cluster
-        self._kept: list[Kept] = []  # guarded by the node's lock
+        self._replicas: list[ScopeReplica] = []  # guarded by the node's lock
         self._progress = Bell()  # wakes `start`, and the callers after each save
         self._thread: Thread | None = None
         self._start_error: Exception | None = None
@@ -90,7 +93,7 @@ class Keeper:
         """
         core = self._core
         path = str(self._database.path)
-        core.read(partial(core.engine.replication.keep_lasting, path, self._on_scope_opened))
+        core.mutate(partial(core.engine.replication.keep_lasting, path, self._on_scope_opened))
         self._thread = thread(self._run, f"crdtpubsub-{core.status.name}-disk")
         self._thread.start()
 
@@ -108,7 +111,7 @@ class Keeper:
         core = self._core
         scope = lasting.store.scope
         stored = StoredScope(self._database, self._cluster, scope, core.config.forget_after_s)
-        self._kept.append(Kept(lasting, loads, unsaved, stored))
+        self._replicas.append(ScopeReplica(lasting, loads, unsaved, stored))
         core.wakeups.to_wake.add(core.lasting_bell)
 
     def close(self) -> None:
@@ -127,36 +130,36 @@ class Keeper:
             )
 
     def _unsaved_scopes(self) -> list[str]:
-        return [kept.lasting.store.scope for kept in self._kept if kept.unsaved]
+        return [x.lasting.store.scope for x in self._replicas if x.unsaved]
 
     # ---------------------------------------------------------------- callers
 
-    def find(self, scope: str) -> Kept | None:
-        opened = self._core.read(lambda: [x for x in self._kept if not x.lasting.is_closed])
-        return next((kept for kept in opened if kept.lasting.store.scope == scope), None)
+    def find(self, scope: str) -> ScopeReplica | None:
+        opened = self._core.read(lambda: [x for x in self._replicas if not x.lasting.is_closed])
+        return next((x for x in opened if x.lasting.store.scope == scope), None)
 
-    async def wait_until_saved(self, kept: Kept, channel: str) -> None:
+    async def wait_until_saved(self, replica: ScopeReplica, channel: str) -> None:
         """Wait until all that the node knows of a channel is on disk.
 
         Raise the error of the first attempt that begins during the wait, if it fails.
         """
-        write = self._core.read(partial(kept.unsaved.write_needed_for, channel))
-        if kept.unsaved.writes_saved >= write:
+        write = self._core.read(partial(replica.unsaved.write_needed_for, channel))
+        if replica.unsaved.writes_saved >= write:
             return
         self._core.status.check_can_wait()
-        earlier_attempts = kept.attempts
+        earlier_attempts = replica.attempts
 
         def is_over() -> bool:
-            if kept.unsaved.writes_saved >= write:
+            if replica.unsaved.writes_saved >= write:
                 return True
-            if kept.failure is not None and kept.failure[0] > earlier_attempts:
-                error = kept.failure[1]
+            if replica.failure is not None and replica.failure[0] > earlier_attempts:
+                error = replica.failure[1]
                 raise self._database.unusable(error.reason, error.advice)
             if self._has_ended:
                 raise self._database.unusable("the node has closed", "check that disk")
             return False
 
-        kept.is_awaited = True
+        replica.is_awaited = True
         self._core.lasting_bell.ring()
         await wait_until(self._progress, is_over)
 
@@ -165,16 +168,16 @@ class Keeper:
     def _run(self) -> None:
         try:
             check_file(self._database)
-            (default,) = [x for x in self._kept if x.lasting.store.scope == DEFAULT_SCOPE]
+            (default,) = [x for x in self._replicas if x.lasting.store.scope == DEFAULT_SCOPE]
             self._load(default)
             self._has_started = True
             self._progress.ring()
             run(wait_until(self._core.lasting_bell, self._is_start_over, again_s=STOP_CHECK_S))
             while not self._is_ending:
-                for kept in self._wait_for_work():
-                    self._load_and_save(kept)
-            for kept in self._core.read(self._kept.copy):
-                self._load_and_save(kept)
+                for replica in self._wait_for_work():
+                    self._load_and_save(replica)
+            for replica in self._core.read(self._replicas.copy):
+                self._load_and_save(replica)
         except Exception as error:
             if self._has_started:
                 raise
@@ -187,61 +190,61 @@ class Keeper:
         """Until then, the I/O thread uses the engine without the lock, and has dialled nobody."""
         return bool(self._core.status.endpoint) or self._is_ending
 
-    def _wait_for_work(self) -> list[Kept]:
+    def _wait_for_work(self) -> list[ScopeReplica]:
         core = self._core
-        wakes_at = core.read(self._schedule)
+        wakes_at = core.mutate(self._schedule)
 
         def has_earlier_work() -> bool:
-            return self._is_ending or core.read(self._schedule) < wakes_at
+            return self._is_ending or core.mutate(self._schedule) < wakes_at
 
         timeout_s = None if wakes_at == inf else max(wakes_at - monotonic(), 0.0)
         with suppress(TimeoutError):
             run(wait_until(core.lasting_bell, has_earlier_work, timeout_s=timeout_s))
-        return core.read(lambda: [kept for kept in self._kept if kept.due_at <= monotonic()])
+        return core.read(lambda: [x for x in self._replicas if x.due_at <= monotonic()])
 
     def _schedule(self) -> float:
         """Set when each scope is due, and return the earliest of these times. Requires the lock."""
         now = monotonic()
         note_s = min(NOTE_S, self._core.config.forget_after_s / 4)
-        for kept in self._kept:
+        for replica in self._replicas:
             due_at = inf
-            if kept.is_awaited or kept.loads.is_due:
+            if replica.is_awaited or replica.loads.is_due:
                 due_at = -inf
-            elif kept.failure is not None:
+            elif replica.failure is not None:
                 due_at = now + RETRY_S
-            elif kept.stored.needs_compaction or kept.lasting.is_closed:
+            elif replica.stored.needs_compaction or replica.lasting.is_closed:
                 due_at = now
-            elif kept.unsaved:
+            elif replica.unsaved:
                 due_at = now + BATCH_S
-            elif kept.lasting.store.has_creators:
-                due_at = kept.stored.noted_at + note_s
-            kept.due_at = min(kept.due_at, due_at)
-        return min([kept.due_at for kept in self._kept], default=inf)
+            elif replica.lasting.store.has_creators:
+                due_at = replica.stored.noted_at + note_s
+            replica.due_at = min(replica.due_at, due_at)
+        return min([replica.due_at for replica in self._replicas], default=inf)
 
-    def _load_and_save(self, kept: Kept) -> None:
+    def _load_and_save(self, replica: ScopeReplica) -> None:
         core = self._core
-        kept.is_awaited = False
-        kept.due_at = inf
-        kept.attempts += 1
-        was_closed = kept.lasting.is_closed
+        replica.is_awaited = False
+        replica.due_at = inf
+        replica.attempts += 1
+        was_closed = replica.lasting.is_closed
         try:
-            self._load(kept)
-            self._save(kept)
-            kept.failure = None
+            self._load(replica)
+            self._save(replica)
+            replica.failure = None
             self._progress.ring()
             if was_closed:
-                core.read(partial(self._kept.remove, kept))
-            elif kept.stored.needs_compaction and not self._is_ending:
-                kept.stored.compact()
+                core.mutate(partial(self._replicas.remove, replica))
+            elif replica.stored.needs_compaction and not self._is_ending:
+                replica.stored.compact()
         except StorageError as error:
-            self._on_failure(kept, error)
+            self._on_failure(replica, error)
         except Exception as error:  # noqa: BLE001  (callers wait for this thread, so it must stay)
-            self._on_failure(kept, self._database.unusable(repr(error), "please report this"))
+            self._on_failure(replica, self._database.unusable(repr(error), "please report this"))
 
-    def _on_failure(self, kept: Kept, error: StorageError) -> None:
+    def _on_failure(self, replica: ScopeReplica, error: StorageError) -> None:
         core = self._core
-        kept.failure = kept.attempts, error
-        core.read(partial(kept.loads.on_failed, error))
+        replica.failure = replica.attempts, error
+        core.mutate(partial(replica.loads.on_failed, error))
         text = f"{error}. This node keeps the lasting channels in memory, and retries"
         core.report("state_dir_failed", error.path, text=text)
         self._wake_callers()
@@ -251,13 +254,13 @@ class Keeper:
         self._core.wakeups.ring_due = True
         self._core.wakeups.run_deferred()  # also wakes the watchers of channels
 
-    def _load(self, kept: Kept) -> None:
+    def _load(self, replica: ScopeReplica) -> None:
         """Load a scope unless it is current or closing."""
         core = self._core
-        if not core.read(kept.loads.begin) or self._is_ending or kept.lasting.is_closed:
+        if not core.mutate(replica.loads.begin) or self._is_ending or replica.lasting.is_closed:
             return
-        loaded = kept.stored.load()
-        lasting = kept.lasting
+        loaded = replica.stored.load()
+        lasting = replica.lasting
         steps = lasting.merge_stored(loaded.deltas, loaded.ran_s, core.config.slice_births)
 
         def step() -> bool:
@@ -265,18 +268,18 @@ class Keeper:
             return next(steps, False)
 
         # Before the start, the I/O thread performs the effects in its first iteration.
-        run_step = core.run_locked if self._has_started else core.read
+        run_step = core.run_locked if self._has_started else core.mutate
         while run_step(step):
             pass
-        core.read(kept.loads.on_succeeded)
+        core.mutate(replica.loads.on_succeeded)
         if self._has_started:
             self._wake_callers()
 
-    def _save(self, kept: Kept) -> None:
+    def _save(self, replica: ScopeReplica) -> None:
         core = self._core
-        store = kept.lasting.store
-        if not store.has_creators and not kept.unsaved:
+        store = replica.lasting.store
+        if not store.has_creators and not replica.unsaved:
             return
-        while not kept.stored.save(core.read(store.begin_write)):
-            core.read(store.save_all_again)
-        core.read(kept.unsaved.on_written)
+        while not replica.stored.save(core.mutate(store.begin_write)):
+            core.mutate(store.save_all_again)
+        core.mutate(replica.unsaved.on_written)
