@@ -248,8 +248,8 @@ class _ListedMembers:
 class GraceReader(WatchReader):
     """A `WatchReader` that follows keys, and delays their leaves by `grace_s`.
 
-    A member that returns cancels its delayed leave, however briefly it stays. So the roster gets
-    each change singly, even with an interval. A slow reader may still have such a return in its
+    A member that rejoins cancels its delayed leave, however briefly it stays. So the roster gets
+    each change singly, even with an interval. A slow reader may still have such a rejoin in its
     *feed*, the queue of unread changes. So a leave is reported only if the feed was read at or
     after the time of that leave.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from types import MappingProxyType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from crdtpubsub._protocol.wire.messages import ProcessInfo
 from crdtpubsub._protocol.wire.payload import ObjectHook, unpack
@@ -15,8 +15,6 @@ from crdtpubsub._util.text import text_of
 from crdtpubsub.codec import Codec
 from crdtpubsub.errors import ConfigError, PayloadError, short_repr
 from crdtpubsub.names import NodeId, is_name, is_node_id
-
-T = TypeVar("T")
 
 
 @loads_old_pickles  # a pickle of an earlier release may lack the last fields

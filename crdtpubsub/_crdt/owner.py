@@ -213,7 +213,6 @@ class Owner:
                 self._set_unlisted(channel, client, meta)
 
     def listing(self, channel: str | None = None, prefix: str = "") -> Listing:
-        """Return a snapshot of the memberships: all, or by channel or prefix."""
         if channel is not None:
             clients = self.channels.get(channel, NO_CLIENTS).copy()
             extras = {seq: self.extras[seq] for seq in self.extras.keys() & clients.values()}
@@ -226,7 +225,6 @@ class Owner:
         return Listing(channels, {seq: self.extras[seq] for seq in self.extras.keys() & seqs})
 
     def delta(self, ranges: Ranges) -> Delta:
-        """Return the delta for the seen part of `ranges`."""
         seen = intersection(ranges, self.seen)
         entries = self.seqs.entries(seen)
         extras: dict[int, Extra] = {}
@@ -236,13 +234,11 @@ class Owner:
         return Delta(self.node, seen, entries, extras)
 
     def live(self, ranges: Ranges) -> tuple[Ranges, dict[int, int]]:
-        """Return the seen part of `ranges`, and seq -> version of the live entries in it."""
         seen = intersection(ranges, self.seen)
         extras = self.extras
         return seen, {seq: extras.get(seq, PLAIN)[VERSION] for seq in self.seqs.within(seen)}
 
     def prefix(self, ranges: Ranges, live_max: int) -> Ranges:
-        """Return the longest prefix of `ranges` that has at most `live_max` live seqs."""
         if count(ranges) <= live_max:
             return ranges
         for number, seq in enumerate(self.seqs.within(ranges)):

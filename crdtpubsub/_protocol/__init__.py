@@ -4,6 +4,7 @@
     delivery   routes messages, keeps them until they are acknowledged, and performs effects
     engine     knows the peers and the members, and answers each input with effects
     wire       records and their bytes; the only user of msgpack
+    trips      the multiples of the round trip in all waits
 
 Each of these parts imports only the parts below it.
 """

@@ -87,7 +87,7 @@ OUTBOUND_OPTIONS: Final = (
 
 SEED_OPTIONS: Final = (*OUTBOUND_OPTIONS, (zmq.RECONNECT_IVL_MAX, 200))  # ms
 """A link to a seed has a short back-off. A seed that restarts knows no peers until they redial it,
-and calls on that seed wait for them for only twice this back-off: `RETURN_S` in
+and calls on that seed wait for them for only twice this back-off: `SEED_REDIAL_S` in
 `_protocol/engine/membership/discovery.py`."""
 
 

@@ -469,16 +469,11 @@ class ZmqTransport:
             out.append(failed)
 
     def take_accepted(self) -> list[str]:
-        """Return the endpoints that accepted a connection since the last call, handshake or not."""
         accepted, self._accepted = self._accepted, set()
         return sorted(accepted)
 
     def check_hosts(self, endpoints: Iterable[str]) -> None:
-        """Keep checking whether a process listens at these endpoints, and at no others.
-
-        The caller names the peers that do not answer, about twice a second. If a paused one stops
-        listening, the next `poll` starts a refusal check for it, at most once in `RETRY_S`.
-        """
+        """If one stops listening, `poll` starts a refusal check, at most once in `RETRY_S`."""
         self._check_usable()
         wanted = {x: self._links[x].at for x in endpoints if x in self._links}
         self._host_checks.update(wanted)

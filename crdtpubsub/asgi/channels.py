@@ -332,7 +332,7 @@ class Channels:
 
         The user gets what this process has published before the call, and nothing later. The client
         then reconnects with its current credentials, and `authorize` decides again: a device that
-        has logged out stays out, and the others return. So end the login first.
+        has logged out stays out, and the others rejoin. So end the login first.
 
         As with `remove`, `authorize` runs again if the user is joining meanwhile, a node that does
         not confirm is named in the log, and a handler that disconnects its own user is answered

@@ -40,7 +40,7 @@ def identity_of(member: Member) -> Hashable:
     """Return what a member shares with the one that returns after a reload: the user's key.
 
     This is the `key=` of a watch with a grace period, which omits a leave if a member with the same
-    key joins in time. An invisible member must not count as such a return, so it gets a unique key.
+    key joins in time. An invisible member must not count as such a rejoin, so it gets a unique key.
     """
     person = person_of(member)
     return (member.node, member.id) if person is None else person.key

@@ -44,7 +44,7 @@ from crdtpubsub._api.for_integrations import (
     known_members,
     may_be_running,
     may_miss_members,
-    may_return,
+    may_reconnect,
     possible_owners,
     remove_within,
     runtime_of,
@@ -210,7 +210,7 @@ def _unconfirmed(node: Node | Scope, removal: Removal, receipt: Receipt) -> list
     others_confirmed = not causes
     # The receipt omits hidden nodes. Report those that may have the user, and may still run.
     owners = possible_owners(node, REMOVALS if removal.channel is None else removal.channel)
-    hidden = [owner for owner in owners - receipt.owners.keys() if may_return(node, owner)]
+    hidden = [owner for owner in owners - receipt.owners.keys() if may_reconnect(node, owner)]
     causes += [describe_hidden(node, owner) for owner in sorted(hidden)]
     # These nodes were hidden before this one learned their members, so they may have any user.
     causes += [f"no answer from {name}" for name in hidden_strangers(node)]
@@ -226,7 +226,7 @@ def _only_lacks_browsers(node: Node | Scope, receipt: Receipt) -> bool:
     """
     owners = receipt.owners
     unconfirmed = [owner for owner in owners if owners[owner] is not Outcome.DELIVERED]
-    failures = {owners[x] for x in unconfirmed if may_be_running(node, x) or may_return(node, x)}
+    failures = {owners[x] for x in unconfirmed if may_be_running(node, x) or may_reconnect(node, x)}
     if not failures:
         return bool(unconfirmed)
     return failures == {Outcome.REFUSED_NOBODY} and not may_miss_members(node, REMOVALS)

@@ -52,7 +52,7 @@ from crdtpubsub.asgi.tasks import Tasks, log
 from crdtpubsub.asgi.types import Presence
 
 MERGE_S: Final = 0.05
-"""The window for merging presence changes: when a worker dies, all its users return at once."""
+"""The window for merging presence changes: when a worker dies, all its users rejoin at once."""
 
 SENDS_MAX: Final = 256
 """The fan-out yields to other tasks after this many short deliveries, of some 20 us each."""

@@ -38,8 +38,8 @@ from crdtpubsub import (
 )
 from crdtpubsub._api.for_integrations import runtime_of, survey_nodes
 from crdtpubsub._api.validation import read_seeds
+from crdtpubsub._protocol.trips import FIRST_CONTACT_TRIPS
 from crdtpubsub._protocol.wire.messages import NodeInfo
-from crdtpubsub._runtime.operations.lookups import CONNECT_TRIPS
 from crdtpubsub._transport.discovery.local import RUNTIME_DIR
 from crdtpubsub._transport.discovery.seeds import default_secret, rendezvous
 from crdtpubsub._transport.endpoints import is_loopback_or_path, is_on_this_machine
@@ -572,7 +572,7 @@ async def _is_in_default(session: Session, endpoint: str) -> bool:
     began_at = monotonic()
     await probe(endpoint, PROBE_S)  # it takes at least a round trip, which is not known otherwise
     now = monotonic()
-    until = now + SETTLE_S + CONNECT_TRIPS * (now - began_at)
+    until = now + SETTLE_S + FIRST_CONTACT_TRIPS * (now - began_at)
     async with make_node(session, broker=None, **options) as node:
         return await poll(lambda: any(peer.linked for peer in node.peers()), until)
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from crdtpubsub import Node
 from crdtpubsub._api.for_integrations import runtime_of, with_round_trips
-from crdtpubsub._runtime.operations.lookups import START_TRIPS
+from crdtpubsub._protocol.trips import START_TRIPS
 from crdtpubsub._util.concurrency.conditions import wait_until
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.cli.cluster_options import TIMEOUT_S

@@ -41,7 +41,7 @@ def owner(
     Once a member is in a queue group, only members of groups own keys. An invisible member owns
     keys only if its whole group is invisible. An owner keeps its keys while its node is slow or
     reconnects, and loses them when it leaves, drains or is hidden. If all members are hidden,
-    `publish` holds the messages for those that return.
+    `publish` holds the messages for those that reconnect.
 
     Like `members`, this does not wait and sends nothing. On a node that has just started, call
     `met` first; in a sharded scope, `wait_for` or `watch`.

@@ -30,6 +30,7 @@ from struct import Struct
 from typing import Any, Final
 
 from crdtpubsub._protocol.engine.events import LinkDown, LinkRefused, LinkUp
+from crdtpubsub._protocol.trips import SIMULATED_DIAL_TRIPS
 from crdtpubsub._protocol.wire.decode import cached_bodies
 from crdtpubsub._protocol.wire.encode import Encoder
 from crdtpubsub.sim.cpu import Cpu
@@ -38,7 +39,6 @@ from crdtpubsub.sim.process import REDIAL_MIN_S, Flight, Observer, Process, Simu
 
 _REDIAL_MAX_S: Final = 5.0
 _KEEPALIVE_S: Final = 4.0  # `check_hosts` notices a lost host after this time
-_CONNECT_ROUND_TRIPS: Final = 4.5  # TCP, ZMTP and CURVE
 _FRAMES_A_SECOND_MAX: Final = 4000  # per node; random simulations reach a few hundred
 _GREETINGS_MAX: Final = 20
 """The frames that each link adds to the limit of `_guard_against_storms`. All links may form in one
@@ -213,7 +213,7 @@ class Medium:
         if self._find_listener(link, number) is not None:
             round_trip_s = 2 * self.network.weather.delay_s
             self.later(round_trip_s, link.owner.on_accepted, link.endpoint)
-            self.later(_CONNECT_ROUND_TRIPS * round_trip_s, self._connect, link, number)
+            self.later(SIMULATED_DIAL_TRIPS * round_trip_s, self._connect, link, number)
 
     def _connect(self, link: SimulatedLink, number: int) -> None:
         if (target := self._find_listener(link, number)) is not None:

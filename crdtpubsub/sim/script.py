@@ -54,7 +54,7 @@ def _draw_config(rng: Random) -> Config:
     return Config(
         suspicion_mult=mult,
         suspicion_max_mult=2.0,
-        # 10 s is less than the longest partition: nodes are purged, and return.
+        # 10 s is less than the longest partition: nodes are purged, and reconnect.
         forget_after_s=rng.choice((10.0 * mult, 10.0 * mult, 1200.0)),
         slice_births=rng.choice((2, 16, 256)),  # memberships that a node merges in one step
         transfer_births=rng.choice((1, 4, 1500)),  # memberships that it sends in one packet

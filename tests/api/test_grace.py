@@ -20,7 +20,7 @@ SHORT_S, FOR_EVER_S = 0.05, 1e300
 
 @pytest.mark.parametrize("kind", KINDS)
 @async_test
-async def test_return_on_another_node_is_no_leave_and_a_final_leave_is_late(kind: str) -> None:
+async def test_rejoin_on_another_node_is_no_leave_and_a_final_leave_is_late(kind: str) -> None:
     async with scopes(kind, 2) as (here, there):
         ann = there.client("ann")
         await ann.join("room", meta=1, wait="all", timeout=WAIT_S)

@@ -256,7 +256,7 @@ def _at_quiet_points(
                 )
             if serial not in held and element.known <= first and element.over_from <= first:
                 gone.add(serial)
-        _none_returns(verdict, elements, reads, gone, last)
+        _none_reappears(verdict, elements, reads, gone, last)
 
 
 def _must_be_over(
@@ -271,7 +271,7 @@ def _must_be_over(
     )
 
 
-def _none_returns(
+def _none_reappears(
     verdict: SetFull,
     elements: dict[int, _Element],
     reads: Sequence[Read],

@@ -132,14 +132,14 @@ def test_a_removal_that_may_have_hit_the_next_membership() -> None:
     assert setfull.check([*exact, *quiet(5, 0, 3)]).lost == {2}
 
 
-def test_member_that_returns_at_a_reader_is_resurrected() -> None:
+def test_member_that_reappears_at_a_reader_is_resurrected() -> None:
     history = [*BEGIN, join(1, A, 1), join(1, A, 2, "bob"), read(2, B, 1, 2), removal(3, A, 1)]
     assert setfull.check([*history, read(4, B, 2), read(5, B, 2), *quiet(6, 0, 2)]).valid
     back = setfull.check([*history, read(4, B, 2), read(5, B, 1, 2), *quiet(6, 0, 2)])
     assert back.resurrected == {1}
 
 
-def test_member_that_returns_at_its_remover_is_resurrected() -> None:
+def test_member_that_reappears_at_its_remover_is_resurrected() -> None:
     history = [*BEGIN, join(1, A, 1), join(1, A, 2, "bob"), removal(3, B, 1), read(4, B, 1, 2)]
     assert setfull.check([*history, *quiet(6, 0, 2)]).resurrected == {1}
 

@@ -41,7 +41,7 @@ async def counter(process: Process, name: str) -> int:
 )
 @pytest.mark.usefixtures("fixed_timeouts")
 @async_test
-async def test_host_that_never_returns(config: dict[str, float]) -> None:
+async def test_host_that_never_reconnects(config: dict[str, float]) -> None:
     async with streaming_arena("abc") as arena:
         a, b, c = await arena.start_all("a", "b", "c", config=config)
         await subscribed([a, b, c])

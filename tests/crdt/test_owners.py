@@ -64,8 +64,8 @@ def test_members_of_unknown_owners_are_ignored() -> None:
     assert not channel_names(mine)
 
 
-def test_returned_owner_has_no_old_members() -> None:
-    """The owner returns before its old entries are swept."""
+def test_reconnected_owner_has_no_old_members() -> None:
+    """The owner reconnects before its old entries are swept."""
     sets = trio()
     for channel in "xyz":
         sets[A].merge(join(sets[B], channel, "u"))
@@ -92,6 +92,6 @@ def test_removed_declaration_counts_as_a_change() -> None:
 
 
 @pytest.mark.parametrize("bug", caught_by("return before the sweep"))
-def test_planted_bug_in_the_return_is_caught(bug: str) -> None:
+def test_planted_bug_in_the_reconnect_is_caught(bug: str) -> None:
     with PLANTED[bug](), pytest.raises(AssertionError):
-        test_returned_owner_has_no_old_members()
+        test_reconnected_owner_has_no_old_members()

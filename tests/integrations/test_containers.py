@@ -126,7 +126,7 @@ async def test_first_browser_after_a_restart_of_the_only_seed(kind: type, monkey
     site = Site(kind, ["web"], monkeypatch)
     await site.worker.send("earlier")
     await site.first_answer()
-    for _ in range(3):  # a starved worker returns too late, which the server must report
+    for _ in range(3):  # a starved worker redials too late, which the server must report
         await asyncio.sleep(OUTAGE_S)
         received, log = await site.first_answer()
         if received == TOKENS:

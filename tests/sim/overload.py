@@ -12,7 +12,7 @@ DELAYS_S = (*NEAR_DELAYS_S, 0.15)
 
 
 def deaths(world: World) -> int:
-    """Count how often any node marked a peer as down, including peers that returned."""
+    """Count how often any node marked a peer as down, including peers that recovered."""
     hidden = sum(len(world.checks.hidden[p.node]) for p in world.running())
     return hidden + world.counters().get("returned", 0)
 

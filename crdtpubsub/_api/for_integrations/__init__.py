@@ -37,7 +37,7 @@ from crdtpubsub._api.for_integrations.joining import (
     invite_and_wait,
     join_and_wait,
     may_be_running,
-    may_return,
+    may_reconnect,
     remove_channel,
     remove_members,
     remove_within,
@@ -85,13 +85,13 @@ from crdtpubsub._api.validation import (
     check_timeout,
     is_whole,
 )
+from crdtpubsub._protocol.trips import ANSWER_TRIPS, RECONNECT_TRIPS, TRANSFER_TRIPS
 from crdtpubsub._protocol.wire.limits import PAYLOAD_BYTES_MAX
 from crdtpubsub._protocol.wire.messages import StatsReply
 from crdtpubsub._protocol.wire.payload import pack, unpack
 from crdtpubsub._runtime.clients.candidates import ELECTION_PREFIX, leaderships
 from crdtpubsub._runtime.clients.leader_jobs import LeaderJob
 from crdtpubsub._runtime.clients.mailbox import MAX_PENDING_BYTES
-from crdtpubsub._runtime.operations.lookups import ANSWER_TRIPS, RECONNECT_TRIPS, TRANSFER_TRIPS
 from crdtpubsub._runtime.operations.surveys import NodeReport
 from crdtpubsub._runtime.reports.browser_counters import (
     BROWSER_COUNTERS,

@@ -18,10 +18,10 @@ from crdtpubsub._api.scope_base import ScopeBase
 from crdtpubsub._api.sending import Sending
 from crdtpubsub._api.sync import SyncNode, SyncScopeBase
 from crdtpubsub._api.types import Member
+from crdtpubsub._protocol.trips import ANSWER_TRIPS
 from crdtpubsub._runtime.clients.gap_mark import GapMark
 from crdtpubsub._runtime.clients.inbox import Inbox
 from crdtpubsub._runtime.clients.mailbox import ClientOptions, Mailbox
-from crdtpubsub._runtime.operations.lookups import ANSWER_TRIPS
 from crdtpubsub._runtime.runtime import Runtime
 from crdtpubsub.names import NodeId
 

@@ -33,9 +33,9 @@ from crdtpubsub._api.suspending import (
 )
 from crdtpubsub._api.types import Address, Member
 from crdtpubsub._crdt.delta import INVISIBLE
+from crdtpubsub._protocol.trips import RECONNECT_TRIPS
 from crdtpubsub._protocol.waits.changes import seen_unless_silent
 from crdtpubsub._runtime.operations.consistency import SILENT_S
-from crdtpubsub._runtime.operations.lookups import RECONNECT_TRIPS
 from crdtpubsub.names import NodeId, check_channel
 
 
@@ -123,7 +123,7 @@ def is_out_of_reach(scope: ScopeBase, node_id: NodeId) -> bool:
     return not is_reached and may_be_running(scope, node_id)
 
 
-def may_return(scope: ScopeBase, node_id: NodeId) -> bool:
+def may_reconnect(scope: ScopeBase, node_id: NodeId) -> bool:
     """Like `is_out_of_reach`, but also true as long as messages are held for the node.
 
     That covers up to `resume_s` after it has left the broker.

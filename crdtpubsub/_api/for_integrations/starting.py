@@ -23,10 +23,10 @@ from crdtpubsub._api.scope_base import ScopeBase
 from crdtpubsub._api.suspending import run_steps, wait_for_members, wait_for_nodes
 from crdtpubsub._api.types import Address
 from crdtpubsub._protocol.delivery.receipt import Receipt
+from crdtpubsub._protocol.trips import START_TRIPS, TRANSFER_TRIPS
 from crdtpubsub._protocol.waits.digests import LAST_CHANCE_S, CatchUp
 from crdtpubsub._protocol.waits.members import ALL_MEMBERS, GROUPS, MemberWait
 from crdtpubsub._protocol.wire.payload import check_headers
-from crdtpubsub._runtime.operations.lookups import START_TRIPS, TRANSFER_TRIPS
 from crdtpubsub._runtime.operations.publisher import wait_until_ready
 from crdtpubsub._runtime.operations.requests import Outcome
 from crdtpubsub._util.system import monotonic

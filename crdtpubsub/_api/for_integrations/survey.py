@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from crdtpubsub._api.for_integrations.access import runtime_of, with_round_trips
 from crdtpubsub._api.scope_base import ScopeBase
+from crdtpubsub._protocol.trips import RESEND_TRIPS
 from crdtpubsub._protocol.wire.messages import StatsReply, StatsRequest
 from crdtpubsub._runtime.operations.surveys import NodeReport, Survey
 from crdtpubsub._util.concurrency.conditions import wait_until
@@ -38,7 +39,7 @@ async def survey_nodes(
     """
     request = StatsRequest(id=0, census=census, count_ms=int(1000 * count_s), links=links)
     survey = Survey(request, StatsReply, same_host=same_host)
-    resend_s = with_round_trips(scope, RESEND_S, 1)
+    resend_s = with_round_trips(scope, RESEND_S, RESEND_TRIPS)
     await collect_replies(scope, survey, with_round_trips(scope, timeout_s), resend_s)
     return runtime_of(scope).surveys.reports(survey)
 

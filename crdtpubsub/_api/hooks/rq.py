@@ -5,8 +5,8 @@ waits for its acknowledgement. The methods are wrapped on the objects of such a 
 leaves the path of a message in all other processes as it is.
 
 The nodes must also say goodbye, or each finished job looks like a crash: over a broker, its peers
-would wait a minute for its return. So `lifecycle.py` wraps `os._exit` in such a process. That comes
-too late for the messages, because RQ has already reported the job as finished.
+would wait a minute for it to reconnect. So `lifecycle.py` wraps `os._exit` in such a process. That
+comes too late for the messages, because RQ has already reported the job as finished.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from functools import wraps
 from typing import Any, Final
 
 from crdtpubsub._api.suspending import wait_until_flushed, wait_until_replicated
-from crdtpubsub._runtime.operations.lookups import START_TRIPS
+from crdtpubsub._protocol.trips import START_TRIPS
 from crdtpubsub._runtime.reports.logs import log, log_fields
 from crdtpubsub._runtime.runtime import CLOSE_WAIT_MAX_S, Runtime
 from crdtpubsub._util.system import monotonic

@@ -127,7 +127,7 @@ receiver there. For each scope, they are those that were published until this mo
 
 @fast_dataclass
 class Release:
-    """Drop the publications for `node_id`, and flag a gap in case it returns."""
+    """Drop the publications for `node_id`, and flag a gap in case it reconnects."""
 
     node_id: NodeId
     guesses: Guesses  # these are not reported as lost; empty unless the peer has ended

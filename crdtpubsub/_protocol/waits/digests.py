@@ -16,6 +16,7 @@ from crdtpubsub._crdt.token import Token
 from crdtpubsub._protocol.delivery.dispatcher import Dispatcher
 from crdtpubsub._protocol.engine.membership import unmet
 from crdtpubsub._protocol.engine.replication.backoff import Backoff
+from crdtpubsub._protocol.trips import ANSWER_TRIPS
 from crdtpubsub._protocol.waits.changes import seen_by_linked
 from crdtpubsub._protocol.waits.directory import directory_loaded
 from crdtpubsub._protocol.waits.steps import Steps, deadline
@@ -27,7 +28,7 @@ CATCH_UP_S: Final = 1.0
 """`met` asks for digests this long before its timeout, but gives the dials as much time first."""
 
 LAST_CHANCE_S: Final = 0.02
-"""The peers get this long and two round trips to answer, even at the end of the timeout."""
+"""The peers get this long and `ANSWER_TRIPS` to answer, even at the end of the timeout."""
 
 LOAD_S: Final = 1.0
 """The state directory gets this long after the peers, unless the whole timeout is shorter."""
@@ -166,7 +167,7 @@ class CatchUp:
             yield ends_at
 
     def _catch_up(self, until: float) -> Steps:
-        last_chance_s = LAST_CHANCE_S + 2 * self._engine.cluster.round_trips.longest_s()
+        last_chance_s = LAST_CHANCE_S + ANSWER_TRIPS * self._engine.cluster.round_trips.longest_s()
         return self.steps(max(until, self._dispatcher.clock() + last_chance_s))
 
     def _warn_of(self, dials: set[str]) -> None:

@@ -27,7 +27,7 @@ The send phase depends on the owner:
                      it stays `unanswered`, but no phase waits for it.
     a *lost* node    A sharded node that is hidden and absent at the broker was probably killed, so
                      no phase waits for it. It gets a revocation, which names clients instead of
-                     sequence numbers, and is held like a message in case the node returns.
+                     sequence numbers, and is held like a message in case the node reconnects.
 
 A `Query` asks an owner whether it has applied a removal, and `Query.update_lacking` returns that
 owner until it has confirmed. `SilentPeers` has the peers that have left such a question

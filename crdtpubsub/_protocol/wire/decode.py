@@ -76,11 +76,7 @@ one sequence for each field: the envelopes, the payloads, and so on."""
 
 
 def decode(data: bytes, cluster: bytes) -> Frame:
-    """Decode and validate one frame. Use `Decoder` to also count skipped records.
-
-    Raises:
-        FrameError: `data` is not a valid frame of this cluster and wire version.
-    """
+    """Like `Decoder.decode`, for a caller that need not count skipped records."""
     return Decoder(cluster).decode(data)
 
 

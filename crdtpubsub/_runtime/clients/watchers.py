@@ -260,7 +260,7 @@ class Watchers:
         """Record whether any feed is registered, here and in the engine.
 
         Rows cost time, so the engine may omit them from a change unless `channel in self`. With
-        `whole`, it also lists the members of a peer that goes down or returns.
+        `whole`, it also lists the members of a peer that goes down or reappears.
         """
         self.any = watched
         self._engine.replication.watch(self, whole=watched)

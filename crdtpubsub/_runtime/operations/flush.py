@@ -28,6 +28,7 @@ from typing import Final, NamedTuple
 from crdtpubsub._protocol.delivery.ordering.last_removals import LastRemovals
 from crdtpubsub._protocol.engine.membership import departures
 from crdtpubsub._protocol.engine.membership.discovery import patience_s
+from crdtpubsub._protocol.trips import ANSWER_TRIPS
 from crdtpubsub._runtime.core import Core
 from crdtpubsub._runtime.reports.logs import log, log_fields
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
@@ -37,7 +38,7 @@ LAST_WAIT_S: Final = 0.25
 are the pending removals, and the notices to the callers of requests that will get no reply."""
 
 RETURNS_WAIT_S: Final = 0.5
-"""How long a closing node waits for the confirmation of its returns, plus two round trips."""
+"""How long a closing node waits for the confirmation of its returns, plus `ANSWER_TRIPS`."""
 
 Missing = dict[str, tuple[str, int]]
 """Node id, or the endpoint of an unknown node -> its name, and a number of messages."""
@@ -183,7 +184,7 @@ class FinalFlush:
         return [
             node_id
             for node_id in filter(engine.link_of, engine.returns.unconfirmed_since_close())
-            if now < self._began_at + RETURNS_WAIT_S + 2 * round_trip_to(node_id)
+            if now < self._began_at + RETURNS_WAIT_S + ANSWER_TRIPS * round_trip_to(node_id)
         ]
 
     def _is_awaited(self, node_id: NodeId, count: int) -> bool:

@@ -15,13 +15,12 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Iterable
 from math import ceil
-from typing import Final
 
 from crdtpubsub._protocol.engine.membership.discovery import patience_s
 from crdtpubsub._protocol.engine.membership.doubts import OPTIONAL_WAITS
 from crdtpubsub._protocol.engine.membership.hidden_reports import unanswered_processes
-from crdtpubsub._protocol.engine.membership.round_trips import RECONNECT_ROUND_TRIPS
 from crdtpubsub._protocol.engine.replication.unknown import Need, Unknown
+from crdtpubsub._protocol.trips import ANSWER_TRIPS
 from crdtpubsub._protocol.waits.removal import owners_with_unknown_members
 from crdtpubsub._protocol.wire.messages import NodeInfo, ProcessInfo
 from crdtpubsub._runtime.clients.candidates import leaderships
@@ -30,17 +29,6 @@ from crdtpubsub._runtime.core import Core
 from crdtpubsub._util.concurrency.bell import Bell
 from crdtpubsub._util.concurrency.forks import detect_fork
 from crdtpubsub.names import NodeId
-
-ANSWER_TRIPS: Final = 2
-"""The round trips that a wait allows for an answer: its own, and one for what is queued ahead."""
-TRANSFER_TRIPS: Final = 6
-"""The same for up to a megabyte while TCP widens its window, or for a few answers in a row."""
-RECONNECT_TRIPS: Final = RECONNECT_ROUND_TRIPS
-"""For an answer after a broken connection. A peer that takes longer counts as silent."""
-CONNECT_TRIPS: Final = 10
-"""For a first connection: TCP, ZMTP and CURVE in each direction, and then HELLO and WELCOME."""
-START_TRIPS: Final = 2 * CONNECT_TRIPS + TRANSFER_TRIPS
-"""For a new node to connect to its seed, then to the nodes that this names, and to get members."""
 
 PeerRow = tuple[tuple[NodeId, str, str, str, bool], ProcessInfo | None]
 """Node id, name, endpoint, state and whether it is linked; and its process."""
@@ -105,7 +93,6 @@ class Lookups:
         return not self._core.engine.cluster.may_run(node_id)
 
     def has_left(self, node_id: NodeId) -> bool:
-        """Return whether a node has said goodbye."""
         return self._core.has_left(node_id)
 
     def with_round_trips(self, limit_s: float, count: int = ANSWER_TRIPS) -> float:

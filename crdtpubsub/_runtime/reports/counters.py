@@ -280,7 +280,7 @@ _FAILURES: Final = {
         "Times that this node did not run for long enough that peers may have marked it down, as "
         "in a paused process or a suspended machine."
     ),
-    "returned": "Peers that were down and answered again.",
+    "returned": "Peers that were down and reconnected. For messages, see `publications_returned`.",
     "peers_crashed": "Peers of a mesh whose process ended without a goodbye.",
     "purged": (
         "Peers that this node forgot, because they left, were replaced, stayed down too long, or "

@@ -49,7 +49,7 @@ LOSSES: Final[Mapping[str, str]] = {
     "refused_no_link": "refused {count} message(s) for {who}, because there is no connection to "
     "it; if that process still runs, `crdtpubsub doctor` tests its address",
 }
-"""The warning for each `Report.kind` that counts messages."""
+"""The warning for each `Report.kind` that counts messages. The counter `returned` counts peers."""
 
 BY_RECEIVER: Final = (
     "returned",

@@ -37,7 +37,7 @@ REPORT_INTERVAL_S = 0.1
 """The interval between two calls of `report_due`."""
 
 FLAPS_LOGGED_MAX = 1_000
-"""The most lines about suspect, down and returned peers in one interval of the throttle."""
+"""The most lines about suspect, down and recovered peers in one interval of the throttle."""
 
 TROUBLED_MAX = 4096
 """The most suspect or down peers, and unanswered endpoints, remembered for logging."""

@@ -9,8 +9,8 @@ while that is high. While the broker answers promptly, the waits stay short, and
 dead server within `PATIENCE_MIN_S`.
 
 Nor is a distant broker a slow one. The shortest of the recent pings is the *round trip*, which
-load does not lengthen. It gives this node's *return time*: see
-`_protocol/engine/membership/return_times.py`.
+load does not lengthen. It gives this node's *reconnect time*: see
+`_protocol/engine/membership/reconnect_times.py`.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import Final
 from zlib import crc32
 
 from crdtpubsub._protocol.engine.membership.round_trips import RoundTrips
+from crdtpubsub._protocol.trips import BROKER_LOGIN_TRIPS_MAX, BROKER_REJOIN_TRIPS
 from crdtpubsub.names import NodeId
 
 PATIENCE_MIN_S: Final = 4.0
@@ -47,10 +48,6 @@ NEAR_S: Final = 0.02
 """The ordinary waits have room for a login with a round trip below this."""
 FAR_S: Final = 0.5
 """A ping that takes longer shows load, and says nothing about the distance."""
-LOGIN_ROUND_TRIPS_MAX: Final = 24
-"""Distance explains no more of a login's time. The longest one has Sentinels, TLS and passwords."""
-REJOIN_ROUND_TRIPS: Final = 3
-"""Besides the login, a return takes the last failed attempt, the roll call and the handshakes."""
 
 _BROKER: Final = NodeId("broker")
 
@@ -77,7 +74,7 @@ class BrokerLag:
     @property
     def retry_s(self) -> float:
         """The pause between two attempts to connect. Only load lengthens it, not distance."""
-        load_s = self.expected_s - self.return_s * self._jitter
+        load_s = self.expected_s - self.reconnect_s * self._jitter
         return min(max(RETRY_S, load_s), RETRY_SLOW_S)
 
     @property
@@ -85,13 +82,13 @@ class BrokerLag:
         return self._round_trips.to(_BROKER)
 
     @property
-    def return_s(self) -> float:
-        """How much longer than a near node this one needs to return after an outage."""
+    def reconnect_s(self) -> float:
+        """How much longer than a near node this one needs to reconnect after an outage."""
         round_trip_s = self.round_trip_s
         if round_trip_s < NEAR_S:
             return 0.0
-        login_s = min(self._login_s, LOGIN_ROUND_TRIPS_MAX * round_trip_s)
-        return login_s + REJOIN_ROUND_TRIPS * round_trip_s
+        login_s = min(self._login_s, BROKER_LOGIN_TRIPS_MAX * round_trip_s)
+        return login_s + BROKER_REJOIN_TRIPS * round_trip_s
 
     def on_ping(self, took_s: float, now: float) -> None:
         if took_s <= FAR_S:

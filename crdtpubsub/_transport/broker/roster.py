@@ -55,7 +55,7 @@ from typing import Final
 
 from crdtpubsub._protocol.engine import events as ev
 from crdtpubsub._protocol.engine.membership.liveness import DEFAULT_INTERVAL_S
-from crdtpubsub._protocol.engine.membership.return_times import RETURN_MAX_S, ReturnTimes
+from crdtpubsub._protocol.engine.membership.reconnect_times import ReconnectTimes
 from crdtpubsub._transport.base import (
     Absent,
     BrokerEvent,
@@ -133,7 +133,7 @@ class Roster:
         now: float,
         config: Config,
         *,
-        return_times: ReturnTimes,
+        return_times: ReconnectTimes,
     ) -> None:
         self.endpoint = endpoint
         self.events: list[TransportEvent] = []
@@ -390,7 +390,7 @@ class Roster:
 
     def _update_return_time(self, *, is_news: bool = False) -> None:
         """Announce this node's return time if it has changed, or is news to some nodes anyway."""
-        return_s = min(self.lag.return_s, RETURN_MAX_S)
+        return_s = min(self.lag.reconnect_s, ReconnectTimes.MAX_S)
         if is_news or abs(return_s - self._return_times.of(self.endpoint)) >= RETURN_CHANGE_S:
             self._return_times.record(self.endpoint, return_s)
             self._announce_return_time(ALL)

@@ -35,6 +35,7 @@ from math import inf
 from typing import Final
 
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
+from crdtpubsub._protocol.trips import ANSWER_TRIPS
 from crdtpubsub._transport.base import FrameSource, HandshakeFailed, Read, TransportEvent, new_stats
 from crdtpubsub._transport.broker.client import BrokerClient
 from crdtpubsub._transport.broker.connection import BrokerConnection
@@ -62,8 +63,8 @@ RETRY_REJECTED_S: Final = 2.0
 CREDIT_BYTES: Final = 1024 * 1024
 """The largest send window. Redis evicts a subscriber for which it buffers more than 32 MB."""
 FLUSH_S: Final = 1.0
-"""The longest wait for the broker to take the goodbyes, plus two round trips: a ping may be under
-way already. Closing earlier could discard them."""
+"""The longest wait for the broker to take the goodbyes, plus `ANSWER_TRIPS`. Closing earlier
+could discard them."""
 LOCK_TIMEOUT_S: Final = 0.005
 """How long the borrower waits for the lock. It must not wait for ever: the thread that holds the
 lock may be running a finalizer."""
@@ -78,7 +79,7 @@ class BrokerTransport:
         """Create the transport for the cluster whose name has the hash `tag`.
 
         `cluster` is the engine's state, which the transport reads without the node's lock. It
-        reports only its pings there, and the return times of distant nodes.
+        reports only its pings there, and the reconnect times of distant nodes.
         """
         self._settings = settings
         self._cluster = cluster
@@ -98,7 +99,7 @@ class BrokerTransport:
             self._publish,
             monotonic(),
             cluster.config,
-            return_times=cluster.discovery.return_times,
+            return_times=cluster.discovery.reconnect_times,
         )
         self._loop = GuestLoop(self._host.selector)
         self._session: BrokerSession
@@ -304,7 +305,7 @@ class BrokerTransport:
             self._host.close(linger_s)
 
     def _finish(self, task: asyncio.Task[None]) -> None:
-        until = monotonic() + FLUSH_S + 2 * self._roster.lag.round_trip_s
+        until = monotonic() + FLUSH_S + ANSWER_TRIPS * self._roster.lag.round_trip_s
         self._run_loop(0.0)
         while not task.done() and monotonic() < until:
             self._run_loop(0.01)

@@ -88,7 +88,7 @@ async def test_calls_wait_for_members_also_in_the_instant_when_a_dial_ends(kind,
 @pytest.mark.slow
 @pytest.mark.parametrize("queue", ["workers", pytest.param(None, marks=pytest.mark.nightly)])
 @async_test
-async def test_first_message_reaches_a_node_that_returns_to_a_restarted_seed(queue, monkeypatch):
+async def test_first_message_reaches_a_node_that_redials_a_restarted_seed(queue, monkeypatch):
     port, gaps = free_port(), []
     endpoint = f"tcp://127.0.0.1:{port}"
     async with (
@@ -105,7 +105,9 @@ async def test_first_message_reaches_a_node_that_returns_to_a_restarted_seed(que
         async with Node(endpoint, seeds=[endpoint]), Node(seeds=[endpoint]) as new:
             await new.publish("news", "first")
             await new.met(timeout=WAIT_S)
-            await asyncio.sleep(2 * discovery.RETURN_S)  # longer than any call waits for the reader
+            await asyncio.sleep(
+                2 * discovery.SEED_REDIAL_S
+            )  # longer than any call waits for the reader
             gaps.clear()
             line.mend()
             await new.wait_for("news", timeout=WAIT_S)

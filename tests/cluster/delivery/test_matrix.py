@@ -52,7 +52,7 @@ NETWORKS = pytest.mark.parametrize(
 NEED_A_VISIBLE_NODE = {"confirmed direct"}
 NEED_A_HOST = {kind for kind in KINDS if "request" in kind}
 NEED_QUEUE_GROUPS = {kind for kind, (_, channel, _) in KINDS.items() if channel == "jobs"}
-"""A sharded scope asks a node for its groups again when that node returns."""
+"""A sharded scope asks a node for its groups again when that node reconnects."""
 PARTITION = Rules(drop=between(["sender"], ["receiver"]))
 
 

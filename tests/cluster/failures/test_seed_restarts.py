@@ -1,4 +1,4 @@
-"""The only seed restarts. It has nobody to dial, so its cluster has to return to it in time."""
+"""The only seed restarts. It has nobody to dial, so its cluster has to redial it in time."""
 
 from __future__ import annotations
 
@@ -28,25 +28,25 @@ async def test_only_seeds_are_redialled_within_the_wait_of_a_restarted_seed() ->
             core_of(node).transport._links[other.endpoint].socket.get(zmq.RECONNECT_IVL_MAX)
             for node, other in ((worker, seed), (seed, worker))
         ]
-    assert 2 * quick <= 1000 * discovery.RETURN_S < slow
+    assert 2 * quick <= 1000 * discovery.SEED_REDIAL_S < slow
 
 
 @pytest.mark.parametrize("scheme", ["tcp://127.0.0.1", "dns://localhost"])
 @async_test
 async def test_seed_and_its_sibling_wait_for_the_cluster(scheme: str, monkeypatch) -> None:
-    for module, name in ((discovery, "RETURN_S"), (silent_peers, "SILENT_S")):
+    for module, name in ((discovery, "SEED_REDIAL_S"), (silent_peers, "SILENT_S")):
         monkeypatch.setattr(module, name, 4 * WAIT_S)
     port = free_port(4)
     bind, seeds = f"tcp://127.0.0.1:{port}-{port + 3}", [f"{scheme}:{port}"]
     async with Node(bind, seeds=seeds) as seed, Node(bind, seeds=seeds) as sibling:
         for node in (seed, sibling):
             await until(lambda node=node: any(peer.linked for peer in node.peers()))
-            assert Reason.RETURNING.value in core_of(node).engine.unknown("default").awaited
+            assert Reason.REDIALLING.value in core_of(node).engine.unknown("default").awaited
 
 
 @pytest.mark.parametrize(("has_run", "gaps"), [(True, 1), (False, 0)])
 @async_test
-async def test_node_that_returns_too_late_is_a_gap(has_run, gaps, monkeypatch) -> None:
+async def test_node_that_redials_too_late_is_a_gap(has_run, gaps, monkeypatch) -> None:
     seed, reported = f"tcp://127.0.0.1:{free_port()}", []
     async with (
         Node(seed, seeds=[seed]) as web,
@@ -64,7 +64,7 @@ async def test_node_that_returns_too_late_is_a_gap(has_run, gaps, monkeypatch) -
 
 @async_test
 async def test_node_that_starts_after_the_seed_gets_no_earlier_message(monkeypatch) -> None:
-    monkeypatch.setattr(discovery, "RETURN_S", 1.0)
+    monkeypatch.setattr(discovery, "SEED_REDIAL_S", 1.0)
     endpoint = f"tcp://127.0.0.1:{free_port()}"
     async with Node(endpoint, seeds=[endpoint]) as seed:
         await seed.publish("room", "earlier")

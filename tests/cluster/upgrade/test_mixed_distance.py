@@ -1,4 +1,4 @@
-"""A distant node announces its return time in a CHECK, which the earlier releases receive too."""
+"""A distant node announces its reconnect time in a CHECK, which earlier releases receive too."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def ask_all(processes, expression):
     ],
 )
 @async_test
-async def test_releases_accept_the_return_time_of_a_distant_node(
+async def test_releases_accept_the_reconnect_time_of_a_distant_node(
     broker, releases, far_is_first, caplog
 ):
     count = len(releases)
@@ -49,7 +49,7 @@ async def test_releases_accept_the_return_time_of_a_distant_node(
     if not far_is_first:
         assert await ask_all(releases, start) == [None] * count
     async with distant_node(broker) as (far, _), far.subscribe("replies") as replies:
-        assert core_of(far).engine.cluster.discovery.return_times.longest_s > 0
+        assert core_of(far).engine.cluster.discovery.reconnect_times.longest_s > 0
         if far_is_first:
             assert await ask_all(releases, start) == [None] * count
         await far.wait_for("room", count, timeout=3 * WAIT_S)

@@ -234,7 +234,7 @@ async def test_a_silent_worker_is_named_and_acts_later(call, sharded, monkeypatc
 @pytest.mark.nightly
 @suspends
 @async_test
-async def test_a_hidden_worker_is_named_and_disconnects_when_it_returns(caplog):
+async def test_a_hidden_worker_is_named_and_disconnects_when_it_recovers(caplog):
     async with (
         workers(1) as (worker,),
         Node() as node,

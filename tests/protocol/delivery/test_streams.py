@@ -46,7 +46,7 @@ def test_gap_is_certainly_seen_only_with_all_frames(all_frames):
 @pytest.mark.parametrize(
     ("is_purged", "has_ended", "kept"), [(False, False, 1), (False, True, 0), (True, False, 0)]
 )
-def test_responses_are_kept_only_for_a_peer_that_may_return(is_purged, has_ended, kept):
+def test_responses_are_kept_only_for_a_peer_that_may_reconnect(is_purged, has_ended, kept):
     stream = Stream(PEER)
     stream.keep_responses([discard(1, read=False)])
     stream.on_given_up(is_purged=is_purged, has_ended=has_ended)

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.net
 
 
 @async_test
-async def test_invisible_member_stays_invisible_when_its_node_returns() -> None:
+async def test_invisible_member_stays_invisible_when_its_node_reconnects() -> None:
     async with nodes(2) as (here, there):
         watch = there.watch("room")
         await anext(watch)

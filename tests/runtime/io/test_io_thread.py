@@ -271,7 +271,7 @@ def test_link_that_lags_and_drains_in_one_iteration_is_not_lagging() -> None:
 
 
 @pytest.mark.parametrize("breaks_at", range(4))
-def test_frames_overtake_a_broken_link_but_not_the_return_of_the_broker(breaks_at: int) -> None:
+def test_frames_overtake_a_broken_link_but_not_the_reconnect_to_the_broker(breaks_at: int) -> None:
     """That return queues a gap, which must precede the messages that were held meanwhile."""
     here = SteppedNode()
     before = FrameIn(b"before")

@@ -148,7 +148,7 @@ async def test_suspect_member_is_the_last_choice() -> None:
 
 
 @async_test
-async def test_request_fails_if_a_broken_connection_does_not_return(
+async def test_request_fails_if_a_broken_connection_does_not_recover(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("crdtpubsub._protocol.delivery.responses.requests.RECONNECT_S", 0.3)

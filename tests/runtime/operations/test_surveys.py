@@ -121,7 +121,7 @@ async def test_survey_of_a_silent_peer_can_time_out_be_cancelled_or_closed() -> 
 
 
 @async_test
-async def test_peer_that_ended_is_reported_briefly_and_again_if_it_returns(
+async def test_peer_that_ended_is_reported_briefly_and_again_if_it_reconnects(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with nodes(2, config=PATIENT) as (a, b):

@@ -274,7 +274,7 @@ def test_lone_seed_stops_logging_when_it_is_busy(monkeypatch):
 
 def test_lone_seed_refuses_a_message_for_an_unknown_node():
     world = OneSeed(1, nodes=1)
-    world.run_for(discovery.RETURN_FROM_AFAR_S + 0.1)
+    world.run_for(discovery.SEED_REDIAL_FROM_AFAR_S + 0.1)
     message = Outgoing("default", "", b"hi", owner="0" * 32, client="ann")
     assert world.slots[0].dispatcher.send(message, None).members == 0
 

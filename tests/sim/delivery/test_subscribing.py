@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from crdtpubsub._crdt.delta import PATTERN
-from crdtpubsub._protocol.engine.membership.discovery import RETURN_S, patience_s
+from crdtpubsub._protocol.engine.membership.discovery import SEED_REDIAL_S, patience_s
 from crdtpubsub._protocol.engine.replication.join_acks import CHURN_S, JoinAcks
 from crdtpubsub._protocol.engine.replication.silent_peers import SILENT_S
 from crdtpubsub._protocol.wire.messages import Ask, Deltas, Seen
@@ -95,7 +95,7 @@ def test_subscriber_waits_only_for_messages_that_peers_do_not_send_yet(first, se
 
 def test_concurrent_subscribers_share_a_round(monkeypatch):
     world = World(1, 3, settle=True)
-    world.run_for(RETURN_S)
+    world.run_for(SEED_REDIAL_S)
     sent = sent_messages(monkeypatch)
     rounds = [begin(world, 0, f"job.{n}") for n in range(100)]
     assert begin(world, 0, "job.0", "second") is rounds[0]

@@ -7,7 +7,11 @@ import pytest
 
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.engine.membership.dial_reports import DialReports
-from crdtpubsub._protocol.engine.membership.discovery import RETURN_FROM_AFAR_S, RETURN_S, Discovery
+from crdtpubsub._protocol.engine.membership.discovery import (
+    SEED_REDIAL_FROM_AFAR_S,
+    SEED_REDIAL_S,
+    Discovery,
+)
 from crdtpubsub._protocol.engine.membership.unmet import BRIEF_S
 from crdtpubsub._protocol.engine.replication.ledger import SEAL_S
 from crdtpubsub._protocol.engine.replication.silent_peers import SILENT_S
@@ -169,7 +173,7 @@ def test_restarted_seed_waits_for_its_distant_cluster():
     assert sorted(received(world, 0)) == [b"1", b"2"]
 
 
-def test_new_node_waits_for_those_that_return_to_its_seed():
+def test_new_node_waits_for_those_that_redial_its_seed():
     world = settled()
     world.restart(0)
     new = world.add_node()
@@ -177,7 +181,7 @@ def test_new_node_waits_for_those_that_return_to_its_seed():
     assert len(world.members(new, "room")) == 2
 
 
-@pytest.mark.parametrize(("nodes", "wait_s"), [(1, RETURN_FROM_AFAR_S), (2, RETURN_S)])
+@pytest.mark.parametrize(("nodes", "wait_s"), [(1, SEED_REDIAL_FROM_AFAR_S), (2, SEED_REDIAL_S)])
 def test_first_seed_waits_until_another_host_has_answered(nodes, wait_s):
     assert subscribe(Mesh(1, nodes), 0, "news") == pytest.approx(wait_s, abs=0.15)
 
@@ -199,7 +203,7 @@ def test_short_call_on_a_restarted_seed_covers_the_nodes_that_it_can_reach_in_ti
     world.restart(0)
     wait = MemberWait(world.slots[0].dispatcher, NODES, "default")
     call = world.slots[0].call(wait.steps(timeout_s))
-    assert seconds_until(world, lambda: call.is_done) > RETURN_S + 0.15
+    assert seconds_until(world, lambda: call.is_done) > SEED_REDIAL_S + 0.15
     assert wait.blocking == []
     assert sum(peer.linked for peer in world.slots[0].engine.peers()) == 2
 

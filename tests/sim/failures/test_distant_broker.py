@@ -65,7 +65,7 @@ def test_members_outlast_a_restart_of_the_broker(round_trips_s, outage_s, seed):
     assert_nothing_is_lost_or_hidden(world, other, seconds=20)
 
 
-def test_near_newcomer_learns_how_long_a_running_node_needs_to_return():
+def test_near_newcomer_learns_how_long_a_running_node_needs_to_reconnect():
     world, distant, _near = site(1, [FAR_S, NEAR_S])
     newcomer = world.add_node_at(NEAR_S)
     open_scope(newcomer, sharded=False)
@@ -86,7 +86,9 @@ def test_near_newcomer_learns_how_long_a_running_node_needs_to_return():
     ],
     ids=["all far", "it alone is far", "it alone is near", "all near"],
 )
-def test_killed_process_is_hidden_after_its_return_time(round_trips_s, earliest_s, latest_s, seed):
+def test_killed_process_is_hidden_after_its_reconnect_time(
+    round_trips_s, earliest_s, latest_s, seed
+):
     world, killed, *others = site(seed, round_trips_s)
     world.crash(killed.index)
 

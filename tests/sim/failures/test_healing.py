@@ -135,7 +135,7 @@ def test_peer_is_dialled_when_its_host_accepts_connections_again(seed, mode):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
-def test_first_peer_that_returns_brings_back_the_others(seed):
+def test_first_peer_that_reconnects_brings_back_the_others(seed):
     """After 100 s, a node neither tests the hosts of hidden peers, nor keeps their links."""
     world = with_members(Mesh(seed, 8))
     split(world, 100.0)
@@ -241,7 +241,7 @@ def test_pull_from_a_distant_peer_waits_three_round_trips_longer():
 
 
 @pytest.mark.parametrize("seed", first_seeds(3))
-def test_distant_node_returns_to_its_broker_without_a_redial(seed):
+def test_distant_node_reconnects_to_its_broker_without_a_redial(seed):
     """Each node is 300 ms from the broker, and so 600 ms from the others."""
     world = with_members(Roomy(seed, 3, weather=FAR))
     world.evict(0, 1.0)

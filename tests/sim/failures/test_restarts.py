@@ -78,7 +78,7 @@ def test_resumed_node_needs_only_the_messages_in_its_queue() -> None:
 
 
 # T04 of Phoenix.Tracker
-def test_old_members_do_not_return_with_their_node() -> None:
+def test_old_members_do_not_reappear_with_their_node() -> None:
     world = World(4, nodes=2, settle=True)
     world.join(1, "lobby", "old")
     world.run_until_quiet()

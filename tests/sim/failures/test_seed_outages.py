@@ -6,7 +6,7 @@ import zmq
 from crdtpubsub._protocol.engine.membership.clock import LocalClock
 from crdtpubsub._protocol.engine.membership.discovery import (
     REJOIN_S,
-    RETURN_S,
+    SEED_REDIAL_S,
     SEED_START_S,
     Discovery,
 )
@@ -125,7 +125,7 @@ def test_first_message_of_a_seed_that_restarts_behind_a_partition(cut_s, alone):
 
 
 @pytest.mark.parametrize("script_s", [0.5, SEED_START_S + 1])
-def test_restarted_seed_flags_a_gap_for_a_script_that_ended_before_its_cluster_returned(script_s):
+def test_restarted_seed_flags_a_gap_for_a_script_that_ended_before_its_cluster_redialled(script_s):
     world = OneSeed(1, nodes=3, settle=True)
     world.join(1, "news")
     world.run_for(5)
@@ -145,7 +145,7 @@ def test_restarted_seed_flags_a_gap_for_a_script_that_ended_before_its_cluster_r
     assert not newcomer.gaps_at
 
 
-def test_script_that_ends_after_the_cluster_has_returned_causes_no_gap():
+def test_script_that_ends_after_the_cluster_has_redialled_causes_no_gap():
     world = OneSeed(1, nodes=3, settle=True)
     world.join(1, "news")
     world.run_for(5)
@@ -162,7 +162,7 @@ def test_seed_does_not_wait_once_another_seed_has_introduced_it():
     world.goodbye(0)
     world.run_for(7)
     world.restart(0)
-    assert subscribe(world, 0, "answers") < RETURN_S / 2
+    assert subscribe(world, 0, "answers") < SEED_REDIAL_S / 2
 
 
 @pytest.mark.parametrize(
@@ -180,4 +180,4 @@ def test_callers_wait_with_a_new_seed(siblings, flags, later_s, waits):
     process = ProcessInfo("here", 2, "app", "1", 10**6 + round(1000 * later_s))
     welcome = Welcome(1, 1, NodeInfo("id", "name", "seed", 0, ()), (), process, flags)
     discovery.on_seed_welcome(welcome, at_first_dial=True)
-    assert discovery.doubts.awaited() == [Reason.RETURNING.value] * waits
+    assert discovery.doubts.awaited() == [Reason.REDIALLING.value] * waits

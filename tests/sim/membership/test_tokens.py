@@ -330,7 +330,7 @@ def test_lone_node_has_a_token_after_many_changes() -> None:
     assert world.slots[0].engine.seen_tokens.token(DEFAULT_SCOPE) is not None
 
 
-def test_synced_asks_a_returned_peer_for_each_summarised_change() -> None:
+def test_synced_asks_a_reconnected_peer_for_each_summarised_change() -> None:
     world = hide_last_node("partition")
     update_users(world, b"\x01")
     token_once_confirmed(world)
@@ -432,7 +432,7 @@ def test_held_message_arrives_after_the_changes_that_its_token_summarises(
 
 
 @pytest.mark.slow
-def test_returned_peer_has_seen_a_summarising_token_only_with_all_its_changes() -> None:
+def test_reconnected_peer_has_seen_a_summarising_token_only_with_all_its_changes() -> None:
     world = hide_last_node("partition")
     update_users(world, b"\x01")
     world.join(0, "online", "last")  # anti-entropy would pull this before the updates
@@ -514,7 +514,7 @@ def test_planted_bug_in_publish_after_is_noticed(pinned):
 
 
 def test_removal_that_was_forgotten_with_its_owner_is_no_longer_awaited():
-    """The member returns with its owner, so no peer can ever confirm that removal."""
+    """The member reappears with its owner, so no peer can ever confirm that removal."""
     world = World(1, nodes=3, settle=True, config=Config(forget_after_s=80.0))
     remover, owner, _ = world.slots
     world.join(1, "room", "ann")
@@ -525,7 +525,7 @@ def test_removal_that_was_forgotten_with_its_owner_is_no_longer_awaited():
     assert world.remove(0, "room", owner.node, "ann") == 1
     world.run_until(lambda: owner.node not in remover.engine.cluster.peers, within=30.0)
     world.heal()
-    world.cut(0, 2)  # the owner returns first
+    world.cut(0, 2)  # the owner reconnects first
     world.run_until(lambda: world.members(0, "room"), within=30.0)
     world.heal()
     world.run_for(30.0)

@@ -57,7 +57,7 @@ def test_jobs_of_a_hidden_worker_go_to_the_first_available_one(sharded, key, rep
 
 
 @pytest.mark.parametrize("sharded", [False, True])
-def test_only_a_sharded_scope_waits_for_the_groups_of_a_returning_worker(sharded):
+def test_only_a_sharded_scope_waits_for_the_groups_of_a_reconnecting_worker(sharded):
     """A follow that is renewed while an owner is hidden forgets that owner's answer."""
     world, caller, worker, _ = crew(1, sharded=sharded)
     hide(world, 1)

@@ -86,7 +86,7 @@ class BrokeredProcess(Process):
             self._publish,
             self.clock(),
             self.config,
-            return_times=self.engine.cluster.discovery.return_times,
+            return_times=self.engine.cluster.discovery.reconnect_times,
         )
         self.rejected_until = 0.0
         self._connection: object = None  # None while nothing gets through

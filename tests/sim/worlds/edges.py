@@ -1,4 +1,4 @@
-"""Random simulations of the edges of a process's life: its start, its return and its end.
+"""Random simulations of the edges of a process's life: its start, its reconnect and its end.
 
 A world is a cold start and a few episodes. Each episode has at most one fault, so that the checks
 can demand delivery where the worlds of `sim/script.py` must accept a reported loss.

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from crdtpubsub import Config, Node
-from crdtpubsub._protocol.engine.membership.return_times import ReturnTimes
+from crdtpubsub._protocol.engine.membership.reconnect_times import ReconnectTimes
 from crdtpubsub._transport.broker import lag
 from crdtpubsub._transport.broker.lag import PATIENCE_MIN_S, BrokerLag
 from crdtpubsub._transport.broker.roster import CALL, Roster
@@ -47,19 +47,19 @@ def distant_lag(round_trip_s, login_s):
 
 
 @pytest.mark.parametrize(
-    ("round_trip_s", "login_s", "return_s"),
+    ("round_trip_s", "login_s", "reconnect_s"),
     [(0.3, 3.6, 4.5), (0.1, 0.5, 0.8), (0.1, 60.0, 2.7), (0.015, 5.0, 0.0), (0.9, 5.0, 0.0)],
     ids=["far", "short login", "stalled login", "near", "overloaded"],
 )
-def test_only_distance_gives_a_return_time(round_trip_s, login_s, return_s):
-    assert distant_lag(round_trip_s, login_s).return_s == pytest.approx(return_s)
+def test_only_distance_gives_a_reconnect_time(round_trip_s, login_s, reconnect_s):
+    assert distant_lag(round_trip_s, login_s).reconnect_s == pytest.approx(reconnect_s)
 
 
 def test_slow_pings_do_not_make_a_near_broker_distant():
     near = distant_lag(0.001, login_s=1.0)
     for second in range(1, 50):
         near.on_ping(0.4, second)
-    assert (near.round_trip_s, near.return_s) == (0.001, 0.0)
+    assert (near.round_trip_s, near.reconnect_s) == (0.001, 0.0)
 
 
 def test_distant_node_retries_as_often_as_a_near_one_unless_the_broker_is_slow():
@@ -69,17 +69,17 @@ def test_distant_node_retries_as_often_as_a_near_one_unless_the_broker_is_slow()
     assert distant.retry_s == lag.RETRY_SLOW_S
 
 
-def new_roster(letter, on_publish, return_times):
+def new_roster(letter, on_publish, reconnect_times):
     def publish(_to, message, _tag):
         on_publish(message)
 
-    return Roster(letter, VIA + letter * 32, publish, 0.0, Config(), return_times=return_times)
+    return Roster(letter, VIA + letter * 32, publish, 0.0, Config(), return_times=reconnect_times)
 
 
-def test_node_withdraws_a_return_time_that_load_has_caused():
-    known_to_other = ReturnTimes()
+def test_node_withdraws_a_reconnect_time_that_load_has_caused():
+    known_to_other = ReconnectTimes()
     other = new_roster("b", lambda _message: None, known_to_other)
-    roster = new_roster("a", lambda message: other.on_message(message, 0), ReturnTimes())
+    roster = new_roster("a", lambda message: other.on_message(message, 0), ReconnectTimes())
     roster.lag = distant_lag(0.3, login_s=3.6)
     roster.on_subscribed(0.0)
     assert known_to_other.of(roster.endpoint) == pytest.approx(4.5, abs=0.002)
@@ -108,7 +108,7 @@ def test_calls_of_a_starting_fleet_add_patience_that_differs_among_the_nodes():
 def test_unanswered_call_is_repeated_later_while_the_broker_is_slow():
     def calls_within(seconds, lag_s):
         sent = []
-        roster = new_roster("a", sent.append, ReturnTimes())
+        roster = new_roster("a", sent.append, ReconnectTimes())
         roster.lag.on_answer(lag_s)
         roster.on_subscribed(0.0)
         while roster.due_at < seconds:

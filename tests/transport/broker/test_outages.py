@@ -273,7 +273,7 @@ async def test_node_that_starts_in_an_outage_waits_for_those_that_reconnect_late
     async with behind_a_line(broker) as (reader, readers_line):
         client = await joined(reader, "reader", "room")
         await readers_line.close()
-        monkeypatch.setattr(discovery, "BROKER_RETURN_S", 4.0)  # for a busy machine
+        monkeypatch.setattr(discovery, "BROKER_RECONNECT_S", 4.0)  # for a busy machine
         async with cut_off(broker) as (script, line), asyncio.TaskGroup() as tasks:
             await until(lambda: core_of(script).engine.cluster.doubts.unreached_broker)
             tasks.create_task(act())
@@ -314,7 +314,7 @@ async def test_draining_worker_waits_for_the_jobs_of_a_publisher_that_reconnects
     broker, monkeypatch
 ):
     monkeypatch.setattr(departure, "PAUSE_S", 0.02)
-    monkeypatch.setattr(brokered_module, "BROKER_RETURN_S", WAIT_S)
+    monkeypatch.setattr(brokered_module, "BROKER_RECONNECT_S", WAIT_S)
 
     async def work():
         return [job.data async for job in jobs]

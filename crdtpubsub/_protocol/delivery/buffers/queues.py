@@ -421,10 +421,7 @@ class Queues:
     def on_acknowledged(
         self, endpoint: str, number: int, seq: int, resend_from: int | None = None
     ) -> None:
-        """Handle the acknowledgement of the frames up to `seq` on connection `number`.
-
-        With `resend_from`, the peer also asks for the messages from that number on again.
-        """
+        """Pass an acknowledgement on connection `number` to `Outbox.on_acknowledged`."""
         if (link := self.links.get(endpoint)) is not None:
             link.progress_at = now = self.clock()
             link.outbox.window.on_acknowledged(self.turn_s)

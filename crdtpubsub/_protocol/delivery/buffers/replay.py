@@ -33,7 +33,7 @@ class ReplayLog:
         self.stalled = False  # a publisher timed out on the log, so others do not wait for it
         self.addressed: set[NodeId] = set()  # unknown nodes that have direct messages here
         self._dropped_until = -inf  # when the newest dropped entry was published
-        self._replayed: set[NodeId] = set()  # a node that is purged and returns gets nothing twice
+        self._replayed: set[NodeId] = set()  # a purged node that reconnects gets nothing twice
         self._bytes_max = bytes_max
 
     @property

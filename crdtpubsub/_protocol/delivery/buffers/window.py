@@ -15,6 +15,8 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
+from crdtpubsub._protocol.trips import WINDOW_MEASUREMENT_TRIPS
+
 WINDOW_MIN_BYTES: Final = 32 * 1024
 """The initial send window, and the smallest lasting one. At 1 Mbit/s it delays the answer to a
 probe by a third of a second. A receiver acknowledges after half this amount."""
@@ -81,7 +83,7 @@ class _Measurement:
 
     def ends_with(self, sent_at: float) -> bool:
         """Whether a frame was sent after the earlier data of all links had left the line."""
-        return sent_at >= self._started_at + 1.5 * self.best_rtt_s
+        return sent_at >= self._started_at + WINDOW_MEASUREMENT_TRIPS * self.best_rtt_s
 
     def delay_remains(self) -> bool:
         return self.best_rtt_s >= REMAINING_SHARE * self._earlier_rtt_s

@@ -36,13 +36,14 @@ from crdtpubsub._protocol.delivery.prefetch.signals import (
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.messaging.queue_groups import NO_GROUP, rotated
 from crdtpubsub._protocol.engine.messaging.returns import obeys_prefetch
+from crdtpubsub._protocol.trips import ANSWER_TRIPS
 from crdtpubsub._protocol.wire.messages import KNOWS_PREFETCH, Envelope
 from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.names import NodeId
 
 PATIENCE_MIN_S: Final = 0.1
 PATIENCE_MAX_S: Final = 1.0
-"""How long a place is reserved, besides two round trips. Each lapse doubles that time for its
+"""How long a place is reserved, besides `ANSWER_TRIPS`. Each lapse doubles that time for its
 publisher, or one with little CPU would always be late, and starve."""
 
 
@@ -276,7 +277,7 @@ class Offers:
     def _open_offer(self, demander: _Demander, client: str, places: int) -> None:
         publisher = demander.node_id
         patience_s = self._patience_s.get(publisher, PATIENCE_MIN_S)
-        distance_s = 2 * self._engine.cluster.round_trips.to(publisher)
+        distance_s = ANSWER_TRIPS * self._engine.cluster.round_trips.to(publisher)
         lapses_at = self._sender.clock() + patience_s + distance_s
         offer_id = self._next_number()
         demander.turn = offer_id

@@ -45,14 +45,15 @@ from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub._protocol.engine.messaging.queue_groups import NO_GROUP, GroupMember
 from crdtpubsub._protocol.engine.messaging.routes import Router
+from crdtpubsub._protocol.trips import ANSWER_TRIPS
 from crdtpubsub._protocol.wire.messages import KNOWS_PREFETCH
 from crdtpubsub.names import NodeId
 
 ASK_ALL_S: Final = 0.02
-"""How long the first nodes may take to offer a place, besides two round trips."""
+"""How long the first nodes may take to offer a place, besides `ANSWER_TRIPS`."""
 
 RETURNS_WAIT_S: Final = 0.25
-"""How long a new pool waits for the jobs that were sent before it, besides two round trips."""
+"""How long a new pool waits for the jobs that were sent before it, besides `ANSWER_TRIPS`."""
 
 REPEAT_AFTER_S: Final = 0.25
 """Signals are repeated this long after a loss. A buffer that is still full drops them again."""
@@ -186,7 +187,7 @@ class WaitingJobs:
             if (entry := sender.last_unacknowledged(owner)) is not None
         }
         if last_entries:
-            distance_s = 2 * max(map(self._engine.cluster.round_trips.to, last_entries))
+            distance_s = ANSWER_TRIPS * max(map(self._engine.cluster.round_trips.to, last_entries))
             pool.await_returns(last_entries, until=sender.clock() + RETURNS_WAIT_S + distance_s)
             sender.request_acks()
         sender.seal()  # the jobs in the open batch are older than all that will wait
@@ -484,7 +485,7 @@ class WaitingJobs:
             return -inf
         # Free workers go first, or the only job of a script might wait behind a long one.
         if linked := self._linked_nodes(pool):
-            distance_s = 2 * max(map(self._engine.cluster.round_trips.to, linked))
+            distance_s = ANSWER_TRIPS * max(map(self._engine.cluster.round_trips.to, linked))
             pool.hand_over_by(now + ASK_ALL_S + distance_s)
             if now < pool.hands_over_at:
                 return -inf
@@ -519,7 +520,7 @@ class WaitingJobs:
         for owner, member in in_turn.items():
             is_new = owner not in pool.asked
             if is_new and now < pool.asks_all_at and len(pool.asked) >= len(pool.jobs):
-                distance_s = 2 * max(map(engine.cluster.round_trips.to, pool.asked))
+                distance_s = ANSWER_TRIPS * max(map(engine.cluster.round_trips.to, pool.asked))
                 pool.ask_all_by(now + ASK_ALL_S + distance_s)
                 continue
             if owner != engine.me and not engine.knows(owner, KNOWS_PREFETCH):

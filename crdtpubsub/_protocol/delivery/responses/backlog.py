@@ -77,7 +77,7 @@ class Backlog:
         self._waiting = waiting
         self.until = inf if later else queues.clock()
         self._lost: Counter[NodeId] = Counter()
-        # The peers that are already hidden are not awaited, unless they return.
+        # The peers that are already hidden are not awaited, unless they reconnect.
         self._down = {x for x, peer in engine.cluster.peers.items() if not peer.up}
         # Only at start-up: the endpoints whose dial has timed out, and whose node a peer has then
         # reported as hidden. They were hidden before the wait, so `undiscovered` omits them.
@@ -123,7 +123,7 @@ class Backlog:
         return not (any(map(self._awaits, self._unanswered())) or self._undiscovered_nodes())
 
     def _awaits(self, node_id: NodeId) -> bool:
-        """Return whether to wait for a node. One that is hidden only during the wait may return."""
+        """Return whether to wait for a node. One hidden only during the wait may reconnect."""
         return self._engine.is_visible(node_id) or node_id not in self._down
 
     def owed(self) -> Counter[NodeId]:

@@ -465,7 +465,7 @@ class Requests:
             return False
         if not peer.up:
             return cluster.is_paused(owner)
-        # The peer or this node has lost the broker. The peer soon returns, or else is hidden.
+        # The peer or this node has lost the broker. The peer soon reconnects, or is hidden.
         if peer.off_broker:
             return True
         reconnects_by = peer.unlinked_at + RECONNECT_S + cluster.round_trips.reconnect_s(owner)

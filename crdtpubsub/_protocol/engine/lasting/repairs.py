@@ -22,7 +22,8 @@ from crdtpubsub._crdt.intervals import EMPTY, Ranges, difference, intersection
 from crdtpubsub._protocol.engine.effects import Answered
 from crdtpubsub._protocol.engine.lasting.store import LastingStore
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
-from crdtpubsub._protocol.engine.replication.antientropy import PULL_ROUND_TRIPS, PULL_TIMEOUT_S
+from crdtpubsub._protocol.engine.replication.antientropy import PULL_TIMEOUT_S
+from crdtpubsub._protocol.trips import PULL_TRIPS
 from crdtpubsub._protocol.wire.messages import NO_LASTING, Creators, DigestEntry
 from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.names import NodeId
@@ -78,7 +79,7 @@ class LastingRepairs:
         fetch = self._fetch
         if fetch is None:
             return inf
-        distance_s = PULL_ROUND_TRIPS * self._cluster.round_trips.to(fetch.peer)
+        distance_s = PULL_TRIPS * self._cluster.round_trips.to(fetch.peer)
         return fetch.progress_at + fetch.difference.timeout_s + distance_s
 
     # ---------------------------------------------------------------- events

@@ -20,11 +20,10 @@ from crdtpubsub._protocol.engine.lasting.loads import Loads
 from crdtpubsub._protocol.engine.lasting.repairs import LastingRepairs
 from crdtpubsub._protocol.engine.lasting.store import LastingStore
 from crdtpubsub._protocol.engine.lasting.unsaved import StoredDelta
-from crdtpubsub._protocol.engine.membership.allowance import cost
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer
 from crdtpubsub._protocol.wire import messages as msg
-from crdtpubsub._protocol.wire.messages import NO_LASTING, Gossip, Record
+from crdtpubsub._protocol.wire.messages import NO_LASTING, Gossip
 from crdtpubsub.names import NodeId
 
 
@@ -133,13 +132,13 @@ class LastingChannels:
                 for delta in record.deltas:
                     store.merge(delta)
                 if record.answers:
-                    self._answer(sender, store.gossip.answered(record, sender, now))
+                    self._cluster.send_transfer(sender, store.gossip.answered(record, sender, now))
                     self.repairs.on_answer(sender)
             case msg.Creators(reply=False):
                 store.recall_own_deletions(record.rows)
                 self.repairs.on_request(sender)
                 self._absence.on_request(sender, record)
-                self._answer(sender, [store.creators(record.id, reply=True)])
+                self._cluster.send_transfer(sender, [store.creators(record.id, reply=True)])
             case msg.Creators():
                 store.recall_own_deletions(record.rows)
                 self.repairs.on_rows(sender, record)
@@ -147,12 +146,12 @@ class LastingChannels:
                 self.confirmations.on_closing(sender, record.saved_root)
             case msg.Pull():
                 self.repairs.on_pulled(sender)
-                self._answer(sender, store.gossip.answer(record))
+                self._cluster.send_transfer(sender, store.gossip.answer(record))
             case msg.SegmentHashes():
                 store.gossip.on_segment_hashes(record, sender)
                 while store.gossip.differing:  # ahead of the answer to the PULL that follows
                     peer, live = store.gossip.next_live()
-                    self._answer(peer, [live])
+                    self._cluster.send_transfer(peer, [live])
             case msg.Live():
                 seen = intersection(record.ranges, store.members.seen(record.owner))
                 store.merge(Delta(record.owner, difference(seen, from_seqs(record.seqs)), {}))
@@ -162,11 +161,6 @@ class LastingChannels:
 
     def has_seen(self, writes: tuple[Writes, ...]) -> bool:
         return tokens.seen(writes, self.store.members)
-
-    def _answer(self, peer: NodeId, replies: list[Record]) -> None:
-        self._cluster.peers[peer].transfer_allowance.spend(cost(replies))
-        for record in replies:
-            self._cluster.send([peer], record)
 
     # ---------------------------------------------------------------- time and peers
 

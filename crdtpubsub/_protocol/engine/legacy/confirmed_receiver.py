@@ -149,7 +149,7 @@ class ConfirmedReceiver:
             self._send_answers(peer.node, table)
 
     def replaced(self, node_id: NodeId) -> None:
-        """Keep the table: another process answers at the node's endpoint, but it may return."""
+        """Keep the table: the node may reconnect, although another answers at its endpoint."""
 
     def purged(self, node_id: NodeId, cause: Cause) -> None:
         del cause

@@ -85,8 +85,8 @@ def on_answer(cluster: Cluster, answer: View) -> None:
             _give_up(cluster, dial)
         elif not dial.has_members:
             dial.on_members_reported()
-            if return_s := cluster.discovery.return_times.of_absent_stranger_s:
-                cluster.doubts.renew(dial, cluster.discovery.patience_s + return_s)
+            if reconnect_s := cluster.discovery.reconnect_times.of_absent_stranger_s:
+                cluster.doubts.renew(dial, cluster.discovery.patience_s + reconnect_s)
 
 
 def _give_up(cluster: Cluster, dial: Doubt) -> None:

@@ -89,7 +89,7 @@ def _add_peer(
         peer.on_first_welcome(welcome)
     cluster.directory.put(info)
     cluster.clear_up_cache()
-    # The node may be a purged peer that has returned.
+    # The node may be a purged peer that has reconnected.
     cluster.links.address_book.discard(info.endpoint)
     cluster.former.forgotten.pop(info.node, None)
     cluster.hidden_strangers.forget(info.node)

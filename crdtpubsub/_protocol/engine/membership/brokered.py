@@ -12,8 +12,8 @@ To the other nodes, that outage is a pause too. A peer that is absent at the bro
 suspect, so new jobs avoid it. Like any suspect, it is hidden only when the suspicion runs out. A
 node that starts meanwhile waits for it: see `absent_dials.py`.
 
-A node that is far from the broker reconnects slowly. So its suspicion lasts longer by its return
-time (`return_times.py`), whether it alone has lost the broker, or this node has too.
+A node that is far from the broker reconnects slowly. So its suspicion grows by its reconnect
+time (`reconnect_times.py`), whether it alone has lost the broker, or this node has too.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from crdtpubsub._protocol.engine.effects import BlockLinks, GapCause
 from crdtpubsub._protocol.engine.events import NodesFound
 from crdtpubsub._protocol.engine.membership import absent_dials
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
-from crdtpubsub._protocol.engine.membership.discovery import BROKER_RETURN_S
+from crdtpubsub._protocol.engine.membership.discovery import BROKER_RECONNECT_S
 from crdtpubsub._protocol.engine.membership.doubts import dial_of
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer, PeerEvent, PeerState
 from crdtpubsub.names import NodeId, is_via
@@ -75,8 +75,8 @@ class Brokered:
         cluster = self._cluster
         if self._was_lost:  # a publisher may have started and exited during the outage
             cluster.gaps.signal_to_clients(GapCause.BROKER)
-            return_s = BROKER_RETURN_S + cluster.discovery.return_times.longest_s
-            self.recovered_at = cluster.clock.monotonic + return_s
+            reconnect_s = BROKER_RECONNECT_S + cluster.discovery.reconnect_times.longest_s
+            self.recovered_at = cluster.clock.monotonic + reconnect_s
             cluster.discovery.on_broker_back(cluster.broker)
 
     def on_lost(self) -> None:
@@ -92,7 +92,7 @@ class Brokered:
         if not was_connected:  # only an attempt to connect has failed
             return
         cluster.out.append(BlockLinks(tuple(filter(cluster.is_brokered, cluster.links))))
-        # A hidden peer gets a gap when it returns. Cancel that for the peers that were hidden just
+        # A hidden peer gets a gap on reconnecting. Cancel that for the peers that were hidden just
         # now: they seemed down only because this node's own connection was dead already.
         for peer in cluster.peers.values():
             if clock.now - peer.down_since < UNNOTICED_S:
@@ -119,7 +119,7 @@ class Brokered:
         if self.connected and cluster.clock.monotonic < self.recovered_at:
             for node_id in cluster.detector.suspects():
                 peer = cluster.peers[node_id]
-                if self._return_s(peer) and not peer.off_broker:  # it may still be logging in
+                if self._reconnect_s(peer) and not peer.off_broker:  # it may still be logging in
                     self._restart_suspicion(peer)
         if cluster.clock.monotonic >= self._hide_peers_at:
             self._end_standstill()
@@ -195,14 +195,14 @@ class Brokered:
             cluster.transition(peer, PeerEvent.ABSENT, now)
             if not was_absent:
                 cluster.detector.confirm_fully(peer.node, now)
-                if return_s := self._return_s(peer):
-                    self._restart_suspicion(peer, longer_by_s=return_s)
+                if reconnect_s := self._reconnect_s(peer):
+                    self._restart_suspicion(peer, longer_by_s=reconnect_s)
 
-    def _return_s(self, peer: KnownPeer) -> float:
+    def _reconnect_s(self, peer: KnownPeer) -> float:
         cluster = self._cluster
         if not cluster.is_brokered(peer.endpoint):
             return 0.0
-        return cluster.discovery.return_times.of(peer.endpoint)
+        return cluster.discovery.reconnect_times.of(peer.endpoint)
 
     def _restart_suspicion(self, peer: KnownPeer, *, longer_by_s: float = 0.0) -> None:
         cluster = self._cluster

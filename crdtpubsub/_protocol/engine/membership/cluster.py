@@ -38,11 +38,12 @@ from crdtpubsub._protocol.engine.effects import (
     Send,
     SignalGap,
 )
+from crdtpubsub._protocol.engine.membership.allowance import cost
 from crdtpubsub._protocol.engine.membership.clock import LocalClock
 from crdtpubsub._protocol.engine.membership.detector import Detector
 from crdtpubsub._protocol.engine.membership.dial_progress import Step
 from crdtpubsub._protocol.engine.membership.discovery import Discovery
-from crdtpubsub._protocol.engine.membership.doubts import RETURNING, Reason, dial_of
+from crdtpubsub._protocol.engine.membership.doubts import REDIALLING, Reason, dial_of
 from crdtpubsub._protocol.engine.membership.gaps import Gaps
 from crdtpubsub._protocol.engine.membership.growth import FORMING_PEERS, Growth
 from crdtpubsub._protocol.engine.membership.hidden_strangers import HiddenStrangers
@@ -78,7 +79,7 @@ class FormerPeers:
         self.left: dict[NodeId, float] = {}
         # A peer that has said goodbye -> when. Kept longer, to inform the peers that missed it.
         self.departed: dict[NodeId, float] = {}
-        # A peer that was purged after silence, and may return -> its node info. Oldest first.
+        # A peer that was purged after silence, and may reconnect -> its node info. Oldest first.
         self.forgotten: dict[NodeId, NodeInfo] = {}
 
 
@@ -422,7 +423,7 @@ class Cluster:
             x.info.endpoint for x in self.unverified_peers.values() if x.info and x.undialled
         ]
         for row in self.doubts.unanswered():
-            has_no_link = row.key.reason in (Reason.LOOKUP, Reason.ROLL, *RETURNING)
+            has_no_link = row.key.reason in (Reason.LOOKUP, Reason.ROLL, *REDIALLING)
             if row.is_awaited and (has_no_link or row.name in self.discovery.seeds.unresolved):
                 unanswered.append(row.name)
         dialled = self.links.keys() | self.links.aliases.keys() | self.links.own_addresses
@@ -465,6 +466,12 @@ class Cluster:
         if not allowed:
             self.report("over_budget", subject=node_id)
         return allowed
+
+    def send_transfer(self, peer: NodeId, replies: list[Record]) -> None:
+        """Send replies, or other records that a peer has caused, and charge it for a transfer."""
+        self.peers[peer].transfer_allowance.spend(cost(replies))
+        for record in replies:
+            self.send([peer], record)
 
     def may_dial(self, endpoint: str) -> bool:
         """Return whether an endpoint learned from another node may be dialled.

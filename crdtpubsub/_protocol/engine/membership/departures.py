@@ -106,7 +106,7 @@ def _drop_expired(times: dict[NodeId, float], is_expired: Callable[[float], bool
 
 
 def purge(cluster: Cluster, peer: KnownPeer, *, remember: bool) -> None:
-    """Delete a peer from every table of this node. With `remember`, allow for its return.
+    """Delete a peer from every table of this node. With `remember`, allow it to reconnect.
 
     Its endpoint then enters the address book, whose entries this node dials in turn. If the peer
     has not ended, `former.forgotten` also keeps its node info.

@@ -29,6 +29,7 @@ from typing import Final, NamedTuple
 from crdtpubsub._protocol.engine.membership.clock import LocalClock
 from crdtpubsub._protocol.engine.membership.round_trips import RoundTrips
 from crdtpubsub._protocol.engine.rng import Rng
+from crdtpubsub._protocol.trips import PROBE_PUNCTUAL_TRIPS, PROBE_TIMEOUT_TRIPS
 from crdtpubsub._util.bounded import put_bounded
 from crdtpubsub._util.dataclass import fast_dataclass, mutable_dataclass
 from crdtpubsub.config import Config
@@ -36,9 +37,6 @@ from crdtpubsub.names import NodeId
 
 UNANSWERED_MAX: Final = 16
 """The number of unanswered probes that are remembered for each peer, so that a late ack counts."""
-
-DISTANCE_FACTOR: Final = 1.5
-"""The ack of a distant peer is not late within this many of its round trips."""
 
 CONFIRMATIONS_MAX: Final = 3
 """This many confirmations by other nodes reduce a suspicion to its shortest time."""
@@ -141,9 +139,8 @@ class Detector:
         if target in self._nonce_by_target:
             return None
         config = self._config
-        # The usual timeout is three round trips, within the configured bounds.
         timeout_max_s = self.timeout_max_s(target)
-        usual_s = 3 * self._rtt_s.get(target, timeout_max_s)
+        usual_s = PROBE_TIMEOUT_TRIPS * self._rtt_s.get(target, timeout_max_s)
         usual_s = min(max(usual_s, config.probe_timeout_min_s), timeout_max_s)
         direct_s = max(usual_s, self.grace_s(target))
         indirect_s = max(config.probe_interval_s, 2 * usual_s)
@@ -160,7 +157,8 @@ class Detector:
 
     def timeout_max_s(self, target: NodeId) -> float:
         """Return the time after which an ack of `target` is late."""
-        return max(self._config.probe_timeout_max_s, DISTANCE_FACTOR * self.round_trips.to(target))
+        distance_s = PROBE_PUNCTUAL_TRIPS * self.round_trips.to(target)
+        return max(self._config.probe_timeout_max_s, distance_s)
 
     def suspects(self) -> Iterable[NodeId]:
         return self._suspicions.keys()

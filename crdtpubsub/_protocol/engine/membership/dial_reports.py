@@ -2,7 +2,7 @@
 
 A starting node cannot name the nodes behind its own unanswered seeds. So a peer that relies on its
 list keeps a row `BEHIND_SEED` until those seeds have answered or refused. The same holds for the
-nodes that are returning to a restarted seed. The rule: a node reports only its own dials. Passed
+nodes that are redialling a restarted seed. The rule: a node reports only its own dials. Passed
 on, a report could circle among seeds and never end.
 """
 

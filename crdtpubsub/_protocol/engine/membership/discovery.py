@@ -22,7 +22,7 @@ from crdtpubsub._protocol.engine.membership.doubts import (
     dial_of,
 )
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer, is_local, is_same_host
-from crdtpubsub._protocol.engine.membership.return_times import ReturnTimes
+from crdtpubsub._protocol.engine.membership.reconnect_times import ReconnectTimes
 from crdtpubsub._protocol.engine.membership.seed_answers import Answer, SeedAnswers
 from crdtpubsub._protocol.engine.membership.start_times import ROUNDING_S, StartTimes
 from crdtpubsub._protocol.wire.messages import (
@@ -41,15 +41,15 @@ from crdtpubsub.names import NodeId
 CONNECT_S: Final = 1.5
 """Callers wait this long for a seed to accept a connection: TCP repeats a lost SYN after 1 s."""
 
-RETURN_S: Final = 0.4
+SEED_REDIAL_S: Final = 0.4
 """Callers wait this long for the cluster of a restarted seed. Running nodes redial a seed twice in
 this time."""
 
-RETURN_FROM_AFAR_S: Final = 2.0
+SEED_REDIAL_FROM_AFAR_S: Final = 2.0
 """At a round trip of 300 ms, the first HELLO reaches a restarted seed after up to 1.9 s. So on an
 address that other hosts can dial, callers wait this long, or until another host has answered."""
 
-BROKER_RETURN_S: Final = 2.0
+BROKER_RECONNECT_S: Final = 2.0
 """After a broker outage, the other nodes may reconnect this much later than this one."""
 
 ALONE_S: Final = 2.0
@@ -85,7 +85,7 @@ class Discovery:
         self.doubts = Doubts(clock)
         self.seeds = SeedAnswers()
         self.start_times = StartTimes(clock, None, lambda: 0)
-        self.return_times: Final = ReturnTimes()  # as the roster of a broker reports them
+        self.reconnect_times: Final = ReconnectTimes()  # as the roster of a broker reports them
         self.started_at = clock.now
         self.published = published
         self.given_up: dict[str, None] = {}  # endpoints that may hide a long suspended process
@@ -145,7 +145,7 @@ class Discovery:
         if (row := self.doubts.get(key)) is not None:
             row.on_evidence(evidence, self.patience_s, node_id)
 
-    def _await_returning(self, until: float, reason: Reason = Reason.RETURNING) -> None:
+    def _await_redials(self, until: float, reason: Reason = Reason.REDIALLING) -> None:
         now = self._clock.now
         if now < until:
             self.doubts.add(Doubt(Key(reason), now, until, keep_until=inf, moot_at=until))
@@ -285,15 +285,15 @@ class Discovery:
         self.end_dial(endpoint)
         self.seeds.on_found_self(endpoint)
         if (self._has_siblings or self.seeds.own) and not self._knows_if_seed_restarted:
-            self._await_returning(self.started_at + RETURN_S)
+            self._await_redials(self.started_at + SEED_REDIAL_S)
             if self._may_have_distant_nodes and not is_local(self._own_endpoint):
-                until = self.started_at + RETURN_FROM_AFAR_S
-                self._await_returning(until, Reason.RETURNING_FROM_AFAR)
+                until = self.started_at + SEED_REDIAL_FROM_AFAR_S
+                self._await_redials(until, Reason.REDIALLING_FROM_AFAR)
         self._review()
 
     def _end_wait_for_distant_nodes(self) -> None:
         self._may_have_distant_nodes = False
-        self.doubts.resolve(Key(Reason.RETURNING_FROM_AFAR))
+        self.doubts.resolve(Key(Reason.REDIALLING_FROM_AFAR))
 
     def expect_list_of(self, seed: NodeId) -> None:
         self._expect(Key(Reason.SEED_LIST, seed), Evidence.NAMED, seed)
@@ -311,14 +311,15 @@ class Discovery:
         """An earlier release sets no `VIEW_` bits, and so counts as complete."""
         flags = welcome.capabilities
         seed = welcome.info.node
+        process = welcome.process
         may_add_rows = seed not in self.seeds.starting and self.doubts.keeps_log_as_precaution
         if flags & VIEW_RETURNING:
             if may_add_rows:
                 self._knows_if_seed_restarted = True
-                self._await_returning(self._clock.now + RETURN_S)
-        elif flags & KNOWS_VIEW or not self.start_times.started_within(welcome.process, RETURN_S):
+                self._await_redials(self._clock.now + SEED_REDIAL_S)
+        elif flags & KNOWS_VIEW or not self.start_times.started_within(process, SEED_REDIAL_S):
             self._knows_if_seed_restarted = True
-            self.doubts.resolve(Key(Reason.RETURNING))
+            self.doubts.resolve(Key(Reason.REDIALLING))
         self._update_rows_of_seeds()
         if flags & VIEW_INCOMPLETE and self.doubts.is_open(*PRECAUTIONS):
             if flags & VIEW_UNANSWERED and may_add_rows and not flags & KNOWS_DIALS:
@@ -375,11 +376,11 @@ class Discovery:
         is_unnamed_seed = row.key.reason in (Reason.LOOKUP, Reason.BEHIND_OLD_SEED)
         if row.name in configured or (configured and is_unnamed_seed):
             return self.doubts.is_missing(row)
-        # For a restarted seed, the nodes that return take the place of seeds. A fixed address alone
+        # For a restarted seed, the nodes that redial take the place of seeds. A fixed address alone
         # is too little evidence: all nodes of a forming cluster would report to each other.
-        may_be_returning = row.key.reason is Reason.DIAL and row.is_awaited and not row.is_brief
+        may_be_redialling = row.key.reason is Reason.DIAL and row.is_awaited and not row.is_brief
         has_no_other_seed = self._has_fixed_address and self.seeds.best is Answer.NONE
-        return may_be_returning and (has_no_other_seed or bool(self.seeds.own))
+        return may_be_redialling and (has_no_other_seed or bool(self.seeds.own))
 
     def on_polled_by(self, seed: NodeId) -> None:
         self.seeds.on_polled_by(seed)
@@ -403,7 +404,7 @@ class Discovery:
         if not self.doubts.keeps_log:
             return 0
         flags = VIEW_INCOMPLETE
-        if self._clock.now < self.started_at + RETURN_S and self.may_be_restarted_seed:
+        if self._clock.now < self.started_at + SEED_REDIAL_S and self.may_be_restarted_seed:
             flags |= VIEW_RETURNING
         seeds = set(self.seeds.unanswered())
         has_missing_seed = bool(seeds) and not seeds.isdisjoint(self.doubts.missing_nodes())
@@ -448,12 +449,12 @@ class Discovery:
         self.doubts.resolve(Key(Reason.ROLL, broker))
         if listens and is_empty:
             return  # this node may have seeds too, so it need not be alone
-        return_s = self.return_times.longest_s
+        reconnect_s = self.reconnect_times.longest_s
         if after_outage and not listens:
             self._knows_if_seed_restarted = True
-            self._await_returning(self._clock.now + BROKER_RETURN_S + return_s)
+            self._await_redials(self._clock.now + BROKER_RECONNECT_S + reconnect_s)
         if is_empty:
-            self._keep_log(Reason.EMPTY_ROLL, for_s=ALONE_S + return_s)
+            self._keep_log(Reason.EMPTY_ROLL, for_s=ALONE_S + reconnect_s)
         self.on_answer(Answer.COMPLETE, at_first_dial=not after_outage)
 
     def on_reconnected_node(self) -> None:
@@ -494,7 +495,7 @@ class Discovery:
     def is_new_seed(self) -> bool:
         """Whether this node may be a seed, and the time for its log is not over yet.
 
-        A node that returns to it in that time should get the log. If it does not, `Gaps` reports
+        A node that redials it in that time should get the log. If it does not, `Gaps` reports
         the messages as lost.
         """
         return self._may_be_seed and self._clock.now < self._log_until

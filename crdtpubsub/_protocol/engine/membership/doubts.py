@@ -26,8 +26,8 @@ class Reason(Enum):
     SEED_LIST = "a seed that has answered, and may name more peers until its SUMMARY"
     ROLL = "a broker that has not brought the roll"
     LOOKUP = "a seed whose address is not known yet"
-    RETURNING = "the nodes that return to a restarted seed or broker"
-    RETURNING_FROM_AFAR = "the distant nodes that return to a restarted seed"
+    REDIALLING = "the nodes that redial a restarted seed or broker"
+    REDIALLING_FROM_AFAR = "the distant nodes that redial a restarted seed"
     BEHIND_SEED = "the seeds of a starting seed"
     BEHIND_OLD_SEED = "the seeds of a starting seed of an earlier release"
 
@@ -41,18 +41,18 @@ class Reason(Enum):
 
 
 BEHIND_SEEDS: Final = (Reason.BEHIND_SEED, Reason.BEHIND_OLD_SEED)
-RETURNING: Final = (Reason.RETURNING, Reason.RETURNING_FROM_AFAR)
+REDIALLING: Final = (Reason.REDIALLING, Reason.REDIALLING_FROM_AFAR)
 UNANSWERED: Final = (
     Reason.DIAL,
     Reason.SEED_LIST,
     Reason.ROLL,
     Reason.LOOKUP,
-    *RETURNING,
+    *REDIALLING,
     *BEHIND_SEEDS,
 )
 """These rows stand for nodes that owe an answer, so callers can wait for them."""
 
-OPTIONAL_WAITS: Final = frozenset({Reason.RETURNING_FROM_AFAR.value})
+OPTIONAL_WAITS: Final = frozenset({Reason.REDIALLING_FROM_AFAR.value})
 """The names of the rows that never make a call fail. A seed is usually the first node of its
 cluster, and its calls must work although their timeout is shorter than the wait."""
 

@@ -68,7 +68,7 @@ class Gaps:
         self._owed.pop(new_peer.endpoint, None)
         if is_owed:
             self._emit(FlagGap(new_peer.node))
-        if missed_replay_log and discovery.is_new_seed:  # it returned in time, so that is a loss
+        if missed_replay_log and discovery.is_new_seed:  # it redialled in time, so that is a loss
             self._emit(ReplayMissed(new_peer.node, published))
         return is_owed
 

@@ -313,7 +313,7 @@ class Handshake:
         was_cut_off = info.node in cluster.peers and cluster.peers[info.node].is_cut_off
         admission.verified(cluster, info, now, welcome=welcome)
         if was_cut_off:
-            self.redialer.on_peer_returned(now)
+            self.redialer.on_peer_reconnected(now)
         peer = cluster.peers.get(info.node)
         if peer is None or peer.endpoint != link.endpoint or peer.linked:
             return

@@ -193,7 +193,7 @@ class Link:
 
     # Why the endpoint is dialled.
     trial_ends_at: float | None = None
-    speculative: bool = False  # only in case a node has returned; a refusal drops it at once
+    speculative: bool = False  # only in case a node runs again; a refusal drops it at once
     hidden_process_until: float | None = None  # on a peer's word, a hidden node runs there
 
     # The last refusal, until the next connection.
@@ -342,7 +342,7 @@ class Links(dict[str, Link]):
         return link
 
     def connect_speculatively(self, endpoint: str, until: float) -> None:
-        """Dial an endpoint on trial, in case a node has returned. An existing link is unchanged."""
+        """Dial an endpoint on trial, in case a node runs again. An existing link is unchanged."""
         if endpoint not in self and (link := self.connect(endpoint)) is not None:
             link.begin_trial(until)
             link.speculative = True
@@ -453,7 +453,7 @@ class Links(dict[str, Link]):
 
 
 class AddressBook:
-    """Endpoints of purged peers, dialled in rotation for ever in case a node returns."""
+    """Endpoints of purged peers, dialled in rotation for ever in case a node runs again."""
 
     PER_HOST_MAX: Final = 4
 
@@ -470,7 +470,7 @@ class AddressBook:
 
     def add(self, endpoint: str) -> None:
         """Add an endpoint. If the book is full, evict refusing endpoints first."""
-        # A via:// node uses only a broker. It announces its return, so it needs no dials.
+        # A via:// node uses only a broker. It announces its reconnect, so it needs no dials.
         if endpoint in self._refused or is_via(endpoint):
             return
         host = without_port(endpoint)

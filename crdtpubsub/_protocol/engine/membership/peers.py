@@ -83,7 +83,7 @@ TRANSITIONS: Final[Mapping[PeerState, Mapping[PeerEvent, PeerState]]] = {
 """docs/dev/protocol.md draws this table; tests/project/test_protocol.py keeps the drawing true."""
 
 ENDINGS: Final = (PeerEvent.REFUSED_TWICE, PeerEvent.REPLACED, PeerEvent.GOODBYE)
-"""The events which show that a peer's process has ended. After the others it may return."""
+"""The events which show that a peer's process has ended. After the others it may reconnect."""
 
 BACKOFF_CYCLES_MAX: Final = 8
 """The longest pause between two PROBE frames to one peer, in probe intervals."""
@@ -233,7 +233,7 @@ class KnownPeer:
 
     # The link to the peer's endpoint.
     linked: bool = False  # the link is up, and bound to the peer
-    # False once it has had a link, was admitted through a relay, or has returned after a purge.
+    # False once it has had a link, was admitted through a relay, or reconnected after a purge.
     is_first_meeting: bool = True
     lagging: bool = False  # its outbox has dropped gossip
     unlinked_at: float = 0.0  # when the link last broke
@@ -249,7 +249,7 @@ class KnownPeer:
     replaced: bool = False  # another process answers at its endpoint
     # The peer or this node has lost the broker, and the peer has shown no sign of life since then.
     off_broker: bool = False
-    gap_owed: bool = False  # when the peer returns, tell it that it may have missed messages
+    gap_owed: bool = False  # when it reconnects, tell it that it may have missed messages
 
     probing: Probes = field(default_factory=Probes)
     relayed: RelayedAcks = field(default_factory=RelayedAcks)
@@ -534,7 +534,6 @@ class Directory:
         self._named: dict[str, tuple[NodeId, ...]] = {}
 
     def at(self, endpoint: str) -> tuple[NodeId, ...]:
-        """Return the peers that advertise `endpoint`."""
         return self._at.get(endpoint, ())
 
     def named(self, name: str) -> tuple[NodeId, ...]:

@@ -9,15 +9,14 @@ from __future__ import annotations
 
 from typing import Final
 
+from crdtpubsub._protocol.trips import RECONNECT_TRIPS
 from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.names import NodeId
 
 ROUND_TRIP_MAX_S: Final = 1.0
 """No peer counts as farther away. Two nodes that are each 300 ms from their broker need 0.6 s."""
 
-RECONNECT_ROUND_TRIPS: Final = 7
 RECONNECT_MAX_S: Final = 3.0
-"""A broken connection takes this many round trips to be replaced, and to carry an answer."""
 
 WINDOW_S: Final = 60.0
 """A round trip counts in its own window and in the next, so a longer route is noticed."""
@@ -41,7 +40,7 @@ class RoundTrips:
 
     def reconnect_s(self, node_id: NodeId) -> float:
         """Return how much longer than on one host a peer takes to answer after a broken link."""
-        return min(RECONNECT_ROUND_TRIPS * self.to(node_id), RECONNECT_MAX_S)
+        return min(RECONNECT_TRIPS * self.to(node_id), RECONNECT_MAX_S)
 
     def longest_s(self) -> float:
         """Return the round trip to the farthest peer, or 0 without peers. Needs no lock."""

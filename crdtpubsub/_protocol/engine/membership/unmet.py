@@ -12,7 +12,7 @@ from typing import Final
 
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.membership.discovery import patience_s
-from crdtpubsub._protocol.engine.membership.doubts import RETURNING, dial_of
+from crdtpubsub._protocol.engine.membership.doubts import REDIALLING, dial_of
 from crdtpubsub._protocol.engine.membership.hidden_reports import unanswered_processes
 
 BRIEF_S: Final = 1.0
@@ -47,6 +47,6 @@ def _brief_wait_ends_at(cluster: Cluster, endpoint: str, since: float) -> float:
 def unmet(cluster: Cluster) -> set[str]:
     """Return the unanswered dials that may lead to members, or where a process is known to run."""
     doubts = cluster.doubts
-    rows = [row for row in doubts.unanswered() if row.key.reason not in RETURNING]
+    rows = [row for row in doubts.unanswered() if row.key.reason not in REDIALLING]
     missing = {row.name for row in rows if doubts.is_missing(row)}
     return missing.union(unanswered_processes(cluster))

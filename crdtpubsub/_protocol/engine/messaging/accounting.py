@@ -146,7 +146,7 @@ class Inbound:
     def forget_strangers(self, peers: Collection[NodeId], former: Collection[NodeId]) -> None:
         """Evict the oldest strangers once a table exceeds these nodes by `STRANGERS_MAX`.
 
-        `former` are the purged peers that may return. Their counts are kept.
+        `former` are the purged peers that may reconnect. Their counts are kept.
         """
         size_max = STRANGERS_MAX + len(peers) + len(former)
         frame_tables = self._last, self._greeted, self._unacked_bytes, self.owed, self.ignored

@@ -1,7 +1,7 @@
 """Routes: the links and local clients that receive a channel's publications.
 
 The rule: a route is cached, so whatever changes its receivers must drop it: a join, a leave, or a
-peer that is hidden, returns, or gains or loses its link. The next use builds the route again.
+peer that is hidden, reappears, or gains or loses its link. The next use rebuilds the route.
 
 A *plain* member is in no queue group, and gets every publication. A *listed* member appears in
 member lists: it is neither invisible nor a pattern. A *hidden* member is on a peer that is down,

@@ -51,6 +51,7 @@ from crdtpubsub._crdt.intervals import (
 )
 from crdtpubsub._crdt.memberset import MemberSet
 from crdtpubsub._protocol.engine.rng import Rng
+from crdtpubsub._protocol.trips import PULL_TRIPS
 from crdtpubsub._protocol.wire.messages import (
     Deltas,
     Digest,
@@ -74,9 +75,7 @@ PULL_FRAMES: Final = 4
 """Frames in one answer to a PULL. The peer pulls the rest again."""
 
 PULL_TIMEOUT_S: Final = 1.0
-PULL_ROUND_TRIPS: Final = 3
-"""An unanswered PULL moves to another peer after this time plus this many round trips. TCP's slow
-start spreads a large frame over several."""
+"""An unanswered PULL moves to another peer after this time plus `PULL_TRIPS`."""
 
 INDIRECT_DELAY_S: Final = 1.0
 """A peer's row about a third node may differ only because a push is still in flight. So it is
@@ -549,7 +548,7 @@ class AntiEntropy:
         """Move overdue pulls to another peer in `live`, or drop them if there is none."""
         records: list[tuple[NodeId, Record]] = []
         for owner, pulling in list(self._pulls.items()):
-            timeout_s = PULL_TIMEOUT_S + PULL_ROUND_TRIPS * round_trip_to(pulling.peer)
+            timeout_s = PULL_TIMEOUT_S + PULL_TRIPS * round_trip_to(pulling.peer)
             if now - pulling.progress_at < timeout_s and self.members.holds(owner):
                 continue
             del self._pulls[owner]

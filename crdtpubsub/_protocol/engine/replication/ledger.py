@@ -65,7 +65,7 @@ Then the peer counts as behind, like an unlinked one."""
 NUMBERS_MAX: Final = 8192
 MISSED_NUMBERS_MAX: Final = 512
 """Beyond this many numbers, a page keeps only the span of one owner's changes. The limit of
-`missed` is lower, to keep tokens small: an unlinked peer may never return."""
+`missed` is lower, to keep tokens small: an unlinked peer may never reconnect."""
 
 COOKIE_BYTES_MAX: Final = 3800
 """A token with a longer text is summarised. Headers and cookies have room for 4,096 bytes."""
@@ -246,7 +246,7 @@ class Ledger:
         return channel in self.fresh.channels or channel in self.sealed.channels
 
     def forget(self, owner: NodeId) -> None:
-        """Drop the removals of a purged owner's members. If it returns, they may return too."""
+        """Drop the removals of a purged owner's members. They may reappear if it reconnects."""
         for page in (self.fresh, self.sealed, self._missed):
             page.by_owner.pop(owner, None)
 
@@ -286,30 +286,30 @@ class Ledger:
         if not self._behind:
             self._missed = _Page()
         behind = self._sharing_peers(self._behind)
-        returned = [peer.node for peer in behind if peer.linked and peer.up]
+        reconnected = [peer.node for peer in behind if peer.linked and peer.up]
         is_old = (
             self.fresh.count > 0 and now >= self._first_fresh_change_at + SEAL_S * self._slowdown()
         )
-        if returned or is_old or now >= self.due_at:
-            self._seal(queries, returned, now)
+        if reconnected or is_old or now >= self.due_at:
+            self._seal(queries, reconnected, now)
 
     def _sharing_peers(self, node_ids: Iterable[NodeId]) -> list[KnownPeer]:
         peers = map(self._cluster.peers.get, sorted(node_ids))
         return [peer for peer in peers if peer is not None and self._shares(peer)]
 
-    def _seal(self, queries: Queries, returned: list[NodeId], now: float) -> None:
-        """Ask the peers about `fresh`, and the `returned` ones about `missed`; begin a new page."""
+    def _seal(self, queries: Queries, reconnected: list[NodeId], now: float) -> None:
+        """Ask the peers about `fresh`, and those `reconnected` about `missed`; begin a page."""
         # Record the latest joins and leaves now. Opening a query would record them too, on a page
         # whose token is built already, and then no peer would be asked about them.
         self._record_deferred()
-        # `fresh` may be empty if a peer has returned. Then only the peers that are behind are
+        # `fresh` may be empty if a peer has reconnected. Then only the peers that are behind are
         # asked, because the others have nothing new to confirm.
         asked = self._sharing_peers(self._cluster.peers if self.fresh.count else self._behind)
         fresh = Token(self._scope, self._exact(self._members.next_seq, [self.fresh]))
         opened = [queries.open(fresh, [peer.node for peer in asked], pause_min_s=self._pause_s())]
-        if returned:
+        if reconnected:
             missed = Token(self._scope, self._exact(top=1, pages=[self._missed]))
-            opened.append(queries.open(missed, returned, pause_min_s=self._pause_s()))
+            opened.append(queries.open(missed, reconnected, pause_min_s=self._pause_s()))
         # Create the new page first. With no call between the stores, no interrupt can part them.
         empty = _Page()
         self.sealed = self.fresh

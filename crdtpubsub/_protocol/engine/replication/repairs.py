@@ -33,7 +33,7 @@ from crdtpubsub._protocol.engine.replication.pushes import Pushes
 from crdtpubsub._protocol.engine.replication.scopes import OpenScopes, ScopeState
 from crdtpubsub._protocol.engine.sharding.state import ShardedState
 from crdtpubsub._protocol.wire import messages as msg
-from crdtpubsub._protocol.wire.messages import KNOWS_BATCH, KNOWS_RESUME, Record
+from crdtpubsub._protocol.wire.messages import KNOWS_BATCH, KNOWS_RESUME
 from crdtpubsub.names import NodeId
 
 WHOLE_DIGEST_PEERS_MAX = 32
@@ -116,10 +116,7 @@ class Repairs:
     def on_digest(
         self, state: ScopeState, digest: msg.Digest, sender: NodeId, now: float, *, gap_free: bool
     ) -> None:
-        """Compare a peer's digest, request what this node lacks, and reply with a digest.
-
-        The digest is `gap_free` if no frame before it was lost.
-        """
+        """Let `AntiEntropy.compare` request what this node lacks, and reply with a digest."""
         gossip = state.gossip
         if digest.reply:
             state.unsynced.on_digest_reply(sender)
@@ -144,7 +141,7 @@ class Repairs:
         if digest.reply and digest.stamp:  # the reply to `request_digests`
             equal = compared.equal and lasting_agrees
             state.answers.on_answer(sender, digest.stamp, digest.rows, equal=equal)
-        self.answer(sender, list(compared.repairs))
+        self._cluster.send_transfer(sender, list(compared.repairs))
         if digest.reply:
             return  # a reply is never replied to
         self._pushes.push_ahead(state, [sender])
@@ -166,15 +163,9 @@ class Repairs:
         Each repetition needs joins that were missing, so the exchange cannot loop.
         """
         has_caught_up = state.gossip.completes_joins_of(sender, answer)
-        self.answer(sender, state.gossip.answered(answer, sender, now))
+        self._cluster.send_transfer(sender, state.gossip.answered(answer, sender, now))
         if has_caught_up:
             self.send_own_rows(state, self._cluster.peers[sender])
-
-    def answer(self, peer: NodeId, replies: list[Record]) -> None:
-        """Send replies, or other records that a peer has caused, and charge it for a transfer."""
-        self._cluster.peers[peer].transfer_allowance.spend(cost(replies))
-        for record in replies:
-            self._cluster.send([peer], record)
 
     def _shares_root(self, state: ScopeState, node_id: NodeId) -> bool:
         """Return whether the root can replace the rows of other owners, as in a brief digest.

@@ -229,10 +229,7 @@ class ShardedState(ScopeState):
         self.announcer.introduce(peer, now)
 
     def lacks_groups(self, peer: NodeId, channel: str) -> bool:
-        """Return whether a peer may have queue groups in a channel that are not known here.
-
-        A sharded peer announces only a mark for its groups, and sends their members to followers.
-        """
+        """A sharded peer announces only a mark for its groups; followers get their members."""
         if peer in self.unsynced.peers:
             return self.unsynced.may_have_groups(peer, channel)
         if peer in self.follows.answered(channel):
@@ -296,7 +293,6 @@ class ShardedState(ScopeState):
         self.announcer.announce(now, to)
 
     def raise_version(self) -> int:
-        """Give the marks a version that covers all local changes so far, and return it."""
         return self.announcer.raise_version()
 
     def recover(self) -> None:
@@ -503,10 +499,7 @@ class ShardedState(ScopeState):
         return super().all_changes() if self._full_nodes else self.token()
 
     def top(self, owner: NodeId) -> int:
-        """Return `Writes.top` for a token that names one membership.
-
-        For a local member, that is a version of the marks that covers it. 1 asks for no version.
-        """
+        """A local member needs a version of the marks that covers it. 1 asks for no version."""
         return self.raise_version() if owner == self.members.me else 1
 
     def seen(self, writes: tuple[Writes, ...]) -> bool:
@@ -520,7 +513,6 @@ class ShardedState(ScopeState):
         return all(map(self._seen_of_peer, of_sharded)) and tokens.seen(of_others, self.members)
 
     def routes_to(self, owner: NodeId, top: int) -> bool:
-        """Return whether messages from here reach the owner's members with numbers below `top`."""
         if (known := self.interests.peers.get(owner)) is None:
             return super().routes_to(owner, top)
         if not known.version and known.loading is None:  # no list of its marks has arrived yet

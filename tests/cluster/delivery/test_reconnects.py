@@ -1,4 +1,4 @@
-"""What a node receives when it returns after a pause or a broken connection."""
+"""What a node receives when it reconnects after a pause or a broken connection."""
 
 import asyncio
 
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.net, pytest.mark.slow]
 @networks("seeds", "nats")
 @pytest.mark.usefixtures("fixed_timeouts")
 @async_test
-async def test_caller_that_returns_after_resume_s_gets_answers(kind):
+async def test_caller_that_reconnects_after_resume_s_gets_answers(kind):
     config = {**QUICK, "resume_s": 2}
     request = "pool.submit(node.request, 'jobs', {!r}, timeout=60)".format
     confirm = "pool.submit(node.publish, 'room', 'confirmed', confirm=60)"

@@ -1,7 +1,7 @@
-"""How much longer distant nodes need to return after they have lost the broker.
+"""How much longer distant nodes need to reconnect after they have lost the broker.
 
 A login takes 5 to 20 round trips, whereas the waits for a node that reconnects suit a near broker.
-So each of these waits is longer by the node's *return time*. A distant node measures its own
+So each of these waits is longer by the node's *reconnect time*. A distant node measures its own
 (`_transport/broker/lag.py`), and announces it to the others (`_transport/broker/roster.py`). That
 of a near node is 0.
 
@@ -12,10 +12,10 @@ from __future__ import annotations
 
 from typing import Final
 
-RETURN_MAX_S: Final = 10.0
 
+class ReconnectTimes:
+    MAX_S: Final = 10.0
 
-class ReturnTimes:
     def __init__(self) -> None:
         self.longest_s = 0.0
         self._seconds: dict[str, float] = {}  # by endpoint, of this node too
@@ -33,10 +33,10 @@ class ReturnTimes:
         return max(self.longest_s, self._relayed_s)
 
     def on_relayed(self, longest_s: float) -> None:
-        self._relayed_s = max(self._relayed_s, min(longest_s, RETURN_MAX_S))
+        self._relayed_s = max(self._relayed_s, min(longest_s, self.MAX_S))
 
-    def record(self, endpoint: str, return_s: float) -> None:
-        self._seconds[endpoint] = min(return_s, RETURN_MAX_S)
+    def record(self, endpoint: str, reconnect_s: float) -> None:
+        self._seconds[endpoint] = min(reconnect_s, self.MAX_S)
         self.longest_s = max(self._seconds.values())
 
     def forget(self, endpoint: str) -> None:
