@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from types import MappingProxyType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from crdtpubsub._protocol.wire.messages import ProcessInfo
 from crdtpubsub._protocol.wire.payload import ObjectHook, unpack
@@ -15,8 +15,6 @@ from crdtpubsub._util.text import text_of
 from crdtpubsub.codec import Codec
 from crdtpubsub.errors import ConfigError, PayloadError, short_repr
 from crdtpubsub.names import NodeId, is_name, is_node_id
-
-T = TypeVar("T")
 
 
 @loads_old_pickles  # a pickle of an earlier release may lack the last fields
@@ -220,7 +218,7 @@ def _stats(counters: dict[str, int], peers: dict[str, int], *others: Any) -> Sta
 
 def peers_of(runtime: Runtime) -> tuple[Peer, ...]:
     # Each peer is a pair: the fields of `Peer` from `node` to `linked`, and its `ProcessInfo`.
-    rows = runtime.queries.peers()
+    rows = runtime.lookups.peers()
     return tuple([Peer(*row, **process_fields(process)) for row, process in rows])
 
 
@@ -238,5 +236,5 @@ def process_fields(process: ProcessInfo | None) -> dict[str, Any]:
 
 
 def stats_of(runtime: Runtime, scope: str) -> Stats:
-    # `queries.stats` returns the fields of `Stats` from `counters` to `clients`.
-    return _stats(*runtime.queries.stats(scope), runtime.queries.elections())
+    # `lookups.stats` returns the fields of `Stats` from `counters` to `clients`.
+    return _stats(*runtime.lookups.stats(scope), runtime.lookups.elections())

@@ -28,6 +28,7 @@ from typing import Final, NamedTuple
 from crdtpubsub._protocol.delivery.ordering.last_removals import LastRemovals
 from crdtpubsub._protocol.engine.membership import departures
 from crdtpubsub._protocol.engine.membership.discovery import patience_s
+from crdtpubsub._protocol.trips import ANSWER_TRIPS
 from crdtpubsub._runtime.core import Core
 from crdtpubsub._runtime.reports.logs import log, log_fields
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
@@ -37,7 +38,7 @@ LAST_WAIT_S: Final = 0.25
 are the pending removals, and the notices to the callers of requests that will get no reply."""
 
 RETURNS_WAIT_S: Final = 0.5
-"""How long a closing node waits for the confirmation of its returns, plus two round trips."""
+"""How long a closing node waits for the confirmation of its returns, plus `ANSWER_TRIPS`."""
 
 Missing = dict[str, tuple[str, int]]
 """Node id, or the endpoint of an unknown node -> its name, and a number of messages."""
@@ -89,11 +90,11 @@ class Flush:
     def end(self) -> Missing:
         """Stop tracking; return the messages that are lost or unacknowledged."""
 
-        def query() -> Missing:
+        def close_backlog() -> Missing:
             self._backlog.close()
             return with_names(self._core, self._backlog.undelivered())
 
-        missing = self._core.read(query)
+        missing = self._core.mutate(close_backlog)
         self._core.reporter.log_returned()
         return missing
 
@@ -122,7 +123,7 @@ class FinalFlush:
         self._undelivered: dict[NodeId, int] = {}  # what each peer owes, even if it is down
         self._owed: dict[NodeId, int] = {}  # the same, for the peers that this node waits for
         self._discovering = False  # a node may yet be found, and must get messages or a gap
-        self._backlog = core.read(lambda: core.dispatcher.backlog(later=True))
+        self._backlog = core.mutate(lambda: core.dispatcher.backlog(later=True))
         self._gaps_flagged_at: set[NodeId] = set()
         self.last_removals = core.read(lambda: LastRemovals(core.engine, core.sender))
         self._replicating = False  # a removal is pending, or a peer may yet confirm a change
@@ -183,7 +184,7 @@ class FinalFlush:
         return [
             node_id
             for node_id in filter(engine.link_of, engine.returns.unconfirmed_since_close())
-            if now < self._began_at + RETURNS_WAIT_S + 2 * round_trip_to(node_id)
+            if now < self._began_at + RETURNS_WAIT_S + ANSWER_TRIPS * round_trip_to(node_id)
         ]
 
     def _is_awaited(self, node_id: NodeId, count: int) -> bool:

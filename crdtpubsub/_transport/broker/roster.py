@@ -37,7 +37,7 @@ from typing import Final
 
 from crdtpubsub._protocol.engine import events as ev
 from crdtpubsub._protocol.engine.membership.liveness import DEFAULT_INTERVAL_S
-from crdtpubsub._protocol.engine.membership.return_times import RETURN_MAX_S, ReturnTimes
+from crdtpubsub._protocol.engine.membership.reconnect_times import ReconnectTimes
 from crdtpubsub._transport.base import (
     Absent,
     BrokerEvent,
@@ -115,14 +115,14 @@ class Roster:
         now: float,
         config: Config,
         *,
-        return_times: ReturnTimes,
+        reconnect_times: ReconnectTimes,
     ) -> None:
         self.endpoint = endpoint
         self.events: list[TransportEvent] = []
         self.stretch = max(1.0, config.probe_interval_s / DEFAULT_INTERVAL_S)
         """Scales the intervals of heartbeats and pings. Above 1 if probes are set slower."""
         self.lag = BrokerLag(node_id)  # estimates how long the broker takes to answer
-        self._reconnect_times = return_times  # the engine's table; it gets each announcement
+        self._reconnect_times = reconnect_times  # the engine's table; it gets each announcement
         self._node_id = node_id
         self._publish = publish
 
@@ -372,7 +372,7 @@ class Roster:
 
     def _update_reconnect_time(self, *, is_news: bool = False) -> None:
         """Announce this node's reconnect time if it has changed, or some nodes may lack it."""
-        reconnect_s = min(self.lag.return_s, RETURN_MAX_S)
+        reconnect_s = min(self.lag.reconnect_s, ReconnectTimes.MAX_S)
         announced_s = self._reconnect_times.of(self.endpoint)
         if is_news or abs(reconnect_s - announced_s) >= RECONNECT_CHANGE_S:
             self._reconnect_times.record(self.endpoint, reconnect_s)
