@@ -272,7 +272,7 @@ class RemovalCall:
                 revocations.send(owner, (self._scope, channel, client), reports_loss=False)
             text = (
                 f"{engine.cluster.peers[owner].name} has lost the broker, or was killed; its "
-                f"members are removed from {self.channel!r} only if it returns within "
+                f"members are removed from {self.channel!r} only if it reconnects within "
                 f"{engine.config.resume_s:g} s of that, which may undo a join that follows there"
             )
             engine.cluster.report("removal_unconfirmed", text, subject=owner)

@@ -5,7 +5,7 @@ A *session* is one connection to the broker, from the first attempt to its end. 
 and `ping` until an error occurs, and at last `close`. A *subject* is a channel of the broker.
 
 Both brokers can tell a publisher that a subject has no subscriber, which shows that a peer is gone.
-So each publication has a *tag*, a string that its caller chooses. The adapter passes that tag to
+So each message has a *tag*, a string that its caller chooses. The adapter passes that tag to
 `on_nobody` in this case. Some servers count subscribers wrongly, so `subscribe` tests that.
 """
 
@@ -40,7 +40,7 @@ class BrokerListener(Protocol):
     """What an adapter calls on its `BrokerSession`."""
 
     def on_nobody(self, tag: str, /) -> None:
-        """Take the tag of a publication that no other client had subscribed to."""
+        """Take the tag of a message that no other client had subscribed to."""
 
     def on_message(self, subject: str, data: bytes) -> None:
         """Take a message, in the thread that reads `BrokerClient.inbound`."""
@@ -71,21 +71,21 @@ class BrokerClient(ABC):
 
     @abstractmethod
     async def subscribe(self, subjects: Sequence[str]) -> bool:
-        """Return once the server has these subscriptions, and has accepted a test publication.
+        """Return once the server has these subscriptions, and has accepted a test message.
 
-        Return whether the server has counted the receivers of that publication correctly.
+        Return whether the server has counted the receivers of that message correctly.
         """
 
     @abstractmethod
     def command(self, subject: str, message: bytes, tag: str) -> bytes:
-        """Encode a publication; `tag` is for `BrokerListener.on_nobody`.
+        """Encode a message; `tag` is for `BrokerListener.on_nobody`.
 
         The caller holds the loop's lock until it has passed the result to `outbound`. An adapter
-        may match replies to publications by their order, so no other thread may write in between.
+        may match replies to messages by their order, so no other thread may write in between.
         """
 
     def publish(self, subject: str, message: bytes, tag: str) -> None:
-        """Queue a publication, in the loop's thread."""
+        """Queue a message, in the loop's thread."""
         with self._loop.lock:
             self.outbound.write(self.command(subject, message, tag))
 

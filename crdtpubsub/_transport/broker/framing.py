@@ -20,8 +20,8 @@ UNIT_BYTES_MAX: Final = 8 * 1024 * 1024
 the largest cluster, that takes half of this limit."""
 
 MESSAGE, NOBODY, COUNT, OTHER = range(4)
-"""The kinds of units. NOBODY is the status "no responders", with which NATS reports a publication
-without a subscriber. COUNT is an integer reply of Redis, such as a publication's receivers."""
+"""The kinds of units. NOBODY is the status "no responders", with which NATS reports a message
+without a subscriber. COUNT is an integer reply of Redis, such as a message's receivers."""
 
 Unit = tuple[int, str, bytes]
 """A kind, a subject, and bytes: the message, the digits of a COUNT, or the whole unit for OTHER."""

@@ -3,11 +3,11 @@
 nats-py logs in and answers pings. The adapter writes the commands PUB and SUB itself, and takes
 messages out of the input before nats-py sees it.
 
-The caller gives each publication a *tag*, to learn whether it had a subscriber. The publication's
+The caller gives each message a *tag*, to learn whether it had a subscriber. The message's
 reply subject ends with that tag. If there is no subscriber, the server sends the status "no
 responders" to the reply subject, and the adapter reports the tag to `on_nobody`.
 
-`subscribe` sends one large publication to a subject without subscribers, which tests two things:
+`subscribe` sends one large message to a subject without subscribers, which tests two things:
 
 1. The server must accept a message of that size. Otherwise it closes the connection.
 2. The server should answer with "no responders". `subscribe` returns whether it did.
@@ -37,7 +37,7 @@ require_version("crdtpubsub", "nats-py", "2.17")
 _NO_TIMEOUT_S: Final = 3600
 """Passed where nats-py needs a timeout. The caller of the adapter applies the real ones."""
 _TEST_BYTES: Final = 65 * 1024
-"""The size of the test publication: a full frame. `max_payload` shows only the limit of the server.
+"""The size of the test message: a full frame. `max_payload` shows only the limit of the server.
 An account may have a lower one, which the server names after the login, and nats-py ignores."""
 _SIZE_RESETS_MAX: Final = 3
 """A server rejects a message that is too large with an error, and resets the connection. The reset
@@ -46,13 +46,13 @@ connection has a new adapter, so the count is kept in the URL's `size_resets`.""
 _RESETS: Final = (OSError, ConnectionClosedError, StaleConnectionError)
 """The errors for a connection that has ended without a reason from the server."""
 _TEST_TAG: Final = "counted"
-"""The tag of the test publication."""
+"""The tag of the test message."""
 
 
 class NatsAdapter(BrokerClient):
     _last_error: Exception | None = None
-    _is_testing_size = False  # True from the test publication until it has passed or failed
-    _reports_nobody = False  # the server has answered that publication with "no responders"
+    _is_testing_size = False  # True from the test message until it has passed or failed
+    _reports_nobody = False  # the server has answered that message with "no responders"
 
     async def connect(self, subject: str, files: LoginFiles) -> None:
         url = self._url

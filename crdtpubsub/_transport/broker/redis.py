@@ -13,7 +13,7 @@ belongs to the oldest entry of `_unanswered`.
 
 A *subject* is a Redis channel, and each node subscribes to its own address as one. The reply to
 PUBLISH counts the receivers. If no other client is among them, the peer may be gone. The adapter
-then calls the listener's `on_nobody` with the publication's *tag*, a string that the caller chose.
+then calls the listener's `on_nobody` with the message's *tag*, a string that the caller chose.
 Some servers count wrongly, so the adapter first publishes to a subject that only it has subscribed
 to, and expects the count 1.
 
@@ -76,7 +76,7 @@ _TRANSIENT_TEXTS: Final = ("BUSY", "MOVED", "ASK", "CLUSTERDOWN", "TRYAGAIN", "M
 """Older releases of redis-py have no exception classes for these errors."""
 
 _TEST_TAG: Final = "counted"
-"""The tag, and the end of the subject, of the publication that tests the server's count."""
+"""The tag, and the end of the subject, of the message that tests the server's count."""
 
 _QUESTION: Final = ("", False)
 """The entry of `_unanswered` for a question about the role."""
@@ -86,7 +86,7 @@ STALLED_S: Final = 0.5
 would still call itself the primary for about 10 s, so the Sentinels are asked again."""
 
 COUNTS_S: Final = 0.05
-"""In a stream of publications, their counts of receivers are read this often. Otherwise each count
+"""In a stream of messages, their counts of receivers are read this often. Otherwise each count
 would wake the I/O thread."""
 
 
@@ -104,13 +104,13 @@ class RedisAdapter(BrokerClient):
         self._replies = Framer(cut_redis)  # for the publishing connection
         self._replied_at = -inf
         self._unanswered = deque[tuple[str, bool]]()
-        """The commands on the publishing connection that await a reply, oldest first. A publication
+        """The commands on the publishing connection that await a reply, oldest first. A message
         is its tag, and whether this node subscribes to its subject too."""
         self._role_answers = deque[asyncio.Future[None]]()  # one for each open role question
         self._notices = asyncio.Semaphore(0)
         """Counts the replies on the subscribing connection: to SUBSCRIBE, and to PING."""
         self._failover_suspected = asyncio.Event()
-        self._test_count = -1  # the server's count for the test publication; -1: not known yet
+        self._test_count = -1  # the server's count for the test message; -1: not known yet
         self._unreported: list[str] = []  # tags for `on_nobody`, kept until that count is known
 
     # ---------------------------------------------------------------- the server
@@ -181,7 +181,7 @@ class RedisAdapter(BrokerClient):
         return owner, await self._open_publisher(owner)
 
     async def _keep_checking(self) -> None:
-        """Check for a failover whenever a publication has no receiver.
+        """Check for a failover whenever a message has no receiver.
 
         The peer may have noticed the failover first, and moved to the new primary.
         """
@@ -218,7 +218,7 @@ class RedisAdapter(BrokerClient):
             await self._notices.acquire()
         self._subjects = subjects
         self.publish(test_subject, b"", _TEST_TAG)
-        await self._ask_role()  # its answer follows the count of the test publication
+        await self._ask_role()  # its answer follows the count of the test message
         self._listener.spawn(self._keep_checking())
         if self._sentinels is not None:
             self._sentinels.follow(self._listener)  # keep asking them for the primary
@@ -287,7 +287,7 @@ class RedisAdapter(BrokerClient):
 
     def _report_nobody(self) -> None:
         tags, self._unreported = self._unreported, []
-        # A server that counted 0 for the test publication would do so for running peers too, so
+        # A server that counted 0 for the test message would do so for running peers too, so
         # its tags are dropped. A count that is too high causes no false report.
         if self._test_count != 0:
             for tag in tags:

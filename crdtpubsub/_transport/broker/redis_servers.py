@@ -23,7 +23,7 @@ from crdtpubsub._transport.broker.urls import BrokerUrl, SentinelAnswer, Server
 from crdtpubsub._util.system import monotonic
 
 SLOT_SUFFIX: Final = ".{crdtpubsub}"
-"""Nodes detect an absent peer by the count of a publication's receivers, and a server counts only
+"""Nodes detect an absent peer by the count of a message's receivers, and a server counts only
 its own subscribers. So in a Cluster, this hash tag puts all subjects into one slot."""
 
 SENTINEL_PAUSE_S: Final = 1.0
@@ -37,7 +37,7 @@ ANSWER_KEPT_S: Final = 30.0
 """How long the last answer of an unresponsive Sentinel outvotes answers with a lower epoch. The
 time is limited because epochs restart when Sentinels are replaced."""
 RECHECK_S: Final = 0.1
-"""A publication without a receiver triggers a check for a failover, but at most this often."""
+"""A message without a receiver triggers a check for a failover, but at most this often."""
 
 _REPLACED: Final = "the Sentinels name another primary"
 

@@ -78,9 +78,9 @@ class BrokerSession:
             on_connected: is called after the login. If it publishes, the server handles that before
                 this node's subscriptions.
             on_subscribed: gets whether the server has counted the subscribers of a test
-                publication correctly. `on_nobody` depends on that count.
+                message correctly. `on_nobody` depends on that count.
             on_received: gets the subject and the bytes of each message.
-            on_nobody: gets the tag that the caller gave a publication, if that had no subscriber.
+            on_nobody: gets the tag that the caller gave a message, if that had no subscriber.
             on_forwarding: gets, after each ping, the time up to which the server has worked.
         """
         self._loop = loop

@@ -16,7 +16,7 @@ This class connects these parts:
     host      what `poll` sleeps in: the mesh, or a stand-in. Its selector watches all sockets
 
 A node subscribes to two *subjects*, channels of the broker: its address, a hash of its endpoint,
-and `ALL`. A publication has a *tag*, usually the receiver's address. If the subject has no
+and `ALL`. A message has a *tag*, usually the receiver's address. If the subject has no
 subscriber, the roster gets that tag back, and so learns which node may be gone.
 
 `lend` hands the inbound connection to another thread, the *borrower*, which then reads the frames
