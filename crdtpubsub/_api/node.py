@@ -483,7 +483,8 @@ class Node(ScopeBase):
         Use it for a rolling restart. It works in four steps:
 
         1. `draining` becomes true, and `join`, `client` and `subscribe` raise `ClosedError`. The
-           clients leave all channels, without an `Exit`. Messages in flight are still received.
+           clients leave all channels, without an `Exit`. Messages in flight are still received,
+           but requests in flight are refused, and go to another member if there is one.
            Subscriptions with `outlives_drain=True` are exempt from steps 1 and 2.
         2. It waits until the received requests are answered, and until each `async for` loop and
            `handle` call over a client or subscription has finished its current and queued items.

@@ -151,6 +151,8 @@ def test_late_starter_has_the_settings_and_drains_under_load(fleet: Fleet, metho
     with ThreadPoolExecutor(10) as pool:
         replies = [pool.submit(fleet.ask, worker) for _ in range(10)]  # no failover hides a loss
         wait_until(lambda: fleet.requests_sent() == sent + 10, timeout=WAIT_S)
+        # A draining node refuses the requests that are still in flight.
+        assert fleet.node.publish("greeter", "behind the requests", confirm=WAIT_S).complete
         parent.terminate()
     assert [reply.result() for reply in replies] == ["Hi, Ann"] * 10
     assert parent.wait(WAIT_S) == 0
