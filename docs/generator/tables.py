@@ -280,7 +280,8 @@ def counters_page() -> Iterator[str]:
         "`node.stats().counters` has these counters, and `NodeCollector` exports them to\n"
         "[Prometheus](../monitoring.md#prometheus). Each counts from the start of the node. The\n"
         "gauges show a current value instead. Only a node with a broker has the counters that\n"
-        "begin with `transport_broker_`.\n\n"
+        "begin with `transport_broker_`. The series `crdtpubsub_node_info` is always 1, and has\n"
+        "the labels `cluster_name` and `node_id`.\n\n"
         "Each table lists the counters with their own metric first. A *record* is one item in a\n"
         "frame, such as a batch of messages. The [glossary](../glossary.md) has the other terms.",
     )
