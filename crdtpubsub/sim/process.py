@@ -258,6 +258,7 @@ class Process(NoClients):
 
         # The state of the driver.
         self._inbox: deque[bytes | Event | Command] = deque()  # waits for the process to run
+        self._nested_effects: list[Effect] | None = None  # a list while effects are performed
         self._callers = Callers(self.feed, self.clock, world.later)
         self.call = self._callers.start
         self._inputs_before_tick = 0  # with a `Cpu`: how many inputs remain in the current batch
@@ -517,7 +518,16 @@ class Process(NoClients):
         self._end_turn()
 
     def _perform_effects(self, *, writes: Iterable[NodeId] | None = None) -> None:
-        effects = self._performer.perform()
+        if self._nested_effects is not None:  # the checks need the outer call's effects first
+            self._nested_effects += self._performer.perform()
+            return
+        nested = self._nested_effects = []
+        try:
+            effects = self._performer.perform() + nested
+        finally:
+            self._nested_effects = None
+        if nested:
+            writes = None
         for effect in effects:
             if isinstance(effect, Send | Greet):
                 self.sent[type(effect.record).__name__] += 1
