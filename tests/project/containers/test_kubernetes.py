@@ -90,6 +90,13 @@ def nothing_lost_under_traffic(kubectl):
         before = jobs_done()
         wait_for(lambda: all(len(jobs_done()[pod]) > len(before[pod]) + 10 for pod in pods))
 
+    def warnings():
+        lines = [line for log in kubectl.logs().values() for line in warnings_in(log)]
+        return [line for line in lines if not line.startswith("sent:")]
+
+    # The first pods of a Service can start before its DNS name has an address.
+    of_first_pods = warnings()
+    assert [line for line in of_first_pods if "answer from dns://fleet" not in line] == []
     program = Path(traffic.__file__).read_text("utf-8")
     pod = pod_beside_the_workers(kubectl, "python", "-c", program)
     pod["metadata"]["name"] = "traffic"
@@ -101,8 +108,7 @@ def nothing_lost_under_traffic(kubectl):
     wait_for(lambda: not kubectl.pods("role=worker"))
 
     logs = kubectl.logs()
-    warnings = [line for log in logs.values() for line in warnings_in(log)]
-    assert [line for line in warnings if not line.startswith("sent:")] == []
+    assert sorted(warnings()) == sorted(of_first_pods)
     sent = words_after("sent:", logs["traffic"])
     assert sorted(job for jobs in jobs_done().values() for job in jobs) == sorted(sent)
     print(f"{len(sent)} jobs and requests, {len(logs) - 1} workers")
