@@ -83,10 +83,12 @@ class _Libzmq:
         if len(addresses) > 1:
             raise OSError("this process has two copies of libzmq")
         self.get_errno = ctypes.get_errno
-        self.pointer = ctypes.c_void_p
+        # Arguments that are converted in advance, without `argtypes`, save a fifth of a call.
+        self.pointer = ctypes.c_void_p.from_param
+        self.size = ctypes.c_size_t.from_param
+        self.reference = ctypes.byref
         self.message_type = ctypes.c_uint64 * _MESSAGE_WORDS
         self.send = library.zmq_send
-        self.send.argtypes = ctypes.c_void_p, ctypes.c_char_p, ctypes.c_size_t, ctypes.c_int
         self.init_message = library.zmq_msg_init
         self.receive = library.zmq_msg_recv
         self.data_of = library.zmq_msg_data
@@ -99,8 +101,8 @@ class _LibzmqCalls(_PyzmqCalls):
         super().__init__(socket)
         self._libzmq = libzmq
         self._keeps_gil_until = -inf
-        self._handle = libzmq.pointer(socket.underlying)
-        self._message = libzmq.message_type()  # has the last frame, until the next `receive`
+        self._handle: object = libzmq.pointer(socket.underlying)
+        self._message = libzmq.reference(libzmq.message_type())  # has the last frame
         libzmq.init_message(self._message)
 
     def send(self, frame: bytes) -> bool:
@@ -109,8 +111,9 @@ class _LibzmqCalls(_PyzmqCalls):
             if monotonic() > began_at + COSTLY_RELEASE_S:
                 self._keeps_gil_until = began_at + KEEPING_S
             return is_sent
-        while self._libzmq.send(self._handle, frame, len(frame), NO_WAIT) < 0:
-            if (code := self._libzmq.get_errno()) == errno.EAGAIN:
+        libzmq = self._libzmq
+        while libzmq.send(self._handle, frame, libzmq.size(len(frame)), NO_WAIT) < 0:
+            if (code := libzmq.get_errno()) == errno.EAGAIN:
                 return False
             _raise_unless_interrupted(code)
         return True
@@ -125,7 +128,7 @@ class _LibzmqCalls(_PyzmqCalls):
         return frame
 
     def close(self) -> None:
-        self._handle.value = None  # libzmq rejects a null pointer, and would crash on a freed one
+        self._handle = None  # libzmq rejects a null pointer, and would crash on a freed one
         self._libzmq.close_message(self._message)
 
 

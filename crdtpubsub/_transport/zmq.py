@@ -661,7 +661,12 @@ class InboundSocket:
 
     def _read_rest(self, out: list[bytes], bytes_max: int) -> bool:
         """Append the waiting frames; return False if they exceed `bytes_max`, or more may wait."""
-        size = self._read_all(out)
+        if (data := self._calls.receive()) is None:  # a shortcut: most frames arrive alone
+            return True
+        out.append(data)
+        self._stats["frames_in"] += 1
+        self._stats["bytes_in"] += len(data)
+        size = len(data) + self._read_all(out)
         return size <= bytes_max and not self._may_have_more
 
     def _read_all(self, out: list[bytes]) -> int:
