@@ -136,6 +136,23 @@ def test_wait_may_time_out_only_behind_a_full_buffer(size_bytes, expected):
     assert broken_rules(builder) == expected
 
 
+@pytest.mark.parametrize(
+    ("caller", "missing", "at", "is_allowed"),
+    [
+        ("h2", "h3", 35, True),
+        ("h1", "h3", 35, False),
+        ("h2", "h4", 35, False),
+        ("h2", "h3", 80, False),
+    ],
+)
+def test_only_a_throttled_node_waits_longer_for_a_killed_one(caller, missing, at, is_allowed):
+    builder = Builder()
+    builder.throttle("h2")
+    builder.kill("h3", 20)
+    builder.call(caller, "synced", at, error="NotSeenError", text=f"not confirmed by: {missing}")
+    assert breaks("endless_wait", builder) != is_allowed
+
+
 def test_loss_after_the_last_gap_is_silent() -> None:
     builder = Builder()
     builder.pause("h2", 30, 60)

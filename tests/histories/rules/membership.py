@@ -11,10 +11,12 @@ from tests.histories import records
 from tests.histories.history import Call, History, Process, Subscription
 from tests.histories.outages import HARMLESS_PAUSE_S, Outages, is_short, near, sent_much
 from tests.histories.rules import Violations
-from tests.histories.settings import HOSTS, NEWS, PROPAGATION_S, RECONNECT_S, RPC
+from tests.histories.settings import HOSTS, NEWS, PROPAGATION_S, RECONNECT_S, RPC, kill_detection_s
 
 POLLING_S: Final = 0.5
 """A process records a change of its leadership at most this late."""
+
+THROTTLED_DETECTION_FACTOR: Final = 8
 
 
 def divergence(history: History, outages: Outages) -> Violations:
@@ -98,8 +100,17 @@ def endless_wait(history: History, outages: Outages) -> Violations:
         if call.error in ("", "ClosedError"):
             continue
         is_calm = _is_calm(call, history, outages) and not outages.is_behind(call.at, call.ended_at)
-        if call.operation == "token" or is_calm:
+        if call.operation == "token" or (is_calm and not _awaits_detection(call, history, outages)):
             yield call.at, str(call)
+
+
+def _awaits_detection(call: Call, history: History, outages: Outages) -> bool:
+    """failures.md: detection "takes up to eight times as long on a node that lacks CPU time"."""
+    named = [x for x in history.processes.values() if x.name in call.returned.text]
+    if not (call.process.is_throttled and named and all(x.gone_at < call.at for x in named)):
+        return False
+    detection_s = THROTTLED_DETECTION_FACTOR * kill_detection_s(outages.round_trip_s)
+    return bool(near(outages.all + outages.endings, call.at, call.ended_at, detection_s))
 
 
 def early_met(history: History, outages: Outages) -> Violations:
