@@ -8,12 +8,19 @@ from tests.support.internals import core_of
 @contextmanager
 def unacknowledging(node):
     """Let a node read and answer, but acknowledge nothing, so that send windows to it stay full."""
-    returns = core_of(node).engine.returns
+    core = core_of(node)
+    returns = core.engine.returns
     returns.may_acknowledge = lambda _: False
     try:
         yield
     finally:
         del returns.may_acknowledge
+        # Send the withheld acknowledgements. Without them, the node could count as silent.
+        with core.lock:
+            for node_id in core.engine.cluster.up():
+                core.engine._send_ack(node_id)
+            core.perform()
+        core.transport.wake()
 
 
 def flood(sender, channel):
