@@ -123,7 +123,7 @@ def test_workload_runs_on_the_installed_systems(case, run):
     for rival in rivals:
         ratio = ours["numbers"]["cpu_us"] / rival["numbers"]["cpu_us"]
         assert ours["ratios"][rival["system"]]["cpu_us"] == round(ratio, 3)
-        assert (rival["numbers"]["broker_us"] > 0) == (rival["system"] != "ours-plain")
+        assert (rival["numbers"]["broker_us"] > 0) != rival["system"].startswith("ours-")
 
 
 def test_workload_fails_on_another_tree_that_alters_messages(tmp_path, monkeypatch, capsys):
