@@ -24,8 +24,9 @@ from crdtpubsub._util.system import monotonic
 NO_WAIT: Final = int(zmq.NOBLOCK)
 
 RELEASING_BYTES: Final = 16 * 1024
-"""Sending a frame of this size still releases the GIL. A publisher in a flood then fills the next
-batch meanwhile, which saves a third of the frames and 8 % of the CPU time."""
+"""A frame of this size still releases the GIL. A publisher in a flood then fills the next batch
+meanwhile, which saves a third of the frames and 8 % of the CPU time. On full cores, a reader would
+otherwise run so rarely that its queue overflows."""
 
 COSTLY_RELEASE_S: Final = 0.02
 KEEPING_S: Final = 10.0
@@ -101,6 +102,7 @@ class _LibzmqCalls(_PyzmqCalls):
         super().__init__(socket)
         self._libzmq = libzmq
         self._keeps_gil_until = -inf
+        self._nothing_to_poll = [(socket, 0)]
         self._handle: object = libzmq.pointer(socket.underlying)
         self._message = libzmq.reference(libzmq.message_type())  # has the last frame
         libzmq.init_message(self._message)
@@ -108,8 +110,7 @@ class _LibzmqCalls(_PyzmqCalls):
     def send(self, frame: bytes) -> bool:
         if len(frame) >= RELEASING_BYTES and (began_at := monotonic()) >= self._keeps_gil_until:
             is_sent = super().send(frame)
-            if monotonic() > began_at + COSTLY_RELEASE_S:
-                self._keeps_gil_until = began_at + KEEPING_S
+            self._on_released(began_at)
             return is_sent
         libzmq = self._libzmq
         while libzmq.send(self._handle, frame, libzmq.size(len(frame)), NO_WAIT) < 0:
@@ -125,7 +126,14 @@ class _LibzmqCalls(_PyzmqCalls):
                 return None
             _raise_unless_interrupted(code)
         frame: bytes = libzmq.data_of(self._message)[:size]
+        if size >= RELEASING_BYTES and (began_at := monotonic()) >= self._keeps_gil_until:
+            zmq.zmq_poll(self._nothing_to_poll, 0)  # releases the GIL
+            self._on_released(began_at)
         return frame
+
+    def _on_released(self, began_at: float) -> None:
+        if monotonic() > began_at + COSTLY_RELEASE_S:
+            self._keeps_gil_until = began_at + KEEPING_S
 
     def close(self) -> None:
         self._handle = None  # libzmq rejects a null pointer, and would crash on a freed one
