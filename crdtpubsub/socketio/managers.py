@@ -77,6 +77,7 @@ class AsyncManager(Base, AsyncPubSubManager):
         A session is listed from when its connect handler has accepted it until its disconnect
         handler is called. With `always_connect=True`, or python-socketio before 5.19, it is listed
         before that handler has run. The sessions of a killed process disappear with its members.
+        Other servers see each change shortly afterwards.
 
         Args:
             namespace: the Socket.IO namespace.

@@ -22,6 +22,7 @@ from crdtpubsub import (
     Address,
     ClosedError,
     ConfigError,
+    DrainError,
     Member,
     NoMembersError,
     Outcome,
@@ -761,8 +762,11 @@ class Machine(RuleBasedStateMachine):
             message = self._message(place, channel)
             key = message.data if message.data % 2 else None
             await self.cluster.scopes[place].publish(channel, message.data, key=key)
-            self.model.publish(place.scope, message, None, confirmed=False, key=key)
-            await self.cluster.nodes[place.node].flush(timeout=WAIT_S)
+            audience = self.model.publish(place.scope, message, None, confirmed=False, key=key)
+            workers = [worker for group in audience.groups.values() for worker in group]
+            may_be_returned = any(worker.max_pending == 0 for worker in workers)
+            with suppress(DrainError) if may_be_returned else nullcontext():
+                await self.cluster.nodes[place.node].flush(timeout=WAIT_S)
 
     async def _publish_everywhere(self, place: Place) -> None:
         """Check that the routes of a neighbour are right for each channel."""

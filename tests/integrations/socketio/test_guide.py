@@ -53,7 +53,11 @@ async def test_programs_of_the_guide_share_their_rooms(tmp_path: Path) -> None:
         async with visits() as visit:
             ann, bob, cid = [await visit(port) for port in (asgi, asgi, flask)]
             await ann.ask("join", "lobby")
-            assert set(await bob.ask("join", "lobby")) == {ann.sid, bob.sid}
+
+            async def bob_sees_both() -> bool:  # another worker sees Ann's join a moment later
+                return set(await bob.ask("join", "lobby")) == {ann.sid, bob.sid}
+
+            await until(bob_sees_both)
             await ann.ask("say", "lobby", "hello")
             script = [sys.executable, "-W", "error", "notify.py"]
             await asyncio.to_thread(subprocess.run, script, cwd=tmp_path, check=True)
