@@ -764,6 +764,7 @@ class Machine(RuleBasedStateMachine):
             await self.cluster.scopes[place].publish(channel, message.data, key=key)
             audience = self.model.publish(place.scope, message, None, confirmed=False, key=key)
             workers = [worker for group in audience.groups.values() for worker in group]
+            workers += [] if key is None else audience.plain
             may_be_returned = any(worker.max_pending == 0 for worker in workers)
             with suppress(DrainError) if may_be_returned else nullcontext():
                 await self.cluster.nodes[place.node].flush(timeout=WAIT_S)
