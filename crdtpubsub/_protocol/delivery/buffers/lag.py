@@ -9,7 +9,6 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
-from crdtpubsub._protocol.delivery.buffers.entry import QueueEntry
 from crdtpubsub._protocol.delivery.buffers.outbox import Outbox
 
 BEHIND_S: Final = 5.0
@@ -23,7 +22,8 @@ class Lag:
     """The lag of one link, for as long as that has unacknowledged messages."""
 
     def __init__(self) -> None:
-        self._timed: QueueEntry | None = None
+        # Not the entry itself, which would stay in memory after the outbox has dropped it.
+        self._timed_serial: int | None = None
         self._timed_at = 0.0
         self._last_s = 0.0  # of the entry that was timed before
         self._report_at = inf
@@ -31,9 +31,10 @@ class Lag:
 
     def update(self, outbox: Outbox, now: float) -> float | None:
         """Measure again. Return the lag once, when the peer has stayed behind for `LASTING_S`."""
-        if self._timed is None or self._timed not in outbox.unacknowledged():
-            self._last_s = 0.0 if self._timed is None else now - self._timed_at
-            self._timed = next((x for x in outbox.newest_first() if x.messages), None)
+        serial = self._timed_serial
+        if serial is None or all(x.serial != serial for x in outbox.unacknowledged()):
+            self._last_s = 0.0 if serial is None else now - self._timed_at
+            self._timed_serial = next((x.serial for x in outbox.newest_first() if x.messages), None)
             self._timed_at = now
         lag_s = max(self._last_s, now - self._timed_at)
         if lag_s <= BEHIND_S:
