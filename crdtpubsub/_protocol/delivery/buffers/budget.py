@@ -11,7 +11,7 @@ SHARED_BYTES: Final = 4096
 """A record of at least this size is counted once, however many outboxes share it. Shorter records
 are counted per outbox, because the queue entry costs about as much as the record."""
 
-ENTRY_BYTES: Final = 128
+ENTRY_BYTES: Final = 256
 """The memory overhead of one queue entry, which is charged for each short record."""
 
 

@@ -24,7 +24,7 @@ from crdtpubsub._protocol.wire.messages import KNOWS_PREFETCH, MESSAGE, Envelope
 from crdtpubsub.names import NodeId
 
 RUN_BYTES_MAX: Final = 64 * 1024
-"""Jobs share a record up to this size. Each counts at least 128 bytes, so they fit one batch."""
+"""Jobs share a record up to this size. Each counts at least 256 bytes, so they fit one batch."""
 
 
 class Forwarder:
