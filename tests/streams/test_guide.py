@@ -104,7 +104,7 @@ async def test_fastapis_own_response_resumes_and_outlasts_sigterm(tmp_path: Path
 
 @pytest.mark.slow
 def test_the_tests_of_the_testing_page_pass(tmp_path: Path) -> None:
-    pytest.importorskip("httpx2")
+    pytest.importorskip("httpx2", reason="httpx2 is not installed: pip install -e '.[dev]'")
     save_programs("docs/guide/streams/fastapi.md", tmp_path)
     save_programs("docs/guide/testing.md", tmp_path)
     command = [sys.executable, "-m", "pytest", "-W", "error", "-p", "no:hypothesispytest"]
