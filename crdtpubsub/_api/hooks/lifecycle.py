@@ -12,7 +12,8 @@ has run, so the last step of the exit closes such *late* nodes.
     uvicorn after SIGTERM     `_CapturedSignals`
     RQ job                    `_JobExit`
 
-Each hook also logs the jobs that a loop was still reading when its node closed earlier.
+Each hook also logs the last losses, such as the jobs that a loop was still reading when its node
+closed earlier.
 
 Some hooks need private attributes of other libraries. If one is missing, `private_attribute` logs
 its `otherwise` text, and returns None.
@@ -96,6 +97,11 @@ def _close_all(**_signal_args: object) -> None:  # Celery's signal passes keywor
     for node in nodes:
         node.close()
     wait_for_log_threads()
+    _report_last_losses()
+
+
+def _report_last_losses() -> None:
+    """Log the losses that show only after the nodes have closed."""
     log_deferred_warnings()
     for reporter in list(_loss_reporters):
         reporter.report_losses()
@@ -104,7 +110,7 @@ def _close_all(**_signal_args: object) -> None:  # Celery's signal passes keywor
 def _close_late_nodes() -> None:
     if not all(node.status.closing for node in list(_running)):
         _close_all()
-    log_deferred_warnings()  # the application may have closed a late node itself
+    _report_last_losses()  # the application may have closed a late node itself
 
 
 class _ExitHook:
@@ -288,7 +294,7 @@ def _stop_after_job() -> None:
         for node in nodes:
             run(wait_until(node.end_bell, node.stopped, timeout_s=until - monotonic()))
     finally:
-        log_deferred_warnings()
+        _report_last_losses()
 
 
 def _forget_in_child() -> None:
