@@ -153,6 +153,15 @@ def test_only_a_throttled_node_waits_longer_for_a_killed_one(caller, missing, at
     assert breaks("endless_wait", builder) != is_allowed
 
 
+def test_end_of_another_process_does_not_prolong_the_detection_of_a_killed_one():
+    builder = Builder()
+    builder.throttle("h2")
+    builder.kill("h3", 20)
+    builder.kill("h4", 62)
+    builder.call("h2", "synced", 80, error="NotSeenError", text="not confirmed by: h3")
+    assert breaks("endless_wait", builder)
+
+
 def test_loss_after_the_last_gap_is_silent() -> None:
     builder = Builder()
     builder.pause("h2", 30, 60)

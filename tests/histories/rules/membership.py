@@ -110,7 +110,10 @@ def _awaits_detection(call: Call, history: History, outages: Outages) -> bool:
     if not (call.process.is_throttled and named and all(x.gone_at < call.at for x in named)):
         return False
     detection_s = THROTTLED_DETECTION_FACTOR * kill_detection_s(outages.round_trip_s)
-    return bool(near(outages.all + outages.endings, call.at, call.ended_at, detection_s))
+    names = {process.name for process in named}
+    faults = [ending for ending in outages.endings if ending.process in names]
+    faults += [fault for process in named for fault in outages.between(call.process, process)]
+    return bool(near(faults, call.at, call.ended_at, detection_s))
 
 
 def early_met(history: History, outages: Outages) -> Violations:
