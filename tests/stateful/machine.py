@@ -765,9 +765,13 @@ class Machine(RuleBasedStateMachine):
             audience = self.model.publish(place.scope, message, None, confirmed=False, key=key)
             workers = [worker for group in audience.groups.values() for worker in group]
             workers += [] if key is None else audience.plain
-            may_be_returned = any(worker.max_pending == 0 for worker in workers)
-            with suppress(DrainError) if may_be_returned else nullcontext():
+            without_queue = sum(worker.max_pending == 0 for worker in workers)
+            try:
                 await self.cluster.nodes[place.node].flush(timeout=WAIT_S)
+            except DrainError as error:
+                copies = sum(count for _, count in error.publications.values())
+                if not 0 < copies <= without_queue:
+                    raise
 
     async def _publish_everywhere(self, place: Place) -> None:
         """Check that the routes of a neighbour are right for each channel."""
