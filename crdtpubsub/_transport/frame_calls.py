@@ -1,9 +1,10 @@
-"""Sends and receives the frames of a ZeroMQ socket without releasing the GIL.
+"""Sends and receives the frames of a ZeroMQ socket, and keeps the GIL for all small ones.
 
 pyzmq releases the GIL in each call, even in one that cannot block. Beside a computing thread, the
 caller then waits a whole switch interval, 5 ms, to get it back. That limits a node to 200 frames a
 second, and to 30 if its process has a tenth of a core. So these calls go to pyzmq's own libzmq
-through `ctypes.PyDLL`, which keeps the GIL. None of them blocks.
+through `ctypes.PyDLL`, which keeps the GIL. None of them blocks. A large frame does release the
+GIL, as long as that costs little: see `RELEASING_BYTES`.
 
 pyzmq's calls remain where that library is not accessible, as on Windows, whose wheels link it
 statically, or where the process has a second one.
@@ -77,7 +78,8 @@ class _Libzmq:
         import ctypes  # noqa: PLC0415  (some builds of Python lack it)
 
         # A lookup in the extension module also searches the libraries that it depends on.
-        library = ctypes.PyDLL(sys.modules[zmq.backend.Socket.__module__].__file__, use_errno=True)
+        path = sys.modules[zmq.backend.Socket.__module__].__file__
+        library = ctypes.PyDLL(path, use_errno=True)
         # A host such as uWSGI may have loaded another libzmq first, which pyzmq then calls instead.
         global_send = getattr(ctypes.PyDLL(None), "zmq_send", library.zmq_send)
         addresses = {ctypes.cast(x, ctypes.c_void_p).value for x in (global_send, library.zmq_send)}
@@ -92,12 +94,14 @@ class _Libzmq:
         self.send = library.zmq_send
         self.init_message = library.zmq_msg_init
         self.receive = library.zmq_msg_recv
-        self.data_of = library.zmq_msg_data
+        self.data_of = ctypes.PyDLL(path).zmq_msg_data  # it cannot fail, so it need not save errno
         self.data_of.restype = ctypes.POINTER(ctypes.c_char)
         self.close_message = library.zmq_msg_close
 
 
 class _LibzmqCalls(_PyzmqCalls):
+    """Each function is read into a local name: CPython calls an attribute like a slow method."""
+
     def __init__(self, libzmq: _Libzmq, socket: zmq.Socket[bytes]) -> None:
         super().__init__(socket)
         self._libzmq = libzmq
@@ -108,24 +112,28 @@ class _LibzmqCalls(_PyzmqCalls):
         libzmq.init_message(self._message)
 
     def send(self, frame: bytes) -> bool:
-        if len(frame) >= RELEASING_BYTES and (began_at := monotonic()) >= self._keeps_gil_until:
+        size = len(frame)
+        if size >= RELEASING_BYTES and (began_at := monotonic()) >= self._keeps_gil_until:
             is_sent = super().send(frame)
             self._on_released(began_at)
             return is_sent
-        libzmq = self._libzmq
-        while libzmq.send(self._handle, frame, libzmq.size(len(frame)), NO_WAIT) < 0:
-            if (code := libzmq.get_errno()) == errno.EAGAIN:
+        send = self._libzmq.send
+        as_size = self._libzmq.size
+        while send(self._handle, frame, as_size(size), NO_WAIT) < 0:
+            if (code := self._libzmq.get_errno()) == errno.EAGAIN:
                 return False
             _raise_unless_interrupted(code)
         return True
 
     def receive(self) -> bytes | None:
-        libzmq = self._libzmq
-        while (size := libzmq.receive(self._message, self._handle, NO_WAIT)) < 0:
-            if (code := libzmq.get_errno()) == errno.EAGAIN:
+        receive = self._libzmq.receive
+        while (size := receive(self._message, self._handle, NO_WAIT)) < 0:
+            get_errno = self._libzmq.get_errno
+            if (code := get_errno()) == errno.EAGAIN:
                 return None
             _raise_unless_interrupted(code)
-        frame: bytes = libzmq.data_of(self._message)[:size]
+        data_of = self._libzmq.data_of
+        frame: bytes = data_of(self._message)[:size]
         if size >= RELEASING_BYTES and (began_at := monotonic()) >= self._keeps_gil_until:
             zmq.zmq_poll(self._nothing_to_poll, 0)  # releases the GIL
             self._on_released(began_at)

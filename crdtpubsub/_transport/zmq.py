@@ -473,7 +473,11 @@ class ZmqTransport:
         return sorted(accepted)
 
     def check_hosts(self, endpoints: Iterable[str]) -> None:
-        """If one stops listening, `poll` starts a refusal check, at most once in `RETRY_S`."""
+        """Keep checking whether a process listens at these endpoints.
+
+        If a paused peer stops listening, `poll` checks whether its endpoint refuses connections,
+        at most once in `RETRY_S`.
+        """
         self._check_usable()
         wanted = {x: self._links[x].at for x in endpoints if x in self._links}
         self._host_checks.update(wanted)
@@ -661,12 +665,9 @@ class InboundSocket:
 
     def _read_rest(self, out: list[bytes], bytes_max: int) -> bool:
         """Append the waiting frames; return False if they exceed `bytes_max`, or more may wait."""
-        if (data := self._calls.receive()) is None:  # a shortcut: most frames arrive alone
+        if (frame := self._calls.receive()) is None:  # a shortcut: most frames arrive alone
             return True
-        out.append(data)
-        self._stats["frames_in"] += 1
-        self._stats["bytes_in"] += len(data)
-        size = len(data) + self._read_all(out)
+        size = self._append(out, frame) + self._read_all(out)
         return size <= bytes_max and not self._may_have_more
 
     def _read_all(self, out: list[bytes]) -> int:
@@ -675,14 +676,10 @@ class InboundSocket:
         until = monotonic() + DRAIN_MAX_S
         self._may_have_more = True
         for _ in range(DRAIN_FRAMES_MAX):
-            data = self._calls.receive()
-            if data is None:
+            if (frame := self._calls.receive()) is None:
                 self._may_have_more = False
                 break
-            out.append(data)
-            self._stats["frames_in"] += 1
-            self._stats["bytes_in"] += len(data)
-            size += len(data)
+            size += self._append(out, frame)
             if size >= DRAIN_BYTES_MAX or monotonic() >= until:
                 break
         return size
@@ -692,13 +689,16 @@ class InboundSocket:
 
         Each part of a multipart message counts as a frame of its own.
         """
-        data = self._calls.receive()
-        if data is None:
-            return True
-        out.append(data)
+        frame = self._calls.receive()
+        return frame is None or self._append(out, frame) <= bytes_max
+
+    def _append(self, out: list[bytes], frame: bytes) -> int:
+        """Append and count a received frame, and return its size."""
+        out.append(frame)
+        size = len(frame)
         self._stats["frames_in"] += 1
-        self._stats["bytes_in"] += len(data)
-        return len(data) <= bytes_max
+        self._stats["bytes_in"] += size
+        return size
 
     def close(self) -> None:
         """Close the socket, discarding unread frames."""

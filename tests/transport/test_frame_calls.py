@@ -1,4 +1,4 @@
-"""Both ways to send and receive a frame behave alike, and only pyzmq's releases the GIL."""
+"""Both ways to send and receive a frame behave alike; ours keeps the GIL for small frames."""
 
 import os
 import subprocess

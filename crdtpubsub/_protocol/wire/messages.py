@@ -78,7 +78,8 @@ BOTH_COUNTS: Final = 1 << 62
 COUNT_BITS: Final = 31
 
 
-class Envelope(NamedTuple):
+@fast_dataclass
+class Envelope:
     """What many messages have in common: their kind and their receivers. See `envelope_of`."""
 
     packed: bytes  # the other fields, as they travel

@@ -80,7 +80,7 @@ class Notation:
             kind = MESSAGE_KINDS.split()[envelope.kind]
             parts = [
                 f"#{next(message_numbers)} {kind} {self._value(payload)}",
-                self._fields(envelope._replace(packed=b"", kind=0)),
+                self._fields(replace(envelope, packed=b"", kind=0)),
                 self._field("headers", headers),
                 self._field("number", number),
                 self._field("value", value),

@@ -17,8 +17,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import groupby
-from operator import itemgetter
+from itertools import groupby, repeat
+from operator import is_, itemgetter
 from typing import Final
 
 from crdtpubsub._crdt.delta import Delta
@@ -220,8 +220,7 @@ def entries_of(encoder: Encoder, rows: Sequence[Row], since: float) -> list[Queu
         payloads = [*map(_PAYLOAD_OF, part)]
         headers = [*map(_HEADERS_OF, part)]
         first = envelopes[0]
-        # The test of the last envelope is a shortcut, which spares most mixed batches the count.
-        has_one_envelope = first is envelopes[-1] and envelopes.count(first) == count
+        has_one_envelope = all(map(is_, envelopes, repeat(first)))
         if has_one_envelope:
             envelopes = [first]  # it is sent once, for all rows
         kinds = [envelope.kind for envelope in envelopes]

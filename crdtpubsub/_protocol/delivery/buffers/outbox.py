@@ -488,15 +488,14 @@ class Outbox:
         if record is not None:
             records.append(record)
 
-    @property
-    def idle(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether a bound outbox is empty and within its send window, and sends batches."""
         if self._records or self._urgent or self._greetings or self.translate:
             return False
         return self.in_flight_bytes < self.window.bytes and not self.window.collects
 
     def record_direct_send(self, entry: QueueEntry, now: float) -> tuple[int, int, int]:
-        """Account for one message that bypasses the queue of an `idle` outbox.
+        """Account for one message that bypasses the queue of an idle outbox.
 
         This shortcut does the work of `add_if_room`, `next_frame` and `next_seq`. Return the
         frame's `seq`, the message's number and the flags.

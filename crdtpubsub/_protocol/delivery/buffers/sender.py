@@ -344,7 +344,7 @@ class Sender(Queues):
             link = self.bound.get(to)
             if link is None or to in self.lines or to in self.held:
                 return None
-            if link.blocked or link.stalled or link.parked or not link.outbox.idle:
+            if link.blocked or link.stalled or link.parked or not link.outbox.is_idle():
                 return None
             links.append(link)
         return links

@@ -38,6 +38,7 @@ then has no successors.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from itertools import islice
 from math import inf
 from typing import Final
@@ -353,7 +354,7 @@ class LateRouting:
                 rows_of[node_id].append(row)
             envelope, payload, headers, _, _ = row
             if audience.key is not None:  # the envelope of a broadcast lacks the key
-                envelope = envelope._replace(key=audience.key)
+                envelope = replace(envelope, key=audience.key)
             job = envelope, payload, headers, NO_NUMBER, NO_VALUE
             for group in groups:
                 eligible = [*jobs.eligible_members(job, group)]
