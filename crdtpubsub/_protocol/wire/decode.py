@@ -12,9 +12,9 @@ raises only `FrameError`. A frame has these parts:
 For the usual frame, a single batch, `Decoder.read` takes a shortcut: it returns an `Arrival` and
 builds no `Frame`.
 
-Two limits bound the memory that a malicious body can claim. `_LIMITS`, at the end of this file,
-lets no array have more than `CHUNK` items, because msgpack allocates an array as soon as it reads
-the length. `_ContainerLimit` limits the number of arrays and maps.
+Two limits bound the memory that a malicious body can claim. `_within_limits` lets no array have
+more than `CHUNK` items, because msgpack allocates an array as soon as it reads the length.
+`_ContainerLimit` limits the number of arrays and maps.
 
 The constant `CHUNK` is unrelated to *chunks*, the `Chunk` records that each carry a part of a
 record that is too long for one frame. The caller joins those, and calls `Decoder.record`.

@@ -95,6 +95,9 @@ class Envelope:
     key: bytes | None
     ignores_prefetch: bool = False  # only for a node with `KNOWS_PREFETCH`
 
+    def __hash__(self) -> int:
+        return hash(self.packed)  # `bytes` caches its hash
+
 
 Row = tuple[Envelope, bytes, dict[str, str], int, int]
 """One message: `(envelope, payload, headers, number, value)`.
