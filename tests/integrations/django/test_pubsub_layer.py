@@ -141,7 +141,14 @@ async def test_queue_is_full_at_16_mib_and_its_process_logs_that(sender_index, c
 
 
 @pytest.mark.parametrize(
-    "start", ["main()", "multiprocessing.get_context('fork').Process(target=main).start()"]
+    "start",
+    [
+        "main()",
+        pytest.param(
+            "multiprocessing.get_context('fork').Process(target=main).start()",
+            marks=needs_unix("fork"),
+        ),
+    ],
 )
 def test_overflow_just_before_the_exit_is_logged(start):
     program = f"""if True:
