@@ -76,11 +76,10 @@ until(Holds) -> case Holds() of true -> ok; false -> timer:sleep(1), until(Holds
 count(Group) -> length(pg:get_members(Group)).
 
 %% Woken by pg:monitor's news; false when time is up.
-saw(Group, N) -> saw(Group, fun(M) -> M =:= N end, 60000).
-saw(Group, Holds, LimitMs) ->
+saw(Group, Size) ->
     {Ref, Members} = pg:monitor(Group),
-    Timer = erlang:send_after(LimitMs, self(), {late, Ref}),
-    Done = saw_more(Ref, Group, length(Members), Holds),
+    Timer = erlang:send_after(60000, self(), {late, Ref}),
+    Done = saw_more(Ref, Group, length(Members), fun(N) -> N =:= Size end),
     erlang:cancel_timer(Timer),
     pg:demonitor(Ref),
     Done.
@@ -151,10 +150,13 @@ role(<<"joiner">>, [[Channels, Members]]) ->
 
 role(<<"watcher">>, [[Channels, Members], LimitS]) ->
     met(1),
+    Last = channel(Channels - 1),
+    %% Not saw/2: its pg:demonitor would wait behind the backlog of joins, long after the limit.
+    {Ref, []} = pg:monitor(Last),
     say(ready),
     End = now_s() + LimitS,
-    Last = channel(Channels - 1),
-    saw(Last, fun(M) -> M >= Members end, round(LimitS * 1000)),
+    erlang:send_after(round(LimitS * 1000), self(), {late, Ref}),
+    saw_more(Ref, Last, 0, fun(N) -> N >= Members end),
     Names = [channel(N) || N <- lists:seq(0, Channels - 1)],
     say(#{there => settled(Names, Channels * Members, End), at => now_s()}),
     read_order();
