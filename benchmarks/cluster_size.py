@@ -8,12 +8,13 @@ Measures  Forming: from the first start until every node has a link to every oth
 Excludes  The import of the library.
 Run       python -m benchmarks.cluster_size --nodes 100 150 --killed-of 40
           python -m benchmarks.cluster_size --nodes 100 --batch 5 --killed-of 0
-Prints    A JSON line a case: formed_s or gone_s, and false_downs.
+Prints    A JSON line a case: formed_s or the median gone_s of `--repeat` runs, and false_downs.
 """
 
 from __future__ import annotations
 
 import asyncio
+from statistics import median
 from time import monotonic
 
 from benchmarks.harness.command import Parser, run_command
@@ -83,7 +84,8 @@ def forming(nodes: int, batch: int) -> None:
     emit("cluster_size", case, formed_s=formed_s, false_downs=false_downs)
 
 
-def killing(nodes: int) -> None:
+def _kill_half(nodes: int) -> tuple[float, int]:
+    """Return the time until all deaths were reported, and the number of false reports."""
     with Children() as children:
         workers, _ = _form(children, nodes, nodes)
         survivors, victims = workers[: nodes // 2], workers[nodes // 2 :]
@@ -91,11 +93,16 @@ def killing(nodes: int) -> None:
         _kill(victims)
         died_at = _await_view(survivors, deaths=len(victims))
         _kill(survivors)
+    return max(died_at) - start, len(died_at) - len(survivors) * len(victims)
+
+
+def killing(nodes: int, repeat: int) -> None:
+    runs = [_kill_half(nodes) for _ in range(repeat)]
     emit(
         "cluster_size",
-        f"{len(victims)} of {nodes} nodes are killed",
-        gone_s=round(max(died_at) - start, 3),
-        false_downs=len(died_at) - len(survivors) * len(victims),
+        f"{nodes - nodes // 2} of {nodes} nodes are killed",
+        gone_s=round(median(gone_s for gone_s, _ in runs), 3),
+        false_downs=sum(false_downs for _, false_downs in runs),
     )
 
 
@@ -104,12 +111,13 @@ def main() -> None:
     cli.add_argument("--nodes", type=int, nargs="*", default=[100])
     cli.add_argument("--batch", type=int, help="start this many at a time; the default is all")
     cli.add_argument("--killed-of", type=int, default=40, help="kill half of this many; 0: skip")
+    cli.add_argument("--repeat", type=int, default=5, help="runs of the killing")
     args = cli.parse_args()
     for nodes in steps(args.nodes, "forming {} nodes"):
         forming(nodes, args.batch or nodes)
     if args.killed_of:
         with PROGRESS.step(f"killing half of {args.killed_of} nodes"):
-            killing(args.killed_of)
+            killing(args.killed_of, args.repeat)
 
 
 if __name__ == "__main__":
