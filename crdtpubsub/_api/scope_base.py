@@ -553,7 +553,11 @@ class ScopeBase:
             raise ConfigError("subscribe requires at least one channel or a pattern")
         for channel in channels:
             check_channel(channel)
-        check_flag("outlives_drain", outlives_drain)
+        has_default_flags = visible is True and wait is True and outlives_drain is False
+        if not has_default_flags:
+            check_flag("visible", visible)
+            check_flag("wait", wait)
+            check_flag("outlives_drain", outlives_drain)
         if queue is not None:
             check_group(queue)
             if outlives_drain:
@@ -567,8 +571,6 @@ class ScopeBase:
                 "channel of the same name"
             )
         warn_of_wildcards(channels, patterns)
-        check_flag("visible", visible)
-        check_flag("wait", wait)
         if max_pending == 0:
             raise ConfigError("max_pending must be at least 1, got 0; only client() accepts 0")
         # All checks precede `_open_client`, which may replace a client. Patterns have no metadata.
