@@ -61,15 +61,18 @@ def assemble(directory: str, place: Path, tmp_path_factory: pytest.TempPathFacto
     (place / directory / "test_package.py").write_text(PACKAGE_CHECK, "utf-8")
 
 
-def run_tests(directory: str, place: Path) -> tuple[set[str], set[str]]:
-    """Run the files of a directory, without the nightly tests. Return those that pass and fail."""
+def run_tests(directory: str, place: Path) -> tuple[set[str], set[str], set[str]]:
+    """Run the files of a directory, without the nightly tests.
+
+    Return the tests that pass, those that fail, and those that need the Python that uWSGI embeds.
+    """
     outer = ("PYTEST_", "HYPOTHESIS_PROFILE", "CRDTPUBSUB_TEST_PERCENT")
     env = {name: value for name, value in os.environ.items() if not name.startswith(outer)}
     command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "--junitxml=results.xml"]
     files = sorted((place / directory).glob("test_*.py"))
     code = subprocess.run([*command, *files], cwd=place, env=env, check=False).returncode
     assert code in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED)
-    passed, failed = set(), set()
+    passed, failed, need_other_python = set(), set(), set()
     for case in ET.parse(place / "results.xml").iter("testcase"):
         name = f"{case.get('classname').replace('.', '/')}.py::{case.get('name')}"
         outcomes = {child.tag for child in case}
@@ -77,7 +80,9 @@ def run_tests(directory: str, place: Path) -> tuple[set[str], set[str]]:
             failed.add(name)
         elif "skipped" not in outcomes:
             passed.add(name)
-    return passed, failed
+        elif case.find("skipped").get("message", "").startswith("uWSGI embeds Python"):
+            need_other_python.add(name)
+    return passed, failed, need_other_python
 
 
 @pytest.mark.nightly
@@ -88,12 +93,12 @@ def test_public_tests_of_the_last_release_pass(
     directory: str, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     assemble(directory, tmp_path, tmp_path_factory)
-    passed, failed = run_tests(directory, tmp_path)
+    passed, failed, need_other_python = run_tests(directory, tmp_path)
     corrected = {x for x in CORRECTED if x.partition("::")[0].rpartition("/")[0] == directory}
     assert not failed - corrected, "these tests of the last release fail"
     assert not corrected - failed, "these entries of CORRECTED are stale"
     assert f"{directory}/test_package.py::test_package_is_the_current_one" in passed
-    assert len(passed) >= PASSED_MIN[directory]
+    assert len(passed | need_other_python) >= PASSED_MIN[directory]
 
 
 EXAMPLE: Final = """
