@@ -20,6 +20,7 @@ from typing import Any, ClassVar, Final, TypeVar
 
 from crdtpubsub._crdt.intervals import EMPTY, Ranges, union
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
+from crdtpubsub._protocol.engine.replication.writer import LocalWriter
 from crdtpubsub._protocol.waits.lasting import LastingCall
 from crdtpubsub._protocol.wire.messages import (
     CAPABILITIES,
@@ -357,15 +358,25 @@ class World(Medium):
 
     def open_scope(self, i: int, scope: str, *, sharded: bool = False) -> None:
         """Open a scope on node `i`."""
-        if not sharded:  # sharded scopes have their own checks in `sim/shards.py`
-            self.checks.opening(self.slots[i], scope)
-        # None accepts an open scope in either mode, while False would reject a sharded one.
-        self.slots[i].feed(lambda writer: writer.open_scope(scope, sharded=sharded or None))
+        process = self.slots[i]
+
+        def open_with_checks(writer: LocalWriter) -> None:  # `feed` may run other steps first
+            if not sharded:  # sharded scopes have their own checks in `sim/shards.py`
+                self.checks.opening(process, scope)
+            # None accepts an open scope in either mode, while False would reject a sharded one.
+            writer.open_scope(scope, sharded=sharded or None)
+
+        process.feed(open_with_checks)
 
     def close_scope(self, i: int, scope: str) -> None:
         """Close a scope on node `i`."""
-        self.checks.closing(self.slots[i], scope)
-        self.slots[i].feed(lambda writer: writer.close_scope(scope))
+        process = self.slots[i]
+
+        def close_with_checks(writer: LocalWriter) -> None:
+            self.checks.closing(process, scope)
+            writer.close_scope(scope)
+
+        process.feed(close_with_checks)
 
     def publish(self, i: int, channel: str, payload: bytes, *, scope: str = DEFAULT_SCOPE) -> Sent:
         """Publish on node `i`; return the numbers that a receipt would have."""

@@ -54,6 +54,14 @@ def test_subscriber_neither_waits_nor_sends_a_frame():
     assert world.views("room") == {frozenset({"reader@0"})}
 
 
+def test_scope_opens_while_a_join_waits_in_the_pipe():
+    world = piped()
+    subscribe(world, 0, "room")
+    assert pipes_of(world, 1).content
+    world.open_scope(1, "side")
+    assert "side" in world.slots[1].engine.replication.scopes
+
+
 def test_pipes_are_proved_before_the_first_subscriber_also_with_a_later_peer():
     world = settled()
     assert subscribe(world, 0, "room") == 0
