@@ -41,7 +41,7 @@ PAGES: Final = (*MANUAL_PAGES, ROOT / "README.md")
 PARTS: Final = {
     "everyday": (
         "workloads --cases rooms rooms-paced queue rpc rpc-64 presence-paced"
-        " churn --only nats,redis,redis-pipe,nats-ours,redis-ours"
+        " churn --only nats,redis,redis-pipe,nats-ours,redis-ours --repeat 11"
     ),
     "headlines": "peers --headlines",
     "details": "peers --details --give-up-s 15 --kill-give-up-s 10",
