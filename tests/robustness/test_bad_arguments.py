@@ -33,6 +33,12 @@ CALLS: Final = {str(called): called for called in ASKED}
 CLASSES: Final = sorted({name.partition(".")[0] for name in CALLS})
 
 
+@pytest.fixture(autouse=True)
+def _outside_the_checkout(tmp_path, monkeypatch):
+    """Some of the invalid values are valid relative paths for `state_dir`."""
+    monkeypatch.chdir(tmp_path)
+
+
 def invalid_values(called: Called, name: str) -> list[str]:
     """Choose invalid values for an argument: all nightly, else a quarter that varies by call."""
     some = INVALID if NIGHTLY else list(INVALID)[len(str(called) + name) % 4 :: 4]
