@@ -1,0 +1,94 @@
+"""The data that release 0.9.0 stored opens whole: pickles, maps, digests and state directories."""
+
+import json
+import pickle
+import shutil
+from base64 import b64decode
+from dataclasses import fields
+
+import pytest
+
+from crdtpubsub import ChannelMap, ConfigError, SyncNode
+from tests.project.stored_0_9.write import CLASSES, HEADERS, HERE, LASTING, LOOPBACK, describe
+
+PICKLES = json.loads((HERE / "pickles.json").read_text())
+
+
+def load(text):
+    return pickle.loads(b64decode(text))
+
+
+def stored_value(name):
+    return load(PICKLES["values"][name][0])
+
+
+def without_new_attributes(found, expected):
+    if isinstance(found, dict) and isinstance(expected, dict):
+        shared = [name for name in found if name in expected]
+        return {name: without_new_attributes(found[name], expected[name]) for name in shared}
+    if isinstance(found, list) and isinstance(expected, list) and len(found) == len(expected):
+        return [*map(without_new_attributes, found, expected)]
+    return found
+
+
+@pytest.mark.parametrize("name", PICKLES["values"])
+def test_pickled_value_has_the_same_attributes(name):
+    text, expected = PICKLES["values"][name]
+    assert without_new_attributes(describe(load(text)), expected) == expected
+
+
+@pytest.mark.parametrize("name", PICKLES["fields"])
+def test_each_pickled_field_is_loaded_under_its_own_name(name):
+    """In these pickles, each field holds its name."""
+    text, names = PICKLES["fields"][name]
+    value = load(text)
+    assert type(value) is CLASSES[name]
+    assert [getattr(value, each) for each in names] == names
+    assert [each.name for each in fields(value) if not hasattr(value, each.name)] == []
+
+
+@pytest.mark.parametrize("name", PICKLES["classes"])
+def test_pickled_class_is_the_public_one(name):
+    assert load(PICKLES["classes"][name]) is CLASSES[name]
+
+
+def test_pickled_members_keep_their_metadata_and_group():
+    members = [(each.id, each.meta, each.group) for each in stored_value("members")]
+    assert members == [("ann", [{"n": 1}], ""), ("bob", None, ""), ("worker", None, "workers")]
+
+
+def test_pickled_request_can_be_read_but_not_answered():
+    request = stored_value("request")
+    assert (request.data, request.headers, request.wants_reply) == ({"n": 1}, HEADERS, False)
+    with pytest.raises(ConfigError, match="another process"):
+        request.reply("pong")
+
+
+def test_map_loads_and_merges_a_delta():
+    data = (HERE / "map.bin").read_bytes()
+    rooms = ChannelMap.from_bytes(data)
+    assert rooms.to_bytes() == data
+    rooms.merge((HERE / "delta.bin").read_bytes())
+    clients = {channel: rooms.clients(channel) for channel in rooms.channels()}
+    assert clients == {"café": ("zoë",), "empty": (), "lobby": ("ann", "cy")}
+
+
+def test_digest_is_answered_with_what_its_map_lacks():
+    data, digest = (HERE / "map.bin").read_bytes(), (HERE / "digest.bin").read_bytes()
+    rooms = ChannelMap.from_bytes(data)
+    assert rooms.digest() == digest
+    assert rooms.delta_for(digest) == ChannelMap().to_bytes()
+    rooms.del_client("lobby", "ann")
+    rooms.add_client("lobby", "dan")
+    behind = ChannelMap.from_bytes(data)
+    behind.merge(rooms.delta_for(digest))
+    assert behind.to_bytes() == rooms.to_bytes()
+
+
+@pytest.mark.net
+def test_state_directory_opens_whole(tmp_path):
+    directory = shutil.copytree(HERE / "state", tmp_path / "state")
+    with SyncNode(LOOPBACK, state_dir=directory) as node:
+        node.scope("games").met(0)
+        assert node.channels() == tuple(LASTING[50:])
+        assert node.scope("games").channels() == ("chess",)
