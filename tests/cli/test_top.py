@@ -31,7 +31,6 @@ from tests.cli.helpers import COMMAND, ROOT, WITHIN_S, records, run
 from tests.integrations.asgi.direct import by_token
 from tests.project.examples.browser import browser, installed
 from tests.support.coroutines import async_test
-from tests.support.releases import RELEASES_0_1, unpack_release
 from tests.support.systems import needs_unix
 from tests.support.workers import STUCK, worker
 
@@ -173,24 +172,6 @@ def test_node_that_stopped_before_top_started_is_shown(tmp_path: Path) -> None:
         assert (seen["pid"], seen["answered"], seen["members"]) == (stuck.pid, False, None)
         stuck.send_signal(signal.SIGCONT)
         top_json(lambda s: len(s["nodes"]) == 2 and all(node["answered"] for node in s["nodes"]))
-
-
-@net
-@pytest.mark.nightly
-@needs_unix("pseudo-terminals")
-def test_nodes_of_earlier_releases_are_shown_as_such(
-    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    first, second = (unpack_release(commit, tmp_path_factory) for commit in RELEASES_0_1)
-    with (
-        worker(tmp_path / "a.py", STUCK, package=first),
-        worker(tmp_path / "b.py", STUCK, package=second),
-    ):
-        sample = top_json(lambda s: sum(node["linked"] for node in s["nodes"]) == 2)
-        seen = {(x["earlier_release"], x["answered"], x["pid"], x["host"]) for x in sample["nodes"]}
-        assert seen == {(True, False, None, None)}
-        with top_in_terminal(80, 24, "--every", "0.1") as shows:
-            shows(r"(^stuck +alive .* earlier release\n){2}")
 
 
 @pytest.mark.slow

@@ -57,8 +57,6 @@ class Crew:
     directory: Path
     network_kind: str
     is_sharded: bool = False
-    publisher_package: Path = ROOT
-    leaver_package: Path = ROOT
     leaver_prefetch: int | None = None
     stayer_prefetch: int | None = None
 
@@ -68,11 +66,11 @@ class Crew:
         """End one worker after the other, until `until` says that the race has happened."""
         account = Account()
         with network(self.network_kind) as (first, others), ExitStack() as stack:
-            publisher = self._start(stack, "publisher", self.publisher_package, first)
-            stayer = self._start(stack, "stayer", ROOT, others)
+            publisher = self._start(stack, "publisher", first)
+            stayer = self._start(stack, "stayer", others)
             stayer.ask("subscribe", True, self.stayer_prefetch)
             for number in range(ROUNDS_MAX):
-                leaver = self._start(stack, f"leaver{number}", self.leaver_package, others)
+                leaver = self._start(stack, f"leaver{number}", others)
                 leaver.ask("subscribe", ending not in LEAVE_UNREAD, self.leaver_prefetch)
                 publisher.ask("start_sending", kind, leaver.name)
                 self._end(leaver, ending, publisher, stayer, account)
@@ -127,10 +125,10 @@ class Crew:
         account.counters.update(leaver.ask("counters"))
         leaver.close()
 
-    def _start(self, stack: ExitStack, name: str, package: Path, options: dict[str, Any]) -> Worker:
-        process = Worker(package, 0, name, [], PROGRAM)
+    def _start(self, stack: ExitStack, name: str, options: dict[str, Any]) -> Worker:
+        process = Worker(ROOT, 0, name, [], PROGRAM)
         stack.callback(process.kill)
-        assert process.answer() == str(package / "crdtpubsub" / "__init__.py")
+        assert process.answer() == str(ROOT / "crdtpubsub" / "__init__.py")
         process.ask("start", str(self.directory / name), self.is_sharded, options)
         return process
 

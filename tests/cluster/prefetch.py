@@ -28,16 +28,16 @@ class Team:
             network(setup.removeprefix("sharded "))
         )
 
-    def start(self, name: str, package: Path = ROOT) -> Worker:
-        process = Worker(package, 0, name, [], PROGRAM)
+    def start(self, name: str) -> Worker:
+        process = Worker(ROOT, 0, name, [], PROGRAM)
         self._stack.callback(process.kill)
-        assert process.answer() == str(package / "crdtpubsub" / "__init__.py")
+        assert process.answer() == str(ROOT / "crdtpubsub" / "__init__.py")
         process.ask("start", str(self._directory / name), self._is_sharded, self._options)
         self._options = self._later_options
         return process
 
-    def start_worker(self, name: str, prefetch: int | None = 0, package: Path = ROOT) -> Worker:
-        worker = self.start(name, package)
+    def start_worker(self, name: str, prefetch: int | None = 0) -> Worker:
+        worker = self.start(name)
         worker.ask("work", {} if prefetch is None else {"prefetch": prefetch})
         return worker
 

@@ -1,4 +1,4 @@
-"""A process of any release that evaluates expressions, and the ways in which nodes find it."""
+"""A process that evaluates expressions, and the ways in which nodes find it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.ports import free_port
 NETWORKS: Final = ("local", "seeds", *KINDS)
 
 PROGRAM: Final = """
-import json, sys, threading
+import json, sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 import crdtpubsub
@@ -29,7 +29,6 @@ def start(config={}, **options):
     node = started.enter_context(SyncNode(name=name, config=Config(**config), **options))
 
 def stop():
-    running.close()
     started.close()
 
 def join(channel, **options):
@@ -39,31 +38,11 @@ def join(channel, **options):
 def get(channel):
     return clients[channel].get(timeout=30)
 
-def queued(channel):
-    return [get(channel).data for _ in range(clients[channel].pending)]
-
-def elect(title, **options):
-    elections[title] = running.enter_context(SyncElection(node, title, **options))
-
 def work(scope, **options):
     global worker
     worker = scope.client(**options)
     worker.join("room", wait="all", timeout=30)
     worker.join("jobs", queue="workers", wait="all", timeout=30)
-
-def keep_changing(count):
-    def new_user():
-        (user := node.client()).join("online")
-        return user
-
-    def replace_users():
-        while not ends.wait(0.001):
-            users.pop(0).close()
-            users.append(new_user())
-
-    users, ends = [new_user() for _ in range(count)], threading.Event()
-    running.callback(pool.submit(replace_users).result)
-    running.callback(ends.set)
 
 def read(count):
     received = []
@@ -78,10 +57,8 @@ def read(count):
     return received
 
 _, name, _ = json.loads(sys.argv[1])
-clients, elections, pool = {}, {}, ThreadPoolExecutor()
-if hasattr(crdtpubsub, "RemoteError"):  # since 0.2.0
-    from crdtpubsub.coordination import SyncElection, owner, request_all
-with ExitStack() as started, ExitStack() as running:
+clients, pool = {}, ThreadPoolExecutor()
+with ExitStack() as started:
     print(json.dumps(crdtpubsub.__file__), flush=True)
     for line in sys.stdin:
         try:

@@ -1,4 +1,4 @@
-"""Processes of any release that work in one cluster."""
+"""Child processes that answer commands, one line of JSON each."""
 
 from __future__ import annotations
 
@@ -6,55 +6,18 @@ import json
 import os
 import subprocess
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from tests.support.forking import python
-
-WORKER: Final = """
-import json, sys, threading
-from crdtpubsub import Change, SyncNode
-
-port, name, seeds = json.loads(sys.argv[1])
-node = SyncNode(f"tcp://127.0.0.1:{port}", name=name, seeds=seeds).start()
-room = node.subscribe("room", id=name, meta={"worker": name})
-room.__enter__()
-left, watch = [], node.watch("room")
-next(watch)
-
-def look():
-    for item in watch:
-        if isinstance(item, Change):
-            left.extend(member.id for member in item.left)
-
-threading.Thread(target=look, daemon=True).start()
-print(json.dumps("ready"), flush=True)
-for line in sys.stdin:
-    verb, *given = json.loads(line)
-    if verb == "wait":
-        said = sorted(member.id for member in node.wait_for("room", given[0], timeout=30))
-    elif verb == "count":
-        said = node.count("room")
-    elif verb == "left":
-        said, left[:] = left[:], []
-    elif verb == "publish":
-        receipt = node.publish("room", given[0], confirm=30, headers={"by": name})
-        said = receipt.members
-    elif verb == "read":
-        said = [room.get(timeout=30).data for _ in range(given[0])]
-    print(json.dumps(said), flush=True)
-node.close()
-"""
 
 QUICK = {"suspicion_mult": 1.0, "suspicion_max_mult": 1.0}
 """A silent peer is hidden after about a second."""
 
 
 class Worker:
-    """A process with a node and one member of `room`."""
+    """A process that runs `program` with the crdtpubsub in the directory `package`."""
 
-    def __init__(
-        self, package: Path, port: int, name: str, seeds: list[str], program: str = WORKER
-    ) -> None:
+    def __init__(self, package: Path, port: int, name: str, seeds: list[str], program: str) -> None:
         self.name = name
         self._process = subprocess.Popen(
             [*python(), "-c", program, json.dumps([port, name, seeds])],

@@ -2,7 +2,7 @@
 
 Each candidate has its own, late view of the others' ballots. Processes start, exit, die, lose their
 host, pause and block their loops; jobs fail; the network is split and healed. Candidates have equal
-or different grace periods, and some run the rules of release 0.2.0.
+or different grace periods.
 """
 
 from __future__ import annotations
@@ -17,16 +17,13 @@ import pytest
 
 from crdtpubsub.coordination import election_rules
 from tests.conftest import NIGHTLY, scaled
-from tests.support.releases import unpack_release
 
 TICK_S: Final = 0.1
 PAUSE_MAX_S: Final = 2.0
 HIDDEN_AFTER_S: Final = 2.15
 MEET_MAX_S: Final = 4.0
 SETTLE_MAX_S: Final = 60.0
-RELEASED: Final = -1.0
-"""In a list of grace periods: a candidate of release 0.2.0."""
-GRACES: Final = [[0.0], [0.0], [8.0], [8.0], [8.0, 8.0, 4.0, 0.0], [8.0, 8.0, 8.0, RELEASED]]
+GRACES: Final = [[0.0], [0.0], [8.0], [8.0], [8.0, 8.0, 4.0, 0.0], [8.0, 8.0, 8.0, 0.0]]
 
 
 @dataclass(eq=False, repr=False)  # a repr would follow every path through `known`
@@ -35,7 +32,6 @@ class Process:
     side: int
     candidate: Any
     grace_s: float
-    released: bool
     ballots: list[Any] = field(default_factory=list)  # all that it has published
     known: dict[Process, int] = field(default_factory=dict)  # an index into their `ballots`
     silent_s: dict[Process, float] = field(default_factory=dict)
@@ -54,8 +50,8 @@ class Process:
 
 
 class World:
-    def __init__(self, seed: int, rules: ModuleType, released: ModuleType) -> None:
-        self.rng, self.rules, self.released, self.now = Random(seed), rules, released, 0.0
+    def __init__(self, seed: int, rules: ModuleType) -> None:
+        self.rng, self.rules, self.now = Random(seed), rules, 0.0
         self.quorum = self.rng.choice([1, 1, 2, 3])
         self.graces = GRACES[seed % len(GRACES)]
         self.processes: list[Process] = []
@@ -121,10 +117,9 @@ class World:
 
     def start(self, grace_s: float | None = None) -> Process:
         grace_s = self.rng.choice(self.graces) if grace_s is None else grace_s
-        released = grace_s == RELEASED
-        candidate = (self.released if released else self.rules).Candidate(self.quorum, PAUSE_MAX_S)
+        candidate = self.rules.Candidate(self.quorum, PAUSE_MAX_S)
         name, side = f"{self.rng.getrandbits(32):08x}", self.rng.randrange(self.sides)
-        self.processes.append(Process(name, side, candidate, max(grace_s, 0.0), released))
+        self.processes.append(Process(name, side, candidate, grace_s))
         for other in self.processes:
             if grace_s < other.grace_s and other.paused_in is other.candidate.term:
                 other.excused = other.replaced = other.paused_in
@@ -149,7 +144,7 @@ class World:
             self.pause(process, self.rng.choice([1.5, 1.95] if kind == "pause" else [2.5, 7, 14]))
         elif kind == "stutter" and process.paused_until + 1 < self.now:
             self.stutter(process)
-        elif kind == "fail" and process.job is not None and not process.released:
+        elif kind == "fail" and process.job is not None:
             self.fail(process)
         elif kind == "retry":
             process.failed = process.candidate.failed = False
@@ -253,25 +248,20 @@ class World:
 
     def decide(self, process: Process, visible: list[Process], near: list[Process]) -> None:
         """Run the rules of a process on its view, and publish its ballot."""
-        rules, candidate = self.released if process.released else self.rules, process.candidate
+        rules, candidate = self.rules, process.candidate
 
         def read(owner: Process, index: int) -> Any:
             role, vote = owner.ballots[index]
             fields = (owner.name, owner.name), f"{owner.name}-{index}", rules.Role(role), vote
-            if process.released:
-                return rules.Entry(*fields)
             return rules.Contender(*fields, owner.grace_s)
 
         me = read(process, len(process.ballots) - 1) if process.ballots else None
         others = sorted(read(x, process.known[x]) for x in visible)
         options = {"idle": process.job is None, "able": process.blocked_until < self.now}
-        if process.released:
-            candidate.step(self.now, me, others, **options)
-        else:
-            hidden = [read(x, at) for x, at in process.known.items() if x not in visible]
-            incomplete = any(x.ballots and x not in process.known for x in near)
-            view = rules.Contenders(me, others, hidden, incomplete, process.stalled)
-            candidate.step(self.now, view, **options)
+        hidden = [read(x, at) for x, at in process.known.items() if x not in visible]
+        incomplete = any(x.ballots and x not in process.known for x in near)
+        view = rules.Contenders(me, others, hidden, incomplete, process.stalled)
+        candidate.step(self.now, view, **options)
         if me is None or (me.role, me.vote) != candidate.ballot:
             self.changed_at = self.now
             process.ballots.append(candidate.ballot)
@@ -298,17 +288,11 @@ def load(source: str) -> ModuleType:
     return rules
 
 
-@pytest.fixture(scope="module")
-def released(tmp_path_factory: pytest.TempPathFactory) -> ModuleType:
-    package = unpack_release("c2cf8e1", tmp_path_factory)
-    return load((package / "crdtpubsub/coordination/election_rules.py").read_text("utf-8"))
-
-
 @pytest.mark.slow
-def test_random_clusters_have_one_leader(released: ModuleType) -> None:
+def test_random_clusters_have_one_leader() -> None:
     terms = 0
     for seed in range(worlds := scaled(300) if NIGHTLY else 18):
-        world = World(seed, election_rules, released)
+        world = World(seed, election_rules)
         try:
             world.run()
         except AssertionError as error:
@@ -318,8 +302,8 @@ def test_random_clusters_have_one_leader(released: ModuleType) -> None:
 
 
 @pytest.fixture
-def world(released: ModuleType) -> World:
-    return World(0, election_rules, released)
+def world() -> World:
+    return World(0, election_rules)
 
 
 def elect_the_first(world: World, *graces: float) -> Process:
@@ -342,8 +326,8 @@ def elect_the_first(world: World, *graces: float) -> Process:
         ((10, 20), 10),
         ((20, 20, 10), 10),
         ((20, 0), 0),
-        ((20, 20, RELEASED), 0),
-        ((RELEASED, 20), 0),
+        ((20, 20, 0), 0),
+        ((0, 20), 0),
     ],
     ids=str,
 )
@@ -383,7 +367,7 @@ def test_stalled_node_counts_as_paused(grace_s: float, kept_s: float, world: Wor
 
 
 def test_grace_period_returns_when_the_candidate_without_one_has_left(world: World) -> None:
-    leader = elect_the_first(world, 10, 10, RELEASED)
+    leader = elect_the_first(world, 10, 10, 0)
     world.end(world.processes[-1])
     world.settle()
     world.pause(leader, 10)
@@ -391,7 +375,7 @@ def test_grace_period_returns_when_the_candidate_without_one_has_left(world: Wor
     assert (world.leaders(), world.terms) == ([leader], 1)
 
 
-@pytest.mark.parametrize("graces", [(0, 0), (0, 0, 0), (0, RELEASED)], ids=str)
+@pytest.mark.parametrize("graces", [(0, 0), (0, 0, 0)], ids=str)
 def test_failed_leader_yields_even_if_it_retries_at_once(
     graces: tuple[float, ...], world: World
 ) -> None:
@@ -402,8 +386,6 @@ def test_failed_leader_yields_even_if_it_retries_at_once(
         world.settle()
         (successor,) = world.leaders()
         assert successor is not leader
-        if successor.released:
-            break
         leader = successor
 
 
@@ -417,7 +399,7 @@ def test_candidates_that_have_all_failed_come_to_rest(world: World) -> None:
 
 @pytest.mark.parametrize(
     ("graces", "newcomer_s"),
-    [((20,), 20), ((20,), 30), ((20, 20), 0), ((20, 20), RELEASED)],
+    [((20,), 20), ((20,), 30), ((20, 20), 0)],
     ids=str,
 )
 def test_candidate_that_starts_during_the_pause_waits(
@@ -433,15 +415,12 @@ def test_candidate_that_starts_during_the_pause_waits(
     assert (world.terms == 1) is (newcomer_s >= 20)
 
 
-@pytest.mark.parametrize("newcomer_s", [0, RELEASED])
 @pytest.mark.parametrize("seed", range(4))  # either rank
-def test_lone_leader_gives_way_to_a_winner_without_grace(
-    newcomer_s: float, seed: int, world: World
-) -> None:
+def test_lone_leader_gives_way_to_a_winner_without_grace(seed: int, world: World) -> None:
     world.rng.seed(seed)
     leader = elect_the_first(world, 20)
     world.pause(leader, 10)
-    newcomer = world.start(newcomer_s)
+    newcomer = world.start(0)
     world.settle()
     assert (world.leaders(), world.terms) == ([newcomer], 2)
     assert (leader.candidate.loss.name, round(leader.candidate.pause_s)) == ("PAUSED", 10)
@@ -480,14 +459,14 @@ FIRST_SEED: Final = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bug", PLANTED)
-def test_planted_bug_is_found(bug: str, released: ModuleType) -> None:
+def test_planted_bug_is_found(bug: str) -> None:
     right, wrong = PLANTED[bug]
     source = inspect.getsource(election_rules)
     assert source.count(right) == 1
     rules = load(source.replace(right, wrong))
     with pytest.raises(AssertionError):  # noqa: PT012
-        test_candidates_that_have_all_failed_come_to_rest(World(0, rules, released))
-        test_candidate_that_starts_during_the_pause_waits((20,), 20, World(0, rules, released))
-        test_smallest_grace_period_applies_to_both_sides((20, 10), 10, World(0, rules, released))
+        test_candidates_that_have_all_failed_come_to_rest(World(0, rules))
+        test_candidate_that_starts_during_the_pause_waits((20,), 20, World(0, rules))
+        test_smallest_grace_period_applies_to_both_sides((20, 10), 10, World(0, rules))
         for seed in range(FIRST_SEED.get(bug, 0), 500):
-            World(seed, rules, released).run()
+            World(seed, rules).run()

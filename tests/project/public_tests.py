@@ -1,9 +1,9 @@
 """Reduces the test files of a release to the tests that use only its public API.
 
-A top-level statement is removed if it names an internal module, a private attribute, a helper that
-no longer exists, or a name that a removed statement defines. The rule reads the text, so it also
-covers programs in strings and the targets of `monkeypatch`. Many tests read `x._node` only to get
-the public node of `x`. They stay, and call today's `node_of` instead.
+A top-level statement is removed if it names an internal module, a private attribute, a missing
+helper, the code of another release, or a name that a removed statement defines. The rule reads the
+text, so it also covers programs in strings and the targets of `monkeypatch`. Many tests read
+`x._node` only to get the public node of `x`. They stay, and call today's `node_of` instead.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import Final
 PUBLIC_MODULES: Final = {"asgi", "broadcaster", "codec", "config", "coordination", "django"}
 PUBLIC_MODULES |= {"errors", "metrics", "names", "sim", "socketio", "streams", "testing"}
 PRIVATE: Final = re.compile(r"""((?<!\bself)\.|['"])_[a-z]|\btests\.support\.internals\b""")
+OTHER_RELEASE: Final = re.compile(r"\bunpack_release\b")
 DOTTED_NAME: Final = re.compile(r"\bcrdtpubsub(?:\.\w+)+")
 
 
@@ -81,7 +82,7 @@ def _uses_internals(statement: ast.stmt, internal: set[str]) -> bool:
     # Each internal module is, or lies in, `crdtpubsub.x` or `crdtpubsub.public.x`.
     names = [name.split(".") for name in DOTTED_NAME.findall(text)]
     prefixes = {".".join(parts[:length]) for parts in names for length in (2, 3)}
-    return bool(PRIVATE.search(text) or prefixes & internal)
+    return bool(PRIVATE.search(text) or OTHER_RELEASE.search(text) or prefixes & internal)
 
 
 def _can_import(statement: ast.stmt, root: Path) -> bool:

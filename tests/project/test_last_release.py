@@ -17,7 +17,7 @@ from xml.etree import ElementTree as ET
 import pytest
 
 from tests.project.public_tests import keep_public_tests
-from tests.support.releases import RELEASES, ROOT, extract, unpack_release
+from tests.support.releases import ROOT, extract, unpack_release
 
 PASSED_MIN: Final = {
     "tests/api": 530,
@@ -43,7 +43,7 @@ def test_package_is_the_current_one():
 
 def assemble(directory: str, place: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
     """Fill `place` with the release, but with today's package and helpers."""
-    extract(RELEASES[-1], place)
+    extract(place)
     released = {path: path.read_bytes() for path in (place / directory).glob("test_*.py")}
     released.pop(place / "tests/api/test_layout.py", None)  # it tests the test files' imports
     for name in ("crdtpubsub", "tests"):
@@ -57,7 +57,7 @@ def assemble(directory: str, place: Path, tmp_path_factory: pytest.TempPathFacto
         path.unlink()
     for path, source in released.items():
         path.write_bytes(source)
-    keep_public_tests(place, directory, unpack_release(RELEASES[-1], tmp_path_factory))
+    keep_public_tests(place, directory, unpack_release(tmp_path_factory))
     (place / directory / "test_package.py").write_text(PACKAGE_CHECK, "utf-8")
 
 
@@ -107,6 +107,7 @@ from crdtpubsub.streams import Streams, store
 from crdtpubsub.streams.store import Log
 from tests.helpers import gone, present
 from tests.support.internals import core_of
+from tests.support.releases import unpack_release
 from tests.test_other import private_helper, public_helper
 
 LIMIT = store.LIMIT
@@ -121,6 +122,7 @@ def test_fixture(fixture): pass
 @pytest.mark.usefixtures("fixture")
 def test_mark(): pass
 def test_adapter(): core_of
+def test_mixed_cluster(): unpack_release
 def test_missing_helper(): gone
 def test_other_file(): private_helper
 def test_patch_by_path(): setattr("crdtpubsub.streams.store.LIMIT", 1)
@@ -136,6 +138,7 @@ def test_only_tests_of_the_public_api_are_kept(tmp_path: Path) -> None:
         "crdtpubsub/streams/store.py": "",
         "tests/helpers.py": "present = 1",
         "tests/support/internals.py": "core_of = 1",
+        "tests/support/releases.py": "unpack_release = 1",
         "tests/test_example.py": EXAMPLE,
         "tests/test_other.py": "public_helper = 1\ndef private_helper(node): node._runtime",
     }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import inspect
+import pydoc
 import re
 import subprocess
 import sys
@@ -13,7 +14,7 @@ from dataclasses import fields, is_dataclass
 from functools import cache
 from itertools import pairwise
 from pathlib import Path
-from typing import Final
+from typing import Final, get_type_hints
 
 import pytest
 
@@ -131,3 +132,11 @@ def test_import_is_silent_and_loads_no_extra_or_slow_module(module: str) -> None
         timeout=60,
     )
     assert (ran.returncode, ran.stdout.strip(), ran.stderr) == (0, "", "")
+
+
+@pytest.mark.parametrize("name", CLASSES)
+def test_tools_find_the_source_and_the_types_of_a_public_class(name):
+    cls = CLASSES[name]
+    assert f"class {name}" in inspect.getsource(cls)
+    assert inspect.get_annotations(cls).keys() <= get_type_hints(cls).keys()
+    assert inspect.getdoc(cls).splitlines()[0] in pydoc.render_doc(cls)

@@ -27,14 +27,12 @@ asyncio.run(main())
 
 
 @contextmanager
-def worker(
-    script: Path, program: str, *arguments: str, package: Path = ROOT
-) -> Iterator[subprocess.Popen[bytes]]:
+def worker(script: Path, program: str, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
     """Save and start a program, wait until it prints `ready`, and kill it at the end."""
     script.write_text(program)
     with subprocess.Popen(
         [*python(), str(script), *arguments],
-        env={**os.environ, "PYTHONPATH": str(package)},
+        env={**os.environ, "PYTHONPATH": str(ROOT)},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
     ) as process:

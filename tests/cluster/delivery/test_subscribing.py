@@ -19,7 +19,6 @@ from tests.cluster.workers import Worker
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of, io_thread_busy
 from tests.support.nodes import PATIENT, WAIT_S, at_once, nodes, until
-from tests.support.releases import RELEASES, unpack_release
 from tests.support.systems import WINDOWS
 from tests.support.waiting import wait_until
 
@@ -45,8 +44,8 @@ def patient(monkeypatch):
 
 
 @contextmanager
-def publisher(package=ROOT):
-    worker = Worker(package, 0, "publisher", [], PUBLISHER)
+def publisher():
+    worker = Worker(ROOT, 0, "publisher", [], PUBLISHER)
     try:
         yield worker, *worker.answer()
     finally:
@@ -82,10 +81,8 @@ async def test_first_message_arrives_on_a_new_node_in_a_new_scope(kind, sharded)
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("patient")
-@pytest.mark.parametrize("commit", [*RELEASES, None])
-def test_first_message_of_any_release_reaches_a_blocking_subscriber(commit, tmp_path_factory):
-    package = unpack_release(commit, tmp_path_factory) if commit else ROOT
-    with publisher(package) as (worker, endpoint, _), SyncNode(BIND, seeds=[endpoint]) as node:
+def test_first_message_reaches_a_blocking_subscriber():
+    with publisher() as (worker, endpoint, _), SyncNode(BIND, seeds=[endpoint]) as node:
         for job in range(50):
             with node.subscribe(f"job.{job}") as messages:
                 worker.send_command(f"job.{job}", job)

@@ -5,14 +5,13 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from pathlib import Path
 from textwrap import dedent
 from typing import Final
 
 import pytest
 
 from tests.support import tools
-from tests.support.releases import RELEASES, ROOT, unpack_release
+from tests.support.releases import ROOT
 
 pytestmark = pytest.mark.net
 
@@ -32,14 +31,14 @@ def node(bind, *seeds):
     config = Config(discovery_interval_s=0.1)
     return SyncNode(bind, seeds=seeds, insecure=True, config=config)
 
-def other_host(bind, *seeds, code="."):
+def other_host(bind, *seeds):
     program = (
         "import sys; from crdtpubsub import SyncNode\\n"
         f"with SyncNode({bind!r}, seeds={seeds}, insecure=True):\\n"
         "    print(flush=True); sys.stdin.read()"
     )
     command = ["ip", "netns", "exec", "other", sys.executable, "-c", program]
-    process = subprocess.Popen(command, cwd=code, stdin=-1, stdout=-1)
+    process = subprocess.Popen(command, stdin=-1, stdout=-1)
     atexit.register(process.communicate)
     process.stdout.readline()
 
@@ -153,17 +152,3 @@ def test_loopback_seeds_give_a_loopback_address_and_a_warning() -> None:
     """)
     assert ran.stdout == "tcp://127.0.0.1:7401 2\n"
     assert "all seeds are on this host, so this node advertises tcp://127.0.0.1:7401" in ran.stderr
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("release", RELEASES)
-def test_earlier_release_dials_the_derived_address(
-    release: str, tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    code: Path = unpack_release(release, tmp_path_factory)
-    ran = on_two_hosts(f"""
-        other_host("tcp://10.2.0.2:7400", code="{code}")
-        with node("tcp://*:7400", "tcp://10.2.0.2:7400") as new:
-            print(new.endpoint, new.met(timeout=60)[0].endpoint)
-    """)
-    assert ran.stdout == "tcp://10.2.0.1:7400 tcp://10.2.0.2:7400\n"

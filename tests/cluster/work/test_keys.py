@@ -14,7 +14,7 @@ from tests.cli.helpers import run, run_process
 from tests.cluster.workers import Worker
 from tests.support.nodes import WAIT_S
 from tests.support.ports import free_port
-from tests.support.releases import RELEASES, unpack_release
+from tests.support.releases import ROOT
 
 pytestmark = pytest.mark.net
 
@@ -60,14 +60,11 @@ def test_commands_send_to_the_owner() -> None:
 
 
 @pytest.mark.nightly
-def test_workers_of_earlier_releases_get_their_keys(
-    tmp_path_factory: pytest.TempPathFactory,
-) -> None:
+def test_workers_in_other_processes_get_their_keys() -> None:
     with ExitStack() as stack:
         processes, seeds = {}, []
-        for name in RELEASES:
-            package = unpack_release(name, tmp_path_factory)
-            processes[name] = Worker(package, port := free_port(), name, seeds, WORKERS)
+        for name in "abc":
+            processes[name] = Worker(ROOT, port := free_port(), name, seeds, WORKERS)
             stack.callback(processes[name].kill)
             assert processes[name].answer() == "ready"
             seeds.append(f"tcp://127.0.0.1:{port}")
@@ -75,7 +72,7 @@ def test_workers_of_earlier_releases_get_their_keys(
         for key in range(200):
             node.publish("jobs", key, key=key)
         members = node.members("jobs")
-        assert len(members) == 2 * len(RELEASES)
+        assert len(members) == 2 * len(processes)
         for member in members:
             process = processes[member.id.partition("-")[0]]
             keys = [key for key in range(200) if owner(node, "jobs", key) == member]

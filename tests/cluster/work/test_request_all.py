@@ -13,7 +13,6 @@ from crdtpubsub.coordination import request_all
 from tests.cluster.cluster import ROOT
 from tests.cluster.workers import Worker
 from tests.support.ports import free_port
-from tests.support.releases import RELEASES_0_1, unpack_release
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(180), pytest.mark.slow]
@@ -39,21 +38,6 @@ def work(name, requests):
 
 for name in names.split():
     threading.Thread(target=work, args=(name, node.subscribe("work", id=name)), daemon=True).start()
-sys.stdin.read()
-"""
-
-CALLER: Final = """
-import json, sys
-from crdtpubsub import SyncNode
-
-port, name, seeds = json.loads(sys.argv[1])
-node = SyncNode(f"tcp://127.0.0.1:{port}", seeds=seeds).start()
-requests = node.subscribe("old")
-requests.__enter__()
-node.wait_for("new", 1, timeout=60)
-answer = node.request("new", 1, timeout=60)
-print(json.dumps(answer.data), flush=True)
-requests.get(timeout=60).reply(answer.data, headers=answer.headers)
 sys.stdin.read()
 """
 
@@ -88,21 +72,6 @@ def test_fifty_members_of_which_one_fails_one_hangs_and_one_is_killed(
         del expected["m0"], expected["m20"]
         results = ask({"m1": "die", "m2": "fail"}, timeout=3600, exclude=members["m20"])
         assert results == expected | {"m1": UnreachableError}
-
-
-@pytest.mark.nightly
-@pytest.mark.parametrize("commit", RELEASES_0_1)
-def test_earlier_release_reads_a_failure_as_data_and_can_forward_it(
-    commit: str, workers: list[Worker], tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    old = unpack_release(commit, tmp_path_factory)
-    with SyncNode("tcp://127.0.0.1:*") as node, node.subscribe("new") as requests:
-        workers.append(Worker(old, free_port(), "old", [node.endpoint], CALLER))
-        assert requests.get(timeout=60).fail("no such user")
-        assert workers[0].answer() == {"crdtpubsub.error": "no such user"}
-        node.wait_for("old", 1, timeout=60)
-        (forwarded,) = request_all(node, "old", 1, timeout=60).values()
-        assert forwarded.data == {"crdtpubsub.error": "no such user"}
 
 
 HANGING: Final = """

@@ -21,7 +21,6 @@ from tests.integrations.pauses import paused
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of
 from tests.support.nodes import PATIENT, WAIT_S, draining, nodes, until
-from tests.support.releases import unpack_release
 from tests.support.systems import suspends
 
 pytestmark = pytest.mark.net
@@ -248,50 +247,6 @@ async def test_a_hidden_worker_is_named_and_disconnects_when_it_recovers(caplog)
             await Channels(by_token, node=node).disconnect("ann")
             assert f"{peer.name!r} is hidden, and has been for " in caplog.text
         assert await ann.until(lambda: ann.closed) == 3000
-
-
-OLD_APP = """
-from functools import cache
-from crdtpubsub import Node
-from crdtpubsub.asgi import Channels, Presence
-
-async def authorize(join):
-    return Presence(join.params["name"], visible=False)
-
-sockets = cache(lambda node: Channels(authorize, node=node.scope("s", sharded={sharded})))
-
-async def app(scope, receive, send):
-    await sockets(await Node.shared())(scope, receive, send)
-"""
-
-
-@pytest.mark.slow
-@each_call
-@pytest.mark.parametrize("sharded", [False, True])
-@async_test
-async def test_workers_of_0_4_lose_the_memberships(
-    call, sharded, tmp_path, tmp_path_factory, caplog
-):
-    (tmp_path / "crdtpubsub").symlink_to(unpack_release("e21020d", tmp_path_factory) / "crdtpubsub")
-    (tmp_path / "old.py").write_text(OLD_APP.format(sharded=sharded), "utf-8")
-    async with (
-        workers(1, ("uvicorn", "--port", "{port}", "old:app"), tmp_path) as (old,),
-        browser(old.port) as there,
-        browser(old.port) as ann,
-        Node() as node,
-        Raw(sockets := Channels(by_token, node=node.scope("s", sharded=sharded)), "eve") as here,
-    ):
-        await there.join("room", name="eve")
-        await ann.join("other", name="ann")
-        await here.join("room")
-        await node.scope("s", sharded=sharded).wait_for("web:room", 2, timeout=WAIT_S)
-        await CALLS[call](sockets)
-        await ended(here, call)
-        assert await there.event("phx_close") == {}
-        assert await there.push("phoenix", "heartbeat") == ("ok", {})
-        assert ("the sockets stay open" in caplog.text) == (call != "remove")
-        await sockets.publish("other", {"n": 1})
-        assert await ann.event("message") == {"n": 1}
 
 
 @async_test

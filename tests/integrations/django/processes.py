@@ -7,7 +7,6 @@ import json
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from pathlib import Path
 from subprocess import PIPE
 from typing import Any, Final
 
@@ -67,15 +66,13 @@ class Remote:
 
 
 @asynccontextmanager
-async def remote(code: Path = ROOT) -> AsyncIterator[Any]:
-    """Yield the layer of a process that imports crdtpubsub from that directory."""
-    check = f"import crdtpubsub; assert crdtpubsub.__file__.startswith({str(code)!r})"
-    old_layer = {} if code == ROOT else {"TEST_LAYER": "ChannelLayer"}
+async def remote() -> AsyncIterator[Any]:
+    """Yield the layer of another process."""
     process = await asyncio.create_subprocess_exec(
         *python(imports=DJANGO),
-        *("-c", check + SETUP + CALLS),
-        cwd=code,
-        env={**os.environ, "PYTHONPATH": str(ROOT), **old_layer},
+        *("-c", SETUP + CALLS),
+        cwd=ROOT,
+        env={**os.environ, "PYTHONPATH": str(ROOT)},
         stdin=PIPE,
         stdout=PIPE,
     )

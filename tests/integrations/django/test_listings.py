@@ -26,7 +26,6 @@ from tests.integrations.django.running import WAIT_S
 from tests.integrations.pauses import paused, run_during_pause
 from tests.support.coroutines import async_test
 from tests.support.nodes import until
-from tests.support.releases import RELEASES, unpack_release
 from tests.support.systems import suspends
 
 pytestmark = [pytest.mark.net, pytest.mark.usefixtures("backend")]
@@ -187,34 +186,6 @@ async def test_direct_member_stays_until_a_paused_sender_knows_that_it_has_retir
             assert here._local.listings.is_direct("page")
         await wait_for_count(here, 0)
         reading.cancel()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("release", RELEASES[1:])
-@async_test
-async def test_earlier_release_shares_a_group_in_both_directions(release, tmp_path_factory) -> None:
-    if release in ("a6a80e1", "c2cf8e1"):
-        pytest.importorskip("channels", minversion="4.2.2")  # as these releases require
-    new = server()
-    await open_pages(new, "new", "stays")
-    await wait_for_count(new, 2)
-    async with remote(unpack_release(release, tmp_path_factory)) as old:
-        await open_pages(old, "old")
-        pages = {"new": new, "stays": new, "old": old}
-        for sender in (old, new):
-            assert await sender.group_channels("room") == ["new", "old", "stays"]
-            await sender.group_send("room", HELLO)
-            for page, layer in pages.items():
-                assert await got(layer, page) == HELLO
-                assert await assert_queue_empty(layer, page)
-        await old.group_discard("room", "new")
-        await new.group_discard("room", "old")
-        for sender in (old, new):
-            await sender.group_send("room", HELLO)
-            assert await got(new, "stays") == HELLO
-        for page, layer in pages.items():
-            assert await assert_queue_empty(layer, page)
-        await wait_for_count(new, 1)
 
 
 @async_test

@@ -20,7 +20,6 @@ from tests.support.coroutines import async_test
 from tests.support.internals import io_thread_busy
 from tests.support.nodes import PATIENT, WAIT_S, nodes, until
 from tests.support.ports import free_port
-from tests.support.releases import RELEASES, unpack_release
 from tests.support.systems import needs_unix
 
 pytestmark = pytest.mark.net
@@ -235,16 +234,15 @@ async def test_messages_of_disconnect_survive_a_graceful_stop_of_uvicorn():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", [RELEASES[1], RELEASES[-1]])
 @async_test
-async def test_layer_of_an_earlier_release_gets_a_stream_and_answers(release, tmp_path_factory):
-    pytest.importorskip("channels", minversion="4.2.2")  # as the first of these requires
-    new = PubSubChannelLayer()
-    async with remote(unpack_release(release, tmp_path_factory)) as old:
-        own, consumer = await joined(new, "room"), await joined(old, "room")
-        await until(lambda: new._local.scope.count("group.room") == 2)
+async def test_other_layer_in_another_process_gets_a_stream_and_answers(monkeypatch):
+    monkeypatch.setenv("TEST_LAYER", "ChannelLayer")
+    here = PubSubChannelLayer()
+    async with remote() as there:
+        own, consumer = await joined(here, "room"), await joined(there, "room")
+        await until(lambda: here._local.scope.count("group.room") == 2)
         for number in range(90):
-            await new.group_send("room", {"number": number})
-        assert await numbers(old, consumer, 90) == await numbers(new, own, 90) == [*range(90)]
-        await old.group_send("room", HELLO)
-        assert await got(new, own) == HELLO
+            await here.group_send("room", {"number": number})
+        assert await numbers(there, consumer, 90) == await numbers(here, own, 90) == [*range(90)]
+        await there.group_send("room", HELLO)
+        assert await got(here, own) == HELLO

@@ -22,7 +22,7 @@ from benchmarks.systems.registry import SYSTEMS
 from benchmarks.workload.board import Board
 from benchmarks.workload.cases import CASES
 from tests.conftest import NIGHTLY
-from tests.support.releases import RELEASES, unpack_release
+from tests.support.releases import unpack_release
 
 pytestmark = pytest.mark.net
 
@@ -139,7 +139,7 @@ def test_workload_fails_on_another_tree_that_alters_messages(tmp_path, monkeypat
 
 
 def test_workload_runs_on_the_last_release(tmp_path_factory, monkeypatch, capsys):
-    release = unpack_release(RELEASES[-1], tmp_path_factory)
+    release = unpack_release(tmp_path_factory)
     argv = f"workloads --cases plain --only ours --repeat 1 --scale 0 --tree old={release}"
     monkeypatch.setattr("sys.argv", argv.split())
     assert import_module("benchmarks.workloads").main() == 0

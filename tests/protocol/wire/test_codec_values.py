@@ -25,7 +25,7 @@ from hypothesis.extra import numpy as arrays
 
 from crdtpubsub import Codec, PayloadError, SyncNode
 from crdtpubsub._protocol.wire.payload import pack, unpack
-from tests.support.releases import RELEASES, unpack_release
+from tests.support.releases import unpack_release
 from tests.support.strategies import plain_data
 
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -321,13 +321,11 @@ def test_merged_metadata_keeps_typed_values_and_plain_dicts_apart() -> None:
         assert client.meta("room") == {"day": day, "plain": plain, "more": [day, plain]}
 
 
-@pytest.mark.parametrize("commit", RELEASES[1:])
-def test_release_and_this_code_read_each_other(commit, tmp_path_factory, monkeypatch) -> None:
-    path = unpack_release(commit, tmp_path_factory) / "crdtpubsub" / "codec.py"
+def test_release_and_this_code_read_each_other(tmp_path_factory, monkeypatch) -> None:
+    path = unpack_release(tmp_path_factory) / "crdtpubsub" / "codec.py"
     spec = importlib.util.spec_from_file_location("released_codec", path)
     module = importlib.util.module_from_spec(spec)
     monkeypatch.setitem(sys.modules, spec.name, module)
-    monkeypatch.setattr("crdtpubsub.errors.shown", repr, raising=False)
     spec.loader.exec_module(module)
     functions = module.Codec.standard(*TYPES)
     released = Codec(functions.default, functions.object_hook)
@@ -335,7 +333,7 @@ def test_release_and_this_code_read_each_other(commit, tmp_path_factory, monkeyp
     values = [noon, noon.date(), time(9, fold=1), timedelta(-1), Decimal("1.10"), uuid4()]
     values += [Shape.TUPLE, Shape.DAY, Right(3), Box([noon]), Cached(["a"])]
     assert through(values, CODEC, released) == through(values, released, CODEC) == values
-    assert through(Job((1, 2)), CODEC, released).item == ([1, 2] if commit == "a6a80e1" else (1, 2))
+    assert through(Job((1, 2)), CODEC, released).item == (1, 2)
 
 
 class Team(enum.StrEnum):

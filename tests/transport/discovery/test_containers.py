@@ -21,7 +21,7 @@ from tests.cli.helpers import run
 from tests.project.pages import compose_recipe
 from tests.support import tools
 from tests.support.nodes import WAIT_S
-from tests.support.releases import RELEASES, ROOT, unpack_release
+from tests.support.releases import ROOT
 from tests.support.systems import short_directory
 
 pytestmark = pytest.mark.net
@@ -74,10 +74,10 @@ def start() -> Iterator[Callable[..., Container]]:
         pytest.skip("namespaces need root")
     with ExitStack() as stack:
 
-        def start(name: str, mounts: str, code: Path = ROOT, **variables: str) -> Container:
+        def start(name: str, mounts: str, **variables: str) -> Container:
             process = subprocess.Popen(
                 [*UNSHARE, sys.executable, "-c", PROGRAM, f"{mounts}; hostname {name}", name],
-                cwd=code, env={"PATH": os.environ["PATH"], **variables}, text=True,
+                cwd=ROOT, env={"PATH": os.environ["PATH"], **variables}, text=True,
                 stdin=subprocess.PIPE, stdout=subprocess.PIPE,
             )  # fmt: skip
             stack.enter_context(process)
@@ -170,17 +170,12 @@ def test_no_unsafe_directory_is_used(start: Callable[..., Container]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", RELEASES)
-def test_earlier_release_is_met_in_tmp(
-    start: Callable[..., Container], tmp_path_factory: pytest.TempPathFactory, release: str
-) -> None:
-    """Also by a sandboxed service, for which the same /tmp is read-only."""
+def test_sandboxed_service_finds_a_node_in_a_read_only_tmp(start, tmp_path_factory):
     tmp, shm = (directory(tmp_path_factory.mktemp("host") / x, 0o1777) for x in ("tmp", "shm"))
     mounts = f"mount --bind {shm} /dev/shm; mount --bind {tmp} /tmp"
-    new = start("new", mounts)
-    assert new.first_line.startswith(f"ipc:///tmp/crdtpubsub-{UID}/")
-    old = start("old", mounts, unpack_release(release, tmp_path_factory))
+    plain = start("plain", mounts)
+    assert plain.first_line.startswith(f"ipc:///tmp/crdtpubsub-{UID}/")
     sandboxed = start("sandboxed", f"{mounts}; mount -o remount,bind,ro /tmp")
     assert sandboxed.first_line.startswith("ipc:///dev/shm/")
-    for container in (new, old, sandboxed):
-        container.waits_for_members("new", "old", "sandboxed")
+    for container in (plain, sandboxed):
+        container.waits_for_members("plain", "sandboxed")

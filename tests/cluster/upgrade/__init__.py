@@ -1,1 +1,0 @@
-"""Nodes of all releases work in one cluster."""
