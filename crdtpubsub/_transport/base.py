@@ -19,42 +19,38 @@ import re
 from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
-from crdtpubsub._util.dataclass import fast_dataclass, mutable_dataclass
+import msgspec
+
 from crdtpubsub.names import is_host
 
 FRAME_BYTES_MAX: Final = 1024 * 1024
 """Longest frame sent or taken. A peer that sends a longer one is disconnected by ZeroMQ."""
 
 
-@mutable_dataclass
-class FrameIn:
-    """A received frame. Only its content identifies the sender.
-
-    Treat it as immutable. The class is not frozen, because that doubles the cost per frame.
-    """
+class FrameIn(msgspec.Struct, frozen=True):
+    """A received frame. Only its content identifies the sender."""
 
     data: bytes
 
 
-@fast_dataclass
-class _EndpointEvent:
+class _EndpointEvent(msgspec.Struct, frozen=True):
     """The base of the events that only name an endpoint."""
 
     endpoint: str
 
 
-class Connected(_EndpointEvent):
+class Connected(_EndpointEvent, frozen=True):
     """The link to `endpoint` completed its handshake."""
 
 
-class Disconnected(_EndpointEvent):
+class Disconnected(_EndpointEvent, frozen=True):
     """The link to `endpoint` broke, once per `Connected`. Frames in flight are lost.
 
     The transport redials automatically.
     """
 
 
-class DialRefused(_EndpointEvent):
+class DialRefused(_EndpointEvent, frozen=True):
     """`endpoint` refused a connection: the machine is up, the process is not.
 
     Reported at most once per `connect`, `redial` or `Disconnected`. It is also reported repeatedly
@@ -63,7 +59,7 @@ class DialRefused(_EndpointEvent):
     """
 
 
-class Undialable(_EndpointEvent):
+class Undialable(_EndpointEvent, frozen=True):
     """This host cannot dial `endpoint`: it lacks IPv6, or a route.
 
     Reported in place of `DialRefused`. It says nothing about the process there, and the transport
@@ -71,12 +67,11 @@ class Undialable(_EndpointEvent):
     """
 
 
-class Writable(_EndpointEvent):
+class Writable(_EndpointEvent, frozen=True):
     """`try_send` to `endpoint` has returned False, and is worth retrying now. Reported once."""
 
 
-@fast_dataclass
-class HandshakeFailed:
+class HandshakeFailed(msgspec.Struct, frozen=True):
     """A connection was made, but its security handshake failed.
 
     A node with several secrets dials with the key of each in turn, and reports this event only when
@@ -88,16 +83,14 @@ class HandshakeFailed:
     why: str  # human-readable; contains no secret or key
 
 
-@fast_dataclass
-class Failed:
+class Failed(msgspec.Struct, frozen=True):
     """An event handler of the transport raised. That event is lost; the transport continues."""
 
     error: Exception
     endpoint: str | None = None  # the affected link, if known
 
 
-@fast_dataclass
-class BrokerState:
+class BrokerState(msgspec.Struct, frozen=True):
     """The connection to the broker came up or broke, or an attempt to connect failed."""
 
     connected: bool
@@ -107,8 +100,7 @@ class BrokerState:
     counts_right: bool = True
 
 
-@fast_dataclass
-class Found:
+class Found(msgspec.Struct, frozen=True):
     """Nodes that use the same broker."""
 
     endpoints: tuple[str, ...]
@@ -116,11 +108,11 @@ class Found:
     late: bool = False  # these nodes were running, but not connected, when this node started
 
 
-class Absent(_EndpointEvent):
+class Absent(_EndpointEvent, frozen=True):
     """`endpoint` is not connected to the broker. Its process may still run, and reconnect."""
 
 
-class Unheard(_EndpointEvent):
+class Unheard(_EndpointEvent, frozen=True):
     """The heartbeat that `endpoint` sends to this node over the broker has not arrived in time."""
 
 

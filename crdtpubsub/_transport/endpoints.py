@@ -15,11 +15,12 @@ from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Address, IPv6Address
 from typing import Final, NoReturn
 
+import msgspec
+
 from crdtpubsub._transport.base import is_endpoint
 from crdtpubsub._transport.refusal import address_of
 from crdtpubsub._util import system
 from crdtpubsub._util.concurrency.native import socket
-from crdtpubsub._util.dataclass import fast_dataclass
 from crdtpubsub._util.settings import read_existing_path
 from crdtpubsub._util.text import unquote
 from crdtpubsub.errors import ConfigError, short_repr
@@ -106,8 +107,7 @@ def read_endpoint(
     return f"{scheme}://{_host(host, rule)}:{_port(port, rule)}"
 
 
-@fast_dataclass
-class _AllowedForms:
+class _AllowedForms(msgspec.Struct, frozen=True):
     """The arguments of one call of `read_endpoint`: what it allows, and how it reports an error."""
 
     text: object

@@ -17,12 +17,13 @@ from heapq import nsmallest
 from math import inf
 from typing import Final
 
+import msgspec
+
 from crdtpubsub._transport.base import TransportEvent
 from crdtpubsub._transport.ipc import is_backlog_full
 from crdtpubsub._transport.refusal import address_of, is_self_connected
 from crdtpubsub._util import system
 from crdtpubsub._util.concurrency.native import socket
-from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub._util.system import monotonic
 
 CONNECT_S: Final = 2.5
@@ -40,8 +41,7 @@ _KEEPALIVE: Final = (
 )
 
 
-@mutable_dataclass
-class _HostCheck:
+class _HostCheck(msgspec.Struct):
     at: str  # the numeric endpoint
     connection: socket.socket | None = None
     dialled_at: float = -inf

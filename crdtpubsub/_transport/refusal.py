@@ -24,11 +24,12 @@ from collections.abc import Callable
 from math import inf
 from typing import Final, NamedTuple
 
+import msgspec
+
 from crdtpubsub._transport.base import DialRefused, TransportEvent, Undialable
 from crdtpubsub._transport.ipc import is_backlog_full
 from crdtpubsub._util import system
 from crdtpubsub._util.concurrency.native import socket
-from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub._util.system import monotonic
 
 CHECKS_MAX: Final = 256
@@ -282,8 +283,7 @@ class RefusalChecks:
         check.connection = None
 
 
-@mutable_dataclass
-class _RefusalCheck:
+class _RefusalCheck(msgspec.Struct):
     """One pending check."""
 
     endpoint: str

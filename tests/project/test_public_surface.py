@@ -117,7 +117,7 @@ SLOW_TO_IMPORT = {"crdtpubsub.sim", "crdtpubsub.cli.demo.story", "importlib.abc"
 @pytest.mark.slow
 @pytest.mark.parametrize("module", ["crdtpubsub", "crdtpubsub.cli.__main__"])
 def test_import_is_silent_and_loads_no_extra_or_slow_module(module: str) -> None:
-    """The core needs pyzmq and msgpack only."""
+    """The core needs pyzmq, msgpack and msgspec only."""
     program = (
         "import sys, asyncio, msgpack, zmq\n"
         f"unwanted = {EXTRAS | SLOW_TO_IMPORT} - sys.modules.keys()\n"

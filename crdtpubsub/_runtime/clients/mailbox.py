@@ -49,13 +49,14 @@ from itertools import takewhile
 from math import inf
 from typing import Any, Final, Literal
 
+import msgspec
+
 from crdtpubsub._runtime.clients.gap_mark import OVERFLOW_GAP, GapMark
 from crdtpubsub._runtime.clients.inbox import Inbox
 from crdtpubsub._runtime.clients.message import Exit, Message, Run, is_fresh, is_job
 from crdtpubsub._runtime.clients.request import OpenRequest, RequestMessage
 from crdtpubsub._util.concurrency.bell import Bell
 from crdtpubsub._util.concurrency.fair_lock import FairLock
-from crdtpubsub._util.dataclass import fast_dataclass
 from crdtpubsub.errors import WouldBlockError
 from crdtpubsub.names import DEFAULT_SCOPE
 
@@ -75,8 +76,7 @@ MESSAGES_MIN: Final = 1024
 """Lower bound of the default `max_pending`."""
 
 
-@fast_dataclass
-class ClientOptions:
+class ClientOptions(msgspec.Struct, frozen=True):
     """The options of a new client, as `ScopeBase.client` and `subscribe` document them.
 
     Those two pass the fields by position, because keywords would take twice as long. An inbox

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import partial
 
+import msgspec
+
 from crdtpubsub._protocol.engine import effects as ef
 from crdtpubsub._runtime.core import Core
 from crdtpubsub._runtime.reports.logs import log, log_fields
 from crdtpubsub._transport.discovery.names import Names
 from crdtpubsub._transport.refusal import address_of
-from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.errors import ConfigError
 
@@ -20,8 +21,7 @@ HANDSHAKE_S = 1.6
 rest of the handshake. Unlike in RFC 8305, the next dial ends the last, so distance must fit in."""
 
 
-@mutable_dataclass
-class _NamedEndpoint:
+class _NamedEndpoint(msgspec.Struct):
     """The dialling state of an endpoint with a host name. `Dialer` explains the cycles."""
 
     host: str

@@ -21,6 +21,8 @@ from dataclasses import dataclass, field, replace
 from operator import attrgetter
 from typing import Any, Final, Generic, TypeVar
 
+import msgspec
+
 from crdtpubsub._protocol.engine.effects import Surveyed
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer, PeerState
 from crdtpubsub._protocol.wire.limits import STATS_ROWS_MAX
@@ -43,7 +45,6 @@ from crdtpubsub._protocol.wire.messages import (
 from crdtpubsub._runtime.core import Core
 from crdtpubsub._runtime.operations import member_copies
 from crdtpubsub._runtime.reports.traffic import TrafficMeter
-from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId, is_name
 
@@ -62,8 +63,7 @@ _OPINIONS: Final = {PeerState.SUSPECT: Opinion.SUSPECT, PeerState.DOWN: Opinion.
 _Reply = TypeVar("_Reply", StatsReply, Copies, Page)
 
 
-@mutable_dataclass
-class NodeReport:
+class NodeReport(msgspec.Struct):
     """What a survey found out about one node."""
 
     node: NodeId
@@ -77,7 +77,7 @@ class NodeReport:
     endpoint: str = ""  # if it is a peer
     earlier_release: bool = False  # such a node cannot be asked
     # "suspect" or "down" -> how many nodes have that opinion of this one.
-    opinions: Counter[str] = field(default_factory=Counter)
+    opinions: Counter[str] = msgspec.field(default_factory=Counter)
 
 
 @dataclass(eq=False, slots=True)

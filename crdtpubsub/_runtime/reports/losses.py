@@ -9,8 +9,9 @@ from collections.abc import Mapping
 from math import inf
 from typing import Final, Protocol
 
+import msgspec
+
 from crdtpubsub._runtime.reports.throttle import SUBJECTS_MAX, Throttle
-from crdtpubsub._util.dataclass import mutable_dataclass
 
 SETTLE_S: Final = 1.0
 """How long a warning is delayed. The losses of a burst then add up to one line, and a goodbye that
@@ -79,8 +80,7 @@ class Subjects(Protocol):
     def has_left(self, node_id: str) -> bool: ...
 
 
-@mutable_dataclass
-class _LossCount:
+class _LossCount(msgspec.Struct):
     who: str  # the subject, as described at its first loss: a client may be closed by now
     count: int = 0
     due_at: float = inf  # `SETTLE_S` after the first call of `due` that finds this loss

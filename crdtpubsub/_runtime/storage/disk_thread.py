@@ -16,6 +16,8 @@ from math import inf
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from crdtpubsub._protocol.engine.lasting.loads import Loads
 from crdtpubsub._protocol.engine.lasting.replica import LastingChannels
 from crdtpubsub._protocol.engine.lasting.unsaved import Unsaved
@@ -26,7 +28,6 @@ from crdtpubsub._util.concurrency.bell import Bell
 from crdtpubsub._util.concurrency.conditions import wait_until
 from crdtpubsub._util.concurrency.native import Thread, thread
 from crdtpubsub._util.concurrency.threads import run
-from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.errors import ClosedError, StorageError
 from crdtpubsub.names import DEFAULT_SCOPE
@@ -46,8 +47,7 @@ CLOSE_MAX_S: Final = 4.0
 STOP_CHECK_S: Final = 0.05
 
 
-@mutable_dataclass
-class ScopeReplica:
+class ScopeReplica(msgspec.Struct):
     """The replica of one scope on disk, from the scope's opening until its last save."""
 
     lasting: LastingChannels

@@ -14,20 +14,19 @@ from __future__ import annotations
 import ssl
 from abc import ABC, abstractmethod
 from collections.abc import Coroutine, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from crdtpubsub._transport.broker.connection import BrokerConnection
 from crdtpubsub._transport.broker.loop import GuestLoop
 from crdtpubsub._transport.broker.urls import BrokerUrl
-from crdtpubsub._util.dataclass import mutable_dataclass
 
 
 class UnusableError(Exception):
     """Retrying will not help: the settings of this node or of the server must change."""
 
 
-@mutable_dataclass
+@dataclass(slots=True)  # a `Struct` cannot hide a field from `repr`, or from rich's tracebacks
 class LoginFiles:
     """The contents of the files that a URL needs. Each is empty if it does not apply."""
 

@@ -15,12 +15,11 @@ from __future__ import annotations
 import re
 import ssl
 from collections.abc import Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple, NoReturn
 from urllib.parse import parse_qsl
 from urllib.parse import unquote as percent_decode
 
-from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub._util.settings import expand_home, read_credentials_path
 from crdtpubsub._util.spelling import spelled
 from crdtpubsub._util.text import unquote
@@ -83,7 +82,7 @@ class SentinelAnswer(NamedTuple):
     at: float  # when the answer arrived
 
 
-@mutable_dataclass
+@dataclass(slots=True)  # a `Struct` cannot hide a field from `repr`, or from rich's tracebacks
 class BrokerUrl:
     """A parsed URL. The last three fields keep what connections have learned, for the next one."""
 
