@@ -3,7 +3,7 @@ FROM python:3.13-slim
 RUN apt-get update && apt-get install -y --no-install-recommends tini && rm -rf /var/lib/apt/lists
 COPY pyproject.toml LICENSE pytest_crdtpubsub.py /src/
 COPY crdtpubsub /src/crdtpubsub
-RUN pip install --no-cache-dir '/src[cli,nats,redis]'
+RUN pip install --no-cache-dir '/src[nats,redis]'
 COPY examples/app.py /app.py
 # For a state directory. Docker gives a new volume the owner of its mount point.
 RUN install -d -o 10001 /var/lib/fleet

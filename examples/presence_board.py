@@ -4,8 +4,8 @@
 
 Start it in several terminals. What you type becomes your status; `/go kitchen` moves you, `/quit`
 or Ctrl-C leaves. A place is a channel, a person is a member of it, and the status is in the
-member's metadata. In a Unix terminal and with `rich` installed, the board is redrawn in place;
-otherwise each change prints it again.
+member's metadata. In a Unix terminal, the board is redrawn in place; otherwise each change prints
+it again.
 """
 
 from __future__ import annotations
@@ -20,18 +20,13 @@ import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager, suppress
 
+from rich.console import Console, Group
+from rich.live import Live
+from rich.table import Table
+from rich.text import Text
+
 from crdtpubsub import Change, Client, Member, Node, Snapshot
 from crdtpubsub.names import quote, unquote
-
-try:
-    from rich.console import Console, Group
-    from rich.live import Live
-    from rich.table import Table
-    from rich.text import Text
-except ImportError:
-    HAS_RICH = False
-else:
-    HAS_RICH = True
 
 if sys.platform != "win32":
     import termios
@@ -115,7 +110,7 @@ class Drawn:
 @contextmanager
 def screen(*, plain: bool) -> Iterator[Plain | Drawn]:
     """Choose how to show the board, and restore the terminal at the end."""
-    drawn = not plain and HAS_RICH and sys.stdin.isatty() and sys.stdout.isatty()
+    drawn = not plain and sys.stdin.isatty() and sys.stdout.isatty()
     if sys.platform != "win32" and drawn:
         before = termios.tcgetattr(sys.stdin)
         try:

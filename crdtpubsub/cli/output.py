@@ -1,4 +1,8 @@
-"""How results and progress are shown: tables to people, one JSON object per line to programs."""
+"""How results are shown: tables to people, one JSON object per line to programs.
+
+Rich draws on a terminal. A pipe gets plain text, which scripts may parse. Importing rich is slow,
+so each command imports it only when it draws.
+"""
 
 from __future__ import annotations
 
@@ -7,18 +11,20 @@ import json
 import math
 import os
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from functools import partial
 from io import TextIOWrapper
 from typing import Final
+from unicodedata import east_asian_width
 
 from crdtpubsub import Member, Message, PayloadError
 from crdtpubsub._util.text import escape
-from crdtpubsub.cli.cells import count_cells, padding
 
 STDERR: Final = 2
 DEPTH_MAX: Final = 100
 """Deeper data is shown as `...`. Python and most JSON parsers handle only a few hundred levels."""
+BORDERED_ROWS_MAX: Final = 500
+"""A longer table has no borders, because rich needs about a millisecond for each row."""
 
 
 def prepare_streams() -> None:
@@ -106,44 +112,47 @@ def data_of(message: Message) -> object:
 
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    """Print a table, with rich if it is installed and stdout is a terminal that is wide enough."""
-    cells = [[printable(cell) for cell in row] for row in rows]
-    lines = _plain_table(columns, cells)
-    # With its borders, rich needs one more character between two columns, and two at each side.
-    extra_width = (len(columns) - 1) + 4
-    rich_width = max(map(count_cells, lines)) + extra_width
-    if sys.stdout.isatty() and _print_rich_table(columns, cells, rich_width):
-        return
-    for line in lines:
-        print(line)
-    sys.stdout.flush()
-
-
-def _print_rich_table(columns: Sequence[str], cells: Sequence[Sequence[str]], width: int) -> bool:
-    """Print a table of `width` cells; return False if it does not fit, or rich is missing."""
-    try:
+    """Print a table, with borders if stdout is a terminal that is wide enough for them."""
+    texts = [[printable(value) for value in row] for row in rows]
+    lines = align([column.upper() for column in columns], texts)
+    if sys.stdout.isatty() and len(texts) <= BORDERED_ROWS_MAX:
         from rich.console import Console
         from rich.table import Table
         from rich.text import Text
-    except ImportError:  # the extra `cli` is not installed
-        return False
-    if width > Console().width:
-        return False
-    drawn = Table(header_style="bold")
-    for column in columns:
-        drawn.add_column(column, overflow="fold")  # an endpoint that was cut cannot be copied
-    for row in cells:
-        drawn.add_row(*(Text(cell) for cell in row))  # `Text` disables markup
-    Console().print(drawn)
-    return True
+
+        bordered = Table(*columns, header_style="bold")
+        for row in texts:
+            bordered.add_row(*map(Text, row))  # `Text` disables markup
+        console = Console()
+        unlimited = console.options.update_width(sys.maxsize)
+        # Rich would cut or fold the values of a wider table, and nobody could copy an endpoint.
+        if console.measure(bordered, options=unlimited).maximum <= console.width:
+            console.print(bordered)
+            return
+    print("\n".join(lines), flush=True)
 
 
-def _plain_table(columns: Sequence[str], cells: Sequence[Sequence[str]]) -> list[str]:
-    """Return a table as aligned lines of plain text."""
-    lines = [[column.upper() for column in columns], *cells]
-    widths = [max(count_cells(line[n]) for line in lines) for n in range(len(columns))]
-    aligned = []
-    for line in lines:
-        padded = [cell + padding(cell, width) for cell, width in zip(line, widths, strict=True)]
-        aligned.append("  ".join(padded).rstrip())
-    return aligned
+def align(
+    headings: Sequence[str],
+    rows: Iterable[Sequence[str]],
+    *,
+    gap: str = "  ",
+    right: Collection[str] = (),
+) -> list[str]:
+    """Return a table as lines of plain text. The columns named in `right` are aligned right."""
+    columns = []
+    for column in zip(headings, *rows, strict=True):
+        widest = max(map(_plain_width, column))
+        padded = []
+        for text in column:
+            padding = " " * (widest - _plain_width(text))
+            padded.append(padding + text if column[0] in right else text + padding)
+        columns.append(padded)
+    return [gap.join(line).rstrip() for line in zip(*columns, strict=True)]
+
+
+def _plain_width(text: str) -> int:
+    """Count an East Asian character twice. Rich's widths would vary with its version."""
+    if text.isascii():
+        return len(text)
+    return sum([2 if east_asian_width(character) in ("W", "F") else 1 for character in text])

@@ -15,10 +15,8 @@ A reply omits the numbers that are 0, so they are read through a `Counter`.
 from __future__ import annotations
 
 import asyncio
-import os
-import sys
 from collections import Counter, defaultdict
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from crdtpubsub import Node, Scope
 from crdtpubsub._api.for_integrations.access import with_round_trips
@@ -35,14 +33,15 @@ from crdtpubsub.cli.partitions import broken_pairs, group, without_starting
 from crdtpubsub.cli.peer_waits import wait_for_peers
 from crdtpubsub.cli.scopes import add_scope, joined_scope, warn_if_unopened
 from crdtpubsub.cli.session import Session
-from crdtpubsub.cli.top_screen import Sample, screen
 from crdtpubsub.cli.verbs import add_verb
 from crdtpubsub.names import DEFAULT_SCOPE
+
+if TYPE_CHECKING:
+    from crdtpubsub.cli.top_screen import Sample
 
 CHANNELS_SHOWN: Final = 20
 ANSWER_S: Final = 2.0
 """How long to wait for statistics. `_lag_ms` waits at least as long, to allow a round of gossip."""
-CLEAR: Final = "\x1b[H\x1b[2J"  # clears the terminal
 
 _DROPS: Final = (
     "mailbox_dropped",
@@ -234,11 +233,7 @@ def _busiest(
 def _show(sample: Sample, scope_name: str, *, as_json: bool) -> None:
     if as_json:
         print_json(sample)
-    elif sys.stdout.isatty():
-        width, height = os.get_terminal_size(sys.stdout.fileno())  # 0 if nobody has set it
-        color = not os.getenv("NO_COLOR")
-        lines = screen(sample, width or 80, (height or 24) - 1, color=color, scope=scope_name)
-        print(CLEAR + "\n".join(lines), flush=True)
     else:
-        lines = screen(sample, sys.maxsize, sys.maxsize, color=False, scope=scope_name)
-        print("\n".join(lines), flush=True)
+        from crdtpubsub.cli.top_screen import draw  # it imports rich
+
+        draw(sample, scope_name)

@@ -14,12 +14,17 @@ Besides its figures, each of `sample["nodes"]` has these keys:
 
 from __future__ import annotations
 
+import os
+import sys
 import time
 from collections.abc import Sequence
 from typing import Any, Final
 
-from crdtpubsub.cli.cells import count_cells, cut_to_width, padding, wrap_to_width
-from crdtpubsub.cli.output import plural, printable
+from rich.cells import cell_len, set_cell_size
+from rich.console import Console
+from rich.text import Text
+
+from crdtpubsub.cli.output import align, plural, printable
 from crdtpubsub.names import DEFAULT_SCOPE
 
 Sample = dict[str, Any]
@@ -52,18 +57,28 @@ CAUSES_SHOWN: Final = 3
 CHANNEL_LINES_MIN: Final = 5
 """The lines that are reserved for the channels, but at most a third of the terminal."""
 
-BOLD: Final = "\x1b[1m"
-RED: Final = "\x1b[31m"
-YELLOW: Final = "\x1b[33m"
-RESET: Final = "\x1b[0m"
+BOLD: Final = "bold"
+RED: Final = "red"
+YELLOW: Final = "yellow"
 
 Line = tuple[str, str]
-"""A style, or '', and a text."""
+"""A style of rich, or '', and a text."""
 
 
-def screen(
-    sample: Sample, width: int, height: int, *, color: bool, scope: str = DEFAULT_SCOPE
-) -> list[str]:
+def draw(sample: Sample, scope: str) -> None:
+    """Replace the content of the terminal with the update, or print all of it to a pipe."""
+    if not sys.stdout.isatty():
+        lines = screen(sample, sys.maxsize, sys.maxsize, scope=scope)
+        print("\n".join([line.plain for line in lines]), flush=True)
+        return
+    width, height = os.get_terminal_size(sys.stdout.fileno())  # 0 if nobody has set it
+    lines = screen(sample, width or 80, (height or 24) - 1, scope=scope)
+    with Console(soft_wrap=True) as console:  # one write at the end, so that nothing flickers
+        console.clear()
+        console.print(*lines, sep="\n")
+
+
+def screen(sample: Sample, width: int, height: int, *, scope: str = DEFAULT_SCOPE) -> list[Text]:
     """Return at most `height` lines of at most `width` cells. Nodes in trouble come first."""
     nodes = sorted(sample["nodes"], key=_rank)
     dropping = [node for node in nodes if node["dropped_per_s"]]
@@ -82,14 +97,17 @@ def screen(
     lines = [("", _summary(sample)), ("", ""), head, *rows, *causes]
     if height - len(lines) >= 3:  # room for a blank line, the headings and one channel
         lines += [("", ""), *_channel_lines(sample, scope, width)]
-    cut = [(style, cut_to_width(text, width)) for style, text in lines[:height]]
-    return [f"{style}{text}{RESET}" if style and color else text for style, text in cut]
+    texts = [Text(text, style) for style, text in lines[:height]]  # `Text` disables markup
+    for text in texts:
+        text.truncate(width, overflow="crop")
+    return texts
 
 
 def _partition_lines(sample: Sample, width: int, lines_max: int) -> list[str]:
     lines = []
     for partition in sample["partitions"]:
-        lines += wrap_to_width(printable(f"partition: {partition['words']}"), width)
+        text = Text(printable(f"partition: {partition['words']}"))
+        lines += [line.plain for line in text.wrap(Console(), width)]
     if len(lines) > lines_max:
         lines[lines_max - 1 :] = ["`crdtpubsub doctor` lists all partitions"]
     return lines
@@ -147,7 +165,7 @@ def _node_lines(nodes: list[Sample], sample: Sample, width: int) -> list[Line]:
         if expendable == ("PROGRAM",) and not needs_names:
             expendable = ("NODE",)
         head, *_ = _table(headings, rows, gap)
-        if count_cells(head) > width:
+        if cell_len(head) > width:
             headings = [heading for heading in headings if heading not in expendable]
     head, *texts = _table(headings, rows, gap)
     lines = [(BOLD, head)]
@@ -215,23 +233,18 @@ def _channel_lines(sample: Sample, joined_scope: str, width: int) -> list[Line]:
 
 
 def _table(headings: Sequence[str], rows: list[Row], gap: str) -> list[str]:
-    columns = []
-    for heading in headings:
-        cells = [heading, *[row.get(heading, "") for row in rows]]
-        widest = max(map(count_cells, cells))
-        padded = [(cell, padding(cell, widest)) for cell in cells]
-        columns.append([cell + pad if heading in TEXTS else pad + cell for cell, pad in padded])
-    return [gap.join(line).rstrip() for line in zip(*columns, strict=True)]
+    texts = [[row.get(heading, "") for heading in headings] for row in rows]
+    return align(headings, texts, gap=gap, right=set(headings).difference(TEXTS))
 
 
 def _elide(name: str, width: int) -> str:
     """Escape a name, and shorten its middle: the names of hosts often differ only at the end."""
     text = printable(name)
     width = max(width, 5)
-    if count_cells(text) <= width:
+    if cell_len(text) <= width:
         return text
-    beginning = cut_to_width(text, (width - 1) // 2)
-    reversed_end = cut_to_width(text[::-1], width // 2)
+    beginning = set_cell_size(text, (width - 1) // 2)
+    reversed_end = set_cell_size(text[::-1], width // 2)
     return f"{beginning}~{reversed_end[::-1]}"
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -245,13 +246,7 @@ def narrate_sample(narrator: demo_narrator.Narrator) -> None:
     narrator.end({"step": "fail", "ok": False, "error": "not seen", "expected": 1, "seen": 2})
 
 
-@pytest.mark.parametrize("rich", [True, False])
-def test_demo_text_is_equal_with_and_without_rich(
-    rich: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    if rich:
-        pytest.importorskip("rich")
-    monkeypatch.setattr(demo_narrator, "_HAS_RICH", rich)
+def test_demo_text_in_a_pipe(capsys: pytest.CaptureFixture[str]) -> None:
     narrate_sample(demo_narrator.StoryNarrator(["athens", "berlin"]))
     assert capsys.readouterr().out.splitlines() == [
         "",
@@ -268,11 +263,12 @@ def test_demo_text_is_equal_with_and_without_rich(
 def test_colours_are_for_terminals(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(demo_narrator, "_HAS_RICH", False)
+    monkeypatch.setenv("TERM", "xterm-256color")
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     monkeypatch.delenv("NO_COLOR", raising=False)
     narrate_sample(demo_narrator.StoryNarrator(["athens", "berlin"]))
     assert "\x1b[36mathens\x1b[0m" in capsys.readouterr().out
     monkeypatch.setenv("NO_COLOR", "1")
     narrate_sample(demo_narrator.StoryNarrator(["athens", "berlin"]))
-    assert "\x1b" not in capsys.readouterr().out
+    codes = set(re.findall(r"\x1b\[([\d;]+)m", capsys.readouterr().out))
+    assert codes <= {"0", "1", "2"}  # reset, bold and dim

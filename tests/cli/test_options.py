@@ -253,17 +253,11 @@ def test_cli_reports_a_taken_port_without_naming_the_environment(world: str) -> 
 # -------------------------------------------------------------------- bars
 
 
-@pytest.mark.parametrize("rich", [True, False])
 @pytest.mark.parametrize("total", [200, None])
 def test_progress_bar_is_on_stderr_of_a_terminal_only(
-    rich: bool, total: int | None, monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
-) -> None:  # fmt: skip
-    if rich:
-        pytest.importorskip("rich")
-        monkeypatch.setenv("TERM", "xterm-256color")
-    else:
-        monkeypatch.setitem(sys.modules, "rich.console", None)
+    total: int | None, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("TERM", "xterm-256color")
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     with Bar("worlds", total) as bar:
         bar.at(100)
@@ -275,12 +269,9 @@ def test_progress_bar_is_on_stderr_of_a_terminal_only(
     assert "\x1b[K" in said.err or "\x1b[2K" in said.err  # it is gone at the end
 
 
-@pytest.mark.parametrize("rich", [True, False])
 def test_no_progress_bar_without_a_terminal_or_with_quiet(
-    rich: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    if not rich:
-        monkeypatch.setitem(sys.modules, "rich.console", None)
     with Bar("worlds", 200) as bar:
         bar.at(100)
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
@@ -365,7 +356,6 @@ def test_cli_pub_on_a_terminal_prints_an_eof_hint(world: str) -> None:
 def test_narrow_terminal_does_not_truncate_tables(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    pytest.importorskip("rich")
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     monkeypatch.setenv("COLUMNS", "40")
     endpoint = "ipc:///run/user/1000/crdtpubsub/0123456789abcdef/0123456789ab.sock"

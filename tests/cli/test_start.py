@@ -8,6 +8,7 @@ import sys
 
 import pytest
 
+from crdtpubsub import SyncNode
 from crdtpubsub.cli import __main__ as entry
 from crdtpubsub.cli.__main__ import VERBS, main
 from tests.cli.helpers import ROOT, WITHIN_S
@@ -30,6 +31,22 @@ def test_command_imports_no_other_command(verb):
     modules = set(json.loads(output.splitlines()[-1]))
     assert {name for name in VERBS if f"crdtpubsub.cli.{name}" in modules} == {verb}
     assert not modules & {"crdtpubsub.sim", "crdtpubsub.cli.demo.story", "rich"}
+
+
+@pytest.mark.slow
+@pytest.mark.net
+@pytest.mark.parametrize(
+    "words", ["peers", "members 東京", "pub 東京 --lines", "top --json --count 1 --every 0.1"]
+)
+def test_piped_command_does_not_import_rich(words):
+    command = [sys.executable, "-c", LIST_MODULES, *words.split()]
+    with SyncNode() as node, node.subscribe("東京", id="東京"):
+        ran = subprocess.run(
+            command, cwd=ROOT, input=b"hello", capture_output=True, timeout=WITHIN_S, check=True
+        )
+    *results, modules = ran.stdout.splitlines()
+    assert results
+    assert "rich" not in json.loads(modules)
 
 
 @pytest.mark.parametrize("arguments", [["--help"], ["-h", "pub"], ["pubb"], ["options"]])

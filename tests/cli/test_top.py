@@ -10,6 +10,7 @@ import select
 import signal
 import socket
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -25,8 +26,8 @@ from crdtpubsub._protocol.wire.messages import StatsReply
 from crdtpubsub._runtime.operations.surveys import NodeReport
 from crdtpubsub._util import system
 from crdtpubsub.asgi import Channels, TestClient
-from crdtpubsub.cli.top import CLEAR, _node
-from crdtpubsub.cli.top_screen import BOLD, RED, RESET, YELLOW, screen
+from crdtpubsub.cli.top import _node
+from crdtpubsub.cli.top_screen import draw, screen
 from tests.cli.helpers import COMMAND, ROOT, WITHIN_S, records, run
 from tests.integrations.asgi.direct import by_token
 from tests.project.examples.browser import browser, installed
@@ -39,6 +40,15 @@ net = pytest.mark.net
 HOST: Final = socket.gethostname()[:63]
 PICTURES: Final = os.environ.get("CRDTPUBSUB_PICTURES", "")
 STYLE: Final = re.compile(r"\x1b\[\d+m")
+CLEAR: Final = "\x1b[2J\x1b[H"
+BOLD: Final = "\x1b[1m"
+RED: Final = "\x1b[31m"
+YELLOW: Final = "\x1b[33m"
+RESET: Final = "\x1b[0m"
+
+
+def plain_screen(sample, width, height, **options):
+    return [line.plain for line in screen(sample, width, height, **options)]
 
 
 def command(*arguments: str) -> subprocess.CompletedProcess[str]:
@@ -80,6 +90,7 @@ def top_in_terminal(width: int, height: int, *options: str) -> Iterator[Callable
         return text
 
     env = {name: value for name, value in os.environ.items() if name != "NO_COLOR"}
+    env["TERM"] = "xterm-256color"
     try:
         with subprocess.Popen([*COMMAND, "top", *options], cwd=ROOT, env=env, stdout=theirs) as top:
             try:
@@ -188,9 +199,9 @@ def test_top_shows_the_websockets_of_each_worker():
         finally:
             runner.run(stack.aclose())
     assert sample["nodes"][0]["websockets"] == 1
-    assert "SOCKETS" in screen(sample, 80, 24, color=False)[2]
+    assert "SOCKETS" in plain_screen(sample, 80, 24)[2]
     sample["nodes"][0]["websockets"] = 0
-    assert "SOCKETS" not in screen(sample, 200, 24, color=False)[2]
+    assert "SOCKETS" not in plain_screen(sample, 200, 24)[2]
 
 
 # ---------------------------------------------------------------- layout
@@ -219,7 +230,7 @@ def crowded(name: str, host: str) -> dict[str, Any]:
 
 def test_busy_and_large_channel_of_a_scope_is_listed_once() -> None:
     sample = crowded("lobby", "host") | {"nodes": [], "largest": {"lobby": 3, "quiet": 1}}
-    lines = screen(sample, 80, 23, color=False, scope="chat")
+    lines = plain_screen(sample, 80, 23, scope="chat")
     assert [line.split()[:2] for line in lines[-2:]] == [["lobby", "(chat)"], ["quiet", "(chat)"]]
     assert "\n".join(lines).count("lobby") == 1
 
@@ -228,7 +239,7 @@ def test_busy_and_large_channel_of_a_scope_is_listed_once() -> None:
 @pytest.mark.parametrize("height", [5, 10, 23, 70])
 def test_screen_fits_and_keeps_the_node_that_drops(width: int, height: int) -> None:
     sample = crowded("n" * 255, "shop-backend-7d9f8b6c54-x2x7k")
-    lines = screen(sample, width, height, color=False)
+    lines = plain_screen(sample, width, height)
     assert len(lines) <= height
     assert max(map(len, lines)) <= width
     assert {"HOST", "PID", "IN/S", "OUT/S", "DROPS"} <= set(lines[2].split())
@@ -255,7 +266,7 @@ def test_each_kind_of_drop_is_counted_with_its_cause(counter: str, cause: str) -
     reply = StatsReply(2, ((counter, 12),), (("clock_us", 2_000_000),), (), ())
     node = _node(NodeReport(NodeId("f" * 32), "shop", "alive", True, None, reply), before)
     assert node["dropped"] == 12
-    lines = screen(crowded("name", "host") | {"nodes": [node]}, 80, 23, color=False)
+    lines = plain_screen(crowded("name", "host") | {"nodes": [node]}, 80, 23)
     assert f"shop drops 5 messages/s: {cause}" in lines
 
 
@@ -263,8 +274,8 @@ def test_each_kind_of_drop_is_counted_with_its_cause(counter: str, cause: str) -
 def test_narrow_screen_keeps_the_program_instead_of_a_generated_name(name, kept):
     sample = crowded(name, "a-host-with-a-long-name")
     sample["nodes"] = [node | {"name": name} for node in sample["nodes"]]
-    assert screen(sample, 80, 23, color=False)[2].startswith("NODE "), "a partition names nodes"
-    headings = screen(sample | {"partitions": []}, 80, 23, color=False)[2].split()
+    assert plain_screen(sample, 80, 23)[2].startswith("NODE "), "a partition names nodes"
+    headings = plain_screen(sample | {"partitions": []}, 80, 23)[2].split()
     assert {"NODE", "PROGRAM"}.intersection(headings) == {kept}
 
 
@@ -273,22 +284,35 @@ def test_summary_uses_singular_and_plural() -> None:
     for count, s in ((0, "s"), (1, "")):
         few = sample | {"nodes": sample["nodes"][:count], "channels": count, "memberships": count}
         says = f"{count} other node{s}, {count} channel{s}, {count} membership{s}, "
-        assert screen(few, 80, 23, color=False)[0].startswith(says)
+        assert plain_screen(few, 80, 23)[0].startswith(says)
 
 
 @pytest.mark.parametrize("length", [1, 15, 34, 85])
 def test_partition_between_wide_names_loses_no_text(length: int) -> None:
     words = f"{'東' * length} and {'西' * length} cannot reach each other"
     sample = crowded("name", "host") | {"partitions": [{"words": words}]}
-    shown = "".join(screen(sample, 80, 70, color=False))
+    shown = "".join(plain_screen(sample, 80, 70))
     assert words.replace(" ", "") in shown.replace(" ", "")
 
 
 def test_names_from_other_nodes_stay_text_and_keep_the_width() -> None:
-    lines = screen(crowded("\u202e界" * 40, "\u2028界" * 40), 80, 23, color=False)
+    lines = plain_screen(crowded("\u202e界" * 40, "\u2028界" * 40), 80, 23)
     assert all(line.isprintable() for line in lines)
     assert max(len(line) + line.count("界") for line in lines) <= 80
-    assert screen(crowded("name", "host"), 2, 1, color=False) == ["40"]
+    assert plain_screen(crowded("name", "host"), 2, 1) == ["40"]
+
+
+def test_terminal_shows_markup_in_names_as_text(monkeypatch, capsys):
+    monkeypatch.setenv("TERM", "xterm-256color")
+    monkeypatch.delenv("NO_COLOR", raising=False)
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    monkeypatch.setattr(sys.stdout, "fileno", lambda: 1)
+    monkeypatch.setattr(os, "get_terminal_size", lambda _: (200, 24))
+    draw(crowded("[/b]:cat:\x1b[5m", "[red]host"), "default")
+    drawn = capsys.readouterr().out
+    assert drawn.startswith(CLEAR)
+    assert f"\n{RED}[/b]:cat:\\x1b[5m " in drawn
+    assert " [red]host " in drawn
 
 
 # ---------------------------------------------------------------- the picture

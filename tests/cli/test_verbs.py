@@ -471,21 +471,6 @@ def test_control_characters_are_escaped_for_terminals() -> None:
     assert output.printable({"k": b"\x00"}) == '{"k": {"base64": "AA=="}}'
 
 
-@pytest.mark.parametrize("rich", [True, False])
-def test_a_table_on_a_terminal(
-    rich: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    if rich:
-        pytest.importorskip("rich")
-    else:
-        monkeypatch.setitem(sys.modules, "rich.console", None)
-    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-    output.table(("name", "count"), [("[bold]x[/bold]", 1)])
-    said = capsys.readouterr().out
-    assert "[bold]x[/bold]" in said  # nobody's markup is obeyed
-    assert ("│" in said) == rich
-
-
 def test_cli_help_names_the_variables_that_it_reads() -> None:
     done = subprocess.run(
         [sys.executable, "-m", "crdtpubsub.cli", "pub", "--help"],

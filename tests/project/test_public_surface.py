@@ -109,15 +109,15 @@ def test_package_has_the_marker_for_type_checkers() -> None:
     assert (PACKAGE / "py.typed").is_file()
 
 
-EXTRAS = {"rich", "hypothesis", "pytest", "django", "channels", "socketio", "prometheus_client"}
+EXTRAS = {"hypothesis", "pytest", "django", "channels", "socketio", "prometheus_client"}
 EXTRAS |= {"pydantic"}
 SLOW_TO_IMPORT = {"crdtpubsub.sim", "crdtpubsub.cli.demo.story", "importlib.abc", "sysconfig"}
+SLOW_TO_IMPORT |= {"rich"}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("module", ["crdtpubsub", "crdtpubsub.cli.__main__"])
 def test_import_is_silent_and_loads_no_extra_or_slow_module(module: str) -> None:
-    """The core needs pyzmq, msgpack and msgspec only."""
     program = (
         "import sys, asyncio, msgpack, zmq\n"
         f"unwanted = {EXTRAS | SLOW_TO_IMPORT} - sys.modules.keys()\n"

@@ -3,37 +3,13 @@
 from __future__ import annotations
 
 import json
-import os
 import re
-import sys
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
-
-try:
-    from rich.console import Console
-    from rich.text import Text
-except ImportError:  # the extra `cli` is not installed
-    _HAS_RICH = False
-else:
-    _HAS_RICH = True
-
 
 Spans = Iterable[tuple[str, str]]
 """The pieces of a line, as `(style, text)`. A style is a name that the library rich knows."""
 
-_ANSI: Final = {
-    "": "",
-    "bold": "1",
-    "dim": "2",
-    "bold green": "1;32",
-    "bold red": "1;31",
-    "cyan": "36",
-    "green": "32",
-    "yellow": "33",
-    "magenta": "35",
-    "blue": "34",
-}
-"""The escape code of each style, for use without rich."""
 _COUNTS: Final = {
     "nodes": "nodes",
     "processes": "processes",
@@ -77,14 +53,16 @@ class JsonNarrator(Narrator):
 
 
 class StoryNarrator(Narrator):
-    """Lines for people; in colour on a terminal, with rich or without."""
+    """Lines for people; in colour on a terminal."""
 
     def __init__(self, names: Iterable[str]) -> None:
+        from rich.console import Console
+
         self._styles = dict(zip(names, _NODE_STYLES, strict=False))
         self._names = re.compile(rf"\b({'|'.join(self._styles)})\b")
         self._width = max(map(len, self._styles))
         self._step_number = 0
-        self._console = Console(highlight=False, soft_wrap=True) if _HAS_RICH else None
+        self._console = Console(highlight=False, soft_wrap=True)
 
     def begin(self, title: str) -> None:
         self._step_number += 1
@@ -133,24 +111,13 @@ class StoryNarrator(Narrator):
         return [(self._styles.get(part, ""), part) for part in self._names.split(text)]
 
     def _print(self, spans: Spans) -> None:
-        """Print a line; with rich if it is installed, which supports more terminals."""
-        if self._console is None:
-            line = "".join(_with_ansi(style, text) for style, text in spans)
-        else:
-            # Let rich only render the line. If it wrote to a closed pipe itself, it would raise
-            # `SystemExit` inside the event loop; `print` raises an ordinary `OSError`.
-            with self._console.capture() as painted:
-                self._console.print(
-                    Text.assemble(*((text, style) for style, text in spans)), end=""
-                )
-            line = painted.get()
-        print(line.rstrip(), flush=True)
+        from rich.text import Text
 
-
-def _with_ansi(style: str, text: str) -> str:
-    """Add escape sequences on a terminal, and none elsewhere."""
-    has_colour = sys.stdout.isatty() and not os.environ.get("NO_COLOR")
-    return f"\x1b[{_ANSI[style]}m{text}\x1b[0m" if has_colour and style else text
+        # Let rich only render the line. If it wrote to a closed pipe itself, it would raise
+        # `SystemExit` inside the event loop; `print` raises an ordinary `OSError`.
+        with self._console.capture() as painted:
+            self._console.print(Text.assemble(*((text, style) for style, text in spans)), end="")
+        print(painted.get().rstrip(), flush=True)
 
 
 def _time(ms: float | None) -> tuple[str, str]:

@@ -106,7 +106,6 @@ def test_presence_boards_show_changes() -> None:
 
 
 def test_presence_board_on_a_terminal_reads_keys() -> None:
-    pytest.importorskip("rich", reason="rich is not installed")
     with board("Ann", drawn=True) as ann, board("Bob", "--status", "[red]there") as bob:
         ann.shows(row("office", "Bob", "[red]there"))
         bob.shows(row("office", "Ann"))
