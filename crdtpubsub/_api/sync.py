@@ -39,7 +39,6 @@ from crdtpubsub._runtime.clients.mailbox import MAX_PENDING_BYTES, Overflow
 from crdtpubsub._runtime.clients.message import Exit, Message
 from crdtpubsub._runtime.reports.notices import Notice
 from crdtpubsub._util.concurrency.threads import run
-from crdtpubsub._util.keywords import keywords_of, suggests_keywords
 from crdtpubsub.codec import Codec
 from crdtpubsub.config import Config
 from crdtpubsub.names import UNNAMED_CLUSTER, NodeId
@@ -755,7 +754,6 @@ def _unwrap_pairs(
 
 
 @copy_docstrings_from(Node)
-@suggests_keywords(keywords_of(Config))
 class SyncNode(SyncScopeBase):
     """A node of the cluster in this process, for blocking code: `with SyncNode() as node:`.
 

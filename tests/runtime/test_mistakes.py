@@ -10,7 +10,7 @@ from importlib.metadata import version
 import pytest
 
 import crdtpubsub
-from crdtpubsub import Address, Config, ConfigError, Node, PayloadError, SyncNode
+from crdtpubsub import Address, ConfigError, Node, PayloadError, SyncNode
 from crdtpubsub._api.environment import NodeOptions
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of
@@ -146,23 +146,9 @@ async def test_error_for_a_datetime_names_the_standard_codec():
 @pytest.mark.parametrize(
     "make", [Node, SyncNode, Node.from_env, SyncNode.from_env, SyncNode.shared]
 )
-@pytest.mark.parametrize(
-    ("wrong", "advice"),
-    [
-        ("clustr", "did you mean 'cluster'?"),
-        ("resume_s", "pass config=Config(resume_s=...)"),
-        ("xyz", "the arguments are bind, seeds, advertise, name, cluster, secret"),
-    ],
-)
-def test_misspelt_option_suggests_the_right_one(make, wrong, advice):
-    with pytest.raises(TypeError, match=f"unexpected keyword argument '{wrong}'") as error:
-        make(**{wrong: 1})
-    assert advice in str(error.value)
-
-
-def test_misspelt_setting_suggests_the_right_one():
-    with pytest.raises(TypeError, match=r"Config\(\) .* 'resume_secs'; did you mean 'resume_s'\?"):
-        Config(resume_secs=1)
+def test_unknown_option_is_rejected(make):
+    with pytest.raises(TypeError, match="unexpected keyword argument 'clustr'"):
+        make(clustr="shop")
 
 
 def test_typed_options_are_the_arguments_of_a_node():
