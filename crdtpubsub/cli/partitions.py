@@ -12,7 +12,6 @@ from typing import Final, NamedTuple
 
 from crdtpubsub import Node, NodeId
 from crdtpubsub._api.for_integrations import RECONNECT_TRIPS, survey_nodes, with_round_trips
-from crdtpubsub._protocol.wire.messages import Opinion
 from crdtpubsub._runtime.io.isolation import PATIENCE_S
 from crdtpubsub._runtime.operations.surveys import NodeReport
 from crdtpubsub._util.system import monotonic
@@ -61,11 +60,8 @@ def broken_pairs(reports: list[NodeReport]) -> set[Pair]:
     }
     pairs: set[Pair] = set()
     for node, reply in replies.items():
-        if reply.links is None:  # an earlier release names only the peers that it has hidden
-            hidden = {peer for peer, _, _, opinion in reply.troubled if opinion is Opinion.DOWN}
-            unreached = replies.keys() & hidden
-        else:
-            unreached = replies.keys() - set(reply.links.working)
+        assert reply.links is not None
+        unreached = replies.keys() - set(reply.links.working)
         pairs.update([(min(node, peer), max(node, peer)) for peer in unreached if peer != node])
     return pairs
 

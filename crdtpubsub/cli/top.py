@@ -181,7 +181,6 @@ def _node(report: NodeReport, before: StatsReply | None) -> dict[str, Any]:
         "linked": report.linked,
         **process_fields(report.process),
         "answered": reply is not None,
-        "earlier_release": report.earlier_release,  # the node is too old to send statistics
         # How many nodes consider this one a suspect, and how many down.
         "seen_as": {state: report.opinions[state] for state in ("suspect", "down")},
         **(levels if reply else dict.fromkeys(levels)),  # without a reply, each is None

@@ -7,7 +7,6 @@ and a short one loses rows. Widths are in terminal *cells*: a character takes on
 Besides its figures, each of `sample["nodes"]` has these keys:
 
     answered          it has sent its statistics; otherwise its figures are None
-    earlier_release   it is too old to send statistics
     linked            `top` has a connection to it
     seen_as           {"suspect": n, "down": n}: how many nodes see it so, of `sample["observers"]`
 """
@@ -128,7 +127,7 @@ def _summary(sample: Sample) -> str:
 def _style(node: Sample) -> str:
     if node["dropped_per_s"]:
         return RED
-    is_unresponsive = not (node["answered"] or node["earlier_release"])
+    is_unresponsive = not node["answered"]
     return YELLOW if is_unresponsive or any(node["seen_as"].values()) else ""
 
 
@@ -171,7 +170,7 @@ def _node_lines(nodes: list[Sample], sample: Sample, width: int) -> list[Line]:
     lines = [(BOLD, head)]
     for node, text in zip(nodes, texts, strict=True):
         if not node["answered"]:  # in place of the figures
-            text += "  earlier release" if node["earlier_release"] else "  not answering"
+            text += "  not answering"
         lines.append((_style(node), text))
     return lines
 

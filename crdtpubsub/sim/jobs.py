@@ -27,8 +27,6 @@ situations that a simulation has reached. The checks read these attributes of ea
     returned    the warnings of messages that had no client, as publisher or as receiver
     guessed     (peer, scope) for each peer that ended about when this process learned its members
                 there. Until then it got every broadcast, and their loss is not reported
-    resumes     False for release 0.1, which neither acknowledges nor resends messages
-    batches     False before 0.3: confirmed messages and replies then keep no order with others
 """
 
 from __future__ import annotations
@@ -406,8 +404,6 @@ class Work:
                 continue
             if there.node in reported_lost or there.node in publisher.sender.held:
                 return True
-            if not (publisher.resumes and there.resumes):
-                return True  # an earlier release neither acknowledges nor resends
         return False
 
     def _check_drain(self, process: Process) -> None:
@@ -440,11 +436,6 @@ class Work:
 
     def _must_succeed(self, call: _Call, owner: NodeId) -> bool:
         """Return whether no fault can excuse a failure of this call at `owner`."""
-        there = self._world.slots[self._world.number(owner)]
-        uses_earlier_protocol = not (there.batches and call.process.batches)
-        if uses_earlier_protocol and there.engine.counters["purged"]:
-            # In that protocol, a node that has purged a publisher drops its next confirmed message.
-            return False
         return call.after_faults and self._in_reach(call.process, owner)
 
     def _check_shares(self, process: Process) -> None:
@@ -483,9 +474,6 @@ class Work:
                 continue  # a message of another workload
             sender, number = self._order[payload]
             call = self._calls.get(payload)  # None for a reply
-            is_unconfirmed = call is not None and bool(call.receipt)
-            if not is_unconfirmed and not (sender.batches and receiver.batches):
-                continue  # an earlier release keeps only unconfirmed messages in order
             if call and _may_have_moved(call, client):
                 continue
             if number < latest.get(sender, 0):
@@ -504,7 +492,7 @@ class Work:
         if wrong := self._wrong_outcome(call, receipt, got, groups):
             return wrong
         # `wrong_verdict` compares the error of `receipt.check()` with what each node has done.
-        if ticket and (wrong := wrong_verdict(self._world, call.process, ticket, call.listed)):
+        if ticket and (wrong := wrong_verdict(self._world, ticket, call.listed)):
             return wrong
         for group, outcome in receipt.groups.items():
             if outcome.refused and group in groups:

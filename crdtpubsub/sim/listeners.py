@@ -128,9 +128,7 @@ class Listeners:
 
     def check(self) -> None:
         for (publisher, subscriber), owed in self._owed.items():
-            # The guarantee does not cover release 0.1, which cannot resume a broken connection.
-            if publisher.resumes and subscriber.resumes:
-                self._check(publisher, subscriber, owed)
+            self._check(publisher, subscriber, owed)
 
     def _check(self, publisher: Process, subscriber: Process, owed: list[_OwedMessage]) -> None:
         pair = f"node {subscriber.index}, of node {publisher.index}"

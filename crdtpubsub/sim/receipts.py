@@ -26,19 +26,15 @@ from typing import Final
 from crdtpubsub._protocol.delivery.receipt import Receipt
 from crdtpubsub._protocol.delivery.responses.ticket import Ticket
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
-from crdtpubsub._protocol.wire.messages import KNOWS_BOTH_COUNTS
 from crdtpubsub.errors import CrdtPubSubError, NoMembersError, UnreachableError
 from crdtpubsub.names import NodeId
-from crdtpubsub.sim.process import Process
 from crdtpubsub.sim.world import World
 
 _ANSWERS: Final = (Outcome.DELIVERED, Outcome.REFUSED_NOBODY, Outcome.REFUSED_FULL)
 """The outcomes that come from the receiving node. With any other, that node has not answered."""
 
 
-def wrong_verdict(
-    world: World, publisher: Process, ticket: Ticket, listed: Mapping[NodeId, int]
-) -> str | None:
+def wrong_verdict(world: World, ticket: Ticket, listed: Mapping[NodeId, int]) -> str | None:
     """Describe what `check` gets wrong, or return None.
 
     `listed` has the number of members that the publisher knew at the call, by node.
@@ -62,23 +58,14 @@ def wrong_verdict(
         expected = listed.get(there.node, 0)
         is_named = there.node in str(error)
         may_have_members = took + refused > 0 or there.node not in ticket.owners_maybe_empty
-        # Releases up to 0.5 report only the clients that took the message, and not the refusals.
-        shared = there.engine.capabilities.own & publisher.engine.capabilities.own
-        reports_refusals = there is publisher or bool(shared & KNOWS_BOTH_COUNTS)
-        if reports_refusals:
-            has_missed = refused > 0
-            if expected > 0 and may_have_members and took == 0:
-                someone_left = True
-            # `world.rare` counts two races, so that tests can prove that they have occurred.
-            if took + refused < expected:
-                world.rare["left_before_arrival"] += 1
-            count_hides_refusal = has_missed and 0 < expected <= took
-            if count_hides_refusal:
-                world.rare["refusal_hidden_by_a_join"] += 1
-        elif message.exclude is None:  # the publisher can only compare the two counts
-            has_missed = may_have_members and took < expected
-        else:  # `expected` may include the excluded member, so accept either verdict
-            has_missed = is_named
+        has_missed = refused > 0
+        if expected > 0 and may_have_members and took == 0:
+            someone_left = True
+        # `world.rare` counts two races, so that tests can prove that they have occurred.
+        if took + refused < expected:
+            world.rare["left_before_arrival"] += 1
+        if has_missed and 0 < expected <= took:
+            world.rare["refusal_hidden_by_a_join"] += 1
         if has_missed != is_named:
             counts = f"{expected} listed, {took} accepted and {refused} refused"
             return f"check() says {error!r}, but node {there.index} had {counts}"

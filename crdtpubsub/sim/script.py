@@ -29,18 +29,14 @@ from crdtpubsub.sim.listeners import Listeners
 from crdtpubsub.sim.prefetch.workload import PrefetchWork, has_prefetch
 from crdtpubsub.sim.shards import Shards
 from crdtpubsub.sim.summary import Summary
-from crdtpubsub.sim.world import World, with_release
+from crdtpubsub.sim.world import World
 
 _OPS_MIN: Final = 200
 _FAULTS_MIN: Final = 5
 _QUIET_MAX_S: Final = 150.0
-_EARLIER_SHARE: Final = 0.4  # of the processes, in a simulation with an earlier release
 
 # One seed in each period gets a feature. Which remainder selects that seed is arbitrary.
 _PART_PERIOD: Final = 6  # one seed adds `Work`, and another adds `Shards`
-_RELEASE_0_1_OR_0_2_PERIOD: Final = 5
-_RELEASE_0_3_PERIOD: Final = 7
-_RELEASE_0_8_PERIOD: Final = 5  # only beside workers with a prefetch
 
 _Part = Listeners | Work | Shards | PrefetchWork
 
@@ -258,23 +254,12 @@ def run_world(  # noqa: PLR0913  (what `crdtpubsub sim` can choose)
     has_work = work or seed % _PART_PERIOD == 2
     has_workers_with_prefetch = has_work and has_prefetch(seed)
     try:
-        earlier_share = _EARLIER_SHARE
-        if seed % _RELEASE_0_1_OR_0_2_PERIOD == 3:
-            pass  # `earlier_resumes` chooses between these two
-        elif seed % _RELEASE_0_3_PERIOD == 2:
-            world_type = with_release(world_type, "0_3")
-        elif has_workers_with_prefetch and seed % _RELEASE_0_8_PERIOD == 1:
-            world_type = with_release(world_type, "0_8")
-        else:
-            earlier_share = 0.0
         world = world_type(
             seed,
             summary.nodes,
             weather=weather,
             config=config,
             trace=trace,
-            earlier_share=earlier_share,
-            earlier_resumes=(seed // 10) % 2 == 1,  # 0.1 and 0.2 take turns every ten seeds
         )
         script = _Script(world, rng, summary)
         if partition and Fault.PARTITION not in script.kinds:

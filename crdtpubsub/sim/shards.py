@@ -60,18 +60,6 @@ def sharded_state(process: Process) -> ShardedState | None:
     return next((state for state in found if state.scope == SHARDED), None)
 
 
-def _has_stale_table(publisher: Process, owner: Process) -> bool:
-    """Return whether the publisher refers to an answer table that the owner has dropped.
-
-    Only the protocol of releases before 0.3 has such tables: the owner stores its answers in one,
-    to recognise duplicates. It discards a confirmed publication that names another table. The id 0
-    means that the publisher knows no table yet.
-    """
-    used = publisher.engine.legacy.sender._owners.get(owner.node)  # noqa: SLF001
-    kept = owner.engine.legacy.receiver._tables.get(publisher.node)  # noqa: SLF001
-    return used is not None and used.table != 0 and (kept is None or kept.id != used.table)
-
-
 @dataclass(slots=True)
 class _Asked:
     """A confirmed publication."""
@@ -320,7 +308,6 @@ class Shards:
         for process in running:
             process.engine.member_set(SHARDED).check()
         # 2. Let each node publish one unconfirmed and one confirmed message.
-        stale_pairs = {(a.node, b.node) for a in running for b in running if _has_stale_table(a, b)}
         plain: list[tuple[Process, str, bytes]] = []
         confirmed: list[tuple[Process, str, bytes]] = []
         for process in running:
@@ -331,23 +318,11 @@ class Shards:
         # 3. Check that exactly the members got them, on each node that the publisher reaches.
         for process, channel, payload in plain + confirmed:
             for other in running:
-                was_stale = (process.node, other.node) in stale_pairs
-                if was_stale and self._has_unknown_outcome(payload, other):
-                    continue  # `other` may have discarded it, and the receipt admits that
                 if self._world.network.in_touch(process, other):
                     self._check_delivery(process, other, channel, payload)
         for process, channel, payload in plain:
             self._check_delivery(process, process, channel, payload)
         self._check_receipts()
-
-    def _has_unknown_outcome(self, payload: bytes, owner: Process) -> bool:
-        """Return whether this is a confirmed publication whose outcome at `owner` is UNKNOWN."""
-        unknown_with_no_clients = Outcome.UNKNOWN, 0
-        return any(
-            sent.asker.settled[sent.counter].get(owner.node) == unknown_with_no_clients
-            for sent in self._asked
-            if sent.payload == payload
-        )
 
     def _check_delivery(
         self, process: Process, other: Process, channel: str, payload: bytes

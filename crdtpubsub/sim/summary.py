@@ -33,10 +33,6 @@ RARE: Final = (
     "received_in_order",  # a frame of messages took the shortcut that bypasses the engine
     "refuted",  # a suspicion was refuted
     "relay_admitted",  # a node was admitted on an answer that a third node relayed
-    "release_0_1",  # a process spoke the protocol of that release
-    "release_0_2",
-    "release_0_3",
-    "release_0_8",
     "resent",  # publications were sent again
     "returned",  # a node that was down came back
     "scope_closed_unheard",  # a node closed a scope while it was partitioned

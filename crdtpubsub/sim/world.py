@@ -16,22 +16,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from random import Random
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final
 
 from crdtpubsub._crdt.intervals import EMPTY, Ranges, union
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.engine.replication.writer import LocalWriter
 from crdtpubsub._protocol.waits.lasting import LastingCall
-from crdtpubsub._protocol.wire.messages import (
-    CAPABILITIES,
-    KNOWS_AGE,
-    KNOWS_BATCH,
-    KNOWS_CHANNEL_REVOKE,
-    KNOWS_LASTING,
-    KNOWS_PREFETCH,
-    KNOWS_RENEWALS,
-    KNOWS_VIEW,
-)
 from crdtpubsub._protocol.wire.payload import pack
 from crdtpubsub.config import Config
 from crdtpubsub.names import DECLARATION, DEFAULT_SCOPE, NodeId
@@ -44,20 +34,6 @@ _FIXED_SEEDS: Final = 2  # nodes 0 and 1 are seeds of every node
 _RUNNING_SEEDS_MAX: Final = 16  # a new node also gets this many running nodes as seeds
 _IDLE_WINDOW_S: Final = 2.0  # `run_until_idle` measures the traffic for this long at a time
 _IDLE_MARGIN: Final = 1.3  # traffic up to this multiple of the expected rate counts as idle
-
-RELEASES: Final = {
-    "0_1": KNOWS_AGE,
-    "0_2": KNOWS_BATCH - 1,
-    "0_3": KNOWS_VIEW - 1,
-    "0_5": KNOWS_CHANNEL_REVOKE - 1,
-    "0_6": KNOWS_LASTING - 1,
-    "0_7": KNOWS_RENEWALS * 2 - 1,
-    "0_8": CAPABILITIES & (KNOWS_PREFETCH - 1),
-}
-"""The capabilities of the earlier releases: one bit for each feature of the protocol.
-
-A later feature has a higher bit, so `KNOWS_X - 1` has the bits of all features older than X.
-"""
 
 _ALWAYS_LISTED: Final = (
     # Of a node. The simulator cannot import the runtime, which has the list of all its counters.
@@ -75,11 +51,8 @@ _ALWAYS_LISTED: Final = (
     "refusal_hidden_by_a_join",
     "scope_closed_unheard",
     "suspect_passed",
-    *[f"release_{release}" for release in RELEASES],
 )
 """The counters that `World.counters` returns even while they are 0."""
-
-W = TypeVar("W", bound="World")
 
 
 class Sent(tuple[int, int, int]):
@@ -96,9 +69,8 @@ class World(Medium):
 
     checked_by: ClassVar[type[Checks]] = Checks
     checks: Checks
-    _release: ClassVar[str | None] = None  # a key of `RELEASES`, which `with_release` sets
 
-    def __init__(  # noqa: PLR0913
+    def __init__(
         self,
         seed: int,
         nodes: int = 5,
@@ -108,8 +80,6 @@ class World(Medium):
         config: Config | None = None,
         trace: bool = False,
         settle: bool = False,
-        earlier_share: float = 0.0,
-        earlier_resumes: bool = False,
     ) -> None:
         """Start the nodes.
 
@@ -121,10 +91,6 @@ class World(Medium):
             config: the settings of the nodes.
             trace: whether to keep a line for each event.
             settle: whether to run until all nodes know each other.
-            earlier_share: the fraction of processes that lack the protocol's capability to resume
-                after a broken connection.
-            earlier_resumes: whether those processes speak the protocol of 0.2.0 instead, which
-                resumes, but confirms messages separately.
         """
         if weather is None:
             weather = Weather(loss=loss) if loss else CALM
@@ -135,9 +101,6 @@ class World(Medium):
         self.rare: Counter[str] = Counter()
         self.intruders: dict[int, Process] = {}  # by the node whose endpoint they have taken
         self._ports: list[int] = []  # by node number
-        self._earlier_share = earlier_share
-        default_release = "0_2" if earlier_resumes else "0_1"
-        self._earlier_release = self._release or default_release
         for _ in range(nodes):
             self.add_node()
         if settle:
@@ -161,7 +124,6 @@ class World(Medium):
             config=self.config,
             rng=Random(self.rng.getrandbits(64)),
             name=name or f"node-{index}",
-            capabilities=self._capabilities(node),
         )
         self.processes.append(process)
         self.listening[process.endpoint] = process
@@ -173,16 +135,6 @@ class World(Medium):
 
     def _create(self, index: int, node: NodeId, **options: Any) -> Process:
         return Process(self, index, node, **options)
-
-    def _capabilities(self, node: NodeId) -> int:
-        """Return this release's capabilities or, for some processes, an earlier release's."""
-        # The random node id decides. Drawing another number would change all later random choices,
-        # and so the simulation that each random seed produces.
-        fraction = int(node[:4], 16) / 0x10000
-        if fraction >= self._earlier_share:
-            return CAPABILITIES
-        self.rare[f"release_{self._earlier_release}"] += 1
-        return RELEASES[self._earlier_release]
 
     def _seeds(self) -> tuple[str, ...]:
         """Return the first nodes, even dead ones, and running nodes, as a name service would.
@@ -516,8 +468,3 @@ class World(Medium):
             total.update(process.engine.counters)
             total["resent"] += process.publications.resent
         return dict(sorted(total.items()))
-
-
-def with_release(world_type: type[W], release: str) -> type[W]:
-    """Return a subclass whose `earlier_share` of the processes speaks that release's protocol."""
-    return type(world_type.__name__, (world_type,), {"_release": release})

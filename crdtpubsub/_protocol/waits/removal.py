@@ -51,7 +51,6 @@ from crdtpubsub._protocol.engine.replication.queries import Query
 from crdtpubsub._protocol.engine.replication.unknown import Need
 from crdtpubsub._protocol.waits.lasting import LastingCall
 from crdtpubsub._protocol.waits.steps import CONTINUE, Steps
-from crdtpubsub._protocol.wire.messages import KNOWS_CHANNEL_REVOKE, KNOWS_REMOVAL, KNOWS_REVOKE
 from crdtpubsub.names import DECLARATION, NodeId
 
 LEARN_MAX_S: Final = 10.0
@@ -258,12 +257,11 @@ class RemovalCall:
         return self.unanswered
 
     def _give_up_on_lost(self, owners: Iterable[NodeId]) -> None:
-        """Send a revocation to each of these sharded owners that is lost, and understands one."""
+        """Send a revocation to each of these sharded owners that is lost."""
         engine = self._engine
         revocations = self._dispatcher.requests.revocations
-        needed = KNOWS_CHANNEL_REVOKE if self._rows is None else KNOWS_REVOKE
         for owner in sorted({*owners} - self._lost):
-            if not (engine.brokered.has_lost(owner) and engine.knows(owner, needed)):
+            if not engine.brokered.has_lost(owner):
                 continue
             self._lost.add(owner)
             # The client "" stands for all members of the channel.
@@ -437,7 +435,7 @@ class RemovalCall:
         return is_asked and owner not in self._lost and members.any_live(owner, ranges)
 
     def _check_confirmations(self) -> bool:
-        """Return whether all awaited owners have confirmed. Repeat a removal that was lost."""
+        """Return whether all awaited owners have confirmed."""
         engine = self._engine
         skipped = engine.replication.silent.ids if self._skips_silent else ()
         is_confirmed = all(
@@ -447,14 +445,9 @@ class RemovalCall:
             for owner, last in self._pending.items()
         )
         for owner, ranges, query in self._queries:
-            if self._still_lists(owner, ranges) and engine.cluster.is_expected(owner):
-                is_confirmed = False
-                # An earlier release gets the removal as gossip, which may have been dropped. So
-                # send it again if that owner has answered the query with no (`denied`).
-                if query.denied and not engine.knows(owner, KNOWS_REMOVAL):
-                    query.denied.clear()
-                    self._dispatcher.removals.ask_owner(self._scope, owner, ranges)
-            elif owner not in skipped and query.update_lacking():
+            if (self._still_lists(owner, ranges) and engine.cluster.is_expected(owner)) or (
+                owner not in skipped and query.update_lacking()
+            ):
                 is_confirmed = False
         return is_confirmed
 

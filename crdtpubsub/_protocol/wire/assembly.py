@@ -97,9 +97,8 @@ class Assemblies:
             if completed is not None:
                 records.append(completed)
                 continue
-            sender_can_resend = header.flags != 0  # release 0.1.0 sets no flags, and never resends
             # A last chunk that has completed no record shows that its record was lost.
-            if sender_can_resend and record.at + len(record.data) == record.size:
+            if record.at + len(record.data) == record.size:
                 return None
         return replace(frame, records=tuple(records))
 

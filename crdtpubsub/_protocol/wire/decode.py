@@ -47,7 +47,6 @@ from crdtpubsub._protocol.wire.messages import (
     Frame,
     Hello,
     Origin,
-    Publications,
     Record,
     Welcome,
 )
@@ -216,7 +215,7 @@ def _decode_body(body: bytes | memoryview) -> tuple[tuple[Record, ...], int]:
         decoded = _read_one_by_one(body, claimed, spend)
     records = tuple(filter(None, decoded))  # None stands for a record of an unknown kind
     if len(records) > 1:  # one record has at most `CHUNK` payloads, fewer than `RECORDS_MAX`
-        payloads = sum([len(x.payloads) for x in records if isinstance(x, (Batch, Publications))])
+        payloads = sum([len(x.payloads) for x in records if isinstance(x, Batch)])
         if payloads > RECORDS_MAX:
             refuse(f"more than {RECORDS_MAX} payloads")
     return records, len(decoded) - len(records)

@@ -3,7 +3,7 @@
     field    magic  version  flags  cluster  sender  to  link  seq field  published
     bytes      2       1       1       8       16    16    4       8          8
 
-    flags       0 in a HELLO, and from or to release 0.1.0. Otherwise the bit `RESUMES` is set: the
+    flags       0 in a HELLO. Otherwise the bit `RESUMES` is set: the
                 sender resends its messages until they are acknowledged
     link        rises with each connection that the sender makes
     seq field   `seq`, the number of the frame on its link. With flags, the high 24 bits are
@@ -27,7 +27,7 @@ from crdtpubsub._protocol.wire.limits import SENT_CS_MAX
 from crdtpubsub._protocol.wire.messages import RESUMES, Header, Origin
 from crdtpubsub.names import NodeId
 
-WIRE_VERSION: Final = 1
+WIRE_VERSION: Final = 2
 
 _MAGIC: Final = b"\xc5p"
 _ORIGIN: Final = Struct(">2sBB8s16s16sI")

@@ -1,9 +1,5 @@
 """The layout of each kind of record: one row of `LAYOUTS`, from which it is read and written.
 
-The rule: a released kind never gains a field, because a reader rejects a record of another length.
-A new field needs a new kind. So a class may have several kinds, and `_variant_of` chooses one by
-the fields that are set.
-
 On the wire, a record is the array `[kind, ...fields]`, called `items` here. For example, the layout
 
     Kind.FRAME_ACK: Layout(msg.FrameAck, URGENT, CHEAP, link=U32, seq=U64)
@@ -20,7 +16,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from enum import Enum, auto
 from functools import partial
-from itertools import chain
 from operator import attrgetter, call, lt
 from typing import Any, Final, NamedTuple
 
@@ -31,7 +26,6 @@ from crdtpubsub._protocol.wire import messages as msg
 from crdtpubsub._protocol.wire.batch import read_batch, write_batch
 from crdtpubsub._protocol.wire.errors import bad, refuse
 from crdtpubsub._protocol.wire.limits import (
-    ANSWERS_MAX,
     META_BYTES_MAX,
     PAGE_ROWS_MAX,
     RECORD_BYTES_MAX,
@@ -73,8 +67,6 @@ class Queueing(Enum):
     """Skips the queue, so it must depend on no other record."""
     GOSSIP = auto()
     """Keeps its place in the queue, and is dropped if the queue is full."""
-    LEGACY = auto()
-    """Is resent to a release before 0.3 until it is answered, so a drop is no loss."""
     OWN_PATH = auto()
     """Is never in a `Send` effect: it is a greeting, or `delivery` queues it itself."""
 
@@ -88,17 +80,13 @@ class Cost(Enum):
 
 URGENT: Final = Queueing.URGENT
 GOSSIP: Final = Queueing.GOSSIP
-LEGACY: Final = Queueing.LEGACY
 OWN_PATH: Final = Queueing.OWN_PATH
 CHEAP: Final = Cost.CHEAP
 COSTLY: Final = Cost.COSTLY
 
 
 class Layout:
-    """One kind of record: its class, queueing and cost, and its fields in their order on the wire.
-
-    All kinds of one class must have the same queueing and cost.
-    """
+    """One kind of record: its class, queueing, cost and fields."""
 
     def __init__(
         self, cls: type, queueing: Queueing, cost: Cost, rule: Rule | None = None, /, **types: Field
@@ -108,8 +96,7 @@ class Layout:
         self.cost = cost
         self.rule = rule
         self.names = names = tuple(types)
-        # Whether the order on the wire is that of the constructor's arguments.
-        self.is_positional = names == cls.__match_args__[: len(names)]  # type: ignore[attr-defined]
+        assert names == cls.__match_args__  # type: ignore[attr-defined]
         self.readers = tuple([field.read for field in types.values()])
         self.writers = tuple([(name, field.write) for name, field in types.items()])
 
@@ -179,27 +166,13 @@ def _table(rows_max: int, *columns: Field) -> Field:
     return Field(read, lambda rows: [*map(write_row, rows)])
 
 
-def _read_answers(packed: object) -> tuple[tuple[int, int, int], ...]:
-    """Read triples `(first, count, answer)`: `count` messages from `first` on have that answer."""
-    flat = fields.u64s(packed)
-    firsts = flat[0::3]
-    counts = flat[1::3]
-    answers = flat[2::3]
-    if len(flat) % 3 or sum(counts) > ANSWERS_MAX:
-        refuse(f"answers must be triples that cover at most {ANSWERS_MAX} messages")
-    return tuple(zip(firsts, counts, answers, strict=True))
-
-
 U32: Final = _number(U32_MAX)
 U64: Final = _number(U64_MAX)
 SEQ: Final = _number(SEQ_MAX)  # up to the highest sequence number of a join
-POSITIVE: Final = Field(lambda value: U64.read(value) or bad("id or counter", value))
 FLAG: Final = Field(fields.flag)
 SCOPE: Final = _name("scope")
 CHANNEL: Final = _name("channel")
 CLIENT: Final = _name("client id")
-CHANNEL_OR_EMPTY: Final = _name("channel", or_empty=True)
-CLIENT_OR_EMPTY: Final = _name("client id", or_empty=True)
 NODE: Final = Field(fields.node_id, bytes.fromhex)
 NODES: Final = Field(fields.node_ids, lambda node_ids: bytes.fromhex("".join(node_ids)))
 INFO: Final = Field(fields.read_info, fields.write_info)
@@ -212,9 +185,7 @@ MARKS: Final = _bytes("sequence of marks", lambda size: size % 4 == 0)  # a mark
 FEW_MARKS: Final = _bytes(
     "short sequence of marks", lambda size: size % 4 == 0 and size <= 4 * WELCOME_MARKS_MAX
 )
-PAYLOAD: Final = _bytes("payload")
 BITMAP: Final = _bytes("bitmap", lambda size: size <= RETURNS_BYTES_MAX)
-HEADERS: Final = Field(fields.check_headers)
 OPINION: Final = Field(lambda value: msg.Opinion(U32.read(value)))  # alive, suspect or down
 _PROCESS: Final = _row(  # the fields of `ProcessInfo`, in their order
     _name("host"), U32, _name("program"), _name("version"), _number(STARTED_MS_MAX)
@@ -243,61 +214,22 @@ GROUP_OR_EMPTY: Final = _name("queue group", or_empty=True)
 META: Final = _bytes("metadata", lambda size: size <= META_BYTES_MAX)
 
 # Groups of consecutive fields that several layouts share.
-_CONTENT: Final = {
-    "payload": PAYLOAD,
-    "headers": HEADERS,
-    "exclude": _optional(Field(fields.read_exclude, fields.write_exclude)),
-}
-_PUBLICATION: Final = {
-    "scope": SCOPE,
-    "channel": CHANNEL,
-    "payload": PAYLOAD,  # also in `_CONTENT`, but it must precede `sender` on the wire
-    "sender": CLIENT_OR_EMPTY,
-} | _CONTENT
 _OWNED: Final = {"scope": SCOPE, "owner": NODE, "ranges": RANGES}
-_SUMMARY: Final = {"scope": SCOPE, "ranges": RANGES, "groups": MARKS}
-_DIGEST: Final = {
-    "scope": SCOPE,
-    "root": U64,
-    "rows": _optional(DIGEST_ROWS),
-    "reply": FLAG,
-    "stamp": U32,
-}
-_RETURNS: Final[dict[str, Any]] = {
-    "link": U32,
-    "seq": U64,
-    "resend_from": _optional(U64),
-    "first": U64,
-    "bitmap": BITMAP,
-    "closed_at": _optional(U64),
-}
-_STATS_REQUEST: Final = {"id": U64, "census": FLAG, "count_ms": U32}
-_STATS_REPLY: Final = {
-    "id": U64,
-    "counters": NAMED_NUMBERS,
-    "gauges": NAMED_NUMBERS,
-    "troubled": _table(STATS_ROWS_MAX, NODE, _name("name of a node"), _optional(PROCESS), OPINION),
-    # The numbers are the messages and the payload bytes that the channel has received.
-    "busiest": _table(STATS_ROWS_MAX, SCOPE, CHANNEL, U64, U64),
-}
-_WELCOME: Final = {"echo": U64, "nonce": U64, "info": INFO, "known": INFOS}
 
 LAYOUTS: Final[Mapping[int, Layout]] = {
     # The handshake, failure detection, flow control and statistics.
-    Kind.HELLO: Layout(msg.Hello, OWN_PATH, COSTLY, info=INFO, nonce=U64, capabilities=U64),
-    Kind.WELCOME: Layout(msg.Welcome, OWN_PATH, CHEAP, **_WELCOME),
-    Kind.WELCOME_PROCESS: Layout(msg.Welcome, OWN_PATH, CHEAP, **_WELCOME, process=PROCESS),
-    Kind.WELCOME_CAPABILITIES: Layout(
-        msg.Welcome, OWN_PATH, CHEAP, **_WELCOME, process=_optional(PROCESS), capabilities=POSITIVE
-    ),
-    Kind.WELCOME_GROUPS: Layout(
+    Kind.HELLO: Layout(msg.Hello, OWN_PATH, COSTLY, info=INFO, nonce=U64),
+    Kind.WELCOME: Layout(
         msg.Welcome,
         OWN_PATH,
         CHEAP,
-        **_WELCOME,
+        echo=U64,
+        nonce=U64,
+        info=INFO,
+        known=INFOS,
         process=_optional(PROCESS),
-        capabilities=U64,
-        groups=FEW_MARKS,
+        flags=U32,
+        groups=_optional(FEW_MARKS),
     ),
     Kind.ECHO: Layout(msg.Echo, OWN_PATH, CHEAP, echo=U64),
     Kind.GOODBYE: Layout(msg.Goodbye, GOSSIP, CHEAP),
@@ -312,8 +244,18 @@ LAYOUTS: Final[Mapping[int, Layout]] = {
     Kind.DEPARTED: Layout(msg.Departed, GOSSIP, CHEAP, nodes=NODES),
     Kind.FRAME_ACK: Layout(msg.FrameAck, URGENT, CHEAP, link=U32, seq=U64),
     Kind.RESEND: Layout(msg.Resend, URGENT, CHEAP, link=U32, seq=U64, published=U64),
-    Kind.RETURNS: Layout(msg.Returns, OWN_PATH, CHEAP, **_RETURNS),
-    Kind.RETURNS_BUSY: Layout(msg.Returns, OWN_PATH, CHEAP, **_RETURNS, busy=BITMAP),
+    Kind.RETURNS: Layout(
+        msg.Returns,
+        OWN_PATH,
+        CHEAP,
+        link=U32,
+        seq=U64,
+        resend_from=_optional(U64),
+        first=U64,
+        bitmap=BITMAP,
+        closed_at=_optional(U64),
+        busy=BITMAP,
+    ),
     Kind.RETURNS_ACK: Layout(msg.ReturnsAck, URGENT, CHEAP, below=U64),
     Kind.BUSY: Layout(msg.Busy, URGENT, CHEAP, turn_ms=U32),
     Kind.VIEW: Layout(msg.View, GOSSIP, CHEAP, complete=FLAG, known=INFOS),
@@ -332,12 +274,20 @@ LAYOUTS: Final[Mapping[int, Layout]] = {
         at=U32,
         data=_bytes("part of a record", is_valid=bool),  # any size but 0
     ),
-    Kind.STATS_REQUEST: Layout(msg.StatsRequest, URGENT, COSTLY, **_STATS_REQUEST),
-    Kind.STATS_REQUEST_LINKS: Layout(
-        msg.StatsRequest, URGENT, COSTLY, **_STATS_REQUEST, links=FLAG
+    Kind.STATS_REQUEST: Layout(
+        msg.StatsRequest, URGENT, COSTLY, id=U64, census=FLAG, count_ms=U32, links=FLAG
     ),
-    Kind.STATS_REPLY: Layout(msg.StatsReply, URGENT, CHEAP, **_STATS_REPLY),
-    Kind.STATS_REPLY_LINKS: Layout(msg.StatsReply, URGENT, CHEAP, **_STATS_REPLY, links=LINKS),
+    Kind.STATS_REPLY: Layout(
+        msg.StatsReply,
+        URGENT,
+        CHEAP,
+        id=U64,
+        counters=NAMED_NUMBERS,
+        gauges=NAMED_NUMBERS,
+        troubled=_table(STATS_ROWS_MAX, NODE, _name("name of a node"), _optional(PROCESS), OPINION),
+        busiest=_table(STATS_ROWS_MAX, SCOPE, CHANNEL, U64, U64),  # messages and payload bytes
+        links=_optional(LINKS),
+    ),
     Kind.COPIES_REQUEST: Layout(
         msg.CopiesRequest, GOSSIP, COSTLY, id=U64, scope=SCOPE, channel=CHANNEL, skipped=NODE_LIST
     ),
@@ -361,20 +311,32 @@ LAYOUTS: Final[Mapping[int, Layout]] = {
         next_seq=SEQ,
     ),
     # Replication.
-    Kind.SUMMARY: Layout(msg.Summary, GOSSIP, CHEAP, **_SUMMARY),
-    Kind.SUMMARY_AHEAD: Layout(msg.Summary, GOSSIP, CHEAP, **_SUMMARY, ahead=RANGES),
-    Kind.SUMMARY_LASTING: Layout(
-        msg.Summary, GOSSIP, CHEAP, **_SUMMARY, ahead=RANGES, lasting=POSITIVE
-    ),
-    Kind.SUMMARY_OPEN_TIME: Layout(
-        msg.Summary, GOSSIP, CHEAP, **_SUMMARY, ahead=RANGES, lasting=U64, open_ms=POSITIVE
+    Kind.SUMMARY: Layout(
+        msg.Summary,
+        GOSSIP,
+        CHEAP,
+        scope=SCOPE,
+        ranges=RANGES,
+        groups=MARKS,
+        ahead=RANGES,
+        lasting=U64,
+        open_ms=U64,
     ),
     Kind.CLOSING: Layout(msg.Closing, GOSSIP, CHEAP, scope=SCOPE, saved_root=U64),
     Kind.DELTAS: Layout(
         msg.Deltas, GOSSIP, CHEAP, scope=SCOPE, deltas=DELTAS, answers=U64, more=FLAG
     ),
-    Kind.DIGEST: Layout(msg.Digest, GOSSIP, COSTLY, **_DIGEST),
-    Kind.DIGEST_LASTING: Layout(msg.Digest, GOSSIP, COSTLY, **_DIGEST, lasting=POSITIVE),
+    Kind.DIGEST: Layout(
+        msg.Digest,
+        GOSSIP,
+        COSTLY,
+        scope=SCOPE,
+        root=U64,
+        rows=_optional(DIGEST_ROWS),
+        reply=FLAG,
+        stamp=U32,
+        lasting=U64,
+    ),
     Kind.CREATORS: Layout(
         msg.Creators,
         GOSSIP,
@@ -443,7 +405,6 @@ LAYOUTS: Final[Mapping[int, Layout]] = {
         scope=SCOPE,
         channel=CHANNEL,
         row=DIGEST_ENTRY,
-        groups_only=FLAG,
     ),
     Kind.RENEWALS: Layout(
         msg.Renewals, GOSSIP, CHEAP, scope=SCOPE, rows=_table(RENEWALS_MAX, CHANNEL, U64, U64, U64)
@@ -458,85 +419,7 @@ LAYOUTS: Final[Mapping[int, Layout]] = {
         delta=DELTA,
         list_end=SEQ,
     ),
-    # The messages of releases before 0.3, which know no BATCH; and AGE, which all releases use.
-    Kind.PUBLICATION: Layout(msg.Publication, OWN_PATH, CHEAP, **_PUBLICATION),
-    Kind.PUBLICATION_AFTER: Layout(
-        msg.Publication,
-        OWN_PATH,
-        CHEAP,
-        Rule(lambda x: x.after, "PUBLICATION_AFTER needs a delta"),
-        after=DELTAS,
-        **_PUBLICATION,
-    ),
-    Kind.PUBLICATIONS: Layout(
-        msg.Publications,
-        OWN_PATH,
-        CHEAP,
-        scope=SCOPE,
-        channel=CHANNEL,
-        payloads=Field(fields.payloads),
-    ),
     Kind.AGE: Layout(msg.Age, OWN_PATH, CHEAP, waited_ms=U32, max_ms=U32),
-    Kind.ADDRESSED: Layout(
-        msg.Addressed,
-        LEGACY,
-        CHEAP,
-        Rule(lambda x: x.channel or x.client, "ADDRESSED needs a channel or a client"),
-        counter=U64,
-        scope=SCOPE,
-        channel=CHANNEL_OR_EMPTY,
-        client=CLIENT_OR_EMPTY,
-        **_CONTENT,
-    ),
-    Kind.PICKED: Layout(  # for the member of a queue group that the publisher has picked
-        msg.Addressed,
-        LEGACY,
-        CHEAP,
-        group=_name("queue group"),
-        after=DELTAS,
-        counter=U64,
-        scope=SCOPE,
-        channel=CHANNEL,
-        client=CLIENT,
-        **_CONTENT,
-    ),
-    Kind.REQUEST: Layout(
-        msg.Request,
-        LEGACY,
-        CHEAP,
-        id=POSITIVE,
-        within_ms=U32,
-        counter=POSITIVE,
-        scope=SCOPE,
-        channel=CHANNEL_OR_EMPTY,
-        client=CLIENT,
-        payload=PAYLOAD,
-        headers=HEADERS,
-    ),
-    Kind.REPLY: Layout(
-        msg.Reply, LEGACY, CHEAP, id=POSITIVE, counter=POSITIVE, payload=PAYLOAD, headers=HEADERS
-    ),
-    Kind.DISCARD: Layout(msg.Discard, LEGACY, CHEAP, id=POSITIVE, counter=POSITIVE, read=FLAG),
-    Kind.INVITE: Layout(
-        msg.Invite,
-        LEGACY,
-        CHEAP,
-        counter=POSITIVE,
-        scope=SCOPE,
-        channel=CHANNEL,
-        client=CLIENT,
-        meta=_optional(META),
-        group=GROUP_OR_EMPTY,
-    ),
-    Kind.TERMS: Layout(msg.Terms, LEGACY, CHEAP, table=U64, lowest=U64, stamp=U64),
-    Kind.ANSWERS: Layout(
-        msg.Answers,
-        URGENT,
-        CHEAP,
-        table=U64,
-        stamp=U64,
-        ranges=Field(_read_answers, lambda ranges: fields.write_u64s((*chain(*ranges),))),
-    ),
 }
 """All kinds but BATCH and LIVE. Their fields depend on each other, so they have own functions."""
 
@@ -551,11 +434,7 @@ COSTLY_CLASSES: Final = frozenset(
 
 # Keyed by plain ints: an `IntEnum` takes twice as long to find.
 _LAYOUTS: Final = {int(kind): layout for kind, layout in LAYOUTS.items()}
-_CLASSES: Final = [layout.cls for layout in LAYOUTS.values()]
-_KINDS: Final = {
-    layout.cls: kind for kind, layout in _LAYOUTS.items() if _CLASSES.count(layout.cls) == 1
-}
-"""The kind of each class that has only one. `_variant_of` handles the others."""
+_KINDS: Final = {layout.cls: kind for kind, layout in _LAYOUTS.items()}
 _BATCH: Final = int(Kind.BATCH)
 _LIVE: Final = int(Kind.LIVE)
 
@@ -574,51 +453,18 @@ def read_record(items: Any) -> Record | None:
         return _read_live(items) if kind == _LIVE else None
     if len(items) != len(layout.names) + 1:
         refuse(f"a record of kind {kind} has {len(items)} items, not {len(layout.names) + 1}")
-    values = map(call, layout.readers, items[1:])  # each reader is applied to its field
-    if layout.is_positional:  # nearly all kinds; a call with keywords takes twice as long
-        record: Record = layout.cls(*values)
-    else:
-        record = layout.cls(**dict(zip(layout.names, values, strict=True)))
+    record: Record = layout.cls(*map(call, layout.readers, items[1:]))
     if layout.rule is not None and not layout.rule.holds(record):
         refuse(layout.rule.error)
     return record
 
 
-def _variant_of(record: Record) -> Kind:
-    """Return the kind of a record whose class has several kinds."""
-    if isinstance(record, msg.Addressed):
-        return Kind.PICKED if record.group else Kind.ADDRESSED
-    if isinstance(record, msg.Publication):
-        return Kind.PUBLICATION_AFTER if record.after else Kind.PUBLICATION
-    if isinstance(record, msg.Digest):
-        return Kind.DIGEST_LASTING if record.lasting else Kind.DIGEST
-    if isinstance(record, msg.Summary):
-        if record.open_ms:
-            return Kind.SUMMARY_OPEN_TIME
-        if record.lasting:
-            return Kind.SUMMARY_LASTING
-        return Kind.SUMMARY_AHEAD if record.ahead else Kind.SUMMARY
-    if isinstance(record, msg.Returns):
-        return Kind.RETURNS_BUSY if record.busy else Kind.RETURNS
-    if isinstance(record, msg.StatsRequest):
-        return Kind.STATS_REQUEST_LINKS if record.links else Kind.STATS_REQUEST
-    if isinstance(record, msg.StatsReply):
-        return Kind.STATS_REPLY if record.links is None else Kind.STATS_REPLY_LINKS
-    assert isinstance(record, msg.Welcome)
-    if record.groups is not None:
-        return Kind.WELCOME_GROUPS
-    if record.capabilities:
-        return Kind.WELCOME_CAPABILITIES
-    return Kind.WELCOME if record.process is None else Kind.WELCOME_PROCESS
-
-
 def write_record(record: Record) -> list[object]:
     if type(record) is msg.Batch:
         return write_batch(record)
-    if (kind := _KINDS.get(type(record))) is None:
-        if type(record) is Live:
-            return _write_live(record)
-        kind = int(_variant_of(record))
+    if type(record) is Live:
+        return _write_live(record)
+    kind = _KINDS[type(record)]
     items: list[object] = [kind]
     for name, write in _LAYOUTS[kind].writers:
         value = getattr(record, name)

@@ -30,7 +30,7 @@ from crdtpubsub._protocol.delivery.buffers.batch import discard
 from crdtpubsub._protocol.delivery.buffers.queues import Turn
 from crdtpubsub._protocol.wire.envelope import NO_HEADERS, REPLY_ENVELOPE
 from crdtpubsub._protocol.wire.failure import pack_failure
-from crdtpubsub._protocol.wire.messages import KNOWS_BATCH, KNOWS_DISCARD, Row
+from crdtpubsub._protocol.wire.messages import Row
 from crdtpubsub._protocol.wire.payload import check_headers, pack
 from crdtpubsub._runtime.clients.inbox import Inbox
 from crdtpubsub._runtime.clients.loops import ReadLoop
@@ -233,15 +233,9 @@ class Replies:
         caller = request.sender
         if request.read and not request.replied and not request.wants_reply:
             # The caller has timed out, and avoids this client until it learns that it runs again.
-            takes_notice = caller == engine.me or engine.knows(caller, KNOWS_BATCH)
-            return takes_notice and engine.cluster.is_expected(caller)
-        if engine.knows(caller, KNOWS_BATCH):
-            # The usual case: the peer runs release 0.3 or later. It need not be reachable, because
-            # the send buffers keep the notice for its next link.
-            return request.wants_reply and caller in engine.cluster.peers
-        # The caller is on this node, or on a peer of an earlier release.
-        knows_discard = caller == engine.me or engine.knows(caller, KNOWS_DISCARD)
-        return knows_discard and request.wants_reply and engine.cluster.is_expected(caller)
+            return engine.cluster.is_expected(caller)
+        # The peer need not be reachable: the send buffers keep the notice for its next link.
+        return request.wants_reply and (caller == engine.me or caller in engine.cluster.peers)
 
     def _discard(self, requests: Iterable[OpenRequest]) -> None:
         """Notify the callers that no reply will come. Requires the lock."""

@@ -27,9 +27,6 @@ from crdtpubsub._protocol.engine.effects import Surveyed
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer, PeerState
 from crdtpubsub._protocol.wire.limits import STATS_ROWS_MAX
 from crdtpubsub._protocol.wire.messages import (
-    KNOWS_COPIES,
-    KNOWS_LINKS,
-    KNOWS_STATS,
     ChannelTraffic,
     Copies,
     CopiesRequest,
@@ -75,7 +72,6 @@ class NodeReport(msgspec.Struct):
     process: ProcessInfo | None
     reply: StatsReply | None = None
     endpoint: str = ""  # if it is a peer
-    earlier_release: bool = False  # such a node cannot be asked
     # "suspect" or "down" -> how many nodes have that opinion of this one.
     opinions: Counter[str] = msgspec.field(default_factory=Counter)
 
@@ -90,11 +86,6 @@ class Survey(Generic[_Reply]):
     only: Container[NodeId] | None = None  # ask only these peers
     asked: set[NodeId] = field(default_factory=set)
     replies: dict[NodeId, _Reply] = field(default_factory=dict)
-
-    @property
-    def capability(self) -> int:
-        """What a peer needs to understand the request."""
-        return KNOWS_STATS if isinstance(self.request, StatsRequest) else KNOWS_COPIES
 
 
 class Surveys:
@@ -122,18 +113,8 @@ class Surveys:
                     for peer in self._shown_peers()
                     if (survey.only is None or peer.node in survey.only)
                     and self._includes(survey, peer.process)
-                    and not self._is_too_old(peer, survey)
                 }
-            engine = self._core.engine
-            request = survey.request
-            # `asked` may have peers whose release is unknown. They get the request once their
-            # handshake has shown that they understand it.
-            receivers = {x for x in self._awaited(survey) if engine.knows(x, survey.capability)}
-            if isinstance(request, StatsRequest):
-                older = {node for node in receivers if not engine.knows(node, KNOWS_LINKS)}
-                engine.cluster.send(older, replace(request, links=False))
-                receivers -= older
-            engine.cluster.send(receivers, request)
+            self._core.engine.cluster.send(self._awaited(survey), survey.request)
             self._core.perform()
 
         self._core.submit(send, while_sealed=True)
@@ -158,10 +139,6 @@ class Surveys:
         mine = self._core.engine.handshake.process
         assert mine is not None
         return not survey.same_host or (process is not None and process.host == mine.host)
-
-    def _is_too_old(self, peer: KnownPeer, survey: Survey[Any]) -> bool:
-        """Return whether a peer is too old for the request. Without a link, that may be unknown."""
-        return peer.linked and not self._core.engine.knows(peer.node, survey.capability)
 
     def reports(self, survey: Survey[StatsReply]) -> list[NodeReport]:
         """Return reports on this node, its peers, and the troubled nodes that the replies name."""
@@ -190,9 +167,8 @@ class Surveys:
                 info.node, info.name, state="suspect", linked=False, process=None
             )
         for peer in self._shown_peers():
-            earlier_release = self._is_too_old(peer, survey)
             # A peer that was admitted after the request is left to the next survey.
-            if earlier_release or peer.node in survey.asked:
+            if peer.node in survey.asked:
                 found[peer.node] = NodeReport(
                     peer.node,
                     peer.name,
@@ -201,7 +177,6 @@ class Surveys:
                     process=peer.process,
                     reply=survey.replies.get(peer.node),
                     endpoint=peer.endpoint,
-                    earlier_release=earlier_release,
                 )
         # Count the opinions. A troubled node that is no peer of this one gets its report here. A
         # peer that was left out above stays out.

@@ -463,33 +463,6 @@ _LOG_REPEATS: Final = {
     if f"noted_{kind}" not in _PRECAUTIONS
 }
 
-_LEGACY: Final = {
-    "confirmed_said_again": (
-        "Confirmed messages resent to a peer of release 0.1 or 0.2, because they or their answers "
-        "were lost."
-    ),
-    "confirmed_repeated": (
-        "Duplicates of confirmed messages from a peer of release 0.1 or 0.2 that were answered "
-        "again, but not delivered again."
-    ),
-    "confirmed_done": (
-        "Confirmed messages from a peer of release 0.1 or 0.2 ignored because that peer no longer "
-        "waited for the answer."
-    ),
-    "confirmed_without_terms": (
-        "Confirmed messages from a peer of release 0.1 or 0.2 ignored because their frame named no "
-        "current confirmation session."
-    ),
-    "terms_of_no_table": (
-        "Times that a peer of release 0.1 or 0.2 named a confirmation session that this node does "
-        "not have. This is normal at first contact."
-    ),
-    "answers_forgotten": (
-        "Times that a peer of release 0.1 or 0.2 began a new confirmation session, so the outcome "
-        "of unanswered messages is unknown."
-    ),
-}
-
 _STEPS: Final = {
     "answers": "answering confirmed messages",
     "assemblies": "dropping the unfinished long records of peers that are gone",
@@ -544,7 +517,6 @@ TOPICS: Final[Mapping[str, Mapping[str, str]]] = {
     "Failure detection": _FAILURES,
     "Membership": _MEMBERSHIP,
     "Warnings": _WARNINGS | _PRECAUTIONS | _LOG_REPEATS,
-    "Peers of earlier releases": _LEGACY,
     "Internal errors": _ERRORS,
 }
 """Heading in the reference -> counter -> its meaning. Backticks mark code."""

@@ -4,7 +4,7 @@ The rules, for each queue group that has accepted a job:
 
 - No job is delivered twice, to its excluded member, with other headers, or although it was refused.
 - A job that is never delivered was reported, is still buffered, or its publisher has ended.
-- A job exceeds a prefetch only if it has a key, is handed over, or comes from an earlier release.
+- A job exceeds a prefetch only if it has a key, or is handed over.
 - The only worker of a group gets the jobs of each publisher in call order. Only a hand-over may
   pass a job, which was then on its way, and is returned later.
 
@@ -29,7 +29,6 @@ from crdtpubsub._protocol.delivery.receipt import Receipt
 from crdtpubsub._protocol.delivery.responses.requests import PendingRequest
 from crdtpubsub._protocol.delivery.responses.ticket import Ticket
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
-from crdtpubsub._protocol.wire.messages import KNOWS_RETURNS
 from crdtpubsub.sim.prefetch.worker import REPLY_PREFIX, Delivery, SimulatedWorker
 from crdtpubsub.sim.process import Process, payload_of
 from crdtpubsub.sim.world import World
@@ -106,7 +105,7 @@ class Ledger:
         _, _, headers, _, _ = delivery.row
         if headers != call.message.headers:
             self._fail(call, f"arrived with the headers {headers}")
-        is_exempt = call.process.is_earlier or call.message.key is not None
+        is_exempt = call.message.key is not None
         if delivery.exceeds_prefetch and not is_exempt and not self._is_handed_over(call, delivery):
             self._fail(call, f"exceeds the prefetch of {worker.client}")
 
@@ -123,8 +122,7 @@ class Ledger:
         for delivery in worker.deliveries:
             call = self.calls[delivery.payload]
             is_job = call.request is None and call.message.key is None
-            # Before 0.3, confirmed jobs keep no order with the others.
-            if not (is_job and call.process.batches and worker.process.batches):
+            if not is_job:
                 continue
             for before in arrived[call.process]:
                 payload = before.payload
@@ -145,16 +143,11 @@ class Ledger:
     # ---------------------------------------------------------------- unconfirmed jobs that lack
 
     def _check_losses(self, publisher: Process) -> None:
-        if not all(process.resumes for process in self._world.processes):
-            return  # release 0.1 neither acknowledges nor resends
         missing = self._missing(publisher)
         reported = self._reported(publisher)
         expiring = [call for call in missing if call.message.max_age_ms]
-        if not all(process.batches for process in self._world.processes):
-            # A message that expires in the format of release 0.2 is only counted.
-            reported["jobs_expired"] = publisher.publications.expired
         unexplained = len(missing) - min(len(expiring), reported["jobs_expired"])
-        # These messages were never encoded, or are in that format.
+        # These messages were never encoded.
         unnamed = [x.publications for x in _buffered_or_reported(publisher) if not batch_in(x)]
         lost = reported["jobs_without_worker"] + reported["returned"] + sum(unnamed)
         if unexplained > lost + self._logged_by_receivers(publisher):
@@ -190,7 +183,7 @@ class Ledger:
         return sum(
             report.count
             for there in self._world.processes
-            if publisher.node in there.released or not _both_know_returns(there, publisher)
+            if publisher.node in there.released
             for report in there.returned
             if report.kind == "not_returned"
         )
@@ -204,10 +197,6 @@ def waiting_jobs(publisher: Process) -> set[tuple[bytes, str]]:
         for pool in pools.values()
         for job in pool.jobs
     }
-
-
-def _both_know_returns(a: Process, b: Process) -> bool:
-    return bool(a.engine.capabilities.own & b.engine.capabilities.own & KNOWS_RETURNS)
 
 
 def _buffered_or_reported(publisher: Process) -> list[QueueEntry]:

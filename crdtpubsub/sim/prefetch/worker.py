@@ -65,13 +65,12 @@ class SimulatedWorker:
         prefetch: int | None,
         readers: int = 1,
     ) -> None:
-        """Subscribe. A process of an earlier release ignores `prefetch`."""
         self.process = process
         self.scope = scope
         self.channel = channel
         self.client = client
         self.group = group
-        self.prefetch = None if process.is_earlier else prefetch
+        self.prefetch = prefetch
         self.deliveries: list[Delivery] = []
         self._queue = deque[Delivery]()
         self._waiting_readers = readers

@@ -12,9 +12,6 @@ A node's buffer is its held messages if it has any, and otherwise the outbox of 
 `LinkSender.room_bytes` and `Queues.held_room_bytes` are negative while publishers should wait.
 The argument `full` collects what the publisher must wait for. This module appends the names of
 queues to that list, and `admission.py` appends the publisher's turns in line.
-
-`stream.resumes` is False only for a peer of release 0.1, which accepts no resent messages. If such
-a peer stalls, its messages are refused above the high-water mark already.
 """
 
 from __future__ import annotations
@@ -56,8 +53,6 @@ class Backpressure:
         if (link := queues.link_of(node_id)) is None:
             return False
         below_mark = link.room_bytes() >= 0
-        if link.stalled and not link.outbox.stream.resumes and not below_mark:
-            return False  # a stalled peer of release 0.1 gets nothing beyond the mark
         # An outbox can reach its share before any publisher was told to wait: one record is long,
         # or other outboxes have grown. Publishers must wait before they are refused. So the outbox
         # may exceed its share until it is above its mark and a publisher waits for it.
@@ -165,7 +160,6 @@ class Backpressure:
         """Stop publishers from waiting for this queue until it drains.
 
         Other links without progress for `publish_stall_s` stall too, so publishers wait only once.
-        The links to peers of release 0.1 are exempt from that.
         """
         queues = self._queues
         self._engine.counters["stalled"] += 1
@@ -176,7 +170,7 @@ class Backpressure:
         elif (link := queues.link_of(NodeId(queue))) is not None:
             link.stall(queues.leftover)
             for other in queues.links.values():
-                if other.stalled or not other.outbox.stream.resumes:
+                if other.stalled:
                     continue
                 without_progress_since = max(other.outbox.busy_since, other.progress_at)
                 if not other.is_recent(without_progress_since):

@@ -59,7 +59,7 @@ class Stream:
     sent_max: int = 0  # the highest that `next_number` has been: all lower numbers are used
     in_flight: int = 0  # the messages that are sent and not acknowledged
     answered: int = 0  # the highest number of a question that the node has answered
-    flags: int = 0  # for `Header.flags`: the bit `RESUMES` and the count of gaps; 0 for release 0.1
+    flags: int = RESUMES  # for `Header.flags`: that bit, and the count of gaps
     gaps: int = 0  # how many were counted
     gaps_acknowledged: int = 0  # a count of gaps that the node has certainly seen
     newest_link_number: int = 0
@@ -74,17 +74,6 @@ class Stream:
     """The removals that remain after the messages around them were dropped. They are sent first on
     the next link, from `next_number` on. So a removal may get a higher number than it had."""
 
-    @property
-    def resumes(self) -> bool:
-        """Whether the node accepts resent messages. A node of release 0.1 does not."""
-        return bool(self.flags)
-
-    def set_resumes(self, resumes: bool) -> None:
-        if resumes:
-            self.flags = RESUMES + GAP_STEP * (self.gaps % GAPS_MODULUS)
-        else:
-            self.flags = 0
-
     def retain(self) -> None:
         """Protect the stream from eviction, while an outbox or held messages refer to it."""
         self.in_use = True
@@ -92,10 +81,9 @@ class Stream:
     def release(self) -> None:
         self.in_use = False
 
-    def on_linked(self, link_number: int, *, resumes: bool) -> None:
+    def on_linked(self, link_number: int) -> None:
         """Continue on this connection. A gap that is due precedes all its messages."""
         self.newest_link_number = max(self.newest_link_number, link_number)
-        self.set_resumes(resumes)
         if self.gap_due:
             self.count_gap_now()
 
@@ -164,7 +152,7 @@ class Stream:
     def count_gap(self) -> None:
         """Count a `GAP_ENTRY`. A gap that is due may belong to a later loss, so it stays due."""
         self.gaps += 1
-        self.set_resumes(self.resumes)  # writes the new count into `flags`
+        self.flags = RESUMES + GAP_STEP * (self.gaps % GAPS_MODULUS)
 
     def keep_removal(self, entry: QueueEntry) -> None:
         self.removals.append(entry)
@@ -340,12 +328,9 @@ class Outbound:
             else:
                 unsent.append(entry)
             number += entry.messages
-        if stream.resumes:
-            stream.next_number = number  # no call before the next store: an interrupt finds both
-            if number > stream.sent_max:
-                stream.sent_max = number
-        elif number > stream.next_number:  # release 0.1 counts only the messages that were sent
-            stream.owe_gap()
+        stream.next_number = number  # no call before the next store: an interrupt finds both
+        if number > stream.sent_max:
+            stream.sent_max = number
         self.lose(
             stream, unsent=unsent, unknown=unknown, harmless=harmless, counts_jobs=counts_jobs
         )

@@ -28,7 +28,7 @@ from crdtpubsub._crdt.delta import Delta, MemberRow
 from crdtpubsub._crdt.intervals import Ranges, from_seqs
 from crdtpubsub._protocol.delivery.buffers.admission import Admission
 from crdtpubsub._protocol.delivery.buffers.batch import batch_in
-from crdtpubsub._protocol.delivery.buffers.entry import GOSSIP, QueueEntry, RemovalEntry
+from crdtpubsub._protocol.delivery.buffers.entry import QueueEntry, RemovalEntry
 from crdtpubsub._protocol.delivery.buffers.outbox import ACK_REQUEST_ENTRY
 from crdtpubsub._protocol.delivery.buffers.queues import Queues
 from crdtpubsub._protocol.delivery.driver import Driver
@@ -36,7 +36,7 @@ from crdtpubsub._protocol.delivery.responses.backlog import is_unacknowledged
 from crdtpubsub._protocol.engine.effects import Answered
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.replication.scopes import ScopeState
-from crdtpubsub._protocol.wire.messages import KNOWS_REMOVAL, Deltas, Removal
+from crdtpubsub._protocol.wire.messages import Removal
 from crdtpubsub.names import DECLARATION, NodeId
 
 ACKNOWLEDGE_MAX_S: Final = 10.0
@@ -163,16 +163,9 @@ class Removals:
             self._send(scope, owner, ranges, follows_messages=True)
 
     def _send(self, scope: str, owner: NodeId, ranges: Ranges, *, follows_messages: bool) -> None:
-        """Queue a removal for its owner. An old release gets it as gossip, which may be lost."""
-        encode = self._queues.encoder.record
-        now = self._queues.clock()
-        entry: QueueEntry
-        if self._engine.knows(owner, KNOWS_REMOVAL):
-            entry = RemovalEntry(encode(Removal(scope, ranges)), now, scope, ranges)
-            entry.follows_messages = follows_messages
-        else:
-            emptied = Delta(owner, ranges, {})  # no membership in these ranges is live
-            entry = QueueEntry(encode(Deltas(scope, (emptied,))), GOSSIP, now)
+        record = self._queues.encoder.record(Removal(scope, ranges))
+        entry = RemovalEntry(record, self._queues.clock(), scope, ranges)
+        entry.follows_messages = follows_messages
         self._admission.put_unlimited(owner, entry)
 
     def _follows_messages(self, owner: NodeId) -> bool:

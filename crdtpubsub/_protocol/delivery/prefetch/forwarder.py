@@ -20,7 +20,7 @@ from crdtpubsub._protocol.delivery.prefetch.pool import Pool, WaitingJob
 from crdtpubsub._protocol.delivery.prefetch.signals import PoolName
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.messaging.queue_groups import GroupMember
-from crdtpubsub._protocol.wire.messages import KNOWS_PREFETCH, MESSAGE, Envelope
+from crdtpubsub._protocol.wire.messages import MESSAGE, Envelope
 from crdtpubsub.names import NodeId
 
 RUN_BYTES_MAX: Final = 64 * 1024
@@ -60,8 +60,6 @@ class Forwarder:
     ) -> None:
         _, owner = member
         is_local = owner == self._engine.me
-        if not (is_local or self._engine.knows(owner, KNOWS_PREFETCH)):
-            ignores_prefetch = False  # an earlier release has no prefetch, and cannot read the flag
         self._unsent_runs = runs = deque([[job] for job in jobs] if is_local else _runs(jobs))
         pool.remove_all(jobs)
         while runs:

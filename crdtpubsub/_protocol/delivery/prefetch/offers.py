@@ -37,7 +37,7 @@ from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.messaging.queue_groups import NO_GROUP, rotated
 from crdtpubsub._protocol.engine.messaging.returns import obeys_prefetch
 from crdtpubsub._protocol.trips import ANSWER_TRIPS
-from crdtpubsub._protocol.wire.messages import KNOWS_PREFETCH, Envelope
+from crdtpubsub._protocol.wire.messages import Envelope
 from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.names import NodeId
 
@@ -112,11 +112,9 @@ class Offers:
 
     # ---------------------------------------------------------------- jobs
 
-    def may_refuse(self, publisher: NodeId, to: Envelope, clients: tuple[str, ...]) -> bool:
+    def may_refuse(self, to: Envelope, clients: tuple[str, ...]) -> bool:
         """Return whether `takers` decides about these messages."""
-        if not obeys_prefetch(to) or self.workers.keys().isdisjoint(clients):
-            return False
-        return publisher == self._engine.me or self._engine.knows(publisher, KNOWS_PREFETCH)
+        return obeys_prefetch(to) and not self.workers.keys().isdisjoint(clients)
 
     def takers(
         self, publisher: NodeId, to: Envelope, clients: tuple[str, ...], size_bytes: int
@@ -139,11 +137,7 @@ class Offers:
     ) -> tuple[str, ...] | None:
         """Like `takers`, for any message of a local caller."""
         me = self._engine.me
-        return (
-            self.takers(me, to, clients, size_bytes)
-            if self.may_refuse(me, to, clients)
-            else clients
-        )
+        return self.takers(me, to, clients, size_bytes) if self.may_refuse(to, clients) else clients
 
     def _take_place(self, client: str, demander: _Demander, size_bytes: int) -> bool:
         free = self.workers[client].free_places(size_bytes)

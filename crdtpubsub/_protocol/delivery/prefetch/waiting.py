@@ -28,7 +28,6 @@ from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.prefetch.forwarder import Forwarder
 from crdtpubsub._protocol.delivery.prefetch.hand_over import (
     HandOvers,
-    may_be_sent_unasked,
 )
 from crdtpubsub._protocol.delivery.prefetch.offers import Offers
 from crdtpubsub._protocol.delivery.prefetch.pool import Pool, WaitingJob
@@ -46,7 +45,6 @@ from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub._protocol.engine.messaging.queue_groups import NO_GROUP, GroupMember
 from crdtpubsub._protocol.engine.messaging.routes import Router
 from crdtpubsub._protocol.trips import ANSWER_TRIPS
-from crdtpubsub._protocol.wire.messages import KNOWS_PREFETCH
 from crdtpubsub.names import NodeId
 
 ASK_ALL_S: Final = 0.02
@@ -420,20 +418,15 @@ class WaitingJobs:
                 if not job.excluded.issuperset(workers):
                     yield job
 
-    def _send_first(
-        self, pool: Pool, member: GroupMember, jobs_max: int, *, is_offered: bool = True
-    ) -> bool:
-        """Send the next jobs to a worker, up to one that it may not take; False if none went."""
+    def _send_first(self, pool: Pool, member: GroupMember, jobs_max: int) -> None:
+        """Send the next jobs to a worker, up to one that it may not take."""
         scope, channel, group = pool.name
         self._push_changes(scope)
         now = self._sender.clock()
         jobs: list[WaitingJob] = []
         overdue: list[WaitingJob] = []
         for job in self._jobs_with_workers(pool):
-            may_take = (
-                member not in job.excluded if is_offered else may_be_sent_unasked(job, member)
-            )
-            if len(jobs) == jobs_max or not may_take:
+            if len(jobs) == jobs_max or member in job.excluded:
                 break
             (overdue if job.deadline <= now else jobs).append(job)
         if overdue:
@@ -442,7 +435,6 @@ class WaitingJobs:
         if jobs:
             self._forwarder.send(pool, jobs, member)
             self._scopes[scope].router.round_robin.advance_past(channel, group, member)
-        return bool(jobs)
 
     def _review(self, pool: Pool) -> None:
         scope, channel, _ = pool.name
@@ -523,13 +515,7 @@ class WaitingJobs:
                 distance_s = ANSWER_TRIPS * max(map(engine.cluster.round_trips.to, pool.asked))
                 pool.ask_all_by(now + ASK_ALL_S + distance_s)
                 continue
-            if owner != engine.me and not engine.knows(owner, KNOWS_PREFETCH):
-                # An earlier release makes no offers, and its workers have no prefetch.
-                if self._send_first(pool, member, jobs_max=1, is_offered=False):
-                    self._review_soon(pool)
-                    return
-                pool.on_asked(owner, frozenset())
-            elif pool.asked.get(owner) != _clients_on(owner, job.excluded):
+            if pool.asked.get(owner) != _clients_on(owner, job.excluded):
                 self._demand(pool, member)
         if in_turn.keys() <= pool.asked.keys():
             pool.on_all_asked(job.excluded)
@@ -555,7 +541,7 @@ class WaitingJobs:
     def _send_demand(self, node_id: NodeId, demand: Demand) -> None:
         if node_id == self._engine.me:
             self.offers.on_demand(node_id, demand)
-        elif self._engine.knows(node_id, KNOWS_PREFETCH):
+        else:
             send_signal(self._sender, node_id, demand)
 
     # ---------------------------------------------------------------- jobs that no worker gets

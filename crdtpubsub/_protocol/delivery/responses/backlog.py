@@ -106,8 +106,7 @@ class Backlog:
         """Count the confirmed messages that await an answer, by node.
 
         The queues do not show them all: a job may be acknowledged, then refused, and sent to
-        another member. And `_protocol/engine/legacy` keeps the messages for earlier releases
-        itself.
+        another member.
         """
         questions = self._questions.open.values()
         return Counter([x.owner for x in questions if x.blocks_flush and x.since <= self.until])

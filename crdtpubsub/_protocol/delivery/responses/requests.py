@@ -21,7 +21,7 @@ While all members are busy and have a prefetch, it waits for a free one, and has
 
 A row is `(envelope, payload, headers, number, value)`. The number pairs a response with its
 request. The value of a request is its timeout in milliseconds, and that of a discard is whether the
-request was read. `engine.legacy` *serves* the peers of releases before 0.3, in older records.
+request was read.
 """
 
 from __future__ import annotations
@@ -52,9 +52,6 @@ from crdtpubsub._protocol.wire.limits import U32_MAX
 from crdtpubsub._protocol.wire.messages import (
     DISCARD,
     INVITE,
-    KNOWS_PREFETCH,
-    KNOWS_REVOKE,
-    RENEW,
     REQUEST,
     Row,
 )
@@ -134,13 +131,6 @@ class PendingRequest(Question, Waiter):
 
     def on_withdrawn(self, outcome: Outcome) -> None:
         self.requests.on_withdrawn(self, outcome)
-
-
-class _LegacyReply(Question):
-    """A reply to an earlier release, which answers each reply. A flush waits for that answer."""
-
-    def on_outcome(self, outcome: Outcome, clients: int) -> None:
-        pass
 
 
 @dataclass(slots=True)
@@ -370,8 +360,6 @@ class Requests:
         pending.requests = self
         pending.message = to
         pending.kind = INVITE
-        if value == RENEW and not self._engine.knows(to.owner, KNOWS_REVOKE):
-            value = 0  # an earlier release gets an ordinary invitation
         self._send_to_client(pending, to.owner, group, value, timeout_s)
         if pending.outcome is None:  # it is on its way
             pending.invitation = self.revocations.track(to.owner, to, pending.number)
@@ -412,7 +400,7 @@ class Requests:
             engine.counters["requests"] += 1
             if message.channel and (message.owner is not None or message.key is not None):
                 # No other member can take it. Without a channel, its envelope shows that already.
-                ignores_prefetch = owner == engine.me or engine.knows(owner, KNOWS_PREFETCH)
+                ignores_prefetch = True
         number = questions.next_number()
         pending.sent_at = self._sender.clock()
         deadline = pending.sent_at + timeout_s
@@ -440,8 +428,6 @@ class Requests:
             engine.counters["requests_full"] += 1
             self._driver.report(Report("requests_full", owner))
             raise
-        if pending.legacy:  # the owner runs an earlier release, so the record waits as an effect
-            self._order.perform()
 
     def _is_refused_here(self, row: Row, clients: tuple[str, ...]) -> bool:
         """Return whether the local client has a prefetch and is busy. If so, the request waits."""
@@ -461,7 +447,7 @@ class Requests:
         if peer.linked:
             return True
         # Without a link, the request would have to wait among the peer's held messages.
-        if not cluster.is_held(owner) or self._engine.legacy.serves(owner):
+        if not cluster.is_held(owner):
             return False
         if not peer.up:
             return cluster.is_paused(owner)
@@ -550,9 +536,6 @@ class Requests:
         """Queue a reply or a discard for a caller that waits until `until`; False if refused.
 
         If the send buffer is full, `blockers` gets what the replying client should wait for.
-
-        Raises:
-            QueueFullError: the caller is of an earlier release, and owes too many answers.
         """
         engine = self._engine
         sender = self._sender
@@ -560,14 +543,7 @@ class Requests:
         self._order.queue_preceding_for(caller, scope)
         if caller == engine.me:
             return self.on_reply(caller, row)
-        if engine.legacy.serves(caller):
-            until = max(until, sender.clock() + REPLY_RETRY_MIN_S)
-            question = _LegacyReply()
-            question.owner = caller
-            question.since = sender.clock()
-            self._questions.send(row, (question,), self._questions.next_number(), until)
-            self._order.perform()
-        elif envelope.kind == DISCARD:
+        if envelope.kind == DISCARD:
             sender.put_answers(caller, [row])
         elif not sender.put(frozenset((caller,)), row):
             # If the reply finds no room, the caller gets a discard, which may exceed the buffer.

@@ -22,7 +22,7 @@ from crdtpubsub._protocol.delivery.buffers.queues import Queues
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.wire.envelope import NO_HEADERS, envelope_of
-from crdtpubsub._protocol.wire.messages import INVITE, KNOWS_REVOKE, REVOKE
+from crdtpubsub._protocol.wire.messages import INVITE, REVOKE
 from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.names import NodeId
 
@@ -54,10 +54,9 @@ class Revocations:
     def track(self, owner: NodeId, message: Outgoing, number: int) -> Invitation:
         self._forget_purged_or_answered()
         invitation = Invitation(owner, (message.scope, message.channel, message.client), number)
-        if self._engine.knows(owner, KNOWS_REVOKE):  # an earlier release cannot revoke it
-            self._last[owner] = max(number, self._last.get(owner, 0))
-            theirs = self.unanswered.setdefault(owner, {})
-            theirs.setdefault(invitation.membership, []).append(invitation)
+        self._last[owner] = max(number, self._last.get(owner, 0))
+        theirs = self.unanswered.setdefault(owner, {})
+        theirs.setdefault(invitation.membership, []).append(invitation)
         return invitation
 
     def forget(self, invitation: Invitation) -> None:

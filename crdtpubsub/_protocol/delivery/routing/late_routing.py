@@ -59,7 +59,7 @@ from crdtpubsub._protocol.delivery.routing.jobs import CHECK_INTERVAL_S, Jobs
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer
 from crdtpubsub._protocol.engine.replication.unknown import Need
-from crdtpubsub._protocol.wire.messages import KNOWS_BATCH, Row
+from crdtpubsub._protocol.wire.messages import Row
 from crdtpubsub.names import NodeId
 
 SPREAD_S: Final = 0.5
@@ -173,17 +173,6 @@ class LateRouting:
         else:  # it has probably died, so only a flush that has waited for it reports the jobs
             for backlog in self._sender.outbound.backlogs:
                 backlog.on_loss(held.stream, jobs)
-
-    def route_for_earlier_releases(self) -> None:
-        """Route at once if a peer of a release before 0.3 has unrouted messages.
-
-        A confirmed message for such a peer goes straight to its outbox, and would overtake them.
-        """
-        peers = self._engine.cluster.peers
-        queues = self._sender.held
-        waiting = [x for x, held in queues.items() if held.follows_outbox and held.unrouted]
-        if any(x in peers and not peers[x].knows(KNOWS_BATCH) for x in waiting):
-            self.tick()
 
     def abandon(self) -> None:
         """Stop waiting, because this node closes: send each linked node only its broadcasts.

@@ -33,8 +33,6 @@ from crdtpubsub._protocol.engine.messaging.returns import (
     obeys_prefetch,
 )
 from crdtpubsub._protocol.wire.messages import (
-    KNOWS_PREFETCH,
-    KNOWS_RETURNS,
     MESSAGE,
     Envelope,
     ReturnsAck,
@@ -213,18 +211,15 @@ class ReturnedMessages:
 
     def has_movable_jobs(self, scope: str) -> bool:
         """Return whether a live peer may yet return a job of this scope."""
-        engine = self._engine
-        linked = [node_id for node_id in self._sender.bound if engine.knows(node_id, KNOWS_RETURNS)]
-        return any(to.scope == scope for to in self._movable_jobs(linked))
+        return any(to.scope == scope for to in self._movable_jobs([*self._sender.bound]))
 
     def last_refusable(self, node_id: NodeId, pools: Container[PoolName]) -> QueueEntry | None:
         """Return the newest entry with a job of these pools that a node may yet return as busy."""
-        if self._engine.knows(node_id, KNOWS_PREFETCH):
-            for entry in self._sender.entries_for(node_id, newest_first=True):
-                batch = batch_in(entry) if entry.publications or entry.confirmed else None
-                envelopes = () if batch is None else {*batch.envelopes}
-                if any(obeys_prefetch(to) and pool_of(to) in pools for to in envelopes):
-                    return entry
+        for entry in self._sender.entries_for(node_id, newest_first=True):
+            batch = batch_in(entry) if entry.publications or entry.confirmed else None
+            envelopes = () if batch is None else {*batch.envelopes}
+            if any(obeys_prefetch(to) and pool_of(to) in pools for to in envelopes):
+                return entry
         return None
 
     @contextmanager

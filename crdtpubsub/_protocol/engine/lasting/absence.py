@@ -16,7 +16,7 @@ from typing import Final
 
 from crdtpubsub._protocol.engine.lasting.store import LastingStore
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
-from crdtpubsub._protocol.wire.messages import KNOWS_OPEN_TIME, NO_LASTING, Creators, Summary
+from crdtpubsub._protocol.wire.messages import NO_LASTING, Creators, Summary
 from crdtpubsub.names import NodeId
 
 LEARNING_MS: Final = 30_000
@@ -44,9 +44,9 @@ class Absence:
         if not self._cluster.clock.recent_pause_s:
             self._was_absent = False
 
-    def with_open_time(self, peer: NodeId, summary: Summary) -> Summary:
+    def with_open_time(self, summary: Summary) -> Summary:
         """A scope that has never had a creator has forgotten none, so it sends no time."""
-        if self._store.has_history and self._cluster.peers[peer].knows(KNOWS_OPEN_TIME):
+        if self._store.has_history:
             return replace(summary, open_ms=self._store.open_ms())
         return summary
 

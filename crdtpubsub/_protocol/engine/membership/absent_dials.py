@@ -23,7 +23,7 @@ from crdtpubsub._protocol.engine.effects import ReplayMissed
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.membership.doubts import Doubt
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer, PeerView
-from crdtpubsub._protocol.wire.messages import KNOWS_VIEW, NodeInfo, View
+from crdtpubsub._protocol.wire.messages import NodeInfo, View
 from crdtpubsub.names import NodeId
 
 # -------------------------------------------------------------------- on a running node
@@ -48,7 +48,7 @@ def worth_waiting_for(cluster: Cluster, asker: NodeId) -> tuple[NodeInfo, ...]:
 
 def ask_a_peer(cluster: Cluster) -> None:
     """Ask about the absent dials. If no peer can be asked, now or soon, give them up."""
-    peers = [peer for peer in cluster.peers.values() if peer.up and peer.knows(KNOWS_VIEW)]
+    peers = [peer for peer in cluster.peers.values() if peer.up]
     expects_peers = any(row.is_awaited and not row.is_absent for row in cluster.doubts.unanswered())
     if peers:
         best = _best_informed(peers, set(cluster.me.scopes))

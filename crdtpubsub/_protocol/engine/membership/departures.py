@@ -22,7 +22,7 @@ from crdtpubsub._protocol.engine.effects import Cause
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer, PeerEvent, PeerState
 from crdtpubsub._protocol.wire.limits import RELAYS_MAX
-from crdtpubsub._protocol.wire.messages import KNOWS_RESUME, Abandoned, Departed
+from crdtpubsub._protocol.wire.messages import Abandoned, Departed
 from crdtpubsub._util.bounded import put_bounded
 from crdtpubsub.names import NodeId
 
@@ -72,7 +72,7 @@ def abandon(cluster: Cluster, node_ids: list[NodeId]) -> None:
 
     This node is closing. It has messages for these nodes but no link, so it cannot tell them.
     """
-    witnesses = [peer.node for peer in cluster.reachable() if peer.knows(KNOWS_RESUME)]
+    witnesses = [peer.node for peer in cluster.reachable()]
     for start in range(0, len(node_ids), _IDS_PER_RECORD):
         cluster.send(witnesses, Abandoned(tuple(node_ids[start : start + _IDS_PER_RECORD])))
 

@@ -15,7 +15,7 @@ from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.membership.doubts import Reason
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer, is_same_host
 from crdtpubsub._protocol.engine.membership.view_exchange import ViewExchange
-from crdtpubsub._protocol.wire.messages import KNOWS_DIALS, VIEW_AWAITS_SEEDS, Dials
+from crdtpubsub._protocol.wire.messages import VIEW_AWAITS_SEEDS, Dials
 from crdtpubsub._util.bounded import put_bounded
 from crdtpubsub.names import NodeId, is_name
 
@@ -38,7 +38,7 @@ class DialReports:
         return VIEW_AWAITS_SEEDS
 
     def on_linked(self, peer: KnownPeer) -> None:
-        if peer.node in self._listeners or (peer.knows(KNOWS_DIALS) and self._given_up(peer)):
+        if peer.node in self._listeners or self._given_up(peer):
             self._report(peer)
 
     def on_doubts_changed(self) -> None:

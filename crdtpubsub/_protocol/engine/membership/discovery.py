@@ -11,7 +11,6 @@ from typing import Final
 
 from crdtpubsub._protocol.engine.membership.clock import LocalClock
 from crdtpubsub._protocol.engine.membership.doubts import (
-    BEHIND_SEEDS,
     PRECAUTIONS,
     Doubt,
     Doubts,
@@ -26,11 +25,8 @@ from crdtpubsub._protocol.engine.membership.reconnect_times import ReconnectTime
 from crdtpubsub._protocol.engine.membership.seed_answers import Answer, SeedAnswers
 from crdtpubsub._protocol.engine.membership.start_times import ROUNDING_S, StartTimes
 from crdtpubsub._protocol.wire.messages import (
-    KNOWS_DIALS,
-    KNOWS_VIEW,
     VIEW_INCOMPLETE,
     VIEW_RETURNING,
-    VIEW_UNANSWERED,
     ProcessInfo,
     Welcome,
 )
@@ -104,7 +100,6 @@ class Discovery:
         self._has_fixed_address = False
         self._knows_if_seed_restarted = False
         self._has_seen_reconnect = False
-        self._has_met_settled_node = False
 
     def start(
         self,
@@ -176,8 +171,6 @@ class Discovery:
 
     def _review(self) -> None:
         self._update_rows_of_seeds()
-        if self._has_met_settled_node or self.seeds.all_wait_for_this_node:
-            self.doubts.resolve(Key(Reason.BEHIND_OLD_SEED))
         self.doubts.review(self.seeds.min_evidence)
 
     def tick(self) -> None:
@@ -301,31 +294,19 @@ class Discovery:
     def end_list_of(self, seed: NodeId) -> None:
         self.doubts.resolve(Key(Reason.SEED_LIST, seed))
 
-    def on_any_welcome(self, welcome: Welcome) -> None:
-        if not welcome.capabilities & VIEW_UNANSWERED:
-            self._has_met_settled_node = True
-        if self._has_met_settled_node:
-            self.doubts.resolve(Key(Reason.BEHIND_OLD_SEED))
-
     def on_seed_welcome(self, welcome: Welcome, *, at_first_dial: bool) -> None:
-        """An earlier release sets no `VIEW_` bits, and so counts as complete."""
-        flags = welcome.capabilities
+        flags = welcome.flags
         seed = welcome.info.node
-        process = welcome.process
         may_add_rows = seed not in self.seeds.starting and self.doubts.keeps_log_as_precaution
         if flags & VIEW_RETURNING:
             if may_add_rows:
                 self._knows_if_seed_restarted = True
                 self._await_redials(self._clock.now + SEED_REDIAL_S)
-        elif flags & KNOWS_VIEW or not self.start_times.started_within(process, SEED_REDIAL_S):
+        else:
             self._knows_if_seed_restarted = True
             self.doubts.resolve(Key(Reason.REDIALLING))
         self._update_rows_of_seeds()
         if flags & VIEW_INCOMPLETE and self.doubts.is_open(*PRECAUTIONS):
-            if flags & VIEW_UNANSWERED and may_add_rows and not flags & KNOWS_DIALS:
-                # Such a seed never reports that its wait is over, so `_review` has to guess.
-                self._expect(Key(Reason.BEHIND_OLD_SEED), Evidence.NAMED)
-                self.doubts.stop_waiting(Key(Reason.BEHIND_OLD_SEED))
             self.seeds.on_starting(seed)
         answer = Answer.INCOMPLETE if flags & VIEW_INCOMPLETE else Answer.COMPLETE
         if answer is Answer.COMPLETE:  # not so for a later VIEW, which may follow a mere timeout
@@ -361,10 +342,6 @@ class Discovery:
         keys = [row.key for row in self.doubts.unanswered()]
         return [NodeId(key.subject) for key in keys if key.reason is Reason.BEHIND_SEED]
 
-    @property
-    def is_behind_seeds(self) -> bool:
-        return any(row.key.reason in BEHIND_SEEDS for row in self.doubts.unanswered())
-
     def missing_seeds(self) -> list[str]:
         """Return the dials of this node behind which there may be a cluster that it cannot name."""
         if self.seeds.best is Answer.COMPLETE:
@@ -373,7 +350,7 @@ class Discovery:
 
     def _may_hide_cluster(self, row: Doubt) -> bool:
         configured = self.seeds.configured
-        is_unnamed_seed = row.key.reason in (Reason.LOOKUP, Reason.BEHIND_OLD_SEED)
+        is_unnamed_seed = row.key.reason is Reason.LOOKUP
         if row.name in configured or (configured and is_unnamed_seed):
             return self.doubts.is_missing(row)
         # For a restarted seed, the nodes that redial take the place of seeds. A fixed address alone
@@ -406,10 +383,6 @@ class Discovery:
         flags = VIEW_INCOMPLETE
         if self._clock.now < self.started_at + SEED_REDIAL_S and self.may_be_restarted_seed:
             flags |= VIEW_RETURNING
-        seeds = set(self.seeds.unanswered())
-        has_missing_seed = bool(seeds) and not seeds.isdisjoint(self.doubts.missing_nodes())
-        if has_missing_seed or self.is_behind_seeds:
-            flags |= VIEW_UNANSWERED
         return flags
 
     @property

@@ -29,7 +29,6 @@ class Reason(Enum):
     REDIALLING = "the nodes that redial a restarted seed or broker"
     REDIALLING_FROM_AFAR = "the distant nodes that redial a restarted seed"
     BEHIND_SEED = "the seeds of a starting seed"
-    BEHIND_OLD_SEED = "the seeds of a starting seed of an earlier release"
 
     NO_SEED_ANSWER = "no seed has answered"
     STARTING_SEED = "the seeds that have answered do not know the cluster either"
@@ -40,7 +39,6 @@ class Reason(Enum):
     UNREACHED_BROKER = "this node has only a broker, and has never reached it"
 
 
-BEHIND_SEEDS: Final = (Reason.BEHIND_SEED, Reason.BEHIND_OLD_SEED)
 REDIALLING: Final = (Reason.REDIALLING, Reason.REDIALLING_FROM_AFAR)
 UNANSWERED: Final = (
     Reason.DIAL,
@@ -48,7 +46,7 @@ UNANSWERED: Final = (
     Reason.ROLL,
     Reason.LOOKUP,
     *REDIALLING,
-    *BEHIND_SEEDS,
+    Reason.BEHIND_SEED,
 )
 """These rows stand for nodes that owe an answer, so callers can wait for them."""
 

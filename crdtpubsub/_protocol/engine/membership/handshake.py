@@ -22,7 +22,6 @@ from crdtpubsub._protocol.engine.membership import (
     hidden_reports,
     unverified,
 )
-from crdtpubsub._protocol.engine.membership.capabilities import Capabilities
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.membership.detector import Asked
 from crdtpubsub._protocol.engine.membership.dial_progress import Step
@@ -34,12 +33,7 @@ from crdtpubsub._protocol.engine.membership.redialer import Redialer
 from crdtpubsub._protocol.engine.membership.view_exchange import ViewExchange
 from crdtpubsub._protocol.wire.messages import (
     ANYBODY,
-    KNOWS_BATCH,
-    KNOWS_DIALS,
-    KNOWS_GROUPS,
-    KNOWS_RESUME,
-    KNOWS_STATS,
-    KNOWS_VIEW,
+    HAS_PIPE,
     VIEW_INCOMPLETE,
     Echo,
     Goodbye,
@@ -63,7 +57,6 @@ class Handshake:
         self.views = ViewExchange(cluster)
         self.dial_reports = DialReports(cluster, self.views)
         self.redialer = Redialer(cluster, self.views, self.send_hello, now)
-        self.capabilities = Capabilities(cluster.peers)
         self.process: ProcessInfo | None = None  # a real node sets it when it starts
 
     # ---------------------------------------------------------------- links
@@ -95,7 +88,7 @@ class Handshake:
             self._cluster.unlink(peer, now)
 
     def send_hello(self, link: Link) -> None:
-        hello = Hello(self._cluster.me, link.nonce, self.capabilities.own)
+        hello = Hello(self._cluster.me, link.nonce)
         self._cluster.greet(link.endpoint, ANYBODY, hello)
 
     def _welcome(self, link: Link, node_id: NodeId, nonce: int) -> None:
@@ -111,29 +104,22 @@ class Handshake:
             known = self.views.sample(cluster.up(), but=node_id)
             link.welcomes.on_peers_named(cluster.growth.admissions)
         link.welcomes.on_sent(node_id, nonce, cluster.me)
-        # An earlier release gets only the fields that it knows.
-        shared = self.capabilities.shared_with(node_id)
-        capabilities = self.capabilities.own if shared & KNOWS_BATCH else 0
-        if shared & KNOWS_VIEW:
-            capabilities |= cluster.discovery.flags()
-            peer = cluster.peers.get(node_id)
-            if peer is not None and peer.admitted.preexisting:
-                # Rare: this node admitted the peer before this WELCOME, as through a relay, and
-                # then queued the replay log or a gap for it. The flag announces those to the peer,
-                # so it is set even if this node's view has become complete since.
-                capabilities |= VIEW_INCOMPLETE
-        if shared & KNOWS_DIALS:
-            capabilities |= self.dial_reports.flag_for_welcome(node_id, link.endpoint)
+        flags = cluster.discovery.flags() | (HAS_PIPE if cluster.has_pipe else 0)
+        peer = cluster.peers.get(node_id)
+        if peer is not None and peer.admitted.preexisting:
+            # Rare: this node admitted the peer before this WELCOME, as through a relay, and
+            # then queued the replay log or a gap for it. The flag announces those to the peer,
+            # so it is set even if this node's view has become complete since.
+            flags |= VIEW_INCOMPLETE
+        flags |= self.dial_reports.flag_for_welcome(node_id, link.endpoint)
         welcome = Welcome(
             echo=nonce,
             nonce=link.nonce,
             info=cluster.me,
             known=known,
-            process=cluster.discovery.start_times.by_present_clock(self.process)
-            if shared & KNOWS_STATS
-            else None,
-            capabilities=capabilities,
-            groups=cluster.listener.group_marks() if shared & KNOWS_GROUPS else None,
+            process=cluster.discovery.start_times.by_present_clock(self.process),
+            flags=flags,
+            groups=cluster.listener.group_marks(),
         )
         cluster.greet(link.endpoint, node_id, welcome)
 
@@ -164,7 +150,6 @@ class Handshake:
         said_goodbye = sender in cluster.former.left
         if hello.info.node != sender or said_goodbye:
             return
-        self.capabilities.learn(sender, hello.capabilities)
         known = sender in cluster.peers or hello.info.endpoint in cluster.links
         if not known and self._has_too_many_strangers():
             cluster.report("strangers_refused", subject=sender)
@@ -333,16 +318,15 @@ class Handshake:
         groups = None
         if welcome is not None and welcome.groups is not None:
             groups = WelcomeGroups(welcome.groups, link.first_hello_at)
-        peer.on_linked(self.capabilities.shared_with(peer.node), groups)
-        cluster.out.append(Bind(link.endpoint, peer.node, peer.knows(KNOWS_RESUME)))
+        peer.on_linked(groups)
+        cluster.out.append(Bind(link.endpoint, peer.node))
         announced = link.welcomes.last_own_info
         # This node's info may have changed since its WELCOME, for example by opening a scope.
         if announced is not None and announced != cluster.me:
             cluster.send([peer.node], NodeInfos((cluster.me,)))
         self.dial_reports.on_linked(peer)
         if peer.is_first_meeting:
-            if peer.knows(KNOWS_RESUME):
-                hidden_reports.send_report(cluster, peer.node)
+            hidden_reports.send_report(cluster, peer.node)
             if needs_introduction and not cluster.is_brokered(link.endpoint):
                 self._introduce(link, peer.node)
             cluster.link_changed(peer, now)

@@ -10,7 +10,6 @@ from math import inf
 
 from crdtpubsub._protocol.engine.effects import Effect, Guesses, Hold, Release, Resume
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer, PeerState
-from crdtpubsub._protocol.wire.messages import KNOWS_BATCH, KNOWS_RESUME
 from crdtpubsub.config import Config
 from crdtpubsub.names import NodeId
 
@@ -41,8 +40,7 @@ class Holds:
 
         The question came over the peer's own connection, but the response needs this node's link.
         """
-        repeats_its_questions = not peer.knows(KNOWS_BATCH)
-        if peer.linked or peer.node in self.until or peer.ended or repeats_its_questions:
+        if peer.linked or peer.node in self.until or peer.ended:
             return False
         self.begin(peer, now)
         return True
@@ -51,7 +49,7 @@ class Holds:
         if peer.linked:
             self.until.pop(peer.node, None)
             self._emit(Resume(peer.node))
-        elif peer.knows(KNOWS_RESUME):
+        else:
             self.begin(peer, now)
 
     def on_ended(self, peer: KnownPeer) -> None:

@@ -523,9 +523,6 @@ class Liveness:
             self._detector.ignore_acks(peer.node)
             self._helper_lost(peer.node)
 
-    def replaced(self, node_id: NodeId) -> None:
-        """Do nothing: `link_changed` has handled the loss."""
-
     def purged(self, node_id: NodeId, cause: Cause) -> None:
         """Remove a purged peer as a helper; it may have been the last one."""
         del cause

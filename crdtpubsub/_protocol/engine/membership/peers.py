@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 from crdtpubsub._crdt.marks import GROUPS, mark_of, read_marks
 from crdtpubsub._protocol.engine.membership.allowance import Allowance, TransferAllowance
 from crdtpubsub._protocol.wire.messages import (
-    KNOWS_VIEW,
+    HAS_PIPE,
     VIEW_INCOMPLETE,
     NodeInfo,
     ProcessInfo,
@@ -100,7 +100,7 @@ class PeerView(Enum):
 
     COMPLETE = auto()
     STARTING = auto()  # the peer logs its messages, and replays them to the nodes that it finds
-    NOT_REPORTED = auto()  # a release before 0.4, or a peer that was admitted through a relay
+    NOT_REPORTED = auto()  # a peer that was admitted through a relay
 
 
 @mutable_dataclass
@@ -238,7 +238,7 @@ class KnownPeer:
     lagging: bool = False  # its outbox has dropped gossip
     unlinked_at: float = 0.0  # when the link last broke
     _has_lost_link: bool = False  # it had a link, and has none now
-    capabilities: int = 0  # the `KNOWS_*` bits that both nodes have, as of the latest link
+    has_pipe: bool = False
     groups: WelcomeGroups = field(default_factory=WelcomeGroups)
 
     # Why the peer is suspect or down.
@@ -296,9 +296,6 @@ class KnownPeer:
     @property
     def is_accused(self) -> bool:
         return self.accusations.accused_incarnation is not None
-
-    def knows(self, capability: int) -> bool:
-        return bool(self.capabilities & capability)
 
     def reserve_probe(self, now: float, interval_s: float) -> bool:
         """Return whether a PROBE frame may be sent now; if so, double the pause before the next.
@@ -358,12 +355,12 @@ class KnownPeer:
 
     def on_first_welcome(self, welcome: Welcome) -> None:
         self.on_welcome(welcome)
-        if welcome.capabilities & KNOWS_VIEW:
-            is_starting = welcome.capabilities & VIEW_INCOMPLETE
-            self.admitted.view = PeerView.STARTING if is_starting else PeerView.COMPLETE
+        is_starting = welcome.flags & VIEW_INCOMPLETE
+        self.admitted.view = PeerView.STARTING if is_starting else PeerView.COMPLETE
 
     def on_welcome(self, welcome: Welcome) -> None:
         self.process = welcome.process or self.process
+        self.has_pipe = bool(welcome.flags & HAS_PIPE)
 
     def on_found_preexisting(self) -> None:
         self.admitted.preexisting = True
@@ -382,10 +379,9 @@ class KnownPeer:
 
     # ---------------------------------------------------------------- link
 
-    def on_linked(self, capabilities: int, groups: WelcomeGroups | None) -> None:
+    def on_linked(self, groups: WelcomeGroups | None) -> None:
         self.linked = True
         self._has_lost_link = False
-        self.capabilities = capabilities
         self.relayed.suggests_firewall = False
         if groups is not None:
             self.groups = groups

@@ -76,11 +76,6 @@ class StartTimes:
         later_s = self._started_later_s(peer.process)
         return later_s is not None and later_s < -SKEW_S
 
-    def started_within(self, theirs: ProcessInfo | None, earlier_s: float) -> bool:
-        """Return whether a process started after this node, or at most `earlier_s` before it."""
-        later_s = self._started_later_s(theirs)
-        return later_s is not None and later_s >= -earlier_s
-
     def _started_later_s(self, theirs: ProcessInfo | None) -> float | None:
         mine = self.process
         if mine is None or theirs is None:

@@ -11,7 +11,6 @@ from crdtpubsub._protocol.engine.membership import absent_dials, hidden_reports,
 from crdtpubsub._protocol.engine.membership.allowance import STATS_COST
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.membership.doubts import (
-    BEHIND_SEEDS,
     Evidence,
     Key,
     Reason,
@@ -20,7 +19,6 @@ from crdtpubsub._protocol.engine.membership.doubts import (
 )
 from crdtpubsub._protocol.engine.membership.seed_answers import Answer
 from crdtpubsub._protocol.wire.messages import (
-    KNOWS_VIEW,
     VIEW_AWAITS_SEEDS,
     Dials,
     HiddenNodes,
@@ -61,10 +59,9 @@ class ViewExchange:
         was_dialled = self._doubts.get(dial_of(endpoint)) is not None
         is_seed = endpoint in discovery.seeds.configured
         is_needed_seed = is_seed and self._doubts.keeps_log
-        if was_dialled or is_needed_seed or self._doubts.is_open(Reason.BEHIND_OLD_SEED):
+        if was_dialled or is_needed_seed:
             discovery.end_dial(endpoint)
             self._expect((welcome.info, *welcome.known))
-        discovery.on_any_welcome(welcome)
         if is_needed_seed and sender not in self._cluster.peers:
             discovery.expect_list_of(sender)
         if is_seed:
@@ -73,7 +70,7 @@ class ViewExchange:
         relies_on_list = (
             was_dialled or is_needed_seed
         ) and discovery.seeds.best is Answer.INCOMPLETE
-        if relies_on_list and welcome.capabilities & VIEW_AWAITS_SEEDS:
+        if relies_on_list and welcome.flags & VIEW_AWAITS_SEEDS:
             progress = self._cluster.links[endpoint].progress
             discovery.expect_seeds_of(sender, progress.handshake_s(discovery.patience_s))
 
@@ -123,9 +120,9 @@ class ViewExchange:
         self._poll_at = now + (now - self._discovery.started_at) * POLL_SHARE
         cluster.send(self._seeds_to_poll(now), View(complete=False))
         cluster.send(self._discovery.peers_behind_seeds(), Dials(reply=False))
-        rows = [x for x in self._doubts.unanswered() if x.key.reason not in BEHIND_SEEDS]
+        rows = [x for x in self._doubts.unanswered() if x.key.reason is not Reason.BEHIND_SEED]
         if any(row.evidence is Evidence.NAMED and row.wait is Wait.OVERDUE for row in rows):
-            peers = [peer.node for peer in cluster.reachable() if peer.knows(KNOWS_VIEW)]
+            peers = [peer.node for peer in cluster.reachable()]
             one_peer = cluster.rng.sample(peers, min(1, len(peers)))
             cluster.send(one_peer, HiddenNodes(()))  # empty, it asks whom the peer has hidden
         if any(row.is_absent for row in rows):

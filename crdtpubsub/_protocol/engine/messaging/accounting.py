@@ -16,7 +16,7 @@ example, if this node has counted 10 publications, `Header.published` of the nex
 
 RETAINED and RESENT are bits of `Header.flags`: the sender can still resend earlier publications,
 and it is resending. The high bits count how often the sender has *flagged* that this node may have
-missed messages. The field is 0 if the sender's release cannot resend.
+missed messages.
 
 For a peer's frame, the engine calls these methods; for a late frame, only the first of them:
 
@@ -43,14 +43,11 @@ from crdtpubsub._protocol.wire.messages import (
     GAP_STEP,
     RESENT,
     RETAINED,
-    Addressed,
     Age,
     Batch,
     FrameAck,
     Header,
     Origin,
-    Publication,
-    Publications,
     Record,
     Removal,
     Resend,
@@ -137,11 +134,6 @@ class Inbound:
         """Return whether the first `frames` of a link have arrived, or are lost."""
         current, expected, _ = self._last.get(sender, _NO_FRAME)
         return not frames or (current, expected) >= (link, frames)
-
-    def is_new_link(self, sender: NodeId, link: int) -> bool:
-        """Return whether `link` replaces an earlier one of the sender."""
-        current, _, _ = self._last.get(sender, _NO_FRAME)
-        return current != _NO_LINK and current < link
 
     def forget_strangers(self, peers: Collection[NodeId], former: Collection[NodeId]) -> None:
         """Evict the oldest strangers once a table exceeds these nodes by `STRANGERS_MAX`.
@@ -249,7 +241,7 @@ class Inbound:
             return 0, False
         self._holes.pop(sender, None)
         times_flagged = flags // GAP_STEP
-        flagged = flags != 0 and times_flagged != self._times_flagged.get(sender, 0)
+        flagged = times_flagged != self._times_flagged.get(sender, 0)
         if flagged:
             self._times_flagged[sender] = times_flagged
         if published == expected:
@@ -368,15 +360,10 @@ class Inbound:
 
 
 def numbered(record: Record) -> int:
-    """Return how many publications a record counts as. A removal keeps its place among them too.
-
-    Only earlier releases send `Publication`, `Publications` and `Addressed`.
-    """
-    if type(record) is Batch or type(record) is Publications:
+    """Return how many publications a record counts as. A removal keeps its place among them too."""
+    if type(record) is Batch:
         return len(record.payloads)
-    if type(record) is Addressed:
-        return 0 if record.counter else 1  # a confirmed one has a counter, and takes no number
-    return 1 if type(record) is Publication or type(record) is Removal else 0
+    return 1 if type(record) is Removal else 0
 
 
 def _without_first(records: Sequence[Record], skip: float) -> tuple[list[Record], int]:

@@ -57,13 +57,10 @@ class Arrivals:
         """A removal has a number too."""
         self.next_number += 1
 
-    def receive(
-        self, batch: Batch, sender: NodeId, now: float, *, late: bool, legacy_counter: int = 0
-    ) -> None:
+    def receive(self, batch: Batch, sender: NodeId, now: float, *, late: bool) -> None:
         """Merge the membership changes that a batch carries, and then emit its effect.
 
         A `late` batch has arrived after a newer frame. It is dropped, and its sender resends it.
-        `legacy_counter` identifies a confirmed message of an earlier release; otherwise it is 0.
         """
         cluster = self._cluster
         first = batch.envelopes[0]
@@ -94,14 +91,12 @@ class Arrivals:
                 has_meta = value != 0 and not renews
                 meta = batch.payloads[0] if has_meta else None
                 changed, refused = self._invitations.accept(first, meta, sender, now, renews=renews)
-            cluster.out.append(Invited(sender, batch.numbers[0], changed, refused, legacy_counter))
+            cluster.out.append(Invited(sender, batch.numbers[0], changed, refused))
         else:
             age = cluster.inbound.ages.get(sender)  # a record before the batch, if it has waited
             waited_ms = 0 if age is None else age.waited_ms
             segments = self.route(batch.envelopes, len(batch.payloads), sender)
-            cluster.out.append(
-                Deliver(sender, batch, segments, waited_ms, self.unread_ms, legacy_counter, number)
-            )
+            cluster.out.append(Deliver(sender, batch, segments, waited_ms, self.unread_ms, number))
 
     def route(self, envelopes: Sequence[Envelope], count: int, sender: NodeId) -> list[Segment]:
         """Split `count` messages where their envelope changes, and find the clients of each part.

@@ -8,7 +8,7 @@ The node answers a confirmed message with one integer. `took` clients have queue
     REFUSALS + 1              no client took it, and some were full
     from BOTH_COUNTS (2**62)  `took` in the low `COUNT_BITS` bits, and `full` above them
 
-A node uses the last form if the publisher's release can read it, and otherwise the first three.
+A confirmed message gets the last form, and a request or an invitation one of the first three.
 """
 
 from __future__ import annotations

@@ -20,11 +20,9 @@ from __future__ import annotations
 from typing import Final
 
 from crdtpubsub._protocol.engine.effects import Report
-from crdtpubsub._protocol.engine.membership.capabilities import Capabilities
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.wire.limits import RETURNS_BYTES_MAX
 from crdtpubsub._protocol.wire.messages import (
-    KNOWS_RETURNS,
     MESSAGE,
     REQUEST,
     Envelope,
@@ -73,13 +71,11 @@ class _Unconfirmed:
 class PendingReturns:
     """The returns that their publishers have yet to confirm."""
 
-    def __init__(self, cluster: Cluster, capabilities: Capabilities) -> None:
+    def __init__(self, cluster: Cluster) -> None:
         self.by_publisher: dict[NodeId, _Unconfirmed] = {}
         self._cluster = cluster
-        self._capabilities = capabilities
         self._are_clients_closed = False
         self._numbers_at_close: dict[NodeId, int] = {}
-        self._unacknowledged: set[NodeId] = set()
 
     def on_clients_closed(self) -> None:
         if not self._are_clients_closed:
@@ -98,21 +94,9 @@ class PendingReturns:
             if pending.numbers.first < self._numbers_at_close.get(publisher, 0)
         ]
 
-    def is_understood_by(self, publisher: NodeId) -> bool:
-        return bool(self._capabilities.shared_with(publisher) & KNOWS_RETURNS)
-
-    def may_acknowledge(self, publisher: NodeId) -> bool:
-        """Releases before 0.8 report a job for a closing node only if it stays unacknowledged."""
-        return publisher not in self._unacknowledged
-
     def add(self, publisher: NodeId, to: Envelope, first: int, count: int) -> bool:
         """Record messages that no client has taken; return whether they will be returned."""
         if not is_returnable(to):
-            return False
-        if not self.is_understood_by(publisher):
-            if self._are_clients_closed and to.channel:
-                self._unacknowledged.add(publisher)
-            self._report(to, count)
             return False
         if not self.has_room(publisher, first, count):
             self._report(to, count)
@@ -139,7 +123,7 @@ class PendingReturns:
     ) -> FrameAck | Resend | Returns:
         """Return the record that acknowledges the same frames, and carries the returns, if any."""
         pending = self.by_publisher.get(publisher)
-        is_closed = self._are_clients_closed and self.is_understood_by(publisher)
+        is_closed = self._are_clients_closed
         if pending is None and not is_closed:
             return ack
         numbers = Bitmap() if pending is None else pending.numbers

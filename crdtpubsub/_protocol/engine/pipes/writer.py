@@ -24,7 +24,7 @@ from crdtpubsub._protocol.engine.events import PipesWritten
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer
 from crdtpubsub._protocol.engine.replication.scopes import ScopeState
-from crdtpubsub._protocol.wire.messages import KNOWS_PIPES, Deltas, PipeProbe, PipeProof
+from crdtpubsub._protocol.wire.messages import Deltas, PipeProbe, PipeProof
 from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.names import NodeId
 
@@ -61,7 +61,7 @@ class PipeWriter:
         """Ask those of these peers for a proof that may have a pipe."""
         cluster = self._cluster
         for peer in peers:
-            if peer.capabilities & KNOWS_PIPES and _gets_pushes(peer, state):
+            if cluster.has_pipe and peer.has_pipe and _gets_pushes(peer, state):
                 self._probed_endpoints[peer.node] = peer.endpoint
                 nonces = self._nonces.setdefault(peer.node, {})
                 if state not in nonces:
@@ -76,7 +76,7 @@ class PipeWriter:
         if state in self._fully_probed or len(node_ids) > cluster.config.pipe_peers_max:
             return
         unprobed = [cluster.peers[x] for x in node_ids if state not in self._nonces.get(x, ())]
-        new = [x for x in unprobed if x.capabilities & KNOWS_PIPES and _gets_pushes(x, state)]
+        new = [x for x in unprobed if cluster.has_pipe and x.has_pipe and _gets_pushes(x, state)]
         self.probe(state, new[:NEW_PROBES_PER_CYCLE])
         if not new:
             self._fully_probed.add(state)

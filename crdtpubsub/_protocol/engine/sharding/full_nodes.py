@@ -23,10 +23,7 @@ from crdtpubsub.names import NodeId
 
 
 class FullNodes(AntiEntropy):
-    """Anti-entropy with full nodes.
-
-    Up to release 0.4, a full node also needs the echo to count its own changes as confirmed.
-    """
+    """Anti-entropy with full nodes."""
 
     def __init__(self, state: ScopeState, cluster: Cluster) -> None:
         super().__init__(
