@@ -47,7 +47,7 @@ def frame_from(
     published: int = 0,
     flags: int = 0,
 ) -> Frame:
-    return Frame(Header(b"", by, to, link, seq, published, flags), messages)
+    return Frame(Header(b"", by, to, link, seq, published, flags | msg.RESUMES), messages)
 
 
 def info_of(node_id: NodeId, endpoint: str) -> NodeInfo:
@@ -61,10 +61,10 @@ def nonce_on(node: Engine, endpoint: str) -> int:
     return hello.nonce
 
 
-def linked(node: Engine, now: float = 0.1, *, capabilities: int = msg.CAPABILITIES) -> None:
+def linked(node: Engine, now: float = 0.1) -> None:
     """Connect both ways with `PEER`, whose next frame is number 2 on link 1."""
     info = info_of(PEER, PEER_ENDPOINT)
-    node.receive(frame_from(PEER, msg.Hello(info, 7, capabilities), to=ANYBODY), 100, now)
+    node.receive(frame_from(PEER, msg.Hello(info, 7), to=ANYBODY), 100, now)
     node.handle(ev.LinkUp(PEER_ENDPOINT, 1), now)
     welcome = msg.Welcome(nonce_on(node, PEER_ENDPOINT), 8, info, ())
     node.receive(frame_from(PEER, welcome, seq=1), 100, now)
@@ -92,7 +92,7 @@ def sent(node: Engine) -> list[msg.Record]:
 def batch(
     *payloads: bytes, channel: str = "room", client: str = "", max_age_ms: int = 0
 ) -> msg.Batch:
-    """Return unconfirmed messages, as a current peer sends them."""
+    """Return unconfirmed messages, as a peer sends them."""
     envelope = envelope_of(msg.MESSAGE, DEFAULT_SCOPE, channel, client, max_age_ms=max_age_ms)
     return msg.Batch((envelope,), payloads)
 
