@@ -1,6 +1,6 @@
 """A KeyboardInterrupt at every point of a confirmed publication to another node.
 
-No call hangs, no message arrives twice, and neither sender nor receiver keeps pending state.
+No call hangs, no message arrives twice, and the sender keeps no pending state.
 """
 
 from __future__ import annotations
@@ -15,19 +15,16 @@ from typing import Any
 
 import pytest
 
-from crdtpubsub import Message, Node, Receipt, SyncClient, SyncNode
+from crdtpubsub import Message, Receipt, SyncClient, SyncNode
 from crdtpubsub._protocol.delivery.driver import Waiter
-from crdtpubsub._runtime.core import Core
 from crdtpubsub._transport.zmq import ZmqTransport
 from crdtpubsub._util.concurrency.threads import run
 from tests.robustness.interrupting import PLACES_MIN, SPARED, check, started
 from tests.support.coroutines import async_test
 from tests.support.internals import (
-    confirmed_receiver_of,
-    confirmed_sender_of,
     core_of,
     node_of,
-    use_legacy_protocol,
+    open_questions,
 )
 from tests.support.interrupts import interrupted
 from tests.support.nodes import WAIT_S, at_once, wait_until
@@ -39,29 +36,6 @@ pytestmark = [
 ]
 
 Ask = Callable[[int], Coroutine[Any, Any, Receipt]]
-
-
-def left_open(core: Core) -> dict[str, object]:
-    """Return the state that a node keeps for unacknowledged messages."""
-    asking = confirmed_sender_of(core.engine)
-    with core.lock:
-        owners = asking._owners.values()
-        kept = {
-            "open": [counter for owner in owners for counter in owner.open],
-            "window": [counter for owner in owners for counter in owner.asked],
-            "bytes": [owner.bytes for owner in owners if owner.bytes],
-            "all bytes": asking._bytes,
-            "at how many": dict(asking._open_owners_by_counter),
-            "questions": list(core.dispatcher.questions.open),
-        }
-    return {what: some for what, some in kept.items() if some}
-
-
-def answers_kept(core: Core, asker: Node) -> int:
-    """How many answers that owner keeps for `asker`, in case it asks again."""
-    with core.lock:
-        table = confirmed_receiver_of(core.engine)._tables.get(asker.id)
-        return 0 if table is None else len(table.answers)
 
 
 class RemoteStage:
@@ -78,7 +52,7 @@ class RemoteStage:
         here.wait_for("room", 2, timeout=WAIT_S)
         here.wait_for("work", 1, timeout=WAIT_S)
         self.node = node_of(here)
-        self.core, self.core_there = (core_of(n) for n in (here, there))
+        self.core = core_of(here)
 
     def asks(self) -> dict[str, tuple[Ask, tuple[SyncClient, ...]]]:
         """Provide each kind of confirmed call, with its recipients."""
@@ -107,7 +81,7 @@ class RemoteStage:
         for client in who:
             receipt = self.here.send(client.address, "next", confirm=WAIT_S)
             assert receipt.clients == {client.address.node: 1}, (place, receipt)
-        wait_until(lambda: not left_open(self.core))
+        wait_until(lambda: not open_questions(self.node))
         transport = self.core.transport
         assert isinstance(transport, ZmqTransport)
         wait_until(lambda: not transport._sleep._awake)  # the I/O thread can now be woken
@@ -118,9 +92,8 @@ class RemoteStage:
             assert len(got) == 1 + got.count(place), (place, got)
 
     def end(self) -> None:
-        """Check that the window advanced on both nodes, and that the node can close."""
+        """Check that the node still sends, and can close."""
         assert self.here.send(self.one.address, "last", confirm=WAIT_S).clients
-        assert answers_kept(self.core_there, self.node) <= 2
         self.here.drain(timeout=WAIT_S)
 
     @staticmethod
@@ -132,15 +105,13 @@ class RemoteStage:
 
 
 @contextmanager
-def remote_stage(*, legacy: bool = False) -> Iterator[RemoteStage]:
+def remote_stage() -> Iterator[RemoteStage]:
     """Two nodes that know each other."""
     with (
         SyncNode("tcp://127.0.0.1:*", name="here", seeds=[]) as here,
         SyncNode(name="there", seeds=[here.endpoint]) as there,
     ):
         wait_until(lambda: all(sum(p.linked for p in n.peers()) == 1 for n in (here, there)))
-        if legacy:
-            use_legacy_protocol(here, there)
         yield RemoteStage(here, there)
 
 
@@ -155,10 +126,9 @@ def remote_stage(*, legacy: bool = False) -> Iterator[RemoteStage]:
         "send to a member",
     ],
 )
-@pytest.mark.parametrize("legacy", [False, pytest.param(True, marks=pytest.mark.nightly)])
-def test_interrupt_anywhere_in_a_confirmed_message(what: str, legacy: bool) -> None:
+def test_interrupt_anywhere_in_a_confirmed_message(what: str) -> None:
     """From its first line to its return, the wait for the answer included."""
-    with remote_stage(legacy=legacy) as stage:
+    with remote_stage() as stage:
         ask, who = stage.asks()[what]
         for place in count():
             call = ask(place)

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from crdtpubsub._protocol.delivery.buffers.budget import Budget
 from crdtpubsub._protocol.delivery.buffers.entry import MESSAGES, QueueEntry
 from crdtpubsub._protocol.delivery.buffers.outbox import Outbox
 from crdtpubsub._protocol.delivery.buffers.streams import Outbound
 from crdtpubsub._protocol.delivery.buffers.window import SendWindow
-from crdtpubsub.names import NodeId
 
 
 def publication(record: bytes) -> QueueEntry:
@@ -30,9 +27,8 @@ def unbound_outbox(
     *,
     outbound: Outbound | None = None,
     budget: Budget | None = None,
-    age: Callable[[NodeId, int, int], bytes | None] = lambda *_: None,
 ) -> Outbox:
-    """Return an outbox that sends no `Terms`, by default with an unlimited budget."""
+    """Return an outbox whose budget is unlimited by default."""
     budget = Budget(1 << 62) if budget is None else budget
     window = SendWindow(credit_bytes)
-    return Outbox(bytes_max, window, outbound or unreported_outbound(), budget, lambda _: None, age)
+    return Outbox(bytes_max, window, outbound or unreported_outbound(), budget)

@@ -38,9 +38,7 @@ class Publisher:
             config=config,
             me=ME,
             counters=Counter(),
-            legacy=SimpleNamespace(serves=lambda _: False),
             queries=SimpleNamespace(),
-            knows=lambda *_: True,
             is_visible=lambda node_id: self.peers[node_id].visible,
             cluster=SimpleNamespace(peers={}, round_trips=RoundTrips()),
             set_alarm=lambda _at: None,
@@ -121,7 +119,7 @@ class Peer:
             self.linked = self.visible = True
             self.links += 1
             self.sender.connected(self.endpoint, self.links)
-            self.sender.bind(self.endpoint, self.id, resumes=True)
+            self.sender.bind(self.endpoint, self.id)
             self.sender.resume(self.id)
 
     def unlink(self, *, visible: bool = False) -> None:
@@ -142,7 +140,7 @@ class Peer:
         if lost or flagged:
             self.got.append(GAP)
         for message in inbound.take(ME, whole.records)[0]:
-            if isinstance(message, msg.Batch | msg.Publications):
+            if isinstance(message, msg.Batch):
                 self.got += map(int, message.payloads)
         ack = inbound.ack(ME)
         assert ack is not None

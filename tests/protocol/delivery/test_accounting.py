@@ -1,6 +1,6 @@
 """Publications are accounted for one by one, whatever breaks: sent = received + reported.
 
-These links do not resume, as with an earlier release. `test_resume.py` has those that do.
+Here a broken link gives up its messages. In `test_resume.py` they are held and resent.
 """
 
 from __future__ import annotations
@@ -20,7 +20,17 @@ from crdtpubsub._protocol.engine.messaging.accounting import ACK_LATEST_S, Inbou
 from crdtpubsub._protocol.wire import messages as msg
 from crdtpubsub.names import NodeId
 from tests.protocol.delivery.helpers import gossip, unbound_outbox, unreported_outbound
-from tests.protocol.engine.helpers import ME, OTHER, PEER, engine, frame_from, linked, publication
+from tests.protocol.engine.helpers import (
+    ME,
+    OTHER,
+    PEER,
+    PEER_ENDPOINT,
+    engine,
+    frame_from,
+    info_of,
+    linked,
+    publication,
+)
 from tests.support.interrupts import interrupted
 
 STEPS = st.lists(
@@ -32,7 +42,7 @@ STEPS = st.lists(
 
 def account(inbound: Inbound, published: int, count: int) -> int:
     """Receive a frame of `count` publications; return how many were lost before it."""
-    lost, _ = inbound.begin(msg.Header(b"", PEER, ME, 0, 0, published))
+    lost, _ = inbound.begin(frame_from(PEER, published=published).header)
     inbound.take(PEER, [publication(n) for n in range(count)])
     return lost
 
@@ -43,8 +53,8 @@ class Pair:
 
     outbox: Outbox = field(default_factory=lambda: unbound_outbox(60, 1000))
     inbound: Inbound = field(default_factory=Inbound)
-    way: list[tuple[int, int, int, int]] = field(default_factory=list)
-    stray: list[tuple[int, int, int, int]] = field(default_factory=list)
+    way: list[msg.Frame] = field(default_factory=list)
+    stray: list[msg.Frame] = field(default_factory=list)
     links: int = 0
     queued: int = 0
     refused: int = 0
@@ -60,9 +70,13 @@ class Pair:
 
     def draw(self) -> None:
         if (drawn := self.outbox.next_frame(20, 0.0)) is not None:
-            _, records, published, _ = drawn
-            here = records.count(b"publication")
-            self.way.append((self.outbox.link_number, self.outbox.next_seq(), published, here))
+            _, records, published, flags = drawn
+            batches = map(publication, range(records.count(b"publication")))
+            link = self.outbox.link_number
+            seq = self.outbox.next_seq()
+            self.way.append(
+                frame_from(PEER, *batches, link=link, seq=seq, published=published, flags=flags)
+            )
 
     def send_other(self) -> None:
         self.outbox.add_if_room(gossip(b"gossip"))
@@ -70,13 +84,15 @@ class Pair:
 
     def arrive(self) -> None:
         if self.way:
-            self.take(*self.way.pop(0))
+            self.take(self.way.pop(0))
 
-    def take(self, link: int, seq: int, published: int, here: int) -> None:
-        late, _ = self.inbound.record_frame(PEER, link, seq, 0)
+    def take(self, frame: msg.Frame) -> None:
+        late, _ = self.inbound.record_frame(PEER, frame.header.link, frame.header.seq, 0)
         if not late:
-            self.gaps += account(self.inbound, published, here)
-            self.received += here
+            lost, _ = self.inbound.begin(frame.header)
+            _, taken = self.inbound.take(PEER, frame.records)
+            self.gaps += lost
+            self.received += taken
 
     def ack(self) -> None:
         if (taken := self.inbound.ack(PEER)) is not None:
@@ -91,7 +107,7 @@ class Pair:
 
     def late(self, number: int) -> None:
         if number < len(self.stray):
-            self.take(*self.stray.pop(number))
+            self.take(self.stray.pop(number))
 
     def settle(self) -> None:
         while self.outbox:
@@ -122,16 +138,17 @@ def test_every_publication_is_received_or_reported_lost(
         else:
             getattr(pair, step)()
         outbound = pair.outbox.outbound
-        assert outbound.unsent + pair.received + pair.gaps <= pair.queued
+        assert pair.received + pair.gaps <= pair.queued
+        assert pair.received <= outbound.publications
         in_flight = pair.outbox.stream.in_flight
         assert outbound.publications == outbound.acknowledged + outbound.unknown + in_flight
     pair.settle()
     outbound = pair.outbox.outbound
-    assert outbound.publications == pair.received + pair.gaps  # the receiver's account is exact
+    assert pair.queued == pair.received + pair.gaps  # the receiver's account is exact
     assert (
         pair.queued == outbound.publications + outbound.unsent
     )  # and so is this part of the sender's
-    assert pair.gaps <= outbound.unknown  # the sender's count is an upper bound
+    assert outbound.unsent <= pair.gaps <= outbound.unsent + outbound.unknown
     assert outbound.dropped_publications == pair.refused + outbound.unsent
 
 
@@ -222,7 +239,15 @@ def test_any_next_frame_reveals_missing_publications() -> None:
     assert node.counters["publications_received"] == 1
 
 
-def test_publications_of_an_unknown_node_are_reported_lost() -> None:
+def test_publications_of_an_unknown_node_are_requested_again() -> None:
     node = engine()
     node.receive(frame_from(OTHER, publication(1)), 100, 0.2)
+    assert node.cluster.inbound.ack(OTHER) == msg.Resend(1, 0, 0)
+    assert node.take() == []
+
+
+def test_publications_beside_the_welcome_of_an_unknown_node_are_reported_lost() -> None:
+    node = engine()
+    welcome = msg.Welcome(7, 8, info_of(OTHER, PEER_ENDPOINT))
+    node.receive(frame_from(OTHER, welcome, publication(1)), 100, 0.2)
     assert ef.Report("gap", OTHER, 1) in node.take()

@@ -1,4 +1,4 @@
-"""Batches on their way out: split by link, translated, or waiting at a full buffer."""
+"""Batches on their way out: split by link, or waiting at a full buffer."""
 
 from unittest.mock import Mock
 
@@ -27,25 +27,6 @@ def test_splitting_by_link_keeps_the_order_of_each_node(items):
         peer.unlink()
         got = [row for entry in sender.held[peer.id].entries for row in batch_in(entry).rows()]
         assert got == [row for to, row in items if at in to]
-
-
-@pytest.mark.parametrize("lost", [0, 1, 2])
-@pytest.mark.parametrize("reconnect", [False, True])
-def test_translated_batches_are_resent_once_and_in_order(lost, reconnect):
-    publisher, node = Publisher(Config()), engine()
-    node.capabilities.learn(f"{2:032x}", msg.CAPABILITIES & ~msg.KNOWS_BATCH)
-    publisher.sender._old_wire._legacy = node.legacy
-    peer = publisher.add_peer()
-    for _ in range(3):
-        publisher.publish(peer, count=3)
-        publisher.drain()
-    assert {type(x) for frame in peer.frames for x in frame.records} == {msg.Publications}
-    del peer.frames[lost]
-    if reconnect:
-        peer.receive(peer.frames.popleft())
-        peer.unlink()
-    peer.settle()
-    assert (peer.got, publisher.memory_bytes) == ([*range(9)], 0)
 
 
 @pytest.mark.parametrize(

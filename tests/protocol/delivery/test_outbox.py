@@ -13,15 +13,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from crdtpubsub._protocol.delivery.buffers.batch import BATCH_BYTES_MAX
-from crdtpubsub._protocol.delivery.buffers.entry import (
-    LEGACY,
-    MESSAGES,
-    QueueEntry,
-    publications_in,
-)
+from crdtpubsub._protocol.delivery.buffers.entry import MESSAGES, QueueEntry, publications_in
 from crdtpubsub._protocol.delivery.buffers.outbox import URGENT_BYTES_MAX, URGENT_MAX, Outbox
 from crdtpubsub._protocol.delivery.buffers.window import WINDOW_MIN_BYTES
-from crdtpubsub._protocol.wire.encode import chunk
+from crdtpubsub._protocol.wire.encode import Encoder, chunk
+from crdtpubsub._protocol.wire.messages import Age
 from crdtpubsub.names import NodeId
 from tests.protocol.delivery.helpers import gossip, publication, unbound_outbox
 
@@ -34,6 +30,17 @@ def outbox(bytes_max: int = 64 * MIB) -> Outbox:
     box.connected(1)
     box.bind(PEER)
     return box
+
+
+def next_records(box: Outbox, frame_bytes: int, now: float) -> tuple[list[bytes], int]:
+    """Return the records of the next frame, and the number of its first message."""
+    to, records, first_number, _ = box.next_frame(frame_bytes, now)
+    assert to == PEER
+    return records, first_number
+
+
+def age(waited_ms: int) -> bytes:
+    return Encoder().record(Age(waited_ms, 0))
 
 
 class SimulatedLink:
@@ -230,16 +237,17 @@ def test_dropping_a_partly_sent_record_resets_chunking() -> None:
     """Its gossip is dropped while the first half is out: the next record starts afresh."""
     box = outbox(bytes_max=1000)
     box.add_if_room(gossip(b"a" * 900))
-    assert box.next_frame(300, 0.0) == (PEER, [chunk(0, 900, 0, b"a" * 300)], 0, 0)
+    assert next_records(box, 300, 0.0) == ([chunk(0, 900, 0, b"a" * 300)], 0)
     assert box.queued_bytes == 600
     box.add_if_room(publication(b"c" * 400))
     assert not box.add_if_room(gossip(b"b" * 900))  # lagging: gossip goes, publications stay
     assert (box.lagging, box.queued_bytes) == (True, 400)
-    assert box.next_frame(300, 0.0) == (PEER, [chunk(1, 400, 0, b"c" * 300)], 0, 0)
+    assert next_records(box, 300, 0.0) == ([chunk(1, 400, 0, b"c" * 300)], 0)
     box.connected(2)
     box.bind(PEER)
     box.add_if_room(publication(b"d" * 400))
-    assert box.next_frame(300, 0.0) == (PEER, [chunk(2, 400, 0, b"d" * 300)], 0, 0)
+    # The lost message keeps its number, which shows the loss to the peer.
+    assert next_records(box, 300, 0.0) == ([chunk(2, 400, 0, b"d" * 300)], 1)
 
 
 def test_urgent_records_are_bounded_and_counted() -> None:
@@ -259,8 +267,8 @@ def test_urgent_records_are_bounded_and_counted() -> None:
 def test_drain_does_not_count_confirmed_messages_as_publications() -> None:
     """They have their own acknowledgement; `DrainError` would name them twice."""
     box = outbox()
-    box.add_if_room(QueueEntry(b"asked", LEGACY))
-    assert (box.has_messages, publications_in(box.unacknowledged())) == (False, 0)
+    box.add_if_room(QueueEntry(b"asked", MESSAGES, messages=1))
+    assert (box.has_messages, publications_in(box.unacknowledged())) == (True, 0)
     box.add_if_room(publication(b"said"))
     assert (box.has_messages, publications_in(box.unacknowledged())) == (True, 1)
     assert box.next_frame(1000, 0.0) is not None
@@ -277,8 +285,8 @@ def test_batch_is_sent_whole_when_the_window_is_large() -> None:
     box.add_unlimited(batch)
     box.add_unlimited(batch)  # an interrupt came after the first time
     assert (box.queued_bytes, publications_in(box.unacknowledged())) == (6 + len(record), 31)
-    assert box.next_frame(64 * 1024, 0.0) == (PEER, [b"before"], 0, 0)
-    assert box.next_frame(64 * 1024, 0.0) == (PEER, [record], 1, 0)
+    assert next_records(box, 64 * 1024, 0.0) == ([b"before"], 0)
+    assert next_records(box, 64 * 1024, 0.0) == ([record], 1)
     assert box.stream.next_number == 31
     assert (box.queued_bytes, box.stream.in_flight, publications_in(box.unacknowledged())) == (
         0,
@@ -305,37 +313,25 @@ def test_batch_is_cut_when_the_link_is_slow() -> None:
 
 
 def test_waiting_time_is_sent_once_for_messages_of_one_age() -> None:
-    """One record covers all messages of one age. Old nodes get none."""
-    encoded: list[tuple[int, int]] = []
-
-    def age(node_id: NodeId, waited_ms: int, max_ms: int) -> bytes | None:
-        encoded.append((waited_ms, max_ms))
-        return b"age" if node_id == PEER else None
-
-    for node_id, ages in ((PEER, [b"age"]), (NodeId("03" * 16), [])):
-        box = unbound_outbox(MIB, MIB, age=age)
-        box.bind(node_id)
-        box.add_if_room(QueueEntry(b"new", MESSAGES, 1.0, 0, 1, 1))
-        assert box.next_frame(MIB, 1.001) == (node_id, [b"new"], 0, 0)
-        assert not encoded
-        for record, since in ((b"a", 2.0), (b"b", 2.0), (b"c", 5.0)):
-            box.add_if_room(QueueEntry(record, MESSAGES, since, 0, 1, 1))
-        box.add_if_room(gossip(b"gossip"))
-        drawn = box.next_frame(MIB, 5.0)
-        assert drawn == (node_id, [*ages, b"a", b"b", *ages, b"c", b"gossip"], 1, 0)
-        assert encoded == [(3000, 0), (0, 0)]
-        assert (box.queued_bytes, box.budget.bytes) == (0, 0)
-        encoded.clear()
+    box = unbound_outbox(MIB, MIB)
+    box.bind(PEER)
+    box.add_if_room(QueueEntry(b"new", MESSAGES, 1.0, 0, 1, 1))
+    assert next_records(box, MIB, 1.001) == ([b"new"], 0)
+    for record, since in ((b"a", 2.0), (b"b", 2.0), (b"c", 5.0)):
+        box.add_if_room(QueueEntry(record, MESSAGES, since, 0, 1, 1))
+    box.add_if_room(gossip(b"gossip"))
+    assert next_records(box, MIB, 5.0) == ([age(3000), b"a", b"b", age(0), b"c", b"gossip"], 1)
+    assert (box.queued_bytes, box.budget.bytes) == (0, 0)
 
 
 def test_expired_messages_leave_no_trace() -> None:
     box = unbound_outbox(MIB, MIB)
     box.bind(PEER)
     box.add_if_room(QueueEntry(b"old", MESSAGES, 1.0, 1000, 1, 1))
-    box.add_if_room(QueueEntry(b"asked", LEGACY, 1.0, 1000))
+    box.add_if_room(QueueEntry(b"asked", MESSAGES, 1.0, 1000, 1, 0))
     box.add_if_room(QueueEntry(b"kept", MESSAGES, 1.0, 0, 1, 1))
     assert publications_in(box.unacknowledged()) == 2
-    assert box.next_frame(MIB, 2.5) == (PEER, [b"kept"], 0, 0)
+    assert next_records(box, MIB, 2.5) == ([age(1500), b"kept"], 0)
     assert (publications_in(box.unacknowledged()), box.outbound.expired) == (1, 1)
     assert box.outbound.dropped_publications == 0
     assert (box.queued_bytes, box.budget.bytes) == (0, 0)

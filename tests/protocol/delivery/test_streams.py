@@ -6,7 +6,7 @@ import pytest
 
 from crdtpubsub._protocol.delivery.buffers.batch import discard
 from crdtpubsub._protocol.delivery.buffers.streams import Stream
-from crdtpubsub._protocol.wire.messages import GAP_STEP, RESUMES
+from crdtpubsub._protocol.wire.messages import GAP_STEP
 from crdtpubsub.names import NodeId
 
 PEER = NodeId("b" * 32)
@@ -31,8 +31,8 @@ def test_only_the_next_link_counts_an_owed_gap():
     stream = Stream(PEER)
     stream.owe_gap()
     for link_number in (7, 6):
-        stream.on_linked(link_number, resumes=True)
-        assert (stream.flags, stream.newest_link_number) == (RESUMES + GAP_STEP, 7)
+        stream.on_linked(link_number)
+        assert (stream.flags // GAP_STEP, stream.newest_link_number) == (1, 7)
 
 
 @pytest.mark.parametrize("all_frames", [False, True])

@@ -32,7 +32,7 @@ from crdtpubsub._protocol.engine.replication.antientropy import (
     segment_count,
 )
 from crdtpubsub._protocol.wire import messages as msg
-from crdtpubsub._protocol.wire.messages import ANYBODY, RESENT, RESUMES, Frame, Header, NodeInfo
+from crdtpubsub._protocol.wire.messages import ANYBODY, RESENT, Frame, Header, NodeInfo
 from crdtpubsub.config import Config
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from tests.protocol.engine.helpers import (
@@ -58,7 +58,7 @@ U32 = 2**32 - 1
 def link_peer(node: Engine, node_id: NodeId, endpoint: str, link: int, now: float = 0.1) -> None:
     """Admit and link a peer, whose next frame is number 2 on link 1."""
     info = info_of(node_id, endpoint)
-    node.receive(frame_from(node_id, msg.Hello(info, 7, msg.CAPABILITIES), to=ANYBODY), 100, now)
+    node.receive(frame_from(node_id, msg.Hello(info, 7), to=ANYBODY), 100, now)
     node.handle(ev.LinkUp(endpoint, link), now)
     node.receive(
         frame_from(node_id, msg.Welcome(nonce_on(node, endpoint), 8, info, ()), seq=1), 100, now
@@ -209,7 +209,7 @@ def test_forged_frame_number_does_not_block_a_peer_for_good(link: int, seq: int)
     node.writer(0.2).join(DEFAULT_SCOPE, "room", "alice")
     node.receive(frame_from(OTHER, msg.Echo(1), link=link, seq=seq), 100, 0.3)
     node.take()
-    node.receive(frame_from(OTHER, publication(1), seq=2, flags=RESUMES), 100, 0.4)
+    node.receive(frame_from(OTHER, publication(1), seq=2), 100, 0.4)
     assert delivered(node) == []
     assert node.counters["publications_late"] == 1
     answer(node, OTHER, genuine, 3, 1.0)
@@ -217,16 +217,13 @@ def test_forged_frame_number_does_not_block_a_peer_for_good(link: int, seq: int)
     assert sent_of_kind(node, msg.FrameAck) == [msg.FrameAck(1, 4)], (
         "else the peer is out of credit for minutes"
     )
-    node.receive(frame_from(OTHER, publication(1), seq=5, flags=RESUMES | RESENT), 100, 4.0)
+    node.receive(frame_from(OTHER, publication(1), seq=5, flags=RESENT), 100, 4.0)
     assert delivered(node) == [b"1"]
 
 
-@pytest.mark.parametrize("earlier_release", [False, True])
-def test_replay_of_an_older_link_delivers_nothing(earlier_release: bool) -> None:
+def test_replay_of_an_older_link_delivers_nothing() -> None:
     def receive(number: int, link: int, seq: int, now: float) -> None:
-        old = msg.Publication(DEFAULT_SCOPE, "room", str(number).encode())
-        record, flags = (old, 0) if earlier_release else (publication(number), RESUMES)
-        frame = frame_from(OTHER, record, link=link, seq=seq, published=number - 1, flags=flags)
+        frame = frame_from(OTHER, publication(number), link=link, seq=seq, published=number - 1)
         node.receive(frame, 100, now)
 
     node = engine()
@@ -591,31 +588,6 @@ def test_requests_to_probe_are_passed_on_up_to_a_budget() -> None:
     assert len(liveness_of(node)._relays._open) <= 260
 
 
-def test_repeated_acknowledgements_are_limited_by_a_budget() -> None:
-    """In the protocol before 0.3.0, a request of a hundred bytes would trigger 200 kB."""
-    node = engine()
-    link_both(node)
-    node.receive(frame_from(PEER, msg.Terms(5, 0), seq=2), 100, 0.2)
-    node.handle(ev.Tick(), 0.2)
-    (none,) = sent_of_kind(node, msg.Answers)
-    assert isinstance(none, msg.Answers)
-    questions = [msg.Addressed(n, DEFAULT_SCOPE, "nobody", "", b"") for n in range(1, 8193)]
-    frame = Frame(Header(b"", PEER, ME, 1, 3), (msg.Terms(none.table, 0), *questions))
-    node.receive(frame, 0, 0.3)
-    replies = 0
-    for number in range(1000):
-        node.receive(
-            frame_from(PEER, msg.Terms(none.table, 0, number + 1), seq=4 + number), 100, 0.4
-        )
-        node.handle(ev.Tick(), 0.4)
-        replies += len(sent_of_kind(node, msg.Answers))
-    assert replies < 70
-    assert node.counters["over_budget"] > 900
-    node.receive(frame_from(PEER, msg.Terms(none.table, 0, 2000), seq=2000), 100, 2.0)
-    node.handle(ev.Tick(), 2.0)
-    assert len(sent_of_kind(node, msg.Answers)) == 1, "who asks again later is answered"
-
-
 @pytest.mark.slow
 def test_endless_answers_of_not_seen_get_digests_up_to_a_budget() -> None:
     """An answer of fifteen bytes would otherwise trigger a whole digest each time."""
@@ -626,7 +598,7 @@ def test_endless_answers_of_not_seen_get_digests_up_to_a_budget() -> None:
     assert token is not None
     number = node.queries.open(token, None).ids[0]
     node.take()
-    frame = Frame(Header(b"", PEER, ME, 1, 2), (msg.Seen(DEFAULT_SCOPE, number, False),) * 60_000)
+    frame = frame_from(PEER, *[msg.Seen(DEFAULT_SCOPE, number, False)] * 60_000, seq=2)
     node.receive(frame, 0, 0.3)
     assert 1 < len(sent_of_kind(node, msg.Digest)) < 40_000
     assert node.counters["over_budget"] > 20_000
@@ -727,8 +699,7 @@ def test_frame_of_many_small_messages_is_cut_into_batches() -> None:
     assert max(len(part.records) for part in parts) == 512
     assert [part.part for part in parts] == [*range(118)]
     assert sum(len(part.records) for part in parts) == 60_000
-    for record in (publication(1), msg.Publication(DEFAULT_SCOPE, "room", b"1")):  # or before 0.3.0
-        assert len([*slices(Frame(header, (record,) * 60_000), 512)]) == 118
+    assert len([*slices(Frame(header, (publication(1),) * 60_000), 512)]) == 118
 
 
 def test_difference_is_found_after_billions_of_skipped_numbers() -> None:

@@ -10,7 +10,6 @@ from unittest.mock import patch
 import pytest
 
 from crdtpubsub import Node
-from crdtpubsub._protocol.wire.messages import KNOWS_AGE
 from crdtpubsub._runtime.clients import message as message_module
 from tests.integrations.gaps import signal_gap
 from tests.runtime.helpers import hold
@@ -37,10 +36,8 @@ def later(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
 
 
 async def met(*made: Node) -> None:
-    """Wait until the nodes know each other's capabilities."""
-    await until(
-        lambda: all(engine_of(a).knows(b.id, KNOWS_AGE) for a in made for b in made if a is not b)
-    )
+    """Wait until the nodes are linked to each other."""
+    await until(lambda: all(engine_of(a).link_of(b.id) for a in made for b in made if a is not b))
 
 
 @pytest.mark.parametrize("remote", [False, True])

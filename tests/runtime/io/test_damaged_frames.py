@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from crdtpubsub._protocol.delivery.buffers import sender
-from crdtpubsub._protocol.wire.encode import Encoder
 from crdtpubsub._protocol.wire.header import pack_ends
-from crdtpubsub._protocol.wire.messages import GAP_STEP, RESENT, RETAINED, Record, Terms
+from crdtpubsub._protocol.wire.messages import GAP_STEP, RESENT, RETAINED
 from tests.runtime.gaps import GAP, Log
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, use_legacy_protocol
-from tests.support.nodes import PATIENT, WAIT_S, joined, message, nodes
+from tests.support.internals import core_of
+from tests.support.nodes import PATIENT, WAIT_S, nodes
 
 pytestmark = pytest.mark.net
 
@@ -55,31 +52,3 @@ async def test_publications_go_on_after_a_damaged_header(
             del log[2]
         assert [x for x in log if x != GAP] == [*range(6)]
         assert log[-2:] == [4, 5]
-
-
-@pytest.mark.parametrize("bit", [1 << 3, 1 << 62])
-@async_test
-async def test_confirmed_messages_go_on_after_a_damaged_lowest(
-    bit: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with nodes(2, config=PATIENT) as (here, there):
-        use_legacy_protocol(here, there)
-        ann = await joined(there, "ann", "room")
-        (await here.publish("room", 0, confirm=WAIT_S)).check()
-        encode, damaged = Encoder.record, list[Terms]()
-
-        def damage(encoder: Encoder, record: Record) -> bytes:
-            if isinstance(record, Terms) and not damaged:
-                damaged.append(record)
-                record = replace(record, lowest=record.lowest ^ bit)
-            return encode(encoder, record)
-
-        monkeypatch.setattr(Encoder, "record", damage)
-        # The message in that frame, and the one that reveals the damage, may stay unanswered.
-        numbers = iter(range(1, 100))
-        while not (await here.publish("room", last := next(numbers), confirm=0.1)).complete:
-            assert last < 90
-        (await here.publish("room", 100, confirm=WAIT_S)).check()
-        got = [(await message(ann)).data for _ in range(ann.pending)]
-        assert damaged
-        assert got == sorted({0, last, 100, *got})

@@ -64,7 +64,7 @@ class SteppedNode:
             self.loop = self.runtime._open()
         self._seq = self._published = 0
         self.info = msg.NodeInfo(PEER, "her", PEER_ENDPOINT, 0, (DEFAULT_SCOPE,))
-        self.finish(self.frame_of(msg.Hello(self.info, 7, msg.CAPABILITIES), to=msg.ANYBODY))
+        self.finish(self.frame_of(msg.Hello(self.info, 7), to=msg.ANYBODY))
         self.finish(Connected(PEER_ENDPOINT))
         (hello,) = [m for m in self.sent if isinstance(m, msg.Hello)]
         self.finish(self.frame_of(msg.Welcome(hello.nonce, 8, self.info, ())))
@@ -77,8 +77,8 @@ class SteppedNode:
 
     def frame_of(self, *messages: msg.Record, to: NodeId | None = None) -> FrameIn:
         """Build a frame from the peer."""
-        published, flags = (0, 0) if to == msg.ANYBODY else (self._published, msg.RESUMES)
-        header = msg.Header(TAG, PEER, to or self.runtime.status.id, 1, self._seq, published, flags)
+        published = 0 if to == msg.ANYBODY else self._published
+        header = msg.Header(TAG, PEER, to or self.runtime.status.id, 1, self._seq, published)
         self._seq += 1
         self._published += sum(map(numbered, messages))
         encoder = Encoder()

@@ -11,12 +11,10 @@ from crdtpubsub import (
     ClosedError,
     NoMembersError,
     Outcome,
-    QueueFullError,
     Receipt,
     UnreachableError,
 )
-from crdtpubsub._protocol.engine.legacy.confirmed_sender import OPEN_MAX
-from tests.api.workers import jobs_of, workers
+from tests.api.workers import jobs_of
 from tests.support.coroutines import async_test
 from tests.support.internals import (
     core_of,
@@ -24,7 +22,6 @@ from tests.support.internals import (
     open_questions,
     runtime_of,
     stalled,
-    use_legacy_protocol,
 )
 from tests.support.nodes import PATIENT, WAIT_S, message, nodes, until
 
@@ -32,13 +29,10 @@ pytestmark = pytest.mark.net
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("legacy", [False, True])
 @async_test
-async def test_only_an_earlier_release_limits_the_unanswered_messages(legacy: bool) -> None:
-    count = OPEN_MAX if legacy else OPEN_MAX + 100
+async def test_thousands_of_messages_may_be_unanswered() -> None:
+    count = 4200
     async with nodes(2, config=PATIENT) as [a, b]:
-        if legacy:
-            use_legacy_protocol(a, b)
         client = b.client("ann")
         await client.join("room")
         await a.wait_for("room", 1, timeout=10)
@@ -46,9 +40,6 @@ async def test_only_an_earlier_release_limits_the_unanswered_messages(legacy: bo
         async with stalled(b):
             waiting = [asyncio.create_task(a.publish("room", n, confirm=60)) for n in range(count)]
             await until(lambda: open_questions(a) == count)
-            if legacy:
-                with pytest.raises(QueueFullError, match="nothing was sent"):
-                    await a.publish("room", "too many", confirm=60)
         receipts = await asyncio.gather(*waiting)
         assert {tuple(receipt.clients.values()) for receipt in receipts} == {(1,)}
         got = [(await message(client)).data for _ in range(count + 1)]
@@ -125,19 +116,6 @@ async def test_cancelled_publisher_leaves_no_ticket_behind() -> None:
         await until(lambda: not open_questions(a))
         jobs = jobs_of([worker])[b.id, "worker"]
         assert len(jobs) == len(set(jobs))
-
-
-@async_test
-async def test_too_many_open_bytes_for_an_earlier_release_are_refused() -> None:
-    async with nodes(2) as (a, b):
-        use_legacy_protocol(a, b)
-        await workers(b)
-        await a.wait_for("jobs", 1, timeout=WAIT_S)
-        big = b"x" * (15 * 1024 * 1024)
-        tasks = [asyncio.create_task(a.publish("jobs", big, confirm=WAIT_S)) for _ in range(8)]
-        done = await asyncio.gather(*tasks, return_exceptions=True)
-        assert any(isinstance(result, QueueFullError) for result in done)
-        assert not open_questions(a)
 
 
 @async_test

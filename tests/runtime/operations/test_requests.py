@@ -22,7 +22,6 @@ from crdtpubsub import (
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.responses.requests import PendingRequest
 from crdtpubsub._protocol.engine.messaging.queue_groups import Grade
-from crdtpubsub._protocol.wire.messages import KNOWS_AGE, KNOWS_BATCH, KNOWS_RESUME, Counted
 from crdtpubsub._runtime.clients.request import RequestMessage
 from crdtpubsub._runtime.operations.publisher import wait_until_ready
 from crdtpubsub.names import DEFAULT_SCOPE
@@ -32,14 +31,13 @@ from tests.runtime.pairs import pair_of
 from tests.support.cancelling import cancelled_everywhere
 from tests.support.coroutines import async_test
 from tests.support.internals import (
-    confirmed_sender_of,
     engine_of,
     open_questions,
     runtime_of,
-    use_legacy_protocol,
+    stalled,
 )
 from tests.support.interrupts import interrupted
-from tests.support.nodes import WAIT_S, at_once, joined, message, nodes, until
+from tests.support.nodes import PATIENT, WAIT_S, at_once, joined, message, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -166,47 +164,27 @@ async def test_request_fails_if_a_broken_connection_does_not_recover(
 
 
 @async_test
-async def test_request_that_an_older_node_has_no_room_for_reaches_a_current_one(monkeypatch):
-    async with nodes(3) as (here, there, far):
-        await there.client().join("work")
+async def test_member_whose_node_has_a_full_send_buffer_is_skipped() -> None:
+    async def fill_buffer(client):
+        while (await here.send(client.address, data)).members:
+            pass
+
+    data = bytes(1 << 20)
+    async with nodes(3, config=PATIENT) as (here, there, far):
+        ann = await joined(there, "ann", "work")
         bob = await joined(far, "bob", "work")
         await here.wait_for("work", 2, timeout=WAIT_S)
-        engine_of(here).capabilities._by_node[there.id] &= ~KNOWS_BATCH
-
-        def full(*_):
-            raise QueueFullError("4096 are open")
-
-        confirmed_sender_of(engine_of(here)).ask = full
-        monkeypatch.setattr(runtime_of(here).core.sender, "put", lambda *_: False)
-        for number in range(3):
-            asking = asyncio.create_task(here.request("work", number, timeout=WAIT_S))
-            (await message(bob)).reply(number)
-            assert (await asking).data == number
-
-
-@async_test
-async def test_member_with_too_many_open_requests_is_skipped() -> None:
-    async with nodes(3) as (here, there, far):
-        for node in (there, far):
-            await node.client(node.name).join("work")
-        await here.wait_for("work", 2, timeout=WAIT_S)
-        use_legacy_protocol(here, there, far)
-        engine = engine_of(here)
-        ask = confirmed_sender_of(engine).ask
-        full = {there.id}
-
-        def full_at(record: Counted, owners: tuple[NodeId, ...], *when: float) -> int:
-            if full.issuperset(owners):
-                raise QueueFullError("4096 are open")
-            return ask(record, owners, *when)
-
-        confirmed_sender_of(engine).ask = full_at  # type: ignore[method-assign, assignment]
-        for n in range(3):
-            with pytest.raises(TimeoutError, match="from 'n2'"):
-                await here.request("work", n, timeout=0.05)
-        full.add(far.id)
-        with pytest.raises(QueueFullError, match="4096"):
-            await here.request("work", 3, timeout=WAIT_S)
+        async with stalled(there):
+            await fill_buffer(ann)
+            for number in range(3):
+                asking = asyncio.create_task(here.request("work", data, timeout=WAIT_S))
+                (await message(bob)).reply(number)
+                assert (await asking).data == number
+            assert here.stats().counters["requests_full"]
+            async with stalled(far):
+                await fill_buffer(bob)
+                with pytest.raises(QueueFullError, match="nothing was sent"):
+                    await here.request("work", data, timeout=WAIT_S)
         assert not open_questions(here)
 
 
@@ -370,18 +348,3 @@ async def test_interrupt_anywhere_in_a_request_leaves_no_entry() -> None:
             place += 1
         assert place > PLACES_MIN
         worker.cancel()
-
-
-@async_test
-async def test_caller_of_an_earlier_release_gets_no_discard() -> None:
-    async with nodes(2) as (caller, node):
-        use_legacy_protocol(caller)
-        engine_of(node).capabilities.own = KNOWS_AGE | KNOWS_RESUME
-        worker = await joined(node, "ann", "work")
-        asking = asyncio.create_task(caller.request("work", 1, timeout=WAIT_S))
-        await until(lambda: worker.pending)
-        with pytest.raises(LookupError):
-            async with worker:
-                raise LookupError
-        assert (await message(worker)).reply("still mine")
-        assert (await asking).data == "still mine"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from itertools import pairwise
 from math import inf
 from typing import Any
@@ -32,7 +31,7 @@ from tests.protocol.engine.helpers import (
 )
 from tests.protocol.wire.samples import HEADER, PROCESS, encode, refused
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, engine_of, hide, runtime_of, stalled
+from tests.support.internals import core_of, hide, runtime_of, stalled
 from tests.support.nodes import PATIENT, WAIT_S, joined, message, nodes, until
 
 
@@ -109,7 +108,7 @@ def test_meter_counts_all_streams_and_they_displace_no_channel() -> None:
 async def test_survey_of_a_silent_peer_can_time_out_be_cancelled_or_closed() -> None:
     async with nodes(2, config=PATIENT) as (a, b), stalled(b):
         silent = (await ask(a, 0.01))["n1"]
-        assert (silent.reply, silent.earlier_release) == (None, False)
+        assert silent.reply is None
         cancelled, closed = asyncio.create_task(ask(a, 60)), asyncio.create_task(ask(a, 60))
         await until(lambda: len(runtime_of(a).surveys._open) == 2)
         cancelled.cancel()
@@ -162,19 +161,6 @@ async def test_reply_of_another_kind_is_ignored(monkeypatch: pytest.MonkeyPatch)
         assert survey.replies == {b.id: msg.Copies(survey.request.id, ())}
 
 
-@async_test
-async def test_earlier_release_is_sent_nothing_new() -> None:
-    old = Node("tcp://127.0.0.1:*", name="old")
-    engine_of(old).capabilities.own = msg.CAPABILITIES - msg.KNOWS_STATS
-    async with old, Node(seeds=[old.endpoint]) as new:
-        await new.met(timeout=WAIT_S)
-        await old.met(timeout=WAIT_S)
-        report = (await ask(new, count_s=60))["old"]
-        assert (report.earlier_release, report.reply, report.opinions) == (True, None, Counter())
-        assert [peer.pid for peer in old.peers() + new.peers()] == [None, None]
-        assert core_of(old).traffic is None
-
-
 def test_only_peers_are_answered_and_only_within_their_allowance() -> None:
     node, request = engine(), msg.StatsRequest(1, False, 0)
     linked(node)
@@ -186,15 +172,12 @@ def test_only_peers_are_answered_and_only_within_their_allowance() -> None:
 
 
 def test_process_travels_in_the_welcome_and_needs_no_frame_of_its_own() -> None:
-    def greetings(capabilities: int) -> list[msg.Record]:
-        node, hello = engine(), msg.Hello(info_of(PEER, PEER_ENDPOINT), 7, capabilities)
-        node.handshake.process = PROCESS
-        node.receive(frame_from(PEER, hello, to=msg.ANYBODY), 100, 0.1)
-        node.handle(ev.LinkUp(PEER_ENDPOINT, 1), 0.1)
-        return [e.record for e in node.take() if isinstance(e, ef.Greet | ef.Send)]
-
-    (_, old), (_, new) = greetings(msg.CAPABILITIES - msg.KNOWS_STATS), greetings(msg.CAPABILITIES)
-    assert (old.process, new.process) == (None, PROCESS)
+    node, hello = engine(), msg.Hello(info_of(PEER, PEER_ENDPOINT), 7)
+    node.handshake.process = PROCESS
+    node.receive(frame_from(PEER, hello, to=msg.ANYBODY), 100, 0.1)
+    node.handle(ev.LinkUp(PEER_ENDPOINT, 1), 0.1)
+    _, welcome = [e.record for e in node.take() if isinstance(e, ef.Greet | ef.Send)]
+    assert welcome.process == PROCESS
 
 
 def test_delay_of_the_io_thread_is_that_of_its_recent_ticks() -> None:

@@ -21,20 +21,18 @@ from crdtpubsub._protocol.wire import assembly
 from crdtpubsub._protocol.wire import messages as msg
 from crdtpubsub._protocol.wire.encode import chunk, frame
 from crdtpubsub._protocol.wire.header import cluster_tag
-from crdtpubsub._protocol.wire.limits import ANSWERS_MAX
-from crdtpubsub._protocol.wire.messages import ANYBODY, Frame, Header, NodeInfo
+from crdtpubsub._protocol.wire.messages import ANYBODY, Header, NodeInfo
 from crdtpubsub._transport import accept
 from crdtpubsub._transport.zmq import ZmqTransport
 from crdtpubsub.names import DEFAULT_SCOPE
+from tests.protocol.engine.helpers import frame_from
 from tests.support.coroutines import async_test
 from tests.support.frames import header_bytes
 from tests.support.internals import (
     cluster_of,
-    confirmed_receiver_of,
     core_of,
     engine_of,
     stalled,
-    use_legacy_protocol,
 )
 from tests.support.nodes import WAIT_S, nodes, until
 
@@ -55,9 +53,9 @@ def info_of(number: int) -> NodeInfo:
 
 def receive_frame(node: Node, by: NodeId, *records: msg.Record, to: NodeId | None = None) -> None:
     """Pass a frame to the node, as the I/O thread does."""
-    header = Header(TAG, by, node.id if to is None else to, 1, 1, 0)
+    received = frame_from(by, *records, seq=1, to=node.id if to is None else to)
     core = core_of(node)
-    core.run_locked(lambda: core.engine.receive(Frame(header, records), 100, monotonic()))
+    core.run_locked(lambda: core.engine.receive(received, 100, monotonic()))
     core.wakeups.run_deferred(wake=True)
 
 
@@ -110,18 +108,6 @@ async def chunks_refused(here: Node, there: Node) -> str:
         full.setattr(assembly, "bytearray", NoMemory, raising=False)
         send_raw(here, chunk_of(here, there.id, 1))
         await until(lambda: here.stats().counters["chunks_refused"])
-    return there.id
-
-
-async def confirmed_beyond_limit(here: Node, there: Node) -> str:
-    use_legacy_protocol(here, there)
-    await there.send(here.client().address, "opens a table", confirm=WAIT_S)
-    asked = [
-        msg.Addressed(n, DEFAULT_SCOPE, "room", "", b"", {}) for n in range(2, ANSWERS_MAX + 3)
-    ]
-    with core_of(here).lock:
-        table = confirmed_receiver_of(engine_of(here))._tables[there.id].id
-    receive_frame(here, there.id, msg.Terms(table, 1, 0), *asked)
     return there.id
 
 

@@ -35,16 +35,11 @@ def test_acknowledgements_are_sent_before_the_goodbye() -> None:
     node = engine()
     linked(node)
     node.writer(0.2).join(DEFAULT_SCOPE, "room", "alice")
-    node.receive(frame_from(PEER, msg.Terms(0, 1, 1), seq=2), 100, 0.2)
-    node.handle(ev.Tick(), 0.2)
-    (table,) = [m.table for m in sent(node) if isinstance(m, msg.Answers)]
-    question = msg.Addressed(1, DEFAULT_SCOPE, "room", "", b"bye", {})
-    node.receive(frame_from(PEER, publication(1), msg.Terms(table, 1), question, seq=3), 100, 0.3)
-    node.legacy.receiver.answered(PEER, 1, 1)
+    node.receive(frame_from(PEER, publication(1), seq=2), 100, 0.3)
     node.take()
     node.say_goodbye(0.3)
     kinds = [type(message) for message in sent(node)]
-    assert kinds.index(msg.Goodbye) > max(kinds.index(msg.FrameAck), kinds.index(msg.Answers))
+    assert kinds.index(msg.Goodbye) > kinds.index(msg.FrameAck)
 
 
 def test_peer_that_got_the_goodbye_gets_nothing_more() -> None:

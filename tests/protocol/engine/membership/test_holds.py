@@ -7,7 +7,6 @@ import pytest
 from crdtpubsub._protocol.engine.effects import Hold, Release, Resume
 from crdtpubsub._protocol.engine.membership.holds import Holds
 from crdtpubsub._protocol.engine.membership.peers import PeerState
-from crdtpubsub._protocol.wire.messages import CAPABILITIES
 from crdtpubsub.config import Config
 from tests.protocol.engine.helpers import PEER
 from tests.protocol.engine.membership.helpers import known_peer
@@ -29,17 +28,17 @@ def holds_for(peer):
 
 
 def test_new_link_resumes_and_cancels_the_expiry():
-    peer = known_peer(capabilities=CAPABILITIES)
+    peer = known_peer()
     holds, events = holds_for(peer)
     holds.link_changed(peer, 0)
-    peer.on_linked(CAPABILITIES, None)
+    peer.on_linked(None)
     holds.link_changed(peer, 1)
     holds.expire(inf)
     assert events == [Hold(PEER), Resume(PEER)]
 
 
 def test_question_renews_a_hold_only_after_it_has_expired():
-    peer = known_peer(capabilities=CAPABILITIES)
+    peer = known_peer()
     holds, events = holds_for(peer)
     holds.begin(peer, 0)
     holds.expire(CONFIG.resume_s - 1)
@@ -47,14 +46,6 @@ def test_question_renews_a_hold_only_after_it_has_expired():
     holds.expire(CONFIG.resume_s)
     assert holds.renew(peer, CONFIG.resume_s)
     assert events == [Hold(PEER), Release(PEER, {}), "released", Hold(PEER)]
-
-
-def test_release_that_cannot_resume_gets_no_hold():
-    peer = known_peer(capabilities=0)
-    holds, events = holds_for(peer)
-    holds.link_changed(peer, 0)
-    assert not holds.renew(peer, 0)
-    assert events == []
 
 
 @pytest.mark.parametrize(

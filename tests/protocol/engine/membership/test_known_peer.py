@@ -35,7 +35,7 @@ def test_link_disproves_a_firewall():
     peer = known_peer()
     peer.on_ack(1, relayed_by=OTHER)
     assert peer.relayed.suggests_firewall
-    peer.on_linked(0, None)
+    peer.on_linked(None)
     assert not peer.relayed.suggests_firewall
 
 

@@ -11,7 +11,7 @@ from crdtpubsub._protocol.engine.membership import admission, unverified
 from crdtpubsub._protocol.engine.membership.redialer import SELF_DIAL_INTERVAL_S
 from crdtpubsub._protocol.engine.messaging.accounting import STRANGERS_MAX, Inbound
 from crdtpubsub._protocol.wire import messages as msg
-from crdtpubsub._protocol.wire.messages import ANYBODY, RESUMES
+from crdtpubsub._protocol.wire.messages import ANYBODY
 from crdtpubsub.config import Config
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from tests.protocol.engine.helpers import (
@@ -42,7 +42,7 @@ def test_second_name_of_a_seed_keeps_the_first_link_valid() -> None:
         frame_from(PEER, msg.Hello(info_of(PEER, PEER_ENDPOINT), 9), link=2, to=ANYBODY), 100, 0.3
     )
     node.take()
-    node.receive(frame_from(PEER, publication(1), seq=2, flags=RESUMES), 100, 0.4)
+    node.receive(frame_from(PEER, publication(1), seq=2), 100, 0.4)
     assert delivered(node) == [b"1"]
     assert not node.counters["late_frame"]
 
@@ -64,7 +64,7 @@ def test_acknowledgement_is_repeated_on_a_new_link() -> None:
     node = engine()
     linked(node)
     node.handle(ev.LinkDown(PEER_ENDPOINT), 0.2)
-    node.receive(frame_from(PEER, publication(1), seq=2, flags=RESUMES), 1024 * 1024, 0.3)
+    node.receive(frame_from(PEER, publication(1), seq=2), 1024 * 1024, 0.3)
     node.take()
     node.handle(ev.LinkUp(PEER_ENDPOINT, 2), 0.4)
     welcome = msg.Welcome(nonce_on(node, PEER_ENDPOINT), 8, info_of(PEER, PEER_ENDPOINT), ())
@@ -91,7 +91,7 @@ def test_unknown_senders_leave_no_state() -> None:
     for number in range(10, 10 + 3 * STRANGERS_MAX):
         node_id = NodeId(f"{number:032x}")
         node.receive(frame_from(node_id, msg.Goodbye() if number % 2 else publication(1)), 100, 0.2)
-    node.receive(frame_from(PEER, publication(1), seq=2, flags=RESUMES), 100, 0.3)
+    node.receive(frame_from(PEER, publication(1), seq=2), 100, 0.3)
     for node_id in (PEER, OTHER):
         node.receive(frame_from(node_id, msg.Accuse(OTHER, 0, msg.Opinion.DOWN), seq=3), 100, 0.3)
     node.handle(ev.Tick(), 0.9)
@@ -279,7 +279,7 @@ def test_last_frame_of_a_killed_worker_does_not_keep_it_listed() -> None:
         cluster_of(node), info_of(OTHER, "tcp://127.0.0.1:3"), 0.2
     )  # a helper, never linked
     node.handle(ev.LinkDown(PEER_ENDPOINT), 0.2)
-    node.receive(frame_from(PEER, publication(1), seq=2, flags=RESUMES), 100, 0.2)
+    node.receive(frame_from(PEER, publication(1), seq=2), 100, 0.2)
     node.handle(ev.LinkRefused(PEER_ENDPOINT), 0.2)
     for seq in range(30):  # the helper lives, and confirms nothing
         node.receive(frame_from(OTHER, msg.NodeInfos(()), seq=seq), 100, 0.2 + seq / 2)

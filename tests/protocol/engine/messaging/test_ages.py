@@ -5,16 +5,16 @@ from __future__ import annotations
 from crdtpubsub._protocol.engine import effects as ef
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.wire import messages as msg
-from crdtpubsub._protocol.wire.messages import Age, Frame, Header, Publication, Publications
+from crdtpubsub._protocol.wire.messages import Age, Frame
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
-from tests.protocol.engine.helpers import ME, OTHER, PEER, batch, engine, linked
+from tests.protocol.engine.helpers import OTHER, PEER, batch, engine, frame_from, linked
 
 
 def ages_of(
     node: Engine, sender: NodeId, seq: int, *records: msg.Record, part: int = 0, published: int = 0
 ) -> list[Age]:
     """Receive a frame or a slice, and return the age of each resulting delivery."""
-    frame = Frame(Header(b"", sender, ME, 1, seq, published, msg.RESUMES), records, part)
+    frame = Frame(frame_from(sender, seq=seq, published=published).header, records, part)
     node.receive(frame, 100, 0.2)
     return [
         Age(e.waited_ms, e.batch.envelopes[0].max_age_ms)
@@ -36,19 +36,3 @@ def test_age_applies_to_the_batches_after_it_in_its_frame() -> None:
     assert ages_of(node, OTHER, 2, one) == []
     assert ages_of(node, PEER, 2, many, part=2) == [older], "whoever else speaks meanwhile"
     assert ages_of(node, PEER, 3, many, published=10) == [Age(0, 0)]
-
-
-def test_age_of_an_earlier_release_also_carries_the_limit() -> None:
-    node = engine()
-    linked(node, capabilities=msg.KNOWS_BATCH - 1)
-    node.writer(0.1).join(DEFAULT_SCOPE, "room", "ann")
-    one = Publication(DEFAULT_SCOPE, "room", b"\x01")
-    many = Publications(DEFAULT_SCOPE, "room", (b"\x01", b"\x02"))
-    to_ann = msg.Addressed(0, DEFAULT_SCOPE, "room", "ann", b"\x01")
-    old, older = Age(100, 0), Age(200, 500)
-    records = (one, old, one, many, to_ann, older, one, one)
-    assert ages_of(node, PEER, 2, *records) == [Age(0, 0), old, old, old, older, older]
-    assert ages_of(node, PEER, 2, many, part=1) == [older], "the same frame goes on"
-    assert ages_of(node, OTHER, 2, one) == []
-    assert ages_of(node, PEER, 2, many, part=2) == [older], "whoever else speaks meanwhile"
-    assert ages_of(node, PEER, 3, many, published=11) == [Age(0, 0)]

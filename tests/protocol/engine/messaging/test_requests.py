@@ -12,7 +12,7 @@ from crdtpubsub._protocol.engine.engine import NoClients
 from crdtpubsub._protocol.engine.messaging.invitations import INVITE_COST
 from crdtpubsub._protocol.wire import messages as msg
 from crdtpubsub._protocol.wire.envelope import REPLY_ENVELOPE, envelope_of
-from crdtpubsub._protocol.wire.messages import REFUSALS, RESENT, RESUMES
+from crdtpubsub._protocol.wire.messages import REFUSALS, RESENT
 from crdtpubsub.names import DEFAULT_SCOPE
 from tests.protocol.engine.helpers import (
     ME,
@@ -44,7 +44,7 @@ class Receiving:
 
     def receive(self, *batches: msg.Batch, resent: bool = False) -> list[tuple[int, int]]:
         """Receive a frame of `PEER`; return the number and the value of each answer."""
-        published, flags = (0, RESUMES | RESENT) if resent else (self._published, RESUMES)
+        published, flags = (0, RESENT) if resent else (self._published, 0)
         frame = frame_from(PEER, *batches, seq=self._seq, published=published, flags=flags)
         self._seq, self._published = self._seq + 1, published + len(batches)
         self.node.receive(frame, 100, 0.2)
@@ -95,7 +95,7 @@ def test_peer_can_invite_only_existing_clients(here: Receiving) -> None:
 
 def test_messages_of_an_unknown_node_are_ignored(here: Receiving) -> None:
     batches = invite(1), single(REPLY_ENVELOPE, 1), request(2)
-    here.node.receive(frame_from(OTHER, *batches, flags=RESUMES), 100, 0.2)
+    here.node.receive(frame_from(OTHER, *batches), 100, 0.2)
     assert not [e for e in here.node.take() if isinstance(e, ef.Deliver | ef.Invited)]
     assert not here.node.names(DEFAULT_SCOPE)
     assert here.node.counters["from_stranger"] == 3

@@ -22,17 +22,15 @@ from crdtpubsub._protocol.wire.envelope import envelope_of
 from crdtpubsub._protocol.wire.messages import (
     MESSAGE,
     RESENT,
-    RESUMES,
     RETAINED,
-    Addressed,
     Age,
     Batch,
     Deltas,
     Echo,
     Frame,
     FrameAck,
-    Header,
     Record,
+    Removal,
     Resend,
 )
 from crdtpubsub._runtime.clients.mailbox import ClientOptions, Mailbox
@@ -65,7 +63,7 @@ together = st.builds(
     st.sampled_from(["a", "b"]),
     st.lists(st.binary(max_size=3), min_size=1, max_size=3).map(tuple),
 )
-others = st.just(Echo(1)) | st.just(Addressed(0, "default", "a", "", b""))
+others = st.just(Echo(1)) | st.just(Removal("default", (100, 101)))
 pushes = st.builds(
     lambda seq, joins: Deltas(
         "default", (Delta(PEER, (seq, seq + 1), {"a": {f"c{seq}": seq}} if joins else {}),)
@@ -101,7 +99,7 @@ def test_messages_in_one_record_are_counted_one_by_one() -> None:
     ]
     assert runs_taken == [delivery(b"1", b"2", b"3")]
     gaps = [effect for effect in effects if isinstance(effect, ef.Report) and effect.kind == "gap"]
-    assert gaps == [ef.Report("gap", PEER, 2), ef.Report("gap", OTHER, 3)]
+    assert gaps == [ef.Report("gap", PEER, 2)]  # the stranger is asked to resend
     assert node.counters["publications_received"] == 5
     assert node.counters["publications_late"] == 3
     assert node.counters["publications_nobody"] == 2
@@ -113,10 +111,10 @@ def test_messages_that_precede_their_senders_admission_are_not_acknowledged(is_b
     """A WELCOME that was overtaken admits the sender, but is too late to be accounted for."""
     node = engine()
     if is_batch_lost:
-        frame = Frame(Header(b"", OTHER, node.me, 1, 3, 1, RESUMES | RETAINED), ())
+        frame = frame_from(OTHER, seq=3, published=1, flags=RETAINED)
     else:
         first = batch(DEFAULT_SCOPE, "room", (b"1",))
-        frame = Frame(Header(b"", OTHER, node.me, 1, 3, 0, RESUMES), (first,))
+        frame = frame_from(OTHER, first, seq=3)
     node.receive(frame, 100, 0.3)
     assert node.cluster.inbound.ack(OTHER) == Resend(1, 3, 0)
 
@@ -207,8 +205,10 @@ def test_fast_path_receives_the_same_as_the_normal_path(
     seq, published, now = 2, 0, 0.3
     for sender, message, off, miscounted, to, size_bytes, later_s in steps:
         now += later_s
-        header = Header(b"", sender, to, 1, max(0, seq + off), max(0, published + miscounted))
-        frame = Frame(header, (message,))
+        frame = frame_from(
+            sender, message, to=to, seq=max(0, seq + off), published=max(0, published + miscounted)
+        )
+        header = frame.header
         run = receive_in_order(short, frame, size_bytes, now)
         if run is None:
             short.receive(frame, size_bytes, now)
@@ -246,7 +246,7 @@ def test_frame_that_starts_with_a_long_push_inherits_nothing(earlier: str) -> No
     if earlier == "age":
         node.receive(frame_from(PEER, Age(40, 50), one, seq=3, published=2), 100, 0.3)
     else:  # the sender repeats one of two, and then learns that the other has arrived
-        node.receive(Frame(Header(b"", PEER, ME, 1, 3, 0, RESENT), (one,)), 100, 0.3)
+        node.receive(frame_from(PEER, one, seq=3, flags=RESENT), 100, 0.3)
     node.take()
     joins = Delta(PEER, (1, 21), {"a": {f"c{seq}": seq for seq in range(1, 21)}})
     published = 3 if earlier == "age" else 2

@@ -25,7 +25,7 @@ FOLLOWER, OWNER = NodeId("0a" * 16), NodeId("0b" * 16)
 class Site:
     """An owner with a member in each room, and a follower that has all lists."""
 
-    def __init__(self, count, *, knows_renewals=True):
+    def __init__(self, count, *, renews=True):
         self.rooms = [f"room-{n:04}" for n in range(count)]
         self.requests = []
         self.answers = []
@@ -37,7 +37,7 @@ class Site:
             self.copy,
             self.owners,
             lambda _, x: self.requests.append(x),
-            knows_renewals=lambda _: knows_renewals,
+            renews=renews,
         )
         self.vacated = set()
         for room in self.rooms:
@@ -121,13 +121,13 @@ def test_idle_lists_share_their_renewals_and_get_no_answers():
     site.join(now=now)
 
 
-@pytest.mark.parametrize("knows_renewals", [False, True])
+@pytest.mark.parametrize("renews", [False, True])
 @pytest.mark.parametrize("now", [REPEAT_S, FOLLOWED_S + 1], ids=["lost", "follower_expired"])
 @pytest.mark.parametrize(
     ("change", "client"), [(MemberSet.add, "bob"), (MemberSet.end, "ann")], ids=["join", "leave"]
 )
-def test_renewal_repairs_a_missed_update(change, client, now, knows_renewals):
-    site = Site(3, knows_renewals=knows_renewals)
+def test_renewal_repairs_a_missed_update(change, client, now, renews):
+    site = Site(3, renews=renews)
     room = site.rooms[0]
     seq = change(site.members, room, client)
     site.followers.announce({room}, (seq, seq + 1), now)
@@ -146,8 +146,8 @@ def test_renewal_with_an_impossible_number_gets_the_whole_list(known_below):
     assert [answer.delta.ranges for answer in site.answers] == [(1, 2)]
 
 
-def test_renewals_for_an_earlier_release_are_sent_in_slices():
-    site = Site(3 * SLICE_CHANNELS, knows_renewals=False)
+def test_repeated_follows_are_sent_in_slices():
+    site = Site(3 * SLICE_CHANNELS, renews=False)
     site.follows.tick(REPEAT_S, lambda _: True)
     assert len(site.requests) == SLICE_CHANNELS
     site.tick(REPEAT_S)
