@@ -89,7 +89,6 @@ COUNTERS: Final = {
     "dropped_gossip": "outbox_dropped_gossip",
     "frames": "frames_received",
     "frames_malformed": "frames_malformed",
-    "records_unknown": "records_unknown",
     "internal_errors": "internal_errors",
     "watch_resyncs": "watch_resyncs",
     "transport_frames_out": "frames_sent",

@@ -20,9 +20,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import Final
+
+from msgspec.structs import replace
 
 from crdtpubsub._api.addressing import addressed, excluded
 from crdtpubsub._api.client import Client

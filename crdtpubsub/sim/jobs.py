@@ -33,9 +33,11 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from random import Random
 from typing import Final
+
+from msgspec.structs import replace
 
 from crdtpubsub._crdt.delta import PATTERN
 from crdtpubsub._protocol.delivery.buffers.admission import Blockers

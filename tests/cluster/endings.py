@@ -94,7 +94,7 @@ class Crew:
         account.worker_log += self._log_of(stayer)
         assert {*account.read.values()} == {1}
         assert account.read.keys() <= {*account.accepted}
-        assert account.counters["records_unknown"] == account.counters["frames_malformed"] == 0
+        assert account.counters["frames_malformed"] == 0
         return account
 
     def _end(

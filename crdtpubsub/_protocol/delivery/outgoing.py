@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import field
+from msgspec import Struct, field
 
 from crdtpubsub._crdt.token import Token
 from crdtpubsub._protocol.engine.messaging.queue_groups import GroupMember
 from crdtpubsub._protocol.wire.envelope import envelope_of
 from crdtpubsub._protocol.wire.messages import Envelope, Row
-from crdtpubsub._util.dataclass import fast_dataclass
 from crdtpubsub.names import NodeId
 
 
-@fast_dataclass
-class Outgoing:
+class Outgoing(Struct, frozen=True):
     """A packed message: for a channel, or with an `owner` for one client."""
 
     scope: str

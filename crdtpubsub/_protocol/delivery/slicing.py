@@ -11,14 +11,13 @@ The *cost* of a record is about the number of memberships that it adds or remove
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from crdtpubsub._crdt.delta import CHECKS_PER_INSERT
 from crdtpubsub._crdt.intervals import count
 from crdtpubsub._protocol.wire.messages import Deltas, Frame, Record, Removal
-from crdtpubsub._protocol.wire.records import COSTLY_CLASSES
 
-_MAY_NEED_SLICING = COSTLY_CLASSES | {Deltas, Removal}
 _DELTA_SEQS = 8
 """Merging any delta costs at least as much as merging this many sequence numbers."""
 
@@ -26,7 +25,7 @@ _DELTA_SEQS = 8
 def slices(frame: Frame, seqs_max: int) -> Iterable[Frame]:
     """Split `frame` into frames with at most `seqs_max` sequence numbers to merge each.
 
-    A slice also has at most `seqs_max` records, and at most one of them is `COSTLY`.
+    A slice also has at most `seqs_max` records, and at most one of them is costly.
 
     The slices share one header. Pass them to the engine in order, with no other frame of the same
     sender in between. If a `Deltas` answers a request, only its last slice names that request.
@@ -47,7 +46,7 @@ def _sliced(frame: Frame, seqs_max: int) -> Iterator[Frame]:
             gathered = []
             gathered_cost = 0
         gathered.append(record)
-        if record.__class__ in COSTLY_CLASSES:
+        if record.is_costly:
             gathered_cost += seqs_max + 1  # over the limit, so this record ends its slice
         else:
             gathered_cost += cost
@@ -72,9 +71,9 @@ def _pieces_with_costs(records: Iterable[Record], seqs_max: int) -> Iterator[tup
 def _is_big(records: Sequence[Record], seqs_max: int) -> bool:
     seqs = costly = 0
     for record in records:
-        if record.__class__ in COSTLY_CLASSES:
+        if record.is_costly:
             costly += 1
-        elif record.__class__ in _MAY_NEED_SLICING:
+        else:
             seqs += _merge_cost(record)
     return costly > 1 or seqs > seqs_max
 

@@ -4,60 +4,56 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from msgspec import Struct
+
 from crdtpubsub._protocol.wire.messages import PipedPush, PipeProbe
-from crdtpubsub._util.dataclass import fast_dataclass
 
 
-@fast_dataclass
-class LinkUp:
+class LinkUp(Struct, frozen=True):
     """The outgoing connection to `endpoint` finished its handshake, the first time or again."""
 
     endpoint: str
     link: int  # the id that frames on it carry; higher than any before
 
 
-@fast_dataclass
-class _EndpointEvent:
+class _EndpointEvent(Struct, frozen=True):
     """The base of the events that only name an endpoint."""
 
     endpoint: str
 
 
-class LinkDown(_EndpointEvent):
+class LinkDown(_EndpointEvent, frozen=True):
     """The outgoing connection to `endpoint` broke. The driver keeps redialling."""
 
 
-class LinkRefused(_EndpointEvent):
+class LinkRefused(_EndpointEvent, frozen=True):
     """`endpoint` refused a connection. Reported on the first dial and right after a break."""
 
 
-class LinkUndialable(_EndpointEvent):
+class LinkUndialable(_EndpointEvent, frozen=True):
     """This host cannot dial `endpoint`: it lacks IPv6, or a route. A process there may live."""
 
 
-class LinkAbsent(_EndpointEvent):
+class LinkAbsent(_EndpointEvent, frozen=True):
     """The node at `endpoint` is not connected to the broker. Its process may live."""
 
 
-class LinkUnheard(_EndpointEvent):
+class LinkUnheard(_EndpointEvent, frozen=True):
     """The heartbeat of the node at `endpoint` is overdue.
 
     The nodes of a broker form a ring, in which each sends heartbeats to the next one.
     """
 
 
-@fast_dataclass
-class BrokerUp:
+class BrokerUp(Struct, frozen=True):
     """This node has connected to its broker, the first time or again."""
 
 
-@fast_dataclass
-class BrokerDown:
+class BrokerDown(Struct, frozen=True):
     """This node has lost its broker, or has failed to connect."""
 
 
-@fast_dataclass
-class NodesFound:
+class NodesFound(Struct, frozen=True):
     """The transport has found nodes that use the same broker."""
 
     endpoints: tuple[str, ...]
@@ -65,20 +61,19 @@ class NodesFound:
     late: bool  # these nodes were running, but not connected, when this node started
 
 
-class LinkLagging(_EndpointEvent):
+class LinkLagging(_EndpointEvent, frozen=True):
     """The send queue for `endpoint` exceeded its limit, and the gossip in it was dropped."""
 
 
-class LinkDrained(_EndpointEvent):
+class LinkDrained(_EndpointEvent, frozen=True):
     """The send queue of a lagging `endpoint` is empty again."""
 
 
-class EndpointChanged(_EndpointEvent):
+class EndpointChanged(_EndpointEvent, frozen=True):
     """The advertised endpoint of this node changed."""
 
 
-@fast_dataclass
-class SeedsChanged:
+class SeedsChanged(Struct, frozen=True):
     """The list of seeds changed, for example because a host name resolves differently."""
 
     seeds: tuple[str, ...]  # all endpoints to dial, including the nodes found on this host
@@ -89,8 +84,7 @@ class SeedsChanged:
     unresolved: tuple[str, ...] = ()  # the seeds whose lookups have all failed, by their host name
 
 
-@fast_dataclass
-class Tick:
+class Tick(Struct, frozen=True):
     """`Engine.next_deadline()` has come."""
 
     overdue: Sequence[str] = ()  # endpoints whose acknowledgement of publications is overdue
@@ -99,12 +93,11 @@ class Tick:
     late_s: float = 0.0
 
 
-class PipeOpened(_EndpointEvent):
+class PipeOpened(_EndpointEvent, frozen=True):
     """The pipe of the node at `endpoint` can be probed."""
 
 
-@fast_dataclass
-class PipesWritten:
+class PipesWritten(Struct, frozen=True):
     """The outcome of a `PushToPipes` whose sequence numbers lie below `top`, by endpoint."""
 
     scope: str
@@ -114,13 +107,11 @@ class PipesWritten:
     delayed: Sequence[str]  # written, but its leaves and updates apply only after some frame
 
 
-@fast_dataclass
-class PipeRead:
+class PipeRead(Struct, frozen=True):
     entries: Sequence[PipedPush | PipeProbe]
 
 
-@fast_dataclass
-class PipeDamaged:
+class PipeDamaged(Struct, frozen=True):
     """Entries of this node's pipe are lost."""
 
     reason: str

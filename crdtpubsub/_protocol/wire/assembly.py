@@ -9,16 +9,16 @@ The rule: a record is passed on whole or not at all, and takes the place of its 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from crdtpubsub._protocol.wire.decode import ONE_RECORD, Decoder
 from crdtpubsub._protocol.wire.messages import Chunk, Frame, Header, Record
-from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.names import NodeId
 
 
-@mutable_dataclass
-class _PartialRecord:
+class _PartialRecord(Struct):
     """A partly received record."""
 
     link: int  # the number of the sender's link on which its chunks arrive; a newer link is higher

@@ -6,7 +6,7 @@ A batch stores its messages by column:
 
     envelopes   the kind and the receivers: one for each message, or one for all. An envelope is
                 packed separately, as [kind, scope, channel, client, group, exclude, max_age_ms,
-                key], and travels as bytes. A ninth item, true, is `ignores_prefetch`
+                key, ignores_prefetch], and travels as bytes
     payloads    the packed data of each message
     headers     the user's headers of each message; empty if no message has any
     numbers     the number that pairs each message with its response
@@ -21,7 +21,7 @@ The kinds of messages are:
     DEMAND, OFFER            jobs wait at the sender; a worker of the sender has free places
 
 `numbers` and `values` may be empty if all messages are of the kind `MESSAGE`, which gets no
-response. In this module, `items` is an array as msgpack has decoded it, before any validation.
+response.
 
 Reading validates every column, but leaves the payloads packed. `bad` and `refuse` raise
 `FrameError`. Envelopes are cached by their bytes, so the names in a known one are not parsed again.
@@ -29,15 +29,24 @@ Reading validates every column, but leaves the payloads packed. `bad` and `refus
 
 from __future__ import annotations
 
-from itertools import chain
-from typing import Any, Final
+from typing import Annotated, Final
 
-import msgpack  # type: ignore[import-untyped,unused-ignore]
+import msgspec
+from msgspec import Meta, Struct
 
-from crdtpubsub._protocol.wire import fields
-from crdtpubsub._protocol.wire.envelope import ENVELOPE_BYTES_MAX, NO_HEADERS
-from crdtpubsub._protocol.wire.errors import bad, refuse
-from crdtpubsub._protocol.wire.limits import KEY_BYTES_MAX, META_BYTES_MAX, U32_MAX
+from crdtpubsub._crdt.delta import Delta
+from crdtpubsub._protocol.wire.deltas import check_delta
+from crdtpubsub._protocol.wire.envelope import ENVELOPE_BYTES_MAX
+from crdtpubsub._protocol.wire.errors import refuse
+from crdtpubsub._protocol.wire.fields import check_name
+from crdtpubsub._protocol.wire.limits import (
+    BATCH_ROWS_MAX,
+    HEADER_TEXT_BYTES_MAX,
+    HEADERS_MAX,
+    KEY_BYTES_MAX,
+    META_BYTES_MAX,
+    PAYLOAD_BYTES_MAX,
+)
 from crdtpubsub._protocol.wire.messages import (
     ANSWER,
     DEMAND,
@@ -48,24 +57,44 @@ from crdtpubsub._protocol.wire.messages import (
     REPLY,
     REQUEST,
     REVOKE,
+    U32,
+    U64,
     Batch,
     Columns,
     Envelope,
-    Kind,
+    Node,
 )
 
 CACHE_BYTES_MAX: Final = 16 * 1024 * 1024
 """The memory for decoded envelopes: about 30,000 with names of the usual length."""
 
-_BATCH: Final = int(Kind.BATCH)
-BATCH_PREFIX: Final = bytes((0x97, _BATCH))
-"""The first bytes of every encoded batch: msgpack's header of an array of 7, and the kind."""
+_TAG: Final = 47
+BATCH_PREFIX: Final = bytes((0x97, _TAG))
+"""The first bytes of every encoded batch: msgpack's header of an array of 7, and the tag."""
 
-_ENVELOPE_ITEMS: Final = 8
-_HEADERS_TYPES: Final = {dict, type(None)}
-"""The types that the headers of one message may have on the wire. None means no headers."""
-_HEADER_TEXT_TYPES: Final = {str}
-"""The types that the name and the value of a header may have."""
+_COLUMN: Final = Meta(max_length=BATCH_ROWS_MAX)
+_PackedEnvelope = Annotated[bytes, Meta(max_length=ENVELOPE_BYTES_MAX)]
+_Payload = Annotated[bytes, Meta(max_length=PAYLOAD_BYTES_MAX)]
+_HeaderText = Annotated[str, Meta(max_length=HEADER_TEXT_BYTES_MAX)]
+_Headers = Annotated[dict[_HeaderText, _HeaderText], Meta(max_length=HEADERS_MAX)]
+_Key = Annotated[bytes, Meta(max_length=KEY_BYTES_MAX)]
+_MessageKind = Annotated[int, Meta(ge=MESSAGE, le=OFFER)]
+
+
+class PackedBatch(Struct, tag=_TAG, array_like=True, forbid_unknown_fields=True):
+    """A `Batch` as it travels."""
+
+    envelopes: Annotated[tuple[_PackedEnvelope, ...], _COLUMN]
+    payloads: Annotated[tuple[_Payload, ...], _COLUMN]
+    headers: Annotated[tuple[_Headers, ...], _COLUMN]
+    numbers: Annotated[tuple[U64, ...], _COLUMN]
+    values: Annotated[tuple[U64, ...], _COLUMN]
+    after: tuple[Delta, ...]
+
+
+_decode_envelope: Final = msgspec.msgpack.Decoder(
+    tuple[_MessageKind, str, str, str, str, tuple[Node, str] | None, U32, _Key | None, bool]
+).decode
 
 
 def _has_right_names(kind: int, scope: str, channel: str, client: str, group: str) -> bool:
@@ -83,30 +112,16 @@ def _has_right_names(kind: int, scope: str, channel: str, client: str, group: st
     return bool(scope and (channel or client))  # MESSAGE or CONFIRMED
 
 
-def _read_envelope(packed: object) -> Envelope:
-    if type(packed) is not bytes or len(packed) > ENVELOPE_BYTES_MAX:
-        bad("envelope", packed)
-    items = msgpack.unpackb(
-        packed, use_list=False, max_array_len=_ENVELOPE_ITEMS + 1, max_map_len=0, max_ext_len=0
-    )
-    if type(items) is not tuple or len(items) < _ENVELOPE_ITEMS:
-        bad("envelope", packed)
-    ignores_prefetch = len(items) > _ENVELOPE_ITEMS
-    if ignores_prefetch and items[-1] is not True:
-        bad("envelope", packed)
-    kind, *names, exclude, max_age_ms, key = items[:_ENVELOPE_ITEMS]
-    kind = fields.number("kind of message", kind, maximum=OFFER)  # OFFER is the highest kind
-    scope, channel, client, group = ["" if x == "" else fields.name("name", x) for x in names]
-    if exclude is not None:
-        exclude = fields.read_exclude(exclude)
-    max_age_ms = fields.number("age limit", max_age_ms, maximum=U32_MAX)
-    if key is not None and (type(key) is not bytes or len(key) > KEY_BYTES_MAX):
-        bad("key", key)
-    if not _has_right_names(kind, scope, channel, client, group):
-        refuse(f"an envelope of kind {kind} has the wrong names")
-    return Envelope(
-        packed, kind, scope, channel, client, group, exclude, max_age_ms, key, ignores_prefetch
-    )
+def _read_envelope(packed: bytes) -> Envelope:
+    envelope = Envelope(packed, *_decode_envelope(packed))
+    names = envelope.scope, envelope.channel, envelope.client, envelope.group
+    for name in filter(None, names):
+        check_name("name", name)
+    if envelope.exclude is not None:
+        check_name("client id", envelope.exclude[1])
+    if not _has_right_names(envelope.kind, *names):
+        refuse(f"an envelope of kind {envelope.kind} has the wrong names")
+    return envelope
 
 
 class _Envelopes(dict[bytes, Envelope]):
@@ -128,40 +143,26 @@ _cached_envelope: Final = _Envelopes().__getitem__
 """Return the envelope with these bytes. Only an unknown one is decoded."""
 
 
-def read_batch(items: tuple[Any, ...]) -> Batch:
-    envelopes, payloads, headers, numbers, values = read_columns(items)
-    after = items[-1]
-    if after != ():  # the deltas travel in chunks of a limited length, which `unchunked` joins
-        after = (*map(fields.read_delta, fields.unchunked(after)),)
-    return Batch(envelopes, payloads, headers, numbers, values, after)
+def read_batch(batch: PackedBatch) -> Batch:
+    for delta in batch.after:
+        check_delta(delta)
+    return Batch(*read_columns(batch), batch.after)
 
 
-def read_columns(items: tuple[Any, ...]) -> Columns:
+def read_columns(batch: PackedBatch) -> Columns:
     """Validate and return the messages of a batch, without its changes in `after`."""
-    _kind, packed_envelopes, payloads, headers, numbers, values, _after = items
-    if (
-        type(packed_envelopes) is not tuple
-        or type(payloads) is not tuple
-        or type(headers) is not tuple
-        or type(numbers) is not tuple
-        or type(values) is not tuple
-    ):
-        refuse("the columns of a batch must be arrays")
+    payloads = batch.payloads
+    headers = batch.headers
+    numbers = batch.numbers
+    values = batch.values
     count = len(payloads)
-    if not count or len(packed_envelopes) not in (1, count):
+    if not count or len(batch.envelopes) not in (1, count):
         refuse("a batch needs payloads, and one envelope for all or for each")
-    for payload in payloads:  # for a few items, a loop is quicker than `{*map(type, ...)}`
-        if type(payload) is not bytes:
-            bad("payload", payload)
-    if headers:
-        headers = _read_headers(headers, count)
-    if numbers or values:
-        if len(numbers) != count or len(values) != count:
-            refuse("a batch needs a number and a value for each message, or for none")
-        for number in numbers + values:
-            if type(number) is not int or number < 0:
-                bad("number", number)
-    envelopes = (*map(_cached_envelope, packed_envelopes),)
+    if headers and len(headers) != count:
+        refuse("a batch needs headers for each message, or for none")
+    if (numbers or values) and (len(numbers) != count or len(values) != count):
+        refuse("a batch needs a number and a value for each message, or for none")
+    envelopes = (*map(_cached_envelope, batch.envelopes),)
     for envelope in envelopes:
         if envelope.kind == MESSAGE:
             continue
@@ -178,25 +179,12 @@ def read_columns(items: tuple[Any, ...]) -> Columns:
     return envelopes, payloads, headers, numbers, values
 
 
-def _read_headers(column: tuple[Any, ...], count: int) -> tuple[dict[str, str], ...]:
-    """Validate the types. The unpacker limits the sizes of maps and strings."""
-    if len(column) != count or not {*map(type, column)} <= _HEADERS_TYPES:
-        refuse("a batch needs headers for each message, or for none")
-    if None in column:
-        column = tuple([headers or NO_HEADERS for headers in column])
-    names_and_values = chain(*column, *map(dict.values, column))
-    if not {*map(type, names_and_values)} <= _HEADER_TEXT_TYPES:
-        refuse("headers must be strings")
-    return column
-
-
-def write_batch(batch: Batch) -> list[object]:
-    return [
-        _BATCH,
-        [envelope.packed for envelope in batch.envelopes],
-        batch.payloads,
-        [headers or None for headers in batch.headers] if batch.headers else (),
-        batch.numbers,
-        batch.values,
-        fields.chunked([*map(fields.write_delta, batch.after)]) if batch.after else (),
-    ]
+def packed_batch(batch: Batch) -> PackedBatch:
+    return PackedBatch(
+        tuple([envelope.packed for envelope in batch.envelopes]),
+        tuple(batch.payloads),
+        tuple(batch.headers),
+        tuple(batch.numbers),
+        tuple(batch.values),
+        batch.after,
+    )

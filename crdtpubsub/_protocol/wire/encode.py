@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from struct import Struct
 from typing import Final
 
-import msgpack  # type: ignore[import-untyped,unused-ignore]
+from crdtpubsub._protocol.wire.batch import PackedBatch, packed_batch
+from crdtpubsub._protocol.wire.envelope import pack_fields
+from crdtpubsub._protocol.wire.messages import MESSAGE, Batch, Chunk, Record, Row
 
-from crdtpubsub._protocol.wire.messages import MESSAGE, Kind, Record, Row
-from crdtpubsub._protocol.wire.records import write_record
-
-_BATCH: Final = int(Kind.BATCH)
 _CHUNK_HEAD: Final = Struct(">BBBIBIBIBI")
-"""A CHUNK record up to its data: an array of 5, the kind, three u32, and the header of a bin."""
+"""A CHUNK record up to its data: an array of 5, the tag, three u32, and the header of a bin."""
+_CHUNK_TAG: Final = Chunk.__struct_config__.tag
 
 # The type bytes of msgpack.
 _ARRAY_OF_5: Final = 0x95
@@ -22,34 +21,21 @@ _BIN_32: Final = 0xC6
 
 
 class Encoder:
-    """Encodes records. Not thread-safe: it reuses one packer.
+    """Encodes records.
 
     The caller must respect `_protocol/wire/limits.py`, or peers reject the frame.
     """
 
-    __slots__ = ("_pack",)
-
-    def __init__(self) -> None:
-        packer = msgpack.Packer(autoreset=True, use_bin_type=True)
-        self._pack: Callable[[object], bytes] = packer.pack
-
     def record(self, record: Record) -> bytes:
         """Encode `record`. Any number of frames can share the result."""
-        return self._pack(write_record(record))
+        return pack_fields(packed_batch(record) if type(record) is Batch else record)
 
     def row(self, row: Row) -> bytes:
-        """Encode a `Batch` of one message without the cost of constructing the `Batch`.
-
-        A batch stores its messages by column, so each column has one item here, or is empty if it
-        is unused. `number` pairs a message with its response, and `value` is an argument such as
-        the timeout of a request.
-        """
+        """Encode a `Batch` of one message without the cost of constructing the `Batch`."""
         envelope, payload, headers, number, value = row
         is_plain = envelope.kind == MESSAGE  # a plain message has no number and no value
-        pack = self._pack  # CPython 3.11 is slow at calling an attribute that is no method
-        return pack(
-            (
-                _BATCH,
+        return pack_fields(
+            PackedBatch(
                 (envelope.packed,),
                 (payload,),
                 (headers,) if headers else (),
@@ -79,6 +65,6 @@ def chunk(number: int, size: int, at: int, data: bytes | memoryview) -> bytes:
     that `data` is copied only once.
     """
     head = _CHUNK_HEAD.pack(
-        _ARRAY_OF_5, int(Kind.CHUNK), _U32, number, _U32, size, _U32, at, _BIN_32, len(data)
+        _ARRAY_OF_5, _CHUNK_TAG, _U32, number, _U32, size, _U32, at, _BIN_32, len(data)
     )
     return b"".join((head, data))

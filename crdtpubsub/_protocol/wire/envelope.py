@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final
 
-import msgpack  # type: ignore[import-untyped,unused-ignore]
+import msgspec
 
 from crdtpubsub._protocol.wire.messages import ANSWER, DISCARD, REPLY, Envelope
 from crdtpubsub.names import NodeId
@@ -14,6 +14,9 @@ NO_HEADERS: Final[dict[str, str]] = {}
 """Shared by all messages without headers, so never modify it."""
 
 ENVELOPE_BYTES_MAX: Final = 4096
+
+pack_fields: Final = msgspec.msgpack.Encoder(enc_hook=str.__str__).encode
+"""Encode an envelope or a record. The hook gets users' names of a subclass of `str`."""
 
 
 @lru_cache(maxsize=4096)
@@ -39,18 +42,10 @@ def envelope_of(  # noqa: PLR0913, PLR0917  (the fields of an envelope)
         exclude: the owner and the client id of a member that does not get the message.
         max_age_ms: the age at which the message expires; 0 for no limit.
         key: the key by which the publisher has chosen `client`.
-        ignores_prefetch: a busy worker accepts this job or request too. It travels only if set.
+        ignores_prefetch: a busy worker accepts this job or request too.
     """
-    exclude_on_wire = None
-    if exclude is not None:
-        owner, excluded_client = exclude
-        exclude_on_wire = bytes.fromhex(owner), excluded_client
-    items = kind, scope, channel, client, group, exclude_on_wire, max_age_ms, key
-    flag = (True,) if ignores_prefetch else ()
-    packed = msgpack.packb(items + flag, buf_size=ENVELOPE_BYTES_MAX)
-    return Envelope(
-        packed, kind, scope, channel, client, group, exclude, max_age_ms, key, ignores_prefetch
-    )
+    items = kind, scope, channel, client, group, exclude, max_age_ms, key, ignores_prefetch
+    return Envelope(pack_fields(items), *items)
 
 
 # A response names no receiver, so one envelope serves all responses of a kind. A DISCARD replaces a

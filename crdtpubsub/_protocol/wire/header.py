@@ -3,11 +3,10 @@
     field    magic  version  flags  cluster  sender  to  link  seq field  published
     bytes      2       1       1       8       16    16    4       8          8
 
-    flags       0 in a HELLO. Otherwise the bit `RESUMES` is set: the
-                sender resends its messages until they are acknowledged
+    flags       `RESENT`, `RETAINED` and the count of gaps
     link        rises with each connection that the sender makes
-    seq field   `seq`, the number of the frame on its link. With flags, the high 24 bits are
-                `sent_cs`, the sender's clock in hundredths of a second
+    seq field   `seq`, the number of the frame on its link. The high 24 bits are `sent_cs`,
+                the sender's clock in hundredths of a second
     published   the number of messages that were sent to the receiver before this frame
 
 Two groups of fields have a name. The *origin* is every field before the seq field. It rarely
@@ -24,7 +23,7 @@ from typing import Final
 
 from crdtpubsub._protocol.wire.errors import refuse
 from crdtpubsub._protocol.wire.limits import SENT_CS_MAX
-from crdtpubsub._protocol.wire.messages import RESUMES, Header, Origin
+from crdtpubsub._protocol.wire.messages import Header, Origin
 from crdtpubsub.names import NodeId
 
 WIRE_VERSION: Final = 2
@@ -38,7 +37,7 @@ split_header: Final = Struct(f">{_ORIGIN.size}sQQ").unpack_from
 NOBODY: Final = bytes(16)
 """The node id that no node has."""
 SEQ_BITS: Final = 40
-"""In a frame with flags, `seq` has this many bits of its field, and `sent_cs` the higher bits."""
+"""`seq` has this many bits of its field, and `sent_cs` the higher bits."""
 SEQ_MASK: Final = (1 << SEQ_BITS) - 1
 
 
@@ -59,17 +58,12 @@ def pack_ends(cluster: bytes, sender: NodeId, to: NodeId) -> bytes:
 
 def pack_header(ends: bytes, flags: int, link: int, seq: int, published: int, now_cs: int) -> bytes:
     """Encode a `Header` as `HEADER_BYTES` bytes."""
-    if flags:
-        seq |= (now_cs & SENT_CS_MAX) << SEQ_BITS
+    seq |= (now_cs & SENT_CS_MAX) << SEQ_BITS
     return _HEADER.pack(_MAGIC, WIRE_VERSION, flags, ends, link, seq, published)
 
 
 def header_of(origin: Origin, seq_field: int, published: int) -> Header:
-    if origin.flags:
-        sent_cs, seq = divmod(seq_field, 1 << SEQ_BITS)
-    else:
-        sent_cs = 0
-        seq = seq_field
+    sent_cs, seq = divmod(seq_field, 1 << SEQ_BITS)
     return Header(
         origin.cluster, origin.sender, origin.to, origin.link, seq, published, origin.flags, sent_cs
     )
@@ -82,8 +76,6 @@ def read_origin(packed: bytes) -> Origin:
         refuse("the data is not a frame of crdtpubsub: wrong magic bytes", reason="header")
     if version != WIRE_VERSION:
         refuse(f"wire version must be {WIRE_VERSION}, got {version}", reason="version")
-    if flags and not flags & RESUMES:
-        refuse(f"unknown flags {flags:#x}", reason="header")
     if sender == NOBODY:
         refuse("the frame has no sender", reason="header")
     return Origin(cluster, node_id_of(sender), node_id_of(to), link, flags)

@@ -5,18 +5,22 @@ from __future__ import annotations
 from struct import Struct
 from typing import Final
 
-from crdtpubsub._protocol.wire.decode import decode_short_record
-from crdtpubsub._protocol.wire.errors import refuse
-from crdtpubsub._protocol.wire.messages import Deltas, PipedPush, PipeProbe
+import msgspec
 
-VERSION: Final = 1
+from crdtpubsub._protocol.wire.errors import opaque, refuse
+from crdtpubsub._protocol.wire.header import WIRE_VERSION
+from crdtpubsub._protocol.wire.messages import Deltas, PipedPush, PipeProbe
+from crdtpubsub._protocol.wire.rules import check_record
+
 NO_FRAMES: Final = (0, 0)
 
 _HEADER: Final = Struct(">BH??QQQ")
-"""The version, the size of the record, and the other fields of `PipedPush`."""
+"""The wire version, the size of the record, and the other fields of `PipedPush`."""
 
 RECORD_BYTES_MAX: Final = 4096 - _HEADER.size
 """Linux writes 4,096 bytes to a pipe whole or not at all, so its writers need no lock."""
+
+_decode: Final = msgspec.msgpack.Decoder[Deltas | PipeProbe](Deltas | PipeProbe).decode
 
 
 def encode_entry(
@@ -26,7 +30,9 @@ def encode_entry(
     first_new_seq: int = 0,
     position: tuple[int, int] = NO_FRAMES,
 ) -> bytes:
-    header = _HEADER.pack(VERSION, len(record), is_copy, follows_round, first_new_seq, *position)
+    header = _HEADER.pack(
+        WIRE_VERSION, len(record), is_copy, follows_round, first_new_seq, *position
+    )
     return header + record
 
 
@@ -39,12 +45,12 @@ def decode_entries(data: bytes) -> list[PipedPush | PipeProbe]:
         if start > len(data):
             refuse("an entry is too short for its header", reason="header")
         version, size, *fields = _HEADER.unpack_from(data, end)
-        if version != VERSION:
-            refuse(f"an entry must have version {VERSION}, got {version}", reason="version")
+        if version != WIRE_VERSION:
+            refuse(f"an entry must have version {WIRE_VERSION}, got {version}", reason="version")
         end = start + size
         if size > RECORD_BYTES_MAX or end > len(data):
             refuse(f"an entry claims {size} bytes", reason="header")
-        record = decode_short_record(data[start:end])
+        record = _decode_record(data[start:end])
         if type(record) is Deltas and len(record.deltas) == 1 and record.deltas[0].ranges:
             entries.append(PipedPush(record, *fields))
         elif type(record) is PipeProbe:
@@ -52,3 +58,13 @@ def decode_entries(data: bytes) -> list[PipedPush | PipeProbe]:
         else:
             refuse("an entry must have one delta, or a probe")
     return entries
+
+
+def _decode_record(data: bytes) -> Deltas | PipeProbe:
+    try:
+        record = _decode(data)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        # This runs in a caller's thread, so the error of a signal handler must pass.
+        raise opaque("record", error) from None
+    check_record(record)
+    return record

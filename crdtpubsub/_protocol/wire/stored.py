@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import accumulate, pairwise
-from struct import Struct
+from struct import Struct, pack, unpack
 from typing import Final
 from zlib import crc32
 
@@ -113,7 +113,8 @@ def _read_sections(
         if at > end:
             refuse("a section is longer than the data")
         first, second, third = [data[start:stop] for start, stop in pairwise(offsets)]
-        node = fields.node_id(owner)
+        node = NodeId(owner.hex())
+        fields.check_node_id(node)
         if owner <= previous_owner:
             refuse("the ids are not sorted, or not unique")
         previous_owner = owner
@@ -145,8 +146,19 @@ def _check_envelope(data: bytes, known_version: int, expected_magic: bytes) -> N
         refuse("the checksum is wrong, so bytes were changed, cut off or appended")
 
 
+def _write_u64s(numbers: tuple[int, ...]) -> bytes:
+    return pack(f">{len(numbers)}Q", *numbers)
+
+
+def _read_u64s(packed: bytes) -> tuple[int, ...]:
+    if len(packed) % 8:
+        bad("sequence of u64", packed)
+    return unpack(f">{len(packed) // 8}Q", packed)
+
+
 def _read_ranges(packed: bytes) -> Ranges:
-    ranges = fields.ranges(packed)
+    ranges = _read_u64s(packed)
+    fields.check_ranges(ranges)
     if not ranges:
         refuse("a section has no ranges")
     return ranges
@@ -156,25 +168,25 @@ def _read_ranges(packed: bytes) -> Ranges:
 
 
 def _write_digest(digest: OwnerDigest) -> _Section:
-    seen, ends, sums = map(fields.write_u64s, (digest.seen, digest.ends, digest.sums))
+    seen, ends, sums = map(_write_u64s, (digest.seen, digest.ends, digest.sums))
     return digest.owner, seen, ends, sums
 
 
 def _read_digest(owner: NodeId, ranges: bytes, packed_ends: bytes, sums: bytes) -> OwnerDigest:
     if len(packed_ends) != len(sums):
         refuse("the checksums do not match the segments")
-    ends = fields.u64s(packed_ends)
+    ends = _read_u64s(packed_ends)
     if any(end <= start for start, end in pairwise((0, *ends))):
         refuse("the segments are not sorted, or one is empty")
-    return OwnerDigest(owner, _read_ranges(ranges), ends, fields.u64s(sums))
+    return OwnerDigest(owner, _read_ranges(ranges), ends, _read_u64s(sums))
 
 
 # ---------------------------------------------------------------- the section of a delta
 
 
 def _write_delta(delta: Delta) -> _Section:
-    ranges = fields.write_u64s(delta.ranges)
-    seqs = fields.write_u64s(tuple(delta.seqs()))
+    ranges = _write_u64s(delta.ranges)
+    seqs = _write_u64s(tuple(delta.seqs()))
     # A name has no control characters, so those can separate names.
     lines = ["\t".join([channel, *clients]) for channel, clients in delta.entries.items()]
     return delta.owner, ranges, seqs, "\n".join(lines).encode()
@@ -182,21 +194,21 @@ def _write_delta(delta: Delta) -> _Section:
 
 def _read_delta(owner: NodeId, packed_ranges: bytes, packed_seqs: bytes, names: bytes) -> Delta:
     ranges = _read_ranges(packed_ranges)
-    seqs = fields.u64s(packed_seqs)
+    seqs = _read_u64s(packed_seqs)
     if len(set(seqs)) != len(seqs):
         refuse("a sequence number is listed twice")
     fields.check_inside(sorted(seqs), ranges)
     return Delta(owner, ranges, _read_entries(names, seqs))
 
 
-def _read_entries(names: bytes, seqs: tuple[int, ...]) -> fields.Entries:
+def _read_entries(names: bytes, seqs: tuple[int, ...]) -> dict[str, dict[str, int]]:
     if names.count(b"\t") != len(seqs) or names.count(b"\n") > len(seqs):
         refuse("the names do not match the sequence numbers")
     try:
         lines = names.decode().split("\n") if names else []
     except UnicodeDecodeError:
         refuse("a name is not UTF-8")
-    entries: fields.Entries = {}
+    entries: dict[str, dict[str, int]] = {}
     remaining_seqs = iter(seqs)
     for line in lines:
         channel, *clients = line.split("\t")

@@ -208,7 +208,6 @@ _MALFORMED: Final[Mapping[Reason, str]] = {
 }
 
 _IGNORED: Final = {
-    "records_unknown": "Records received and skipped, because only newer versions know their kind.",
     "late_frame": (
         "Frames that arrived out of order, or from a connection that had been replaced. A few are "
         "normal after a reconnect."

@@ -194,13 +194,13 @@ async def test_malformed_frames_are_counted_and_do_not_disturb_peers(name: str) 
 
 
 @async_test
-async def test_records_of_a_newer_version_are_skipped_and_counted() -> None:
+async def test_frame_with_an_unknown_record_is_dropped_and_counted() -> None:
     async with nodes(1) as [node]:
-        assert node.stats().counters["records_unknown"] == 0
+        assert node.stats().counters["frames_malformed"] == 0
         header = Header(cluster_tag("default"), STRANGER, node.id, 1, 0)
         with _dealer(node) as dealer:
             dealer.send(header_bytes(header) + msgpack.packb([[99], [98, "new"]]))
-            await until(lambda: node.stats().counters["records_unknown"] == 2)
+            await until(lambda: node.stats().counters["frames_malformed"] == 1)
 
 
 @pytest.mark.slow

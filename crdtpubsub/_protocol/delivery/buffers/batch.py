@@ -34,7 +34,7 @@ from crdtpubsub._protocol.wire.batch import BATCH_PREFIX
 from crdtpubsub._protocol.wire.decode import ONE_RECORD, Decoder
 from crdtpubsub._protocol.wire.encode import Encoder
 from crdtpubsub._protocol.wire.envelope import DISCARD_ENVELOPE, NO_HEADERS
-from crdtpubsub._protocol.wire.limits import CHUNK
+from crdtpubsub._protocol.wire.limits import BATCH_ROWS_MAX
 from crdtpubsub._protocol.wire.messages import (
     ANSWER,
     CONFIRMED,
@@ -132,7 +132,7 @@ class OpenBatch:
             for index, entry in enumerate(entries_of(encoder, rows, since)):
                 if receivers is not None:
                     entry.serial = serial
-                    entry.split_from = receivers, index * CHUNK
+                    entry.split_from = receivers, index * BATCH_ROWS_MAX
                 entries += [(node_id, entry) for node_id in nodes]
         for audience, items in groupby(self.for_replay, key=itemgetter(0)):
             rows = [row for _, row in items]
@@ -207,12 +207,12 @@ def entry_of(encoder: Encoder, row: Row, since: float, after: tuple[Delta, ...] 
 
 
 def entries_of(encoder: Encoder, rows: Sequence[Row], since: float) -> list[QueueEntry]:
-    """Encode up to `CHUNK` messages in each record: four times as fast as one record for each."""
+    """Encode many messages in each record: four times as fast as one record for each."""
     if len(rows) == 1:
         return [entry_of(encoder, rows[0], since)]
     entries: list[QueueEntry] = []
-    for start in range(0, len(rows), CHUNK):
-        part = rows[start : start + CHUNK]
+    for start in range(0, len(rows), BATCH_ROWS_MAX):
+        part = rows[start : start + BATCH_ROWS_MAX]
         count = len(part)
 
         # A record has columns. Reading them one by one takes half as long as unpacking each row.

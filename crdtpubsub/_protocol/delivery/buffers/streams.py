@@ -27,16 +27,16 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import field
 from typing import Final, NamedTuple, Protocol
+
+from msgspec import Struct, field
 
 from crdtpubsub._protocol.delivery.buffers.batch import RESPONSES, batch_in, count_jobs, discard
 from crdtpubsub._protocol.delivery.buffers.entry import QueueEntry, publications_in
 from crdtpubsub._protocol.engine.effects import Report
 from crdtpubsub._protocol.engine.messaging.returns import describe_receiver, is_returnable
-from crdtpubsub._protocol.wire.messages import GAP_STEP, REPLY, RESUMES, Row
+from crdtpubsub._protocol.wire.messages import GAP_STEP, REPLY, Row
 from crdtpubsub._util.bitmap import Bitmap
-from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.names import NodeId
 
 RESPONSES_MAX: Final = 1024
@@ -46,8 +46,7 @@ GAPS_MODULUS: Final = 256 // GAP_STEP
 """The count of gaps fills the upper bits of the byte `Header.flags`, so it wraps at this value."""
 
 
-@mutable_dataclass
-class Stream:
+class Stream(Struct):
     """The position in the sequence of messages for one node.
 
     `Outbox` advances `next_number`, `sent_max` and `in_flight` itself when it builds a frame: an
@@ -59,7 +58,7 @@ class Stream:
     sent_max: int = 0  # the highest that `next_number` has been: all lower numbers are used
     in_flight: int = 0  # the messages that are sent and not acknowledged
     answered: int = 0  # the highest number of a question that the node has answered
-    flags: int = RESUMES  # for `Header.flags`: that bit, and the count of gaps
+    flags: int = 0  # for `Header.flags`: the count of gaps
     gaps: int = 0  # how many were counted
     gaps_acknowledged: int = 0  # a count of gaps that the node has certainly seen
     newest_link_number: int = 0
@@ -152,7 +151,7 @@ class Stream:
     def count_gap(self) -> None:
         """Count a `GAP_ENTRY`. A gap that is due may belong to a later loss, so it stays due."""
         self.gaps += 1
-        self.flags = RESUMES + GAP_STEP * (self.gaps % GAPS_MODULUS)
+        self.flags = GAP_STEP * (self.gaps % GAPS_MODULUS)
 
     def keep_removal(self, entry: QueueEntry) -> None:
         self.removals.append(entry)

@@ -22,6 +22,8 @@ from math import ceil, inf
 from operator import attrgetter
 from typing import Final, Protocol
 
+from msgspec import Struct
+
 from crdtpubsub._protocol.delivery.buffers.sender import Sender
 from crdtpubsub._protocol.delivery.driver import Driver
 from crdtpubsub._protocol.delivery.prefetch.signals import (
@@ -38,7 +40,6 @@ from crdtpubsub._protocol.engine.messaging.queue_groups import NO_GROUP, rotated
 from crdtpubsub._protocol.engine.messaging.returns import obeys_prefetch
 from crdtpubsub._protocol.trips import ANSWER_TRIPS
 from crdtpubsub._protocol.wire.messages import Envelope
-from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.names import NodeId
 
 PATIENCE_MIN_S: Final = 0.1
@@ -60,8 +61,7 @@ class Worker(Protocol):
         """Return how many more jobs it accepts now; 0 if one of this size does not fit."""
 
 
-@mutable_dataclass
-class _OpenOffer:
+class _OpenOffer(Struct):
     id: int
     places: int  # that are still reserved
     lapses_at: float

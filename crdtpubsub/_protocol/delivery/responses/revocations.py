@@ -16,6 +16,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from msgspec import Struct
+
 from crdtpubsub._protocol.delivery.buffers.admission import Admission
 from crdtpubsub._protocol.delivery.buffers.entry import MESSAGES, QueueEntry
 from crdtpubsub._protocol.delivery.buffers.queues import Queues
@@ -23,15 +25,13 @@ from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.wire.envelope import NO_HEADERS, envelope_of
 from crdtpubsub._protocol.wire.messages import INVITE, REVOKE
-from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.names import NodeId
 
 Membership = tuple[str, str, str]
 """A scope, a channel and a client."""
 
 
-@mutable_dataclass
-class Invitation:
+class Invitation(Struct):
     owner: NodeId
     membership: Membership
     number: int  # pairs it with its answer; a later invitation has a higher number

@@ -38,10 +38,11 @@ then has no successors.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
 from itertools import islice
 from math import inf
 from typing import Final
+
+from msgspec.structs import replace
 
 from crdtpubsub._protocol.delivery.buffers.batch import (
     NO_NUMBER,

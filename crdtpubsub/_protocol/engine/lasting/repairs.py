@@ -18,6 +18,8 @@ from functools import partial
 from math import inf
 from typing import Final
 
+from msgspec import Struct
+
 from crdtpubsub._crdt.intervals import EMPTY, Ranges, difference, intersection
 from crdtpubsub._protocol.engine.effects import Answered
 from crdtpubsub._protocol.engine.lasting.store import LastingStore
@@ -25,7 +27,6 @@ from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.replication.antientropy import PULL_TIMEOUT_S
 from crdtpubsub._protocol.trips import PULL_TRIPS
 from crdtpubsub._protocol.wire.messages import NO_LASTING, Creators, DigestEntry
-from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.names import NodeId
 
 CREATORS_AT_ONCE: Final = 32
@@ -37,15 +38,13 @@ TIMEOUT_MAX_S: Final = 8.0
 _Condition = Callable[[], bool]
 
 
-@mutable_dataclass
-class _Difference:
+class _Difference(Struct):
     root: int
     stamp: int  # of the last requested digest that has shown it, or 0
     timeout_s: float = PULL_TIMEOUT_S
 
 
-@mutable_dataclass
-class _Fetch:
+class _Fetch(Struct):
     peer: NodeId
     difference: _Difference
     progress_at: float

@@ -14,6 +14,8 @@ from hashlib import blake2b
 from math import inf
 from typing import Final
 
+from msgspec import Struct
+
 from crdtpubsub._crdt.admission import admissible
 from crdtpubsub._crdt.delta import Delta
 from crdtpubsub._crdt.intervals import EMPTY, Ranges, count, difference, from_seqs, union
@@ -25,7 +27,6 @@ from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.replication.antientropy import AntiEntropy
 from crdtpubsub._protocol.wire.limits import U64_MAX
 from crdtpubsub._protocol.wire.messages import NO_LASTING, CreatorRow, Creators
-from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.errors import QueueFullError
 from crdtpubsub.names import NodeId
 
@@ -37,8 +38,7 @@ OVERSHOOT_MAX: Final = 16
 """Merges accept this multiple of the limits, since each side of a partition can reach them."""
 
 
-@mutable_dataclass
-class _Times:
+class _Times(Struct):
     created_at: float
     forget_at: float = inf  # finite once the creator has no channel
 

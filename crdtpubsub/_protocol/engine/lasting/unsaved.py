@@ -7,12 +7,12 @@ failed writes needs no more memory than the channels themselves.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import field
 from typing import NamedTuple
+
+from msgspec import Struct, field
 
 from crdtpubsub._crdt.delta import Delta
 from crdtpubsub._crdt.intervals import Ranges, union_in_place
-from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.names import NodeId
 
 
@@ -24,8 +24,7 @@ class StoredDelta(NamedTuple):
     kept_s: float | None  # until it is forgotten; None if it has channels
 
 
-@mutable_dataclass
-class _Changes:
+class _Changes(Struct):
     seqs: dict[NodeId, list[int]] = field(default_factory=dict)  # ranges, by creator
     channels: set[str] = field(default_factory=set)
     # A deletion of an add that this node has never seen has no name. The directory may have the

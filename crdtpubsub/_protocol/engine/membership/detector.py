@@ -22,16 +22,16 @@ arXiv:1707.00788 (dynamic suspicion time). All times are those of `LocalClock`.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import field
 from math import inf, log
 from typing import Final, NamedTuple
+
+from msgspec import Struct, field
 
 from crdtpubsub._protocol.engine.membership.clock import LocalClock
 from crdtpubsub._protocol.engine.membership.round_trips import RoundTrips
 from crdtpubsub._protocol.engine.rng import Rng
 from crdtpubsub._protocol.trips import PROBE_PUNCTUAL_TRIPS, PROBE_TIMEOUT_TRIPS
 from crdtpubsub._util.bounded import put_bounded
-from crdtpubsub._util.dataclass import fast_dataclass, mutable_dataclass
 from crdtpubsub.config import Config
 from crdtpubsub.names import NodeId
 
@@ -49,8 +49,7 @@ class Asked(NamedTuple):
     monotonic: float
 
 
-@mutable_dataclass
-class Suspicion:
+class Suspicion(Struct):
     """This node's suspicion of one peer."""
 
     since: float
@@ -74,8 +73,7 @@ class Suspicion:
         return self.since + max(self.min_s, self.max_s - share * (self.max_s - self.min_s))
 
 
-@mutable_dataclass
-class _Probing:
+class _Probing(Struct):
     """A probe in flight."""
 
     target: NodeId
@@ -86,8 +84,7 @@ class _Probing:
     helpers: set[NodeId] = field(default_factory=set)  # asked to probe the target, and still linked
 
 
-@fast_dataclass
-class FiredTimeouts:
+class FiredTimeouts(Struct, frozen=True):
     """The timeouts that have fired, each kind in order of start time."""
 
     indirect: tuple[tuple[int, NodeId], ...]  # (nonce, target) to probe indirectly now

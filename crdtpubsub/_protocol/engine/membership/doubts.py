@@ -14,8 +14,9 @@ from enum import Enum, IntEnum, auto
 from math import inf
 from typing import Final, NamedTuple
 
+from msgspec import Struct
+
 from crdtpubsub._protocol.engine.membership.clock import LocalClock
-from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.names import NodeId
 
 
@@ -95,8 +96,7 @@ class Evidence(IntEnum):
     NAMED = auto()  # by a peer, the broker, or that node itself
 
 
-@mutable_dataclass
-class Doubt:
+class Doubt(Struct):
     key: Key
     since: float
     wait_until: float  # for the callers that use `awaited`

@@ -10,8 +10,9 @@ An observer also dials those on other hosts, since it may reach both sides of a 
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Final
+
+from msgspec.structs import replace
 
 from crdtpubsub._protocol.engine.membership.allowance import STATS_COST
 from crdtpubsub._protocol.engine.membership.cluster import Cluster

@@ -21,18 +21,18 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import field
 from enum import Enum, auto
 from math import inf
 from operator import attrgetter
 from typing import Final
+
+from msgspec import Struct, field
 
 from crdtpubsub._protocol.engine.effects import Connect, Disconnect, Effect, Redial
 from crdtpubsub._protocol.engine.membership.clock import LocalClock
 from crdtpubsub._protocol.engine.membership.dial_progress import DialProgress
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer, PeerState, without_port
 from crdtpubsub._protocol.wire.messages import NodeInfo
-from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.config import Config
 from crdtpubsub.names import NodeId, is_via
 
@@ -77,8 +77,7 @@ class LinkState(Enum):
     UP = auto()
 
 
-@mutable_dataclass
-class Welcomes:
+class Welcomes(Struct):
     """The WELCOMEs that this node sends on one link, in answer to HELLOs."""
 
     last_recipient: NodeId | None = None
@@ -127,8 +126,7 @@ class Welcomes:
         return self._count <= WELCOMES_PER_S
 
 
-@mutable_dataclass
-class Redials:
+class Redials(Struct):
     """When an unanswered connection is replaced by a new one."""
 
     unanswered_since: float | None = None
@@ -172,8 +170,7 @@ class Redials:
         return is_repeated
 
 
-@mutable_dataclass
-class Link:
+class Link(Struct):
     """An outgoing connection to an endpoint, whichever node listens there."""
 
     endpoint: str

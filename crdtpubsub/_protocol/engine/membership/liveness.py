@@ -32,10 +32,11 @@ runs slower while this node is overloaded, so that peers are not blamed for this
 from __future__ import annotations
 
 from bisect import bisect_left
-from dataclasses import replace
 from heapq import nsmallest
 from math import inf
 from typing import Final
+
+from msgspec.structs import replace
 
 from crdtpubsub._protocol.engine.effects import Cause, FramesAcked
 from crdtpubsub._protocol.engine.membership import admission, departures, unverified

@@ -14,11 +14,12 @@ A frame is *fresh* unless a newer one of its sender has arrived before it. Times
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import field
 from enum import Enum, StrEnum, auto
 from ipaddress import ip_address
 from math import inf
 from typing import Final, NamedTuple
+
+from msgspec import Struct, field
 
 from crdtpubsub._crdt.marks import GROUPS, mark_of, read_marks
 from crdtpubsub._protocol.engine.membership.allowance import Allowance, TransferAllowance
@@ -29,7 +30,6 @@ from crdtpubsub._protocol.wire.messages import (
     ProcessInfo,
     Welcome,
 )
-from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.names import NodeId, is_via
 
 
@@ -103,8 +103,7 @@ class PeerView(Enum):
     NOT_REPORTED = auto()  # a peer that was admitted through a relay
 
 
-@mutable_dataclass
-class Admitted:
+class Admitted(Struct):
     """How a peer was admitted."""
 
     number: int  # counted from 1
@@ -139,8 +138,7 @@ class WelcomeGroups(NamedTuple):
         return not self.marks or mark_of(channel, GROUPS) not in read_marks(self.marks)
 
 
-@mutable_dataclass
-class Probes:
+class Probes(Struct):
     """The probes of one peer."""
 
     began_at: float = -inf
@@ -172,8 +170,7 @@ class Probes:
         self.failed_at = None
 
 
-@mutable_dataclass
-class RelayedAcks:
+class RelayedAcks(Struct):
     """The acks of a peer that came through other nodes."""
 
     count: int = 0  # relayed acks since the last direct ack
@@ -184,8 +181,7 @@ class RelayedAcks:
     suggests_firewall: bool = False
 
 
-@mutable_dataclass
-class Accusations:
+class Accusations(Struct):
     """The suspicions and refutations of a peer."""
 
     suspected_at: float = -inf  # monotonic: when this node last began to suspect the peer
@@ -193,8 +189,7 @@ class Accusations:
     rumoured_incarnation: int = 0  # the peer's highest that other nodes have reported
 
 
-@mutable_dataclass
-class Cooldown:
+class Cooldown(Struct):
     """Limits the rate of one action."""
 
     began_at: float = -inf
@@ -206,8 +201,7 @@ class Cooldown:
         self.began_at = now
 
 
-@mutable_dataclass
-class Cooldowns:
+class Cooldowns(Struct):
     """The rate-limited actions of this node towards a peer."""
 
     speculative_dial: Cooldown = field(default_factory=Cooldown)
@@ -217,8 +211,7 @@ class Cooldowns:
     refutation: Cooldown = field(default_factory=Cooldown)
 
 
-@mutable_dataclass
-class KnownPeer:
+class KnownPeer(Struct):
     """An admitted node: one that has answered this node, directly or through a relay."""
 
     node: NodeId
@@ -479,8 +472,7 @@ class KnownPeer:
         self.rechecked_at.pop(reporter, None)
 
 
-@mutable_dataclass
-class UnverifiedPeer:
+class UnverifiedPeer(Struct):
     """A node known from gossip that has not answered this node yet."""
 
     node: NodeId

@@ -24,12 +24,13 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
+from msgspec import Struct
+
 from crdtpubsub._protocol.engine.membership.allowance import PROBE_FOR_COST
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer
 from crdtpubsub._protocol.wire.limits import RELAYS_MAX
 from crdtpubsub._protocol.wire.messages import Departed, NodeInfo, Probe, ProbeFor, RelayedAck
-from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.names import NodeId
 
 RELAYING_MAX: Final = 1024
@@ -39,8 +40,7 @@ LATE_PEER_HELPERS: Final = 8
 cluster. All nodes ask about such a peer. If each helper probed it, it might never catch up."""
 
 
-@mutable_dataclass
-class _Relay:
+class _Relay(Struct):
     """A probe that this node runs for `asker`, directly and through `next_hop`."""
 
     asker: NodeId

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec import Struct
+
 from crdtpubsub._protocol.trips import RECONNECT_TRIPS
-from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.names import NodeId
 
 ROUND_TRIP_MAX_S: Final = 1.0
@@ -22,8 +23,7 @@ WINDOW_S: Final = 60.0
 """A round trip counts in its own window and in the next, so a longer route is noticed."""
 
 
-@mutable_dataclass
-class _Window:
+class _Window(Struct):
     began_at: float
     shortest_s: float
 

@@ -13,15 +13,16 @@ It is one of two records about a peer T, its *subject*:
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from itertools import islice
 from math import ceil, log10
 from typing import Final
 
+from msgspec import Struct
+from msgspec.structs import replace
+
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer, PeerState
 from crdtpubsub._protocol.wire.messages import Accuse, NodeInfos, Opinion
-from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.names import NodeId
 
 FAN_OUT: Final = 6
@@ -32,8 +33,7 @@ RETRANSMIT_MULT: Final = 4
 """A rumour is piggybacked on this many frames, times log10 of the cluster size."""
 
 
-@mutable_dataclass
-class _Rumour:
+class _Rumour(Struct):
     record: Accuse | NodeInfos
     frames_left: int
 

@@ -16,9 +16,10 @@ that it gets too many of the logged messages rather than too few. For a peer tha
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from math import inf
 from typing import Final
+
+from msgspec.structs import replace
 
 from crdtpubsub._protocol.engine.membership.clock import LocalClock
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer

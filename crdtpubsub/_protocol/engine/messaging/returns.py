@@ -19,6 +19,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec import Struct
+
 from crdtpubsub._protocol.engine.effects import Report
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.wire.limits import RETURNS_BYTES_MAX
@@ -31,7 +33,6 @@ from crdtpubsub._protocol.wire.messages import (
     Returns,
 )
 from crdtpubsub._util.bitmap import Bitmap
-from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.names import DJANGO_CONSUMER, NodeId
 
 SPAN_MAX: Final = 8 * RETURNS_BYTES_MAX
@@ -61,8 +62,7 @@ def describe_receiver(to: Envelope, owner: NodeId) -> str:
     return f"client {to.client!r} on node {owner[:8]}"
 
 
-@mutable_dataclass
-class _Unconfirmed:
+class _Unconfirmed(Struct):
     numbers: Bitmap
     busy: Bitmap  # those of `numbers` whose workers were only busy
     last: Envelope  # a warning names its receiver

@@ -18,6 +18,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from msgspec import Struct
+
 from crdtpubsub._crdt.delta import VERSION
 from crdtpubsub._protocol.engine.effects import ClosePipe, ProbePipe, PushToPipes
 from crdtpubsub._protocol.engine.events import PipesWritten
@@ -25,14 +27,12 @@ from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer
 from crdtpubsub._protocol.engine.replication.scopes import ScopeState
 from crdtpubsub._protocol.wire.messages import Deltas, PipeProbe, PipeProof
-from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.names import NodeId
 
 NEW_PROBES_PER_CYCLE: Final = 16
 
 
-@mutable_dataclass
-class _ProvedPipe:
+class _ProvedPipe(Struct):
     """Which local changes of one scope a peer has: joins by their seqs, others by their pushes."""
 
     node: NodeId

@@ -16,10 +16,11 @@ rejoins never overtake, as in a pipe: see `docs/dev/pipes.md`.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import field
 from math import inf
 from operator import itemgetter
 from typing import Final, NamedTuple
+
+from msgspec import Struct, field
 
 from crdtpubsub._crdt.delta import PLAIN, Delta, Extra
 from crdtpubsub._crdt.intervals import EMPTY, difference, from_seqs, top
@@ -36,7 +37,6 @@ from crdtpubsub._protocol.wire.messages import (
     SeenAhead,
 )
 from crdtpubsub._util.bounded import put_bounded
-from crdtpubsub._util.dataclass import mutable_dataclass
 from crdtpubsub.names import NodeId
 
 JOINS_BYTES_MAX: Final = 16 * 1024
@@ -61,8 +61,7 @@ class _Question(NamedTuple):
     top: int
 
 
-@mutable_dataclass
-class _Exchange:
+class _Exchange(Struct):
     """The copies to one peer about one owner's joins. Only the highest question is continued."""
 
     id: int = _NO_QUERY  # of that question

@@ -20,15 +20,15 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec import Struct
+
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer
-from crdtpubsub._util.dataclass import mutable_dataclass
 
 _RUNS_MAX: Final = 64
 """Beyond this many runs, further rounds extend the last run."""
 
 
-@mutable_dataclass
-class _SkippedRun:
+class _SkippedRun(Struct):
     """Consecutive joins that wait for the same answer. A run ends where the next one begins."""
 
     first_seq: int

@@ -13,7 +13,8 @@ A change on either side alters F or S, and the nodes compare their rows again.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.replication.antientropy import AntiEntropy, Compared
