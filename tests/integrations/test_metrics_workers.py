@@ -7,11 +7,11 @@ import os
 import re
 import signal
 import subprocess
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
 import pytest
+from msgspec.structs import replace
 
 pytest.importorskip("yaml", reason="pyyaml is not installed: pip install -e '.[dev]'")
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from itertools import count
 
 import pytest
+from msgspec.structs import replace
 
 from crdtpubsub._protocol.delivery.buffers.held import Held
 from crdtpubsub._protocol.delivery.buffers.outbox import Outbox

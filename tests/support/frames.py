@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from crdtpubsub._protocol.wire.header import pack_ends, pack_header
-from crdtpubsub._protocol.wire.messages import RESUMES, Header
+from crdtpubsub._protocol.wire.messages import Header
 
 
 def header_bytes(header: Header) -> bytes:
     ends = pack_ends(header.cluster, header.sender, header.to)
     return pack_header(
-        ends, header.flags | RESUMES, header.link, header.seq, header.published, header.sent_cs
+        ends, header.flags, header.link, header.seq, header.published, header.sent_cs
     )

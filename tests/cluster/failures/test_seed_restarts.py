@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 import zmq
+from msgspec.structs import replace
 
 from crdtpubsub import Node
 from crdtpubsub._protocol.engine.membership import discovery

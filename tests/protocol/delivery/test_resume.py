@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from itertools import count
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from crdtpubsub._protocol.delivery.buffers.budget import ENTRY_BYTES
 from crdtpubsub._protocol.delivery.buffers.entry import MESSAGES, Barrier, QueueEntry

@@ -47,7 +47,7 @@ def frame_from(
     published: int = 0,
     flags: int = 0,
 ) -> Frame:
-    return Frame(Header(b"", by, to, link, seq, published, flags | msg.RESUMES), messages)
+    return Frame(Header(b"", by, to, link, seq, published, flags), messages)
 
 
 def info_of(node_id: NodeId, endpoint: str) -> NodeInfo:

@@ -7,10 +7,10 @@ scenario, which passes on the real code and must fail with the bug.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Any, Final
 
 import pytest
+from msgspec.structs import replace
 
 from crdtpubsub._crdt import admission, memberset
 from crdtpubsub._crdt.delta import Delta, OwnerChange

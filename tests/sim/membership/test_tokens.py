@@ -11,6 +11,7 @@ from functools import partial
 from random import Random
 from typing import Any, Final
 
+import msgspec
 import pytest
 
 from crdtpubsub._crdt import token as tokens
@@ -472,7 +473,7 @@ def always_yes(patch: pytest.MonkeyPatch) -> None:
     real = SeenTokens.on_ask
 
     def on_ask(self: SeenTokens, ask: Ask, sender: NodeId) -> None:
-        real(self, replace(ask, writes=()), sender)
+        real(self, msgspec.structs.replace(ask, writes=()), sender)
 
     patch.setattr(SeenTokens, "on_ask", on_ask)
 

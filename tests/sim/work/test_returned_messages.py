@@ -1,9 +1,9 @@
 """A message whose receiver has ended is read once, by that receiver or another, or is reported."""
 
 from collections import Counter
-from dataclasses import replace
 
 import pytest
+from msgspec.structs import replace
 
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.routing.jobs import Jobs

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from functools import partial
 from operator import methodcaller
 from random import Random
 from typing import Final
+
+from msgspec.structs import replace
 
 from crdtpubsub._crdt.token import numbers
 from crdtpubsub._protocol.delivery.outgoing import Outgoing

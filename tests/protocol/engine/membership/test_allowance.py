@@ -1,9 +1,9 @@
 """A peer may load all members once. Only repeats reach a limit."""
 
-from dataclasses import replace
 from itertools import count
 
 import pytest
+from msgspec.structs import replace
 
 from crdtpubsub._protocol.engine.membership import allowance
 from crdtpubsub._protocol.wire import messages as msg
