@@ -254,13 +254,7 @@ def run_world(  # noqa: PLR0913  (what `crdtpubsub sim` can choose)
     has_work = work or seed % _PART_PERIOD == 2
     has_workers_with_prefetch = has_work and has_prefetch(seed)
     try:
-        world = world_type(
-            seed,
-            summary.nodes,
-            weather=weather,
-            config=config,
-            trace=trace,
-        )
+        world = world_type(seed, summary.nodes, weather=weather, config=config, trace=trace)
         script = _Script(world, rng, summary)
         if partition and Fault.PARTITION not in script.kinds:
             script.kinds.append(Fault.PARTITION)

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 from random import Random
-from typing import Any
 
-from crdtpubsub._protocol.wire.messages import CAPABILITIES, KNOWS_BATCH
 from crdtpubsub.config import Config
 from crdtpubsub.errors import QueueFullError
-from crdtpubsub.names import DEFAULT_SCOPE, NodeId
+from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.sim import World
 from crdtpubsub.sim.faults import CutMode, Weather
 from crdtpubsub.sim.process import Process
@@ -24,32 +22,6 @@ QUICK = Config(
     forget_after_s=8.0,
 )
 """Dead nodes are detected and forgotten within seconds of simulated time."""
-
-_RELEASE_0_2 = KNOWS_BATCH - 1
-
-RELEASES = {
-    "current": (CAPABILITIES,),
-    "earlier": (_RELEASE_0_2,),
-    "earlier_node_0": (_RELEASE_0_2, CAPABILITIES, CAPABILITIES),
-    "earlier_node_1": (CAPABILITIES, _RELEASE_0_2, CAPABILITIES),
-}
-"""The capabilities of nodes 0, 1, ..., repeated for further nodes.
-
-Two nodes use the confirmed protocol of `_protocol/engine/legacy` if either of them is of release
-0.2.
-"""
-
-
-class ReleaseWorld(World):
-    """A world whose nodes run the `RELEASES` of that name, also after a restart."""
-
-    def __init__(self, release: str, seed: int, nodes: int, **options: Any) -> None:
-        self._releases = RELEASES[release]
-        super().__init__(seed, nodes, **options)
-
-    def _create(self, index: int, node: NodeId, **options: Any) -> Process:
-        options["capabilities"] = self._releases[index % len(self._releases)]
-        return super()._create(index, node, **options)
 
 
 class Confirmed:
@@ -110,10 +82,7 @@ class Confirmed:
         return self.check.verdict(given_up=dead)
 
     def overtaken(self) -> list[str]:
-        """Return the messages that arrived after a later one of their publisher.
-
-        Only two nodes of the current protocol promise the order.
-        """
+        """Return the messages that arrived after a later one of their publisher."""
         processes = self.world.processes
         sent = {
             what: (processes[asker], number) for number, (asker, _, what) in enumerate(self.open)
@@ -123,7 +92,7 @@ class Confirmed:
         for owner in processes:
             for _, _, payload in owner.delivered:
                 publisher, number = sent[payload.decode()]
-                if publisher.batches and owner.batches and number < newest[publisher, owner]:
+                if number < newest[publisher, owner]:
                     late.append(payload.decode())
                 newest[publisher, owner] = max(newest[publisher, owner], number)
         return late
@@ -141,7 +110,7 @@ class Confirmed:
         return ", ".join(f"{count} {what}" for what, count in counts.items() if count)
 
 
-def storm(seed: int, release: str = "current", *, messages: int = 200) -> Confirmed:
+def storm(seed: int, *, messages: int = 200) -> Confirmed:
     """Inject loss, resets with late frames, cuts, pauses and restarts; then settle."""
     rng = Random(seed)
     weather = Weather(
@@ -150,7 +119,7 @@ def storm(seed: int, release: str = "current", *, messages: int = 200) -> Confir
         shuffle=rng.choice((0.0, 0.05)),
     )
     nodes = rng.randint(2, 4)
-    world = ReleaseWorld(release, seed, nodes, weather=weather, config=QUICK)
+    world = World(seed, nodes, weather=weather, config=QUICK)
     confirmed = Confirmed(world)
     confirmed.join(*range(nodes), clients=rng.randint(1, 2))
     for _ in range(messages):

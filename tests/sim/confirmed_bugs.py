@@ -12,20 +12,18 @@ from crdtpubsub._protocol.delivery.buffers.outbox import Outbox
 from crdtpubsub._protocol.delivery.buffers.queues import Queues
 from crdtpubsub._protocol.delivery.buffers.streams import Stream
 from crdtpubsub._protocol.delivery.responses.questions import Questions
-from crdtpubsub._protocol.engine.effects import Cause
-from crdtpubsub._protocol.engine.legacy.confirmed_receiver import ConfirmedReceiver
-from crdtpubsub._protocol.engine.legacy.confirmed_sender import ConfirmedSender
+from crdtpubsub._protocol.engine.effects import Resume
 from crdtpubsub._protocol.engine.messaging.accounting import Inbound
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
-from crdtpubsub._protocol.wire.messages import RESENT, Addressed, Answers, Terms
-from crdtpubsub.names import NodeId
+from crdtpubsub._protocol.wire.messages import RESENT
+from crdtpubsub.sim.process import Process
 
 
 def received_count_forgotten_with_the_link(patch: pytest.MonkeyPatch) -> None:
     plain = Inbound.record_frame
 
     def record_frame(self, sender, link, seq, part):
-        if self.is_new_link(sender, link):
+        if sender in self._last and self._last[sender][0] < link:
             self._accounted.pop(sender, None)
         return plain(self, sender, link, seq, part)
 
@@ -57,11 +55,16 @@ def late_frames_delivered(patch: pytest.MonkeyPatch) -> None:
 
 
 def new_link_reported_as_delivery(patch: pytest.MonkeyPatch) -> None:
-    def before_resume(self, node_id):
-        for question in [x for x in self.open.values() if x.owner == node_id]:
-            self.settle(question, Outcome.DELIVERED, 1)
+    plain = Process.on_hold
 
-    patch.setattr(Questions, "before_resume", before_resume)
+    def on_hold(self, effect):
+        plain(self, effect)
+        if isinstance(effect, Resume):
+            questions = self.dispatcher.questions
+            for question in [x for x in questions.open.values() if x.owner == effect.node_id]:
+                questions.settle(question, Outcome.DELIVERED, 1)
+
+    patch.setattr(Process, "on_hold", on_hold)
 
 
 def sequence_reused_after_re_admission(patch: pytest.MonkeyPatch) -> None:
@@ -120,87 +123,3 @@ def resent_in_reverse(patch: pytest.MonkeyPatch) -> None:
 
 def answers_dropped_with_the_hold(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Stream, "keep_responses", lambda *_: None)
-
-
-def answers_forgotten_too_early(patch: pytest.MonkeyPatch) -> None:
-    plain = ConfirmedReceiver.tick
-
-    def tick(self: ConfirmedReceiver) -> None:
-        plain(self)
-        for table in self._tables.values():
-            table.answers.clear()
-            table.order.clear()
-
-    patch.setattr(ConfirmedReceiver, "tick", tick)
-
-
-def duplicates_not_recognised(patch: pytest.MonkeyPatch) -> None:
-    plain = ConfirmedReceiver.take
-
-    def take(self: ConfirmedReceiver, question: Addressed, sender: NodeId) -> bool:
-        table = self._table_of_frame
-        if table is not None and table.answers.pop(question.counter, None) is not None:
-            table.order.remove(question.counter)
-        return plain(self, question, sender)
-
-    patch.setattr(ConfirmedReceiver, "take", take)
-
-
-def done_ones_delivered(patch: pytest.MonkeyPatch) -> None:
-    plain = ConfirmedReceiver.take
-
-    def take(self: ConfirmedReceiver, question: Addressed, sender: NodeId) -> bool:
-        if self._table_of_frame is not None:
-            self._table_of_frame.lowest = 0
-        return plain(self, question, sender)
-
-    patch.setattr(ConfirmedReceiver, "take", take)
-
-
-def delivery_reported_too_early(patch: pytest.MonkeyPatch) -> None:
-    """Bug: on a new link, treat publications that the owner has not listed as delivered."""
-    plain = ConfirmedSender.answers
-
-    def answers(
-        self: ConfirmedSender, said: Answers, sender: NodeId, now: float, *, late: bool
-    ) -> None:
-        owner = self._owners.get(sender)
-        if said.stamp and owner is not None and owner.open:
-            first, last = min(owner.open), max(owner.open)
-            said = replace(said, ranges=((first, last - first + 1, 1),))
-        plain(self, said, sender, now, late=late)
-
-    patch.setattr(ConfirmedSender, "answers", answers)
-
-
-def counter_reused_after_re_admission(patch: pytest.MonkeyPatch) -> None:
-    plain = ConfirmedSender.purged
-
-    def purged(self: ConfirmedSender, node_id: NodeId, cause: Cause) -> None:
-        plain(self, node_id, cause)
-        self._next_counter = 1
-
-    patch.setattr(ConfirmedSender, "purged", purged)
-
-
-def table_id_ignored(patch: pytest.MonkeyPatch) -> None:
-    """Bug: both sides ignore the table id. Either side's check alone would be enough."""
-    plain, heard = ConfirmedReceiver.terms, ConfirmedSender.answers
-
-    def terms(
-        self: ConfirmedReceiver, said: Terms, sender: NodeId, now: float, *, late: bool
-    ) -> None:
-        if said.table:
-            said = replace(said, table=self._table(sender).id)
-        plain(self, said, sender, now, late=late)
-
-    def answers(
-        self: ConfirmedSender, said: Answers, sender: NodeId, now: float, *, late: bool
-    ) -> None:
-        owner = self._owners.get(sender)
-        if owner is not None and owner.table:
-            said = replace(said, table=owner.table)
-        heard(self, said, sender, now, late=late)
-
-    patch.setattr(ConfirmedReceiver, "terms", terms)
-    patch.setattr(ConfirmedSender, "answers", answers)

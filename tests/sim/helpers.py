@@ -12,7 +12,6 @@ from crdtpubsub.config import Config
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim import World
 from crdtpubsub.sim.process import CLUSTER, Process
-from tests.sim.worlds.edges import _PREVIOUS_IN
 from tests.support.frames import header_bytes
 
 SHORT: Final = Config(forget_after_s=300.0)
@@ -22,8 +21,6 @@ QUICK: Final = Config(suspicion_mult=1.0, suspicion_max_mult=2.0, forget_after_s
 """Dead nodes are detected and forgotten within seconds."""
 
 Changes = list[tuple[str, str, str]]
-
-WITHOUT_0_3 = [seed for seed in range(1000) if seed % _PREVIOUS_IN != 2]
 
 
 def slow(*values: object) -> list[Any]:

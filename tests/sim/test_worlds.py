@@ -61,12 +61,9 @@ def test_worlds_hold(seed: int) -> None:
     _holds(seed)
 
 
-@pytest.mark.parametrize(
-    ("release", "seed", "work"), [("0_1", 8, True), ("0_2", 13, False), ("0_3", 16, False)]
-)
-def test_worlds_with_an_earlier_release_hold(release: str, seed: int, work: bool) -> None:
-    """Seed 16 also has a sharded scope. Nightly, `RARE` demands each release."""
-    assert check_world(seed, work=work).counters[f"release_{release}"]
+@pytest.mark.parametrize("seed", [8, 16], ids=["queue groups", "sharded scope"])
+def test_worlds_with_another_workload_hold(seed: int) -> None:
+    check_world(seed)
 
 
 @pytest.mark.nightly
@@ -83,14 +80,13 @@ def test_worlds_with_sharded_and_mixed_scopes_hold(first: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [3, 7, 13])  # 13 has nodes of release 0.2
+@pytest.mark.parametrize("seed", [3, 7, 13])
 def test_worlds_with_every_kind_of_message_hold(seed):
     check_world(seed, work=True)
 
 
 @pytest.mark.slow
 def test_job_for_an_owner_that_forgot_the_publisher_is_unknown() -> None:
-    """It was sent under an answer table that no longer exists (seed 847)."""
     check_world(847, work=True)
 
 

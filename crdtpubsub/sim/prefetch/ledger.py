@@ -105,8 +105,8 @@ class Ledger:
         _, _, headers, _, _ = delivery.row
         if headers != call.message.headers:
             self._fail(call, f"arrived with the headers {headers}")
-        is_exempt = call.message.key is not None
-        if delivery.exceeds_prefetch and not is_exempt and not self._is_handed_over(call, delivery):
+        has_key = call.message.key is not None
+        if delivery.exceeds_prefetch and not has_key and not self._is_handed_over(call, delivery):
             self._fail(call, f"exceeds the prefetch of {worker.client}")
 
     def _is_handed_over(self, call: Call, delivery: Delivery) -> bool:

@@ -10,13 +10,12 @@ from crdtpubsub.sim.faults import Weather
 from tests.sim.helpers import first_seeds
 
 
-@pytest.mark.parametrize("earlier", [False, True])
 @pytest.mark.parametrize("seed", first_seeds(6))
-def test_sent_is_received_and_reported(seed: int, earlier: bool) -> None:
+def test_sent_is_received_and_reported(seed: int) -> None:
     """Resets with late frames, lost and overtaken ones, a cut each way, a peer that lags."""
     loss = 0.05 * (seed % 3)
     weather = Weather(loss=loss, duplicate=0.02, shuffle=0.02 * (seed % 2))
-    world = World(seed=seed, nodes=3, weather=weather, earlier_share=earlier)
+    world = World(seed=seed, nodes=3, weather=weather)
     world.join(1, "room", "ann")
     world.run_until(lambda: world.members(0, "room") == {"ann@1"}, within=60.0)
     route = world.slots[0].engine.route
@@ -43,15 +42,10 @@ def test_sent_is_received_and_reported(seed: int, earlier: bool) -> None:
     assert sent.publications > 50
     assert received == len(receiver.delivered) == len(set(receiver.delivered))
     lost = receiver.gaps.get(publisher.node, 0)
-    if earlier:
-        assert sent.publications == received + lost
-        assert lost > 0
-        if not loss and not seed % 2:  # frames get lost with their link alone: the sender knows
-            assert lost <= sent.unknown
-    else:  # only the small outboxes of the simulator lose messages
-        assert sent.publications + sent.unsent == received + lost
-        assert lost <= sent.unknown + sent.unsent
-        assert sent.resent > 0
+    # Only the small outboxes of the simulator lose messages.
+    assert sent.publications + sent.unsent == received + lost
+    assert lost <= sent.unknown + sent.unsent
+    assert sent.resent > 0
 
 
 @pytest.mark.parametrize("fate", ["visible", "hidden", "killed"])

@@ -1,7 +1,4 @@
-"""Confirmed publications: never twice to one client, none missing that was reported delivered.
-
-Each scenario runs on the current protocol, on that of release 0.2, and between the two.
-"""
+"""Confirmed publications: never twice to one client, none missing that was reported delivered."""
 
 from __future__ import annotations
 
@@ -15,17 +12,14 @@ import pytest
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub._protocol.wire.decode import Decoder, frame_of
-from crdtpubsub._protocol.wire.messages import Addressed, Batch, Frame
+from crdtpubsub._protocol.wire.messages import Batch, Frame
 from crdtpubsub.config import Config
 from crdtpubsub.sim import CutMode, World
 from crdtpubsub.sim.process import CLUSTER, SimulatedLink
 from tests.conftest import NIGHTLY, scaled
-from tests.sim.confirmed import Confirmed, ReleaseWorld, storm
+from tests.sim.confirmed import Confirmed, storm
 from tests.sim.confirmed_bugs import (
     answers_dropped_with_the_hold,
-    counter_reused_after_re_admission,
-    done_ones_delivered,
-    duplicates_not_recognised,
     late_frames_delivered,
     messages_in_flight_dropped_with_the_link,
     new_link_reported_as_delivery,
@@ -36,76 +30,55 @@ from tests.sim.confirmed_bugs import (
     resent_flag_ignored,
     sent_message_withdrawn,
     sequence_reused_after_re_admission,
-    table_id_ignored,
     unanswered_message_called_refused,
 )
 from tests.sim.pinned import Plant
 
 QUICK = Config(suspicion_mult=1.0, suspicion_max_mult=1.0, forget_after_s=6.0)
 
-_COMMON = ("confirmed_delivered", "confirmed_refused", "confirmed_unknown", "purged")
-_CURRENT = ("late_frame", "received_in_order", "resent")
-_EARLIER = ("confirmed_done", "confirmed_repeated", "confirmed_said_again", "terms_of_no_table")
-RARE = {
-    "current": _COMMON + _CURRENT,
-    "earlier": _COMMON + _EARLIER,
-    "earlier_node_1": _COMMON + _CURRENT + _EARLIER,
-}
-"""The counters of the paths that the storms of each release must reach."""
-
-
-@pytest.fixture(
-    params=[
-        "current",
-        "earlier",
-        pytest.param("earlier_node_0", marks=pytest.mark.slow),
-        pytest.param("earlier_node_1", marks=pytest.mark.slow),
-    ]
+RARE = (
+    "confirmed_delivered",
+    "confirmed_refused",
+    "confirmed_unknown",
+    "late_frame",
+    "purged",
+    "received_in_order",
+    "resent",
 )
-def release(request: pytest.FixtureRequest) -> str:
-    return request.param
+"""The counters of the paths that the storms must reach."""
 
 
-def storms(release: str, seeds: range) -> None:
+def storms(seeds: range) -> None:
     seen: Counter[str] = Counter()
     acknowledged = 0
     for seed in seeds:
-        confirmed = storm(seed, release)
-        assert not confirmed.failure(), f"storm({seed}, {release!r})"
+        confirmed = storm(seed)
+        assert not confirmed.failure(), f"storm({seed})"
         # In total: an early partition can keep every message of one world from arriving.
         acknowledged += confirmed.verdict().acknowledged
         seen.update(confirmed.world.counters())
     assert acknowledged > 100 * len(seeds)
-    for path in RARE[release]:
+    for path in RARE:
         assert seen[path], f"{path} never happened in these worlds: {seen}"
 
 
-@pytest.mark.parametrize(
-    ("release", "first", "count"),
-    [
-        ("current", 0, 2),
-        pytest.param("current", 2, 4, marks=pytest.mark.slow),
-        pytest.param("earlier", 0, 4, marks=pytest.mark.slow),
-        pytest.param("earlier_node_1", 0, 4, marks=pytest.mark.slow),
-    ],
-)
-def test_confirmations_are_true_during_random_faults(release: str, first: int, count: int) -> None:
-    storms(release, range(first, first + count * (5 if NIGHTLY else 1)))
+@pytest.mark.parametrize(("first", "count"), [(0, 2), pytest.param(2, 4, marks=pytest.mark.slow)])
+def test_confirmations_are_true_during_random_faults(first: int, count: int) -> None:
+    storms(range(first, first + count * (5 if NIGHTLY else 1)))
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("block", range(scaled(1)))
-@pytest.mark.parametrize("release", RARE)
-def test_reports_are_true_in_many_worlds(release: str, block: int) -> None:
-    storms(release, range(1000 + 50 * block, 1050 + 50 * block))
+def test_reports_are_true_in_many_worlds(block: int) -> None:
+    storms(range(1000 + 50 * block, 1050 + 50 * block))
 
 
-class TappedWorld(ReleaseWorld):
+class TappedWorld(World):
     """Keeps the frames that node 0 sends."""
 
-    def __init__(self, release: str, nodes: int, config: Config) -> None:
+    def __init__(self, nodes: int, config: Config) -> None:
         self.frames: list[bytes] = []
-        super().__init__(release, 1, nodes, config=config)
+        super().__init__(1, nodes, config=config)
 
     def send(self, link: SimulatedLink, data: bytes) -> None:
         if link.owner.index == 0:
@@ -113,15 +86,13 @@ class TappedWorld(ReleaseWorld):
         super().send(link, data)
 
 
-def room(release: str = "current", nodes: int = 2, config: Config = QUICK) -> Confirmed:
+def room(nodes: int = 2, config: Config = QUICK) -> Confirmed:
     """Node 1 owns the one member of the room, and has confirmed one message of node 0."""
-    confirmed = Confirmed(TappedWorld(release, nodes, config))
+    confirmed = Confirmed(TappedWorld(nodes, config))
     confirmed.join(1)
     confirmed.ask(0, confirm_s=5.0)
     confirmed.world.run_for(1.0)
     assert outcomes(confirmed) == [Outcome.DELIVERED]
-    used_legacy = bool(confirmed.world.slots[0].sent["Addressed"])
-    assert used_legacy == (release != "current")
     return confirmed
 
 
@@ -146,14 +117,12 @@ def received(confirmed: Confirmed) -> list[int]:
 
 
 def resent(confirmed: Confirmed) -> int:
-    """Return how often node 0 has sent a message again, in either protocol."""
+    """Return how often node 0 has sent a message again."""
     payloads = []
     for read in map(Decoder(CLUSTER).read, confirmed.world.frames):
         for record in (read if isinstance(read, Frame) else frame_of(read)).records:
             if isinstance(record, Batch):
                 payloads += record.payloads
-            elif isinstance(record, Addressed):
-                payloads.append(record.payload)
     return len(payloads) - len(set(payloads))
 
 
@@ -163,10 +132,10 @@ def resent(confirmed: Confirmed) -> int:
 @pytest.mark.parametrize("clock_stands", [True, False])
 @pytest.mark.parametrize("frames_first", [True, False])
 def test_suspended_publisher_delivers_nothing_twice(
-    release: str, *, clock_stands: bool, frames_first: bool
+    *, clock_stands: bool, frames_first: bool
 ) -> None:
     """It sent a message and got no acknowledgement; the owner has forgotten it meanwhile."""
-    confirmed = room(release)
+    confirmed = room()
     world = confirmed.world
     world.cut(1, 0, one_way=True)  # the owner's answers are lost
     confirmed.ask(0, confirm_s=40.0)
@@ -181,11 +150,8 @@ def test_suspended_publisher_delivers_nothing_twice(
     world.run_until_quiet()
     world.run_for(10.0)
     assert received(confirmed) == [0, 1]
-    if release == "current":  # the answer was dropped at the purge, so only the deadline is left
-        assert (resent(confirmed), outcomes(confirmed)[-1]) == (1, None)
-    else:  # the owner's new table ends the wait
-        assert world.counters()["answers_forgotten"] == 1
-        assert outcomes(confirmed)[-1] is Outcome.UNKNOWN
+    # The answer was dropped at the purge, so only the deadline is left.
+    assert (resent(confirmed), outcomes(confirmed)[-1]) == (1, None)
     assert settle(confirmed, within=30.0) is Outcome.UNKNOWN
     confirmed.ask(0, confirm_s=5.0)
     assert settle(confirmed) is Outcome.DELIVERED
@@ -193,8 +159,8 @@ def test_suspended_publisher_delivers_nothing_twice(
     assert not confirmed.failure()
 
 
-def test_owner_that_was_forgotten_receives_new_messages(release: str) -> None:
-    confirmed = room(release)
+def test_owner_that_was_forgotten_receives_new_messages() -> None:
+    confirmed = room()
     world = confirmed.world
     for _ in range(3):
         confirmed.ask(0, confirm_s=5.0)
@@ -211,8 +177,8 @@ def test_owner_that_was_forgotten_receives_new_messages(release: str) -> None:
     assert received(confirmed) == [*range(5)]
 
 
-def test_late_answer_does_not_settle_the_next_message(release: str) -> None:
-    confirmed = room(release)
+def test_late_answer_does_not_settle_the_next_message() -> None:
+    confirmed = room()
     world = confirmed.world
     world.lag(1, 0)
     confirmed.ask(0, confirm_s=0.1)
@@ -227,8 +193,8 @@ def test_late_answer_does_not_settle_the_next_message(release: str) -> None:
 # ---------------------------------------------------------------- broken links
 
 
-def test_acknowledgement_lost_with_its_link_is_repeated(release: str) -> None:
-    confirmed = room(release)
+def test_acknowledgement_lost_with_its_link_is_repeated() -> None:
+    confirmed = room()
     world = confirmed.world
     world.cut(1, 0, one_way=True)
     for _ in range(20):
@@ -242,8 +208,8 @@ def test_acknowledgement_lost_with_its_link_is_repeated(release: str) -> None:
     assert (resent(confirmed), received(confirmed)) == (0, [*range(21)])
 
 
-def test_acknowledgement_outlasts_the_hold_for_its_publisher(release: str) -> None:
-    confirmed = room(release, config=replace(QUICK, resume_s=2.0, forget_after_s=600.0))
+def test_acknowledgement_outlasts_the_hold_for_its_publisher() -> None:
+    confirmed = room(config=replace(QUICK, resume_s=2.0, forget_after_s=600.0))
     world = confirmed.world
     world.cut(1, 0, one_way=True)
     confirmed.ask(0, confirm_s=60.0)
@@ -257,8 +223,8 @@ def test_acknowledgement_outlasts_the_hold_for_its_publisher(release: str) -> No
     assert received(confirmed) == [0, 1]
 
 
-def test_message_lost_with_its_link_is_repeated_on_the_next_one(release: str) -> None:
-    confirmed = room(release)
+def test_message_lost_with_its_link_is_repeated_on_the_next_one() -> None:
+    confirmed = room()
     world = confirmed.world
     world.cut(0, 1, one_way=True)
     for _ in range(20):
@@ -271,9 +237,9 @@ def test_message_lost_with_its_link_is_repeated_on_the_next_one(release: str) ->
     assert (resent(confirmed), received(confirmed)) == (20, [*range(21)])
 
 
-def test_message_lost_on_a_working_link_is_repeated(release: str) -> None:
+def test_message_lost_on_a_working_link_is_repeated() -> None:
     """No later message reveals the loss."""
-    confirmed = room(release)
+    confirmed = room()
     world = confirmed.world
     confirmed.ask(0, confirm_s=60.0)
     world.cut(0, 1, one_way=True)
@@ -282,8 +248,8 @@ def test_message_lost_on_a_working_link_is_repeated(release: str) -> None:
     assert (resent(confirmed), received(confirmed)) == (1, [0, 1])
 
 
-def test_message_that_is_repeated_after_its_delivery_is_dropped(release: str) -> None:
-    confirmed = room(release)
+def test_message_that_is_repeated_after_its_delivery_is_dropped() -> None:
+    confirmed = room()
     world = confirmed.world
     world.cut(1, 0, one_way=True)
     confirmed.ask(0, confirm_s=60.0)
@@ -295,9 +261,9 @@ def test_message_that_is_repeated_after_its_delivery_is_dropped(release: str) ->
     assert (resent(confirmed), received(confirmed)) == (1, [0, 1])
 
 
-def test_late_copy_of_a_delivered_message_is_dropped(release: str) -> None:
+def test_late_copy_of_a_delivered_message_is_dropped() -> None:
     """The copy arrives after the publisher has settled the message and sent the next."""
-    confirmed = room(release)
+    confirmed = room()
     world = confirmed.world
     confirmed.ask(0, confirm_s=5.0)
     frame = world.frames[-1]
@@ -309,8 +275,8 @@ def test_late_copy_of_a_delivered_message_is_dropped(release: str) -> None:
     assert world.counters()["late_frame"] == 1
 
 
-def test_timed_out_message_is_repeated_only_by_the_current_protocol(release: str) -> None:
-    confirmed = room(release)
+def test_timed_out_message_is_still_repeated() -> None:
+    confirmed = room()
     world = confirmed.world
     confirmed.ask(0, confirm_s=0.1)
     world.cut(0, 1, mode=CutMode.BREAK)
@@ -318,15 +284,12 @@ def test_timed_out_message_is_repeated_only_by_the_current_protocol(release: str
     world.heal()
     confirmed.ask(0, confirm_s=5.0)
     assert settle(confirmed) is Outcome.DELIVERED
-    if release == "current":
-        assert (received(confirmed), world.slots[1].gaps_at) == ([0, 1, 2], [])
-    else:
-        assert (received(confirmed), world.slots[1].gaps_at) == ([0, 2], [1])
+    assert (received(confirmed), world.slots[1].gaps_at) == ([0, 1, 2], [])
 
 
-def test_held_message_that_was_sent_meanwhile_is_not_refused(release: str) -> None:
+def test_held_message_that_was_sent_meanwhile_is_not_refused() -> None:
     """At its deadline, the message is held for the second time."""
-    confirmed = room(release, config=Config())
+    confirmed = room(config=Config())
     world = confirmed.world
     world.reset(0, 1)
     world.run_for(0.01)
@@ -338,9 +301,9 @@ def test_held_message_that_was_sent_meanwhile_is_not_refused(release: str) -> No
     assert settle(confirmed) is Outcome.UNKNOWN
 
 
-def test_owner_without_a_link_is_refused_at_the_deadline(release: str) -> None:
+def test_owner_without_a_link_is_refused_at_the_deadline() -> None:
     """Node 2 reaches both. Nodes 0 and 1 know each other, and have no link."""
-    confirmed = room(release, nodes=3)
+    confirmed = room(nodes=3)
     world = confirmed.world
     world.partition(0, 1)
     peers = world.slots[0].engine.peers  # that nobody answers there is noticed after some seconds
@@ -387,8 +350,8 @@ def test_unsent_message_is_refused_when_its_hold_ends(has_unrouted: bool) -> Non
 # ---------------------------------------------------------------- owners that end
 
 
-def test_restart_of_an_owner_settles_open_messages(release: str) -> None:
-    confirmed = room(release)
+def test_restart_of_an_owner_settles_open_messages() -> None:
+    confirmed = room()
     world = confirmed.world
     confirmed.ask(0, confirm_s=60.0)
     world.restart(1)  # the message is in flight
@@ -396,8 +359,8 @@ def test_restart_of_an_owner_settles_open_messages(release: str) -> None:
     assert received(confirmed) == []
 
 
-def test_message_never_sent_to_a_restarted_owner_is_refused(release: str) -> None:
-    confirmed = room(release)
+def test_message_never_sent_to_a_restarted_owner_is_refused() -> None:
+    confirmed = room()
     world = confirmed.world
     world.cut(0, 1, mode=CutMode.BREAK)
     world.run_for(0.1)
@@ -408,8 +371,8 @@ def test_message_never_sent_to_a_restarted_owner_is_refused(release: str) -> Non
     assert received(confirmed) == []
 
 
-def test_message_never_sent_to_a_closed_owner_is_refused(release: str) -> None:
-    confirmed = room(release)
+def test_message_never_sent_to_a_closed_owner_is_refused() -> None:
+    confirmed = room()
     world = confirmed.world
     world.reset(0, 1)
     world.run_for(0.01)
@@ -419,8 +382,8 @@ def test_message_never_sent_to_a_closed_owner_is_refused(release: str) -> None:
     assert received(confirmed) == [0]
 
 
-def test_delivery_whose_acknowledgement_is_lost_at_a_goodbye_is_not_refused(release: str) -> None:
-    confirmed = room(release)
+def test_delivery_whose_acknowledgement_is_lost_at_a_goodbye_is_not_refused() -> None:
+    confirmed = room()
     world = confirmed.world
     confirmed.ask(0, confirm_s=60.0)
     world.cut(1, 0, one_way=True)  # no answer comes back
@@ -431,8 +394,8 @@ def test_delivery_whose_acknowledgement_is_lost_at_a_goodbye_is_not_refused(rele
     assert settle(confirmed) is Outcome.UNKNOWN
 
 
-def test_acknowledgement_just_before_a_goodbye_counts(release: str) -> None:
-    confirmed = room(release)
+def test_acknowledgement_just_before_a_goodbye_counts() -> None:
+    confirmed = room()
     world = confirmed.world
     world.pause(1)
     confirmed.ask(0, confirm_s=60.0)
@@ -446,8 +409,8 @@ def test_acknowledgement_just_before_a_goodbye_counts(release: str) -> None:
 # ---------------------------------------------------------------- limits
 
 
-def test_full_queue_is_refused_and_counted(release: str) -> None:
-    confirmed = Confirmed(ReleaseWorld(release, 3, 2, config=QUICK))
+def test_full_queue_is_refused_and_counted() -> None:
+    confirmed = Confirmed(World(3, 2, config=QUICK))
     confirmed.join(1, clients=2)
     for full in ({"c1"}, {"c0", "c1"}):
         confirmed.world.slots[1].full = full
@@ -458,8 +421,8 @@ def test_full_queue_is_refused_and_counted(release: str) -> None:
     assert not confirmed.failure()
 
 
-def test_full_queue_is_refused_on_a_new_link(release: str) -> None:
-    confirmed = room(release)
+def test_full_queue_is_refused_on_a_new_link() -> None:
+    confirmed = room()
     world = confirmed.world
     world.slots[1].full = {"c0"}
     confirmed.ask(0, confirm_s=5.0)
@@ -469,8 +432,8 @@ def test_full_queue_is_refused_on_a_new_link(release: str) -> None:
     assert (resent(confirmed), received(confirmed)) == (1, [0])
 
 
-def test_acknowledgements_are_forgotten_once_received(release: str) -> None:
-    confirmed = room(release)
+def test_acknowledgements_are_forgotten_once_received() -> None:
+    confirmed = room()
     world = confirmed.world
     for _ in range(100):
         confirmed.ask(0, confirm_s=5.0)
@@ -479,9 +442,6 @@ def test_acknowledgements_are_forgotten_once_received(release: str) -> None:
     publisher, owner = world.slots
     assert not publisher.dispatcher.questions.open
     assert not [*publisher.sender.unacknowledged(), *owner.sender.unacknowledged()]
-    tables = [len(table.answers) for table in owner.engine.legacy.receiver._tables.values()]
-    assert len(tables) == (release != "current")
-    assert sum(tables) < 20
     assert confirmed.verdict().acknowledged == 101
 
 
@@ -491,44 +451,33 @@ _suspended_publisher = partial(
     test_suspended_publisher_delivers_nothing_twice, clock_stands=True, frames_first=True
 )
 
-SCENARIOS: dict[str, dict[Plant, Callable[[str], None]]] = {
-    "current": {
-        received_count_forgotten_with_the_link: (
-            test_message_that_is_repeated_after_its_delivery_is_dropped
-        ),
-        received_count_forgotten_at_a_purge: _suspended_publisher,
-        resent_flag_ignored: test_message_that_is_repeated_after_its_delivery_is_dropped,
-        late_frames_delivered: test_late_copy_of_a_delivered_message_is_dropped,
-        new_link_reported_as_delivery: test_full_queue_is_refused_on_a_new_link,
-        sequence_reused_after_re_admission: (test_owner_that_was_forgotten_receives_new_messages),
-        question_number_reused_after_a_timeout: (test_late_answer_does_not_settle_the_next_message),
-        unanswered_message_called_refused: (
-            test_delivery_whose_acknowledgement_is_lost_at_a_goodbye_is_not_refused
-        ),
-        sent_message_withdrawn: test_held_message_that_was_sent_meanwhile_is_not_refused,
-        messages_in_flight_dropped_with_the_link: (
-            test_message_lost_with_its_link_is_repeated_on_the_next_one
-        ),
-        resend_request_ignored: test_message_lost_on_a_working_link_is_repeated,
-        answers_dropped_with_the_hold: (test_acknowledgement_outlasts_the_hold_for_its_publisher),
-    },
-    "earlier": {
-        duplicates_not_recognised: (test_message_that_is_repeated_after_its_delivery_is_dropped),
-        counter_reused_after_re_admission: (test_owner_that_was_forgotten_receives_new_messages),
-        done_ones_delivered: test_late_copy_of_a_delivered_message_is_dropped,
-        table_id_ignored: _suspended_publisher,
-    },
+SCENARIOS: dict[Plant, Callable[[], None]] = {
+    received_count_forgotten_with_the_link: (
+        test_message_that_is_repeated_after_its_delivery_is_dropped
+    ),
+    received_count_forgotten_at_a_purge: _suspended_publisher,
+    resent_flag_ignored: test_message_that_is_repeated_after_its_delivery_is_dropped,
+    late_frames_delivered: test_late_copy_of_a_delivered_message_is_dropped,
+    new_link_reported_as_delivery: test_full_queue_is_refused_on_a_new_link,
+    sequence_reused_after_re_admission: test_owner_that_was_forgotten_receives_new_messages,
+    question_number_reused_after_a_timeout: test_late_answer_does_not_settle_the_next_message,
+    unanswered_message_called_refused: (
+        test_delivery_whose_acknowledgement_is_lost_at_a_goodbye_is_not_refused
+    ),
+    sent_message_withdrawn: test_held_message_that_was_sent_meanwhile_is_not_refused,
+    messages_in_flight_dropped_with_the_link: (
+        test_message_lost_with_its_link_is_repeated_on_the_next_one
+    ),
+    resend_request_ignored: test_message_lost_on_a_working_link_is_repeated,
+    answers_dropped_with_the_hold: test_acknowledgement_outlasts_the_hold_for_its_publisher,
 }
-"""For each release, the scenario that detects each bug."""
+"""The scenario that detects each bug."""
 
 
-@pytest.mark.parametrize(
-    ("release", "plant"),
-    [(release, plant) for release in SCENARIOS for plant in SCENARIOS[release]],
-)
+@pytest.mark.parametrize("plant", SCENARIOS)
 def test_planted_bug_is_noticed_by_a_scenario(
-    release: str, plant: Plant, monkeypatch: pytest.MonkeyPatch
+    plant: Plant, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant(monkeypatch)
     with pytest.raises(AssertionError):
-        SCENARIOS[release][plant](release)
+        SCENARIOS[plant]()

@@ -11,7 +11,6 @@ from crdtpubsub._protocol.delivery.buffers.held import Held
 from crdtpubsub._protocol.delivery.buffers.streams import Outbound, Stream
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.responses.confirmations import Confirmations
-from crdtpubsub._protocol.engine.legacy.confirmed_sender import ConfirmedSender
 from crdtpubsub._protocol.engine.membership import departures
 from crdtpubsub._protocol.engine.membership.discovery import Discovery
 from crdtpubsub._protocol.engine.messaging import accounting
@@ -419,7 +418,6 @@ def held_in_reverse(patch: pytest.MonkeyPatch) -> None:
 
 def unanswered_confirmation_forgotten(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Confirmations, "leaves_gap", lambda *_: False)
-    patch.setattr(ConfirmedSender, "_is_unexpired_broadcast", lambda *_: False)
 
 
 def gap_signalled_late(patch: pytest.MonkeyPatch) -> None:

@@ -23,7 +23,7 @@ from crdtpubsub._protocol.engine.sharding.follows import Follows
 from crdtpubsub._protocol.engine.sharding.state import ShardedState
 from crdtpubsub._transport.broker.roster import SETTLE_S, Roster
 from tests.conftest import NIGHTLY, scaled
-from tests.sim.helpers import WITHOUT_0_3, first_seeds
+from tests.sim.helpers import first_seeds
 from tests.sim.pinned import cases
 from tests.sim.worlds.edges import run_edges
 
@@ -214,4 +214,4 @@ PLANTED = [
     ("plant", "failure"), cases(PLANTED, quick=[flush_ignores_undiscovered_nodes])
 )
 def test_random_worlds_detect_a_planted_bug(plant, failure, pinned):
-    pinned(plant, run_edges, failure, seeds=WITHOUT_0_3, control=True)
+    pinned(plant, run_edges, failure, seeds=range(1000), control=True)

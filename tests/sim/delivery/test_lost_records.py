@@ -11,7 +11,7 @@ import pytest
 from crdtpubsub._crdt.delta import Delta
 from crdtpubsub._protocol.wire.decode import Decoder
 from crdtpubsub._protocol.wire.encode import Encoder, frame
-from crdtpubsub._protocol.wire.messages import Deltas, Header, Hello, NodeInfo, NodeInfos, Record
+from crdtpubsub._protocol.wire.messages import Deltas, Header, NodeInfo, NodeInfos
 from crdtpubsub.config import Config
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim import Weather, World
@@ -89,23 +89,6 @@ def test_repeated_full_transfer_changes_nothing() -> None:
     for n in range(3):
         inject(world, 0, other, whole, 20_000 + n)
     assert changes(world, 0) == []
-
-
-# P29 of Erlang's pg
-def test_unknown_capability_bits_are_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A HELLO with unknown capability bits is answered like any other."""
-    plain = Encoder.record
-
-    def message(self: Encoder, m: Record) -> bytes:
-        if isinstance(m, Hello) and m.info.name == "node-1":
-            m = replace(m, capabilities=1 << 20)
-        return plain(self, m)
-
-    monkeypatch.setattr(Encoder, "record", message)
-    world = World(29, nodes=2, settle=True)
-    world.join(1, "g", "r")
-    world.run_until_quiet()
-    assert world.members(0, "g") == {"r@1"}
 
 
 @pytest.mark.parametrize("seed", first_seeds(5))

@@ -13,17 +13,17 @@ from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.engine.messaging.outcome import answer_of, answer_with_both_counts
 from crdtpubsub.sim.faults import Weather
 from crdtpubsub.sim.receipts import wrong_verdict
-from crdtpubsub.sim.world import World, with_release
+from crdtpubsub.sim.world import World
 
 CLIENTS = ("ann", "bob", "cid")
 each_kind_of_scope = pytest.mark.parametrize("sharded", [False, True], ids=["full", "sharded"])
 
 
-def churn(seed, *, sharded, earlier_share=0.0):
+def churn(seed, *, sharded):
     """Publish among changing members. Return the wrong verdicts, and the counts of rare cases."""
     rng = Random(seed)
     weather = Weather(loss=rng.choice((0.0, 0.05)), delay_s=0.01)
-    world = with_release(World, "0_5")(seed, 4, weather=weather, earlier_share=earlier_share)
+    world = World(seed, 4, weather=weather)
     for process in world.slots:
         process.feed(methodcaller("open_scope", "site", sharded=sharded))
     world.run_until_quiet()
@@ -35,24 +35,22 @@ def churn(seed, *, sharded, earlier_share=0.0):
         there.full = set(rng.sample(CLIENTS, rng.choice((0, 0, 1))))
         listed = dict(publisher.engine.route("site", "room").counts)
         ticket = publisher.confirm(Outgoing("site", "room", b"%d" % number), 5.0)
-        calls.append((publisher, ticket, listed))
+        calls.append((ticket, listed))
         world.run_for(rng.choice((0.0, 0.005, 0.05)))
     world.run_for(6.0)
-    assert all(ticket.ready for _, ticket, _ in calls)
+    assert all(ticket.ready for ticket, _ in calls)
     return [wrong for call in calls if (wrong := wrong_verdict(world, *call))], world.rare
 
 
 @each_kind_of_scope
-@pytest.mark.parametrize("earlier_share", [0.0, 0.4], ids=["current", "with 0.5"])
-def test_receipts_are_exact_while_members_change(sharded, earlier_share):
+def test_receipts_are_exact_while_members_change(sharded):
     seen = Counter()
     for seed in range(4):
-        wrong, rare = churn(seed, sharded=sharded, earlier_share=earlier_share)
+        wrong, rare = churn(seed, sharded=sharded)
         assert not wrong, f"seed {seed}"
         seen += rare
     assert seen["left_before_arrival"]
     assert seen["refusal_hidden_by_a_join"]
-    assert bool(seen["release_0_5"]) == bool(earlier_share)
 
 
 @each_kind_of_scope

@@ -21,7 +21,7 @@ def subscribe_and_publish_at_random(seed, world_type=World):
     """Return the messages that were lost without a gap."""
     rng = Random(seed)
     faulty = seed % 2
-    world = world_type(seed, 4, 0.05 * faulty, settle=True, earlier_share=0.0 if faulty else 0.3)
+    world = world_type(seed, 4, 0.05 * faulty, settle=True)
     sharded_share, owed = rng.choice((0.0, 0.5, 1.0)), []
     for i in range(4):
         world.open_scope(i, "s", sharded=rng.random() < sharded_share)

@@ -12,7 +12,6 @@ from crdtpubsub.config import Config
 from crdtpubsub.sim import CutMode, Weather, World
 from crdtpubsub.sim.cpu import IDLE_CORES
 from crdtpubsub.sim.process import Process
-from crdtpubsub.sim.world import with_release
 from tests.sim.helpers import first_seeds, slow
 from tests.sim.sites import Roomy, seconds_until
 
@@ -80,11 +79,8 @@ def warnings(world):
 # ---------------------------------------------------------------- comparing after a pull
 
 
-@pytest.mark.parametrize("release", [None, "0_1", "0_2", "0_6"])
-def test_leave_that_was_lost_with_a_join_is_repaired_on_the_new_link(release):
-    world_type = with_release(Mesh, release) if release else Mesh
-    world = with_members(world_type(1, 4, config=NO_GOSSIP, earlier_share=0.5 * bool(release)))
-    assert any(process.is_earlier for process in world.slots) == bool(release)
+def test_leave_that_was_lost_with_a_join_is_repaired_on_the_new_link():
+    world = with_members(Mesh(1, 4, config=NO_GOSSIP))
     split(world, 0.002)
     world.heal()
     assert seconds_to_agree(world) < 0.15  # the transport dials again after 0.1 s

@@ -13,7 +13,6 @@ from crdtpubsub._protocol.engine.membership.discovery import (
 from crdtpubsub._protocol.engine.membership.doubts import Reason
 from crdtpubsub._protocol.engine.membership.peers import Admitted, KnownPeer
 from crdtpubsub._protocol.wire.messages import (
-    KNOWS_VIEW,
     VIEW_INCOMPLETE,
     VIEW_RETURNING,
     NodeInfo,
@@ -168,11 +167,16 @@ def test_seed_does_not_wait_once_another_seed_has_introduced_it():
 @pytest.mark.parametrize(
     ("siblings", "flags", "later_s", "waits"),
     [
-        (True, 0, -0.1, True),  # the workers of a web server start together
+        (False, VIEW_INCOMPLETE | VIEW_RETURNING, -3600, True),  # whatever its clock
+        (
+            True,
+            VIEW_INCOMPLETE | VIEW_RETURNING,
+            -0.1,
+            True,
+        ),  # a web server's workers start together
+        (False, 0, -0.1, False),
+        (True, 0, -0.1, False),
         (True, 0, -5, False),
-        (False, 0, -0.1, False),  # an earlier release counts as complete
-        (False, KNOWS_VIEW | VIEW_INCOMPLETE | VIEW_RETURNING, -3600, True),  # whatever its clock
-        (True, KNOWS_VIEW, -0.1, False),
     ],
 )
 def test_callers_wait_with_a_new_seed(siblings, flags, later_s, waits):

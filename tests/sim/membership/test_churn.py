@@ -28,7 +28,6 @@ from crdtpubsub._protocol.waits.removal import RemovalCall
 from crdtpubsub.sim import World
 from crdtpubsub.sim.faults import CutMode, Weather
 from crdtpubsub.sim.process import GUEST
-from crdtpubsub.sim.world import with_release
 from tests.conftest import NIGHTLY, scaled
 from tests.sim.helpers import first_seeds
 from tests.sim.pinned import cases
@@ -49,10 +48,10 @@ class Site:
     def __init__(self, seed):
         self.rng, self.numbers, hops = Random(seed), count(), 1 + seed % 2
         self.sharded_share = (0.0, 0.0, 1.0, 0.5, 0.5, 1.0)[seed % 6]
-        kind = with_release(BrokerWorld if seed % 2 else World, "0_3")
+        kind = BrokerWorld if seed % 2 else World
         weather = Weather(DELAY_S / hops, DELAY_S / hops / 3)
         kind = type("Roomy", (kind,), {"outbox_bytes_max": 2**20})
-        self.world = kind(seed, 0, weather=weather, earlier_share=0.4 * (seed % 5 == 4))
+        self.world = kind(seed, 0, weather=weather)
         for _ in range(3):
             self.add_node()
         self.world.run_for(4.0)

@@ -13,7 +13,6 @@ from crdtpubsub._protocol.waits.changes import all_changes_seen
 from crdtpubsub._protocol.waits.digests import CatchUp, Convergence
 from crdtpubsub._protocol.wire.messages import Creators
 from crdtpubsub.sim import CutMode, World
-from crdtpubsub.sim.world import with_release
 from tests.sim.helpers import QUICK, first_seeds, roomy, sent_messages
 from tests.sim.worlds.lasting import LastingHistory, add, delete, finish, lasting
 
@@ -230,18 +229,6 @@ def test_merge_far_beyond_the_limit_is_refused_with_a_warning(monkeypatch):
     world.slots[0].perform()
     assert len(world.channels(0)) == store.OVERSHOOT_MAX
     assert warnings(world, 0) == ["lasting_full"]
-
-
-def test_earlier_releases_get_no_lasting_records(monkeypatch):
-    world = with_release(World, "0_6")(1, 2, earlier_share=1.0, settle=True)
-    world._earlier_share = 0.0
-    sent = sent_messages(monkeypatch)
-    new = world.add_node()
-    add(world, new, "room")
-    finish(world, new, Convergence(world.slots[new].dispatcher).converged(None))
-    world.run_for(5)
-    assert world.channels(new) == ("room",)
-    assert not any(map(is_about_lasting, sent))
 
 
 def test_met_covers_a_deletion_of_a_peer_that_lacks_more_deletions():

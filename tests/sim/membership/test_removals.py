@@ -19,7 +19,7 @@ from crdtpubsub.config import Config
 from crdtpubsub.sim import CutMode, World
 from tests.conftest import NIGHTLY, scaled
 from tests.sim import sharded
-from tests.sim.helpers import WITHOUT_0_3, first_seeds
+from tests.sim.helpers import first_seeds
 from tests.sim.pinned import cases
 from tests.sim.worlds.edges import run_edges
 from tests.sim.worlds.moderation import Moderation
@@ -261,11 +261,8 @@ def test_removal_waits_behind_messages_that_wait_for_room():
     assert story(world) == [*[b"%d" % x for x in range(70)], "exit"]
 
 
-def test_removal_for_an_earlier_release_waits_and_keeps_its_place():
-    world = room(earlier_share=1.0, earlier_resumes=True)
-    world._earlier_share = 0.0
-    world.restart(REMOVER)
-    world.run_for(4.0)
+def test_removal_for_a_paused_owner_waits_and_keeps_its_place():
+    world = room()
     world.pause(OWNER)
     for _ in range(5):
         world.publish(REMOVER, "room", b"before" + LONG)
@@ -405,7 +402,7 @@ PLANTED = [
 @pytest.mark.parametrize(("plant", "failure"), cases(PLANTED))
 def test_random_worlds_detect_a_planted_bug(plant, failure, pinned):
     run = partial(run_edges, programs=Moderation)
-    pinned(plant, run, failure, seeds=WITHOUT_0_3, control=True)
+    pinned(plant, run, failure, seeds=range(1000), control=True)
 
 
 def test_confirmations_from_before_a_pause_do_not_release_a_message():

@@ -122,7 +122,7 @@ def test_rounds_without_the_broker_do_not_decide() -> None:
 def test_older_client_yields_to_a_node_that_ignores_its_age(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Up to version 0.3.0, only the node with the smaller id reads ages."""
+    """The last step of the rule: the node with the larger id keeps sending its age."""
     world, old, new = three_nodes(1, old_is_smaller=True)
     connect(old)
     world.run_for(5.0)
@@ -188,18 +188,14 @@ def test_patterns_and_channels_of_the_same_text_replace_only_their_own_kind(meta
     assert (exits(old), exits(new)) == ([("a.*", True)] * (metas[0] == metas[1]), [])
 
 
-@pytest.mark.parametrize("why", ["earlier release", "no link"])
-def test_larger_node_id_wins_if_no_age_arrives(why: str) -> None:
-    earlier = why == "earlier release"
-    world, large, small = three_nodes(1, old_is_smaller=False, earlier_share=float(earlier))
-    if not earlier:
-        world.cut(large.index, small.index)
+def test_larger_node_id_wins_if_no_age_arrives() -> None:
+    world, large, small = three_nodes(1, old_is_smaller=False)
+    world.cut(large.index, small.index)
     connect(large)
     world.run_for(10.0)
     open_chat(small)
     connect(small)
-    world.run_until(lambda: remains(world, large), within=1.0 if earlier else 3.0 * CYCLES_MAX)
-    assert not (earlier and large.sent["Rival"])
+    world.run_until(lambda: remains(world, large), within=3.0 * CYCLES_MAX)
 
 
 def test_age_is_not_repeated_for_ever_to_a_client_without_replace() -> None:

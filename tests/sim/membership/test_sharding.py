@@ -17,7 +17,7 @@ from crdtpubsub._protocol.engine.messaging.routes import Route
 from crdtpubsub._protocol.engine.sharding.announcer import FRAMES_PER_S
 from crdtpubsub._protocol.engine.sharding.follows import FOLLOWED_S
 from crdtpubsub._protocol.waits.changes import seen_by_linked
-from crdtpubsub._protocol.wire.messages import KNOWS_RENEWALS, Digest
+from crdtpubsub._protocol.wire.messages import Digest
 from crdtpubsub.names import DECLARATION
 from crdtpubsub.sim import World
 from crdtpubsub.sim.checks import Checks
@@ -231,19 +231,6 @@ def test_follower_holds_a_channel_while_it_has_readers() -> None:
     world.run_for(20.0)
     assert followed(world, 0) is None
     assert len(world.members(0, "room", scope=CHAT)) == 1999
-
-
-def test_owner_of_an_earlier_release_is_renewed_with_follow() -> None:
-    world = World(1, nodes=2)
-    for process in world.slots:
-        process.engine.capabilities.own &= ~KNOWS_RENEWALS
-        process.feed(lambda writer: writer.open_scope(CHAT, sharded=True))
-    join(world, 1, "room", "ann")
-    world.run_for(2.0)
-    follow(world, 0)
-    world.run_for(45.0)
-    assert records_sent(world, "Follow") == 3
-    assert records_sent(world, "Renewals") == 0
 
 
 class Watcher:

@@ -5,7 +5,6 @@ import pytest
 from crdtpubsub._protocol.engine.lasting.unsaved import StoredDelta
 from crdtpubsub._protocol.wire.messages import Summary
 from crdtpubsub.sim import World
-from crdtpubsub.sim.world import with_release
 from tests.sim.helpers import QUICK, sent_messages
 from tests.sim.worlds.lasting import add, delete, lasting
 
@@ -64,28 +63,6 @@ def test_stale_copy_warns_after_a_rolling_restart(others, replacements):
     world.run_for(3)
     assert "banned" in world.channels(node)
     assert warnings(world) == ["lasting_restored"]
-
-
-def test_stale_copy_warns_after_an_upgrade():
-    world = with_release(World, "0_8")(1, 1, config=QUICK, earlier_share=1.0, settle=True)
-    world._earlier_share = 0.0
-    stale = forget_a_deletion(world, keeps_another=True)
-    replace_node(world, 0)
-    start_with(world, stale)
-    world.run_for(3)
-    assert warnings(world) == ["lasting_restored"]
-
-
-def test_earlier_release_gets_no_open_time(monkeypatch):
-    world = with_release(World, "0_8")(1, 1, earlier_share=0.0, settle=True)
-    add(world, 0, "room")
-    world._earlier_share = 1.0
-    sent = sent_messages(monkeypatch)
-    world.add_node()
-    world.run_for(3)
-    assert {
-        record.open_ms for record in sent if isinstance(record, Summary) and record.lasting
-    } == {0}
 
 
 def test_scope_that_never_had_a_lasting_channel_sends_no_open_time(monkeypatch):

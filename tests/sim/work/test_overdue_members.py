@@ -10,7 +10,7 @@ from crdtpubsub._protocol.delivery.buffers.batch import discard
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.responses import requests
 from crdtpubsub.names import DEFAULT_SCOPE
-from tests.sim.confirmed import ReleaseWorld
+from crdtpubsub.sim import World
 
 STEP_S = 0.1
 
@@ -18,9 +18,9 @@ STEP_S = 0.1
 class Service:
     """Node 0 asks the workers, one on each node in `homes`. Those in `hung` do not reply."""
 
-    def __init__(self, release="current", **homes):
+    def __init__(self, **homes):
         self.homes = homes or {"ann": 1, "bob": 2}
-        self.world = ReleaseWorld(release, 1, 3)
+        self.world = World(1, 3)
         for name, index in self.homes.items():
             self.world.join(index, "work", name)
         self.world.run_until_quiet()
@@ -69,12 +69,11 @@ class Service:
         return name, self.world.slots[self.homes[name]].node
 
 
-@pytest.mark.parametrize("release", ["current", "earlier"])
 @pytest.mark.parametrize(
     "homes", [(1, 2), (1, 1), (0, 1), (0, 0)], ids=["apart", "together", "local", "all local"]
 )
-def test_member_is_avoided_after_a_timeout_until_its_late_reply(homes, release):
-    service = Service(release, ann=homes[0], bob=homes[1])
+def test_member_is_avoided_after_a_timeout_until_its_late_reply(homes):
+    service = Service(ann=homes[0], bob=homes[1])
     service.let_ann_time_out()
     assert service.shares() == {"bob": 6}
     service.hung.clear()

@@ -5,13 +5,12 @@ import pytest
 from crdtpubsub._protocol.delivery.buffers.outbox import Outbox
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.receipt import Receipt
-from crdtpubsub._protocol.engine.legacy.confirmed_sender import ConfirmedSender
 from crdtpubsub._protocol.engine.replication.departed_members import DepartedMembers
 from crdtpubsub._protocol.engine.replication.unknown import Need
 from crdtpubsub._protocol.engine.sharding.follows import REPEAT_S
 from crdtpubsub.config import Config
 from crdtpubsub.errors import NoMembersError, UnreachableError
-from tests.sim.confirmed import RELEASES, ReleaseWorld
+from crdtpubsub.sim import World
 from tests.sim.helpers import numbers, roomy
 
 
@@ -23,8 +22,8 @@ def hire(process, group="workers"):
     process.feed(lambda writer: writer.join("app", "jobs", "worker", group))
 
 
-def crew(*workers, group="workers", sharded=False, release="current", **options):
-    world = ReleaseWorld(release, 1, nodes=3, settle=True, **options)
+def crew(*workers, group="workers", sharded=False, **options):
+    world = World(1, nodes=3, settle=True, **options)
     for process in world.slots:
         process.feed(lambda writer: writer.open_scope("app", sharded=sharded))
         process.feed(lambda writer: writer.follow("app", "jobs"))
@@ -208,9 +207,8 @@ def test_check_does_not_call_a_held_message_unsent(starting):
     assert numbers(worker) == [0]
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_resent_confirmed_messages_keep_their_order(release):
-    world, caller, worker, _ = crew(1, group="", release=release)
+def test_resent_confirmed_messages_keep_their_order():
+    world, caller, worker, _ = crew(1, group="")
     for number in range(3):
         caller.confirm(job(number), 30)
         if number == 1:
@@ -241,15 +239,4 @@ def test_resent_messages_in_the_wrong_order_are_noticed(monkeypatch):
     plain = Outbox.suspend
     monkeypatch.setattr(Outbox, "suspend", lambda self: plain(self)[::-1])
     with pytest.raises(AssertionError):
-        test_resent_confirmed_messages_keep_their_order("current")
-
-
-def test_unsent_messages_that_overtake_resent_ones_are_noticed(monkeypatch):
-    plain = ConfirmedSender._send
-
-    def send(self, node_id, owner, questions, now):
-        plain(self, node_id, owner, sorted(questions, key=lambda x: x.stamp), now)
-
-    monkeypatch.setattr(ConfirmedSender, "_send", send)
-    with pytest.raises(AssertionError):
-        test_resent_confirmed_messages_keep_their_order("earlier")
+        test_resent_confirmed_messages_keep_their_order()

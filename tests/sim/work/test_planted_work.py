@@ -33,7 +33,7 @@ from crdtpubsub._protocol.engine.replication.departed_members import DepartedMem
 from crdtpubsub._protocol.wire.envelope import envelope_of
 from crdtpubsub._protocol.wire.messages import MESSAGE, REPLY
 from crdtpubsub.names import NodeId
-from tests.sim.confirmed_bugs import duplicates_not_recognised
+from tests.sim.confirmed_bugs import resent_flag_ignored
 from tests.sim.pinned import Plant, cases, check_world
 
 
@@ -222,7 +222,7 @@ PLANTS: Final[tuple[tuple[Plant, str], ...]] = (
     (full_queue_reported_as_delivered, "said to be delivered|is said to have it"),
     (delivery_reported_as_full_queue, "got it twice|was handled|refused"),
     (delivered_to_the_wrong_group, "which was for"),
-    (duplicates_not_recognised, "got it twice|was handled|delivered twice|two answers"),
+    (resent_flag_ignored, "got it twice|was handled|delivered twice|two answers"),
     (direct_message_dropped, "lost without a report"),
     (keyed_message_dropped, "lost without a report"),
     (replies_lead_their_batch, "out of order"),
@@ -239,9 +239,7 @@ NIGHTLY_CASES: Final = [
 
 @pytest.mark.parametrize(("plant", "failure"), [*cases(PLANTS[:2]), *NIGHTLY_CASES])
 def test_planted_bug_is_noticed_by_simulated_work(plant, failure, pinned):
-    with_0_1_or_0_2 = range(3, 300, 5)
-    seeds = with_0_1_or_0_2 if plant is duplicates_not_recognised else range(300)
-    pinned(plant, partial(check_world, work=True), failure, seeds=seeds)
+    pinned(plant, partial(check_world, work=True), failure)
 
 
 REVERTS: Final = (

@@ -7,11 +7,9 @@ import pytest
 
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
-from crdtpubsub._protocol.wire.messages import CAPABILITIES
 from crdtpubsub.config import Config
 from crdtpubsub.sim import Weather
 from crdtpubsub.sim.prefetch.progress import messages_sent
-from crdtpubsub.sim.world import RELEASES
 from tests.sim.helpers import slow, transfers
 from tests.sim.prefetching import (
     CHANNEL,
@@ -257,34 +255,16 @@ def test_job_costs_one_round_trip_of_300_ms_and_no_offer_lapses():
     assert world.slots[PUBLISHER].engine.counters["jobs_returned_busy"] == 10
 
 
-# ---------------------------------------------------------------- release 0.8
+# ---------------------------------------------------------------- mixed groups
 
 
-def with_release_0_8(node):
-    class Mixed(Mesh):
-        def _capabilities(self, _node_id):
-            return RELEASES["0_8"] if len(self.processes) == node else CAPABILITIES
-
-    return Mixed
-
-
-def test_worker_accepts_all_jobs_of_release_0_8():
-    world = cluster(2, world_type=with_release_0_8(PUBLISHER))
-    worker = add_worker(world, WORKER)
-    publish(world, PUBLISHER, *[job(number, 1.0) for number in range(5)])
-    ticket = world.slots[PUBLISHER].confirm(job(5), 1.0)
-    world.run_for(0.1)
-    assert names(worker) == numbered(6)
-    assert ticket.groups == {GROUP: Outcome.DELIVERED}
-
-
-def test_worker_of_release_0_8_takes_the_jobs_that_the_others_refuse():
-    world = cluster(3, world_type=with_release_0_8(OTHER))
-    current = add_worker(world, WORKER)
+def test_worker_without_a_prefetch_takes_the_jobs_that_the_others_refuse():
+    world = cluster(3)
+    limited = add_worker(world, WORKER)
     keep_busy(world, PUBLISHER, work_s=10.0)
     publish(world, PUBLISHER, *[job(number, 1.0) for number in range(5)])
-    earlier = add_worker(world, OTHER)
-    assert names(earlier) == numbered(5)
+    unlimited = add_worker(world, OTHER, prefetch=None)
+    assert names(unlimited) == numbered(5)
     publish(world, PUBLISHER, *[job(number, 1.0) for number in range(5, 10)])
     world.run_for(0.1)
-    assert (names(current), names(earlier)) == (["long"], numbered(10))
+    assert (names(limited), names(unlimited)) == (["long"], numbered(10))

@@ -13,7 +13,8 @@ from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.sim import CutMode, World
 from crdtpubsub.sim.faults import Weather
-from tests.sim.confirmed import QUICK, ReleaseWorld
+from tests.sim.confirmed import QUICK
+from tests.sim.helpers import first_seeds
 
 
 def answer_all(world: World, i: int, done: Counter[tuple[int, int]]) -> None:
@@ -42,23 +43,12 @@ def accident(world: World, rng: Random) -> None:
             world.join(1, "work", "ann")
 
 
-@pytest.mark.parametrize(
-    ("release", "seed"),
-    [
-        pytest.param(release, seed, marks=[pytest.mark.slow] if seed >= quick else [])
-        for release, quick, seeds in (
-            ("current", 2, 6),
-            ("earlier", 1, 6),
-            ("earlier_node_1", 0, 2),
-        )
-        for seed in range(seeds)
-    ],
-)
-def test_request_gets_at_most_one_reply_during_faults(seed, release) -> None:
+@pytest.mark.parametrize("seed", first_seeds(6, quick=2))
+def test_request_gets_at_most_one_reply_during_faults(seed) -> None:
     """Node 0 asks the others while links break, frames are lost, and owners are killed."""
     rng = Random(seed)
     weather = Weather(loss=rng.choice((0.0, 0.05, 0.2)), duplicate=0.05, shuffle=0.05)
-    world = ReleaseWorld(release, seed, 3, weather=weather, config=QUICK)
+    world = World(seed, 3, weather=weather, config=QUICK)
     for i in (1, 2):
         world.join(i, "work", "ann")
     world.run_until_quiet()
@@ -101,12 +91,11 @@ def invited(world: World, i: int) -> set[str]:
     return {channel for channel in (f"room-{n}" for n in range(40)) if world.members(i, channel)}
 
 
-@pytest.mark.parametrize("release", ["current", pytest.param("earlier", marks=pytest.mark.slow)])
-def test_invitations_through_loss_are_joins(release) -> None:
-    world = ReleaseWorld(release, 5, 3, weather=Weather(loss=0.2, duplicate=0.1), config=QUICK)
+def test_invitations_through_loss_are_joins() -> None:
+    world = World(5, 3, weather=Weather(loss=0.2, duplicate=0.1), config=QUICK)
     world.run_until_quiet()
     here, there = world.slots[0], world.slots[1]
-    invitations = there.engine.legacy._arrivals._invitations
+    invitations = there.engine.arrivals._invitations
     there.may_invite = lambda _scope, client, _needs_messages: client == "ann"
     accept = invitations.accept
 

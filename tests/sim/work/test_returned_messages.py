@@ -9,9 +9,7 @@ from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.routing.jobs import Jobs
 from crdtpubsub._protocol.engine.messaging import returns
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
-from crdtpubsub._protocol.wire.messages import CAPABILITIES
 from crdtpubsub.sim import Weather, World
-from crdtpubsub.sim.world import RELEASES
 from tests.sim.helpers import first_seeds, slow
 from tests.sim.worlds.broker import BrokerWorld
 
@@ -27,11 +25,6 @@ class Mesh(World):
 
 class Brokered(BrokerWorld):
     outbox_bytes_max = 2**20
-
-
-class EarlierPublisher(Mesh):
-    def _capabilities(self, node):
-        return CAPABILITIES if self.processes else RELEASES["0_7"]
 
 
 def crew(world_type=Mesh, *, seed=1, workers=(LEAVER, STAYER), group="g", weather=SLOW):
@@ -429,26 +422,9 @@ def test_receiver_logs_the_returns_beyond_its_budget(monkeypatch):
     assert warnings(world, LEAVER) == {("not_returned", "channel 'jobs'"): 8}
 
 
-@pytest.mark.parametrize("flushes", [False, True])
-@pytest.mark.parametrize("is_closing", [False, True])
-def test_receiver_logs_for_an_earlier_release_and_acknowledges_as_that_did(is_closing, flushes):
-    world = crew(EarlierPublisher, workers=(LEAVER,))
-    close_worker(world, LEAVER)
-    if is_closing:
-        world.slots[LEAVER].engine.returns.on_clients_closed()
-    with world.slots[PUBLISHER].burst():
-        publish(world, job(0))
-        if flushes:  # the request for an acknowledgement then shares the frame
-            world.slots[PUBLISHER].dispatcher.request_acks()
-    world.run_for(0.5)
-    assert warnings(world, LEAVER) == {("not_returned", "channel 'jobs'"): 1}
-    assert world.slots[PUBLISHER].publications.acknowledged == (0 if is_closing else 1)
-
-
-@pytest.mark.parametrize("world_type", [Mesh, EarlierPublisher])
 @pytest.mark.parametrize("has_closed_node", [False, True])
-def test_message_for_a_consumer_of_django_that_has_gone_is_no_loss(world_type, has_closed_node):
-    world = crew(world_type, workers=(LEAVER,))
+def test_message_for_a_consumer_of_django_that_has_gone_is_no_loss(has_closed_node):
+    world = crew(workers=(LEAVER,))
     consumer = f"specific.{world.slots[LEAVER].node}0a1b!5f3c"
     world.slots[LEAVER].closed.add(consumer)
     publish(world, replace(message_of(world, "address", 0), client=consumer))

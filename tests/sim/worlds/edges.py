@@ -14,12 +14,11 @@ from crdtpubsub.config import Config
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim.faults import CutMode, Weather
 from crdtpubsub.sim.process import Process, SimulatedLink
-from crdtpubsub.sim.world import World, with_release
+from crdtpubsub.sim.world import World
 from tests.sim.worlds.broker import BrokerWorld
 from tests.sim.worlds.programs import Programs
 
 _EPISODES: Final = 2
-_PREVIOUS_IN: Final = 7  # one seed in this many has nodes of release 0.3
 _RECONNECT_S: Final = 3.0  # the part of `resume_s` that reconnecting may take
 _SEED_REDIAL_MAX_S: Final = 0.2  # as in the real transport
 
@@ -139,10 +138,7 @@ class _Script:
                 history.cut_off.add(process)
         elif isinstance(world, _Mesh):
             seed = world.slots[world.seed_index]
-            # Release 0.3 neither reports nor learns that a seed has yet to find its cluster.
-            has_earlier = seed.is_earlier or process.is_earlier
-            misleads = has_earlier and seed in history.new and history.since > 0
-            if not seed.running or seed in history.cut_off or misleads:
+            if not seed.running or seed in history.cut_off:
                 history.cut_off.add(process)
         # `subscribe` does not cover the publishers behind a seed that refuses connections.
         is_covered = isinstance(world, BrokerWorld) or process not in history.cut_off
@@ -217,9 +213,8 @@ def run_edges(seed: int, *, programs: type[Programs] = Programs, trace: bool = F
     drawn = Weather.draw(rng)
     weather = Weather(drawn.delay_s, drawn.jitter_s)
     config = Config(resume_s=rng.choice((5.0, 60.0)) + _handshakes_s(weather))
-    world_type = with_release(_Brokered if seed % 2 else _Mesh, "0_3")
-    earlier = 0.4 if seed % _PREVIOUS_IN == 2 else 0.0
-    world = world_type(seed, 0, weather=weather, config=config, trace=trace, earlier_share=earlier)
+    world_type = _Brokered if seed % 2 else _Mesh
+    world = world_type(seed, 0, weather=weather, config=config, trace=trace)
     script = _Script(world, rng, programs(world, rng))
     script.cold_start()
     for _ in range(_EPISODES):

@@ -126,15 +126,11 @@ class History:
     # ---------------------------------------------------------------- at the end
 
     def check(self) -> None:
-        # Release 0.3 does not report that it is starting, so a subscriber may assume a gap.
-        is_mixed_start = bool(self.new) and any(x.is_earlier for x in self.world.processes)
         for process in self.world.running():
             self._check_order(process)
             self._check_ages(process)
             may_gap = self.has_fault or any(process.node not in x for x in self.known_at_close)
-            if not (may_gap or is_mixed_start) and any(
-                at >= self.since for at in process.gap_times
-            ):
+            if not may_gap and any(at >= self.since for at in process.gap_times):
                 self._fail(f"on_gap on node {process.index} without a fault")
         if wrong := self.unfinished():
             self._fail(wrong)

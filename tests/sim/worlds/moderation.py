@@ -145,9 +145,7 @@ class Moderation(Programs):
             return
         if len(exits) != 1:
             fail(f"{room} has {len(exits)} exits")
-        # With release 0.3 at either end, the removal is gossip, which a fault may drop.
-        may_be_late = history.has_fault and (owner.is_earlier or remover.is_earlier)
-        if not (may_be_late or {x for _, _, x in owner.delivered}.isdisjoint(room.later)):
+        if not {x for _, _, x in owner.delivered}.isdisjoint(room.later):
             fail(f"{room} got a message from after its removal")
         before_exit = owner.delivered[: owner.exits_at[owner.exits.index(exits[0])]]
         if {payload for _, _, payload in before_exit}.issuperset(room.earlier):
