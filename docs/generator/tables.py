@@ -12,7 +12,6 @@ from typing import Final
 
 from crdtpubsub import LIMITS, Config, metrics
 from crdtpubsub._protocol.engine.lasting import store as lasting
-from crdtpubsub._protocol.engine.legacy.confirmed_sender import OPEN_MAX
 from crdtpubsub._protocol.wire import limits
 from crdtpubsub._runtime.clients.watchers import CHANGES_MAX, ROWS_MAX
 from crdtpubsub._runtime.reports.counters import TOPICS
@@ -218,14 +217,6 @@ def limits_page() -> Iterator[str]:
                 "all send buffers together",
                 f"{default.outboxes_bytes_max // mib} MiB (`Config.outboxes_bytes_max`){EXCESS}",
                 BUFFER_FULL,
-            ),
-            (
-                (
-                    "requests, replies and `confirm=` messages that a peer has not acknowledged "
-                    "(only if the peer runs crdtpubsub 0.1 or 0.2)"
-                ),
-                f"{OPEN_MAX:,} messages, or `Config.outbox_bytes_max` bytes",
-                "`QueueFullError`",
             ),
             (
                 "membership changes that a `watch` loop has not read yet",
