@@ -80,29 +80,19 @@ PARTS: Final = {
 }
 """The name of a part and of its file -> its module and arguments."""
 
-ALIASES: Final = {
-    "peers": "headlines details",
-    "convergence": "convergence_simulated convergence_real",
-    "ours": "first_message join_under_load detection joins_bulk slow_reader confirmed_under_resets",
-    "channel_layers": "integrations",
-    "socketio_managers": "integrations",
-}
-"""The parts of earlier releases, which `--only` still accepts."""
-
 
 def main() -> int:
     cli = Parser(__name__)
     cli.add_argument("--quick", action="store_true", help="each part at its smallest")
-    names = names_of([*PARTS, *ALIASES, "regress"])
+    names = names_of([*PARTS, "regress"])
     cli.add_argument("--only", type=names, help=f"of {', '.join(PARTS)}")
     cli.add_argument("--into", type=Path, default=RECORDED)
-    cli.add_argument("--pages", "--readme", action="store_true", help="no run")
+    cli.add_argument("--pages", action="store_true", help="no run")
     args = cli.parse_args()
     into: Path = args.into.resolve()
     if args.quick and into == RECORDED:
         cli.error("--quick needs --into: it would overwrite the recorded run")
-    chosen = [] if args.pages else args.only or PARTS
-    parts = dict.fromkeys(part for name in chosen for part in ALIASES.get(name, name).split())
+    parts = [] if args.pages else args.only or PARTS
     if parts:
         warn_if_busy()
     os.environ["BENCH_COMMIT"] = str(facts()["commit"])  # what is written makes the tree dirty

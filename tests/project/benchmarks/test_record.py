@@ -152,15 +152,13 @@ def test_quick_run_does_not_overwrite_the_recorded_one(
 @pytest.mark.parametrize(
     ("arguments", "parts"),
     [
-        ("--readme", []),
-        ("--only peers,details,regress", ["headlines", "details", "regress"]),
-        ("--only channel_layers,socketio_managers", ["integrations"]),
+        ("--pages", []),
+        ("--only headlines,details,regress", ["headlines", "details", "regress"]),
     ],
 )
-def test_options_of_earlier_releases_select_their_parts(arguments, parts, tmp_path, monkeypatch):
+def test_options_select_their_parts(arguments, parts, tmp_path, monkeypatch):
     ran = []
     monkeypatch.setenv("BENCH_COMMIT", "abc")
     monkeypatch.setattr("sys.argv", ["record", "--into", str(tmp_path), *arguments.split()])
     monkeypatch.setattr(record, "run_part", lambda part, *_, **__: ran.append(part) or True)
     assert (record.main(), ran) == (0, parts)
-    assert {*" ".join(record.ALIASES.values()).split()} <= record.PARTS.keys()
