@@ -12,12 +12,11 @@ import pytest
 
 from crdtpubsub import SyncNode
 from crdtpubsub._protocol.wire.limits import PAGE_ROWS_MAX
-from crdtpubsub._protocol.wire.messages import KNOWS_COPIES
 from crdtpubsub._runtime.operations.member_copies import PAGE_BYTES
 from crdtpubsub._util import system
 from tests.cli.helpers import WITHIN_S, records, run
 from tests.support.brokers import KINDS, Broker
-from tests.support.internals import core_of, engine_of, paused_and_hidden
+from tests.support.internals import core_of, paused_and_hidden
 from tests.support.systems import short_directory
 
 pytestmark = pytest.mark.net
@@ -129,13 +128,3 @@ def test_sharded_members_are_listed_if_a_node_has_them(holder: str) -> None:
         done = site.members_while_hidden("--json", "--scope", "games")
         assert ids(done) == ([] if holder == "none" else [("ann", True)])
         assert (UNKNOWN in done.stderr) == (holder == "none"), done
-
-
-@pytest.mark.slow
-def test_earlier_release_is_not_asked_and_the_unlisted_node_is_named() -> None:
-    with site_of("tcp") as site:
-        site.worker.client("ann").join("room", wait="all")
-        engine_of(site.healthy).capabilities.own &= ~KNOWS_COPIES
-        done = site.members_while_hidden("--json")
-        assert ids(done) == [("bob", False)]
-        assert f"node 'worker' at {site.worker.endpoint} {UNKNOWN}" in done.stderr

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from crdtpubsub._protocol.wire.messages import LinkReport, Opinion, StatsReply
+from crdtpubsub._protocol.wire.messages import LinkReport, StatsReply
 from crdtpubsub._runtime.operations.surveys import NodeReport
 from crdtpubsub.cli.partitions import broken_pairs, group, without_starting
 from tests.chaos import netns
@@ -35,14 +35,6 @@ def test_nodes_that_miss_the_same_peers_form_a_group():
 @pytest.mark.parametrize("gauge", ["closing", "observer", "age_us"])
 def test_closing_and_starting_nodes_and_commands_are_ignored(gauge):
     assert described(report("a", ""), report("b", "", **{gauge: 1})) == []
-
-
-def test_earlier_release_counts_by_the_peers_that_it_has_hidden():
-    old = report("a", "")
-    old.reply = StatsReply(1, (), (), (("b", "b", None, Opinion.DOWN),), ())
-    assert described(old, report("b", "ac"), report("c", "ab")) == [
-        "a (a) and b (b) cannot reach each other"
-    ]
 
 
 class Hosts:

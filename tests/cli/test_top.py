@@ -138,7 +138,7 @@ def test_top_names_the_worker_that_drops_and_the_one_that_is_stopped(tmp_path: P
         nodes = {node["name"]: node for node in sample["nodes"]}
         seen = nodes["stuck"]
         assert (seen["host"], seen["pid"], seen["program"]) == (HOST, stuck.pid, "shop.py")
-        assert (seen["members"], seen["earlier_release"]) == (1, False)
+        assert seen["members"] == 1
         assert min(seen["dropped"], seen["queued_bytes"], seen["bytes_in_per_s"]) > 0
         assert (nodes["sender"]["dropped"], nodes["sender"]["messages_in_per_s"]) == (0, 0)
         assert [(x["scope"], x["channel"]) for x in sample["busiest"]] == [("default", "jobs")]
@@ -213,7 +213,7 @@ def crowded(name: str, host: str) -> dict[str, Any]:
     node = {
         "name": name, "node": "f" * 32, "state": "alive", "linked": True, "host": host,
         "program": "gunicorn", "version": "0.1.0", "started_at": 0.0, "answered": True,
-        "earlier_release": False, "seen_as": {"suspect": 0, "down": 0}, "io_delay_ms": 1234.5,
+        "seen_as": {"suspect": 0, "down": 0}, "io_delay_ms": 1234.5,
         "dropped_per_s": 0, "dropped_by_clients_per_s": 0, "expired_per_s": 0,
         **dict.fromkeys((*figures, "bytes_out_per_s", "dropped", "queued_bytes"), 999_600),
     }  # fmt: skip

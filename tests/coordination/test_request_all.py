@@ -28,13 +28,12 @@ from crdtpubsub import (
     SyncNode,
 )
 from crdtpubsub._api.for_integrations import scatter
-from crdtpubsub._protocol.engine.legacy import confirmed_sender
 from crdtpubsub.coordination import request_all, request_each
 from tests.api.adapters import KINDS, Awaited, create_node, scope_of, scopes
 from tests.conftest import NIGHTLY
 from tests.support.cancelling import cancelled_everywhere
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, open_questions, stalled, use_legacy_protocol
+from tests.support.internals import core_of, open_questions, stalled
 from tests.support.interrupts import interrupted
 from tests.support.nodes import PATIENT, WAIT_S, joined, message, nodes, until
 from tests.support.systems import FREE_THREADED
@@ -221,17 +220,12 @@ async def test_results_are_yielded_as_they_arrive_and_closing_keeps_them() -> No
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("legacy", [False, True])
 @async_test
 async def test_members_beyond_the_limits_wait_for_their_turn(
-    legacy: bool,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(scatter, "OPEN_PER_NODE_MAX", 3)
-    monkeypatch.setattr(confirmed_sender, "OPEN_MAX", 2)
     async with nodes(2) as (here, hanging):
-        if legacy:
-            use_legacy_protocol(here, hanging)
         clients = [await joined(here, f"a{n}", "work") for n in range(7)]
         silent = [await joined(hanging, f"h{n}", "work") for n in range(5)]
         async with echoing(*clients):

@@ -19,7 +19,7 @@ import pytest
 import zmq
 
 from crdtpubsub import Client, Config, Message, Node
-from crdtpubsub._protocol.wire.header import HEADER_BYTES, cluster_tag
+from crdtpubsub._protocol.wire.header import HEADER_BYTES, WIRE_VERSION, cluster_tag
 from crdtpubsub._protocol.wire.limits import FRAME_BYTES_MAX
 from crdtpubsub._protocol.wire.messages import Header
 from crdtpubsub.names import NodeId
@@ -77,7 +77,7 @@ def _deep(node: Node) -> Iterator[bytes]:
 def _foreign(node: Node) -> Iterator[bytes]:
     good = _frames(node)[0]
     for _ in range(500):
-        yield good[:2] + b"\x02" + good[3:]
+        yield good[:2] + bytes([WIRE_VERSION + 1]) + good[3:]
         yield good[:4] + cluster_tag("another") + good[12:]
 
 
