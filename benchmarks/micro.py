@@ -223,7 +223,7 @@ def engine_join() -> tuple[float, int]:
 def engine_route(patterns: int = 0) -> tuple[float, int]:
     engine = new_engine()
     for number in range(patterns):
-        engine.writer(0.0).join(DEFAULT_SCOPE, f"topic-{number}.*", "me", meta=PATTERN)
+        engine.writer(0.0).join(DEFAULT_SCOPE, f"topic-{number}.*", "me", traits=PATTERN)
     engine.writer(0.0).join(DEFAULT_SCOPE, "prices", "me")
 
     def work() -> None:
@@ -237,7 +237,7 @@ def new_routes(patterns: int) -> tuple[float, int]:
     """The first publication to a channel: its patterns are looked up."""
     engine = new_engine()
     for number in range(patterns):
-        engine.writer(0.0).join(DEFAULT_SCOPE, f"topic-{number}.*", "me", meta=PATTERN)
+        engine.writer(0.0).join(DEFAULT_SCOPE, f"topic-{number}.*", "me", traits=PATTERN)
 
     def work() -> None:
         for channel in range(few(1000)):

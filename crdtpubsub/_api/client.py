@@ -31,13 +31,13 @@ from crdtpubsub._api.reading import ReadHooks, handle_batches, next_item, wait_a
 from crdtpubsub._api.suspending import wait_for_members, wait_for_round
 from crdtpubsub._api.types import Address
 from crdtpubsub._api.validation import check_handler, check_many, check_timeout
-from crdtpubsub._crdt.delta import PATTERN, UNLISTED
+from crdtpubsub._crdt.delta import INVISIBLE, PATTERN, USUAL
 from crdtpubsub._protocol.wire.payload import unpack
 from crdtpubsub._runtime.clients.inbox import Inbox
 from crdtpubsub._runtime.clients.loops import ReadLoop
 from crdtpubsub._runtime.clients.message import Exit, Message
 from crdtpubsub._runtime.operations.forgotten_await import TrafficAtSubscribe
-from crdtpubsub._runtime.operations.memberships import Round
+from crdtpubsub._runtime.operations.memberships import JoinRow, Round
 from crdtpubsub._runtime.runtime import Runtime
 from crdtpubsub._util.concurrency.conditions import yield_gil
 from crdtpubsub._util.concurrency.signals import wait_for_ring
@@ -183,7 +183,7 @@ class Client:
         """
         packed = self._joining.meta_of(channel, self._mailbox)
         codec = self._runtime.codec
-        if not packed or packed in UNLISTED:  # the markers of invisible and pattern members
+        if not packed:
             return None
         return unpack(packed, None if codec is None else codec.object_hook)
 
@@ -453,6 +453,7 @@ class Subscription:
         packed_meta: bytes | None,
         queue: str | None,
         *,
+        visible: bool = True,
         patterns: tuple[str, ...] = (),
         wait: bool = True,
     ) -> None:
@@ -465,6 +466,7 @@ class Subscription:
         """One `Exit` for each membership that was ended by someone else."""
         self._channels = channels
         self._packed_meta = packed_meta
+        self._traits = USUAL if visible else INVISIBLE
         self._queue = queue
         self._patterns = patterns
         self._wait = wait
@@ -516,22 +518,22 @@ class Subscription:
         group = self._queue or ""
         if mailbox.closed:
             check_open(mailbox)  # raises `ClosedError`
-        rows: list[tuple[str, bytes | None]] = []  # a channel or pattern, and its metadata
+        rows: list[JoinRow] = []
         if self._channels:
-            rows += zip(self._channels, repeat(self._packed_meta))
+            rows += zip(self._channels, repeat(self._packed_meta), repeat(self._traits))
             # With `replace=True`, a join removes the members with this client's id on other nodes.
             # A node that has just started must first learn those members.
             if mailbox.replaces:
                 await wait_for_members(runtime, mailbox.scope, runtime.config.publish_wait_max_s)
-        rows += zip(self._patterns, repeat(PATTERN))  # this metadata marks a pattern
+        rows += zip(self._patterns, repeat(None), repeat(PATTERN))
         batch_size = runtime.config.transfer_births
         for start in range(0, len(rows), batch_size):
             if start:
                 await yield_gil()
             batch = rows[start : start + batch_size]
             if not self._wait:
-                for name, meta in batch:
-                    runtime.memberships.join(name, mailbox, group, meta)
+                for name, meta, traits in batch:
+                    runtime.memberships.join(name, mailbox, group, meta, traits)
             # `listed=False` waits only until the peers send these channels' messages to this node,
             # and not until they list this client. If they do so already for another local client,
             # the call returns no round.

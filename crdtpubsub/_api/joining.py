@@ -1,8 +1,7 @@
 """Checks and applies the joins and the metadata of the clients of one scope.
 
 A client is given by its `mailbox`, the queue whose `client` is the client's id. Metadata are kept
-packed. A member that is in no list has one of the markers in `UNLISTED` in place of metadata:
-`INVISIBLE` if it joined with `visible=False`.
+packed. A member that joined with `visible=False` has none.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from typing import Final, Literal, NamedTuple
 
 from crdtpubsub._api.suspending import run_steps, wait_for_members
 from crdtpubsub._api.validation import check_flag, check_timeout, check_wait
-from crdtpubsub._crdt.delta import INVISIBLE, UNLISTED
+from crdtpubsub._crdt.delta import INVISIBLE, USUAL, Traits
 from crdtpubsub._protocol.waits.changes import join_seen
 from crdtpubsub._protocol.wire.payload import pack, unpack
 from crdtpubsub._runtime.clients.inbox import Inbox
@@ -24,8 +23,9 @@ from crdtpubsub.names import NodeId, check_channel, check_group
 class JoinOptions(NamedTuple):
     """The checked arguments of `join`."""
 
-    meta: bytes | None = None  # packed, or `INVISIBLE`
+    meta: bytes | None = None  # packed
     group: str = ""
+    traits: Traits = USUAL  # or `INVISIBLE`
     wait: Literal["all"] | int | None = None
     timeout: float | None = None
 
@@ -55,7 +55,7 @@ class Joining:
         check_wait(wait)
         group = "" if queue is None else check_group(queue)
         check_timeout(timeout)
-        return JoinOptions(packed, group, wait, timeout)
+        return JoinOptions(packed, group, USUAL if visible else INVISIBLE, wait, timeout)
 
     def join(self, channel: str, mailbox: Inbox, options: JoinOptions) -> Awaitable[None] | None:
         """Add a client of this node. Return what the caller has to await: usually nothing."""
@@ -64,7 +64,7 @@ class Joining:
         check_channel(channel)
         if mailbox.replaces:  # the client was created with `replace=True`
             return self._join_in_place_of_others(channel, mailbox, options)
-        self.runtime.memberships.join(channel, mailbox, options.group, options.meta)
+        self.runtime.memberships.join(channel, mailbox, options.group, options.meta, options.traits)
         if options.wait is None:
             return None
         return self.wait_until_seen(channel, self.runtime.status.id, mailbox.client, options)
@@ -80,7 +80,7 @@ class Joining:
         limit_s = runtime.config.publish_wait_max_s if options.timeout is None else options.timeout
         await wait_for_members(runtime, self.scope, limit_s)
         check_open(mailbox)
-        runtime.memberships.join(channel, mailbox, options.group, options.meta)
+        runtime.memberships.join(channel, mailbox, options.group, options.meta, options.traits)
         await self.wait_until_seen(channel, runtime.status.id, mailbox.client, options)
 
     async def wait_until_seen(
@@ -98,13 +98,13 @@ class Joining:
     # ---------------------------------------------------------------- metadata
 
     def membership_meta(self, meta: object, *, visible: bool) -> bytes | None:
-        """Return the metadata to replicate: packed `meta`, None, or the `INVISIBLE` marker."""
+        """Check `visible`, and return packed `meta` or None."""
         if visible is True:
             return None if meta is None else self.pack_meta(meta)
         check_flag("visible", visible)
         if meta is not None:
             raise ConfigError("meta cannot be combined with visible=False, which hides the member")
-        return INVISIBLE
+        return None
 
     def pack_meta(self, meta: object) -> bytes:
         """Pack metadata with the node's codec, within `Config.meta_bytes_max`."""
@@ -138,7 +138,7 @@ class Joining:
     def _listed_meta_of(self, channel: str, mailbox: Inbox) -> bytes:
         """Like `meta_of`, but also raise `ConfigError` for an invisible member."""
         meta = self.meta_of(channel, mailbox)
-        if meta in UNLISTED:
+        if self.runtime.lookups.is_unlisted(self.scope, channel, mailbox.client):
             raise ConfigError(
                 f"client {mailbox.client!r} joined {channel!r} with visible=False, so it has no "
                 "metadata; leave the channel, and join it again"

@@ -244,6 +244,7 @@ class Requester:
         group: str,
         timeout: float | None,
         *,
+        visible: bool = True,
         for_integration: bool = False,
     ) -> float | None:
         """Ask a client's node to add it to `channel`, and wait until that membership arrives here.
@@ -259,7 +260,9 @@ class Requester:
         wait_s = INVITE_S if timeout is None else timeout
         until = monotonic() + wait_s
         to = Outgoing(self._scope, channel, meta or b"", owner=member.node, client=member.id)
-        join = RemoteJoin(runtime.dispatcher, to, meta, group, for_integration=for_integration)
+        join = RemoteJoin(
+            runtime.dispatcher, to, meta, group, visible=visible, for_integration=for_integration
+        )
         try:
             await run_steps(runtime, join.steps(wait_s))
         except ClosedError:

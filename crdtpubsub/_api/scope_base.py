@@ -219,7 +219,7 @@ class ScopeBase:
         runtime = self._runtime
         if owner == runtime.status.id:  # the member or address names a client of this node
             mailbox = runtime.clients.mailbox_by_id(self._scope_name, client_id)
-            runtime.memberships.join(channel, mailbox, options.group, options.meta)
+            runtime.memberships.join(channel, mailbox, options.group, options.meta, options.traits)
         else:
             left_s = await self._invite(Member(channel, client_id, owner), options)
             options = options._replace(timeout=left_s)
@@ -228,7 +228,14 @@ class ScopeBase:
     async def _invite(self, member: Member, options: JoinOptions) -> float | None:
         """Have another node add its client to a channel, and return what is left of the timeout."""
         invite = self._sending.requester.invite
-        return await invite(member.channel, member, options.meta, options.group, options.timeout)
+        return await invite(
+            member.channel,
+            member,
+            options.meta,
+            options.group,
+            options.timeout,
+            visible=options.traits.visible,
+        )
 
     async def join_many(
         self,
@@ -265,11 +272,13 @@ class ScopeBase:
         """
         runtime = self._runtime
         joining = self._joining
-        packed, group, _, _ = joining.options(meta, queue, visible=True, wait=None, timeout=None)
+        options = joining.options(meta, queue, visible=True, wait=None, timeout=None)
         runtime.status.check()
 
         def join(batch: Iterable[tuple[str, Client]]) -> int:
-            return runtime.memberships.join_many(joining.scope, inboxes_of(batch), group, packed)
+            return runtime.memberships.join_many(
+                joining.scope, inboxes_of(batch), options.group, options.meta
+            )
 
         check = partial(check_all_own, joining)
         batch_size = runtime.config.transfer_births  # the memberships in one packet
@@ -586,7 +595,9 @@ class ScopeBase:
             prefetch,
         )
         client = self._open_client(id, options)
-        return Subscription(client, channels, packed, queue, patterns=patterns, wait=wait)
+        return Subscription(
+            client, channels, packed, queue, visible=visible, patterns=patterns, wait=wait
+        )
 
     async def publish(
         self,

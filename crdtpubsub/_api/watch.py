@@ -27,7 +27,7 @@ from typing import Any, Final, Generic, Self, TypeVar
 from crdtpubsub._api.suspending import wait_for_feed
 from crdtpubsub._api.types import Member, member_maker
 from crdtpubsub._api.validation import check_timeout
-from crdtpubsub._crdt.delta import UNLISTED, MemberRow
+from crdtpubsub._crdt.delta import MemberRow
 from crdtpubsub._crdt.owner import Listing
 from crdtpubsub._runtime.clients.watchers import BaseFeed, C, Cause, Changed, S, WatchFeed
 from crdtpubsub._runtime.reports.notices import Notice
@@ -277,9 +277,13 @@ class WatchReader(FeedReader[Changed, list[tuple[NodeId, Listing]], Snapshot | C
         feed = self.feed
         make_member = self._make_member
         rows = feed.narrow(rows)
-        for number, (channel, client, seq, (version, group, meta)) in enumerate(rows, 1):
-            if feed.wants(channel) and meta not in UNLISTED:
-                members.append(make_member(channel, client, owner, meta, down, group, seq, version))
+        for number, (channel, client, seq, extra) in enumerate(rows, 1):
+            if feed.wants(channel) and extra.traits.visible:
+                members.append(
+                    make_member(
+                        channel, client, owner, extra.meta, down, extra.group, seq, extra.version
+                    )
+                )
             if number % SLICE == 0:
                 yield
 

@@ -22,12 +22,13 @@ from bisect import bisect_right
 from collections.abc import Iterable
 from typing import Final
 
+from msgspec import Struct
+
 from crdtpubsub._crdt.delta import Delta
 from crdtpubsub._crdt.intervals import EMPTY, Ranges, difference, from_seqs, intersection, union
 from crdtpubsub._crdt.memberset import MemberSet
 from crdtpubsub._crdt.owner import Owner
 from crdtpubsub._crdt.seq_index import PAGE_SEQS, mix
-from crdtpubsub._util.dataclass import fast_dataclass
 from crdtpubsub.names import NodeId
 
 SEGMENT_LIVE_MAX: Final = 320
@@ -41,8 +42,7 @@ The answer for a segment that differs has up to 16 bytes for each live seq: 5 kB
 _SUMS_END: Final = 2**64
 
 
-@fast_dataclass
-class OwnerDigest:
+class OwnerDigest(Struct, frozen=True):
     """What a set has of one owner. The set has no live seq beyond the last segment."""
 
     owner: NodeId

@@ -16,7 +16,7 @@ always an `Owner`, the members of one node, with these tables:
 
     channels    channel -> client id -> seq
     seqs        the *index*: seq -> (channel, client id)
-    extras      seq -> (version, queue group, metadata); `PLAIN` for a seq that has none
+    extras      seq -> `Extra`; `PLAIN` for a seq that has none
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from operator import mul
 
 from crdtpubsub._crdt.admission import admissible
-from crdtpubsub._crdt.delta import PLAIN, VERSION, Delta, Extra, OwnerChange
+from crdtpubsub._crdt.delta import PLAIN, Delta, Extra, OwnerChange, Traits
 from crdtpubsub._crdt.intervals import EMPTY, Ranges, contains, count, top, union
 from crdtpubsub._crdt.memberset import MemberSet
 from crdtpubsub._crdt.owner import NO_CLIENTS, Listing, Owner
@@ -46,7 +46,7 @@ def tally_of(state: Owner, channel: str, below: int | None = None) -> tuple[int,
         seqs = [seq for seq in seqs if seq < below]
     total = sum(map(mul, seqs, seqs))
     if extras := state.extras:  # so that an update changes the checksum too
-        total += sum([seq * extras[seq][VERSION] for seq in extras.keys() & seqs])
+        total += sum([seq * extras[seq].version for seq in extras.keys() & seqs])
     return len(seqs), total & _U64
 
 
@@ -170,7 +170,7 @@ class Followed(MemberSet):
             extra = delta.extras.get(seq, PLAIN)
             current = state.channels.get(channel, NO_CLIENTS).get(client)
             if current == seq:  # the member is stored already, so only a higher version is news
-                if extra[VERSION] > state.extras.get(seq, PLAIN)[VERSION]:
+                if extra.version > state.extras.get(seq, PLAIN).version:
                     self._set_version(state, channel, client, seq, extra, change)
                 continue
             if contains(known, seq):
@@ -193,6 +193,7 @@ class Followed(MemberSet):
         for state in self._owners.values():
             if (clients := state.channels.pop(channel, None)) is not None:
                 state.drop_groups(channel)  # its queue groups
+                state.prefetching.pop(channel, None)
                 # A subscriber to a pattern is an unlisted member whose `channel` is that pattern.
                 # `touch` invalidates the cached routes of the channels that the pattern may match.
                 if state.unlisted.pop(channel, None):
@@ -215,8 +216,7 @@ class Followed(MemberSet):
             state, seqs = self._expired[-1]
             size = seqs_max or len(seqs)
             for seq in seqs[-size:]:
-                version, _, _ = state.extras.pop(seq, PLAIN)
-                state.seqs.remove(seq, version)
+                state.seqs.remove(seq, state.extras.pop(seq, PLAIN).version)
             del seqs[-size:]
             if not seqs:
                 self._expired.pop()
@@ -268,10 +268,20 @@ class ShardedMembers(MemberSet):
             return super().grouped(owner, channel)
         return self.followed.grouped(owner, channel)
 
-    def unlisted(self, owner: NodeId, channel: str) -> Mapping[str, bytes]:
+    def unlisted(self, owner: NodeId, channel: str) -> Mapping[str, Traits]:
         if owner in self._owners:
             return super().unlisted(owner, channel)
         return self.followed.unlisted(owner, channel)
+
+    def prefetching(self, owner: NodeId, channel: str) -> Collection[str]:
+        if owner in self._owners:
+            return super().prefetching(owner, channel)
+        return self.followed.prefetching(owner, channel)
+
+    def without_queue(self, owner: NodeId, channel: str) -> Collection[str]:
+        if owner in self._owners:
+            return super().without_queue(owner, channel)
+        return self.followed.without_queue(owner, channel)
 
     def any_live(self, owner: NodeId, ranges: Ranges) -> bool:
         return super().any_live(owner, ranges) or self.followed.any_live(owner, ranges)

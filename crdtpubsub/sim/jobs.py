@@ -550,7 +550,7 @@ class Work:
 
 
 def _subscribe_to_pattern(process: Process) -> None:
-    process.feed(lambda writer: writer.join(_SCOPE, "wo*", "all", meta=PATTERN))
+    process.feed(lambda writer: writer.join(_SCOPE, "wo*", "all", traits=PATTERN))
 
 
 def _may_have_moved(call: _Call, client: str) -> bool:

@@ -17,7 +17,7 @@ from itertools import combinations
 from random import Random
 from typing import Final
 
-from crdtpubsub._crdt.delta import INVISIBLE, PATTERN
+from crdtpubsub._crdt.delta import INVISIBLE, PATTERN, USUAL, Traits
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub.config import Config
 from crdtpubsub.names import DEFAULT_SCOPE
@@ -84,7 +84,16 @@ class _Script(FaultInjector):
             scope = SIDE
         roll = rng.random()
         if roll < 0.45:
-            world.join(i, channel, client, meta=self._draw_meta(), scope=scope)
+            meta, traits = self._draw_membership()
+            world.join(
+                i,
+                channel,
+                client,
+                meta=meta,
+                visible=traits.visible,
+                is_pattern=traits.is_pattern,
+                scope=scope,
+            )
         elif roll < 0.62:
             world.leave(i, channel, client, scope=scope)
         elif roll < 0.78:
@@ -106,15 +115,15 @@ class _Script(FaultInjector):
             world.slots[i].publish(*burst)
         self.summary.ops += 1
 
-    def _draw_meta(self) -> bytes | None:
-        """Return no metadata, random bytes, or the marker of an unlisted member."""
+    def _draw_membership(self) -> tuple[bytes | None, Traits]:
+        """Return the metadata and the traits of a join."""
         if self.rng.random() >= 0.3:
-            return None
+            return None, USUAL
         meta = self.rng.randbytes(3)
         first_byte, second_byte, _ = meta
         if first_byte < 64:  # a quarter of these members is unlisted, half of them in each way
-            return INVISIBLE if second_byte < 128 else PATTERN
-        return meta
+            return None, INVISIBLE if second_byte < 128 else PATTERN
+        return meta, USUAL
 
     # ---------------------------------------------------------------- phases
 

@@ -30,7 +30,7 @@ from operator import methodcaller
 from random import Random
 from typing import TYPE_CHECKING, Final
 
-from crdtpubsub._crdt.delta import PATTERN
+from crdtpubsub._crdt.delta import PATTERN, USUAL
 from crdtpubsub._crdt.marks import DECLARED, MEMBERS, mark_of
 from crdtpubsub._crdt.token import Token
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
@@ -85,7 +85,7 @@ def _lacks_changes(follower: ShardedState, written: _Written, channel: str) -> b
     owner = written.owner.node
     versions = {}  # that the follower holds, by sequence number
     for seq in follower.members.clients(owner, channel).values():
-        version, _group, _meta = follower.members.attributes(owner, seq)
+        version = follower.members.attributes(owner, seq).version
         versions[seq] = version
     still_live = written.live.keys() & written.state.members.clients(owner, channel).values()
     lacks_join_or_update = any(versions.get(seq, -1) < written.live[seq] for seq in still_live)
@@ -131,7 +131,7 @@ class Shards:
             if rng.random() < 0.5:  # peers may not notice that it was closed
                 self._open(process)
                 pattern = rng.choice(_PATTERNS)
-                process.feed(lambda writer: writer.join(SHARDED, pattern, _WATCHER, meta=PATTERN))
+                process.feed(lambda writer: writer.join(SHARDED, pattern, _WATCHER, traits=PATTERN))
         elif roll < 0.9:
             self._publish(process, channel)
         else:
@@ -142,16 +142,20 @@ class Shards:
         """Join or leave, sometimes with a pattern or a declaration, and sometimes take a token."""
         rng = self._rng
         meta = rng.randbytes(2) if rng.random() < 0.2 else None
+        traits = USUAL
         roll = rng.random()
         if roll < 0.15:
             channel = rng.choice(_PATTERNS)
             client = _WATCHER
-            meta = PATTERN
+            meta = None
+            traits = PATTERN
         elif roll < 0.25 and joins:  # `add_channel`
             client = DECLARATION
             meta = None
         if joins:
-            process.feed(lambda writer: writer.join(SHARDED, channel, client, meta=meta))
+            process.feed(
+                lambda writer: writer.join(SHARDED, channel, client, meta=meta, traits=traits)
+            )
         else:
             process.feed(lambda writer: writer.leave(SHARDED, channel, client))
         state = sharded_state(process)

@@ -18,6 +18,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, ClassVar, Final
 
+from crdtpubsub._crdt.delta import PATTERN, Traits
 from crdtpubsub._crdt.intervals import EMPTY, Ranges, union
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.engine.replication.writer import LocalWriter
@@ -253,20 +254,29 @@ class World(Medium):
         *,
         meta: object = None,
         group: str = "",
+        visible: bool = True,
+        is_pattern: bool = False,
         scope: str = DEFAULT_SCOPE,
     ) -> int:
         """Add a client of node `i` to a channel, or update its metadata.
 
-        `meta` is packed as on a node, except that `bytes` count as packed already.
+        `meta` is packed as on a node, except that `bytes` count as packed already. With
+        `is_pattern`, the client subscribes to `channel` as a pattern, and is not visible. A member
+        that is not visible has no metadata.
         """
         client = f"client-{i}" if client is None else client
         process = self._caller(i)
-        if meta is None or isinstance(meta, bytes):
+        traits = PATTERN if is_pattern else Traits(visible=visible)
+        if not traits.visible:
+            packed = None
+        elif meta is None or isinstance(meta, bytes):
             packed = meta
         else:
             packed = pack(meta, process.config.meta_bytes_max, "metadata")
         with self.checks.joining(process, scope, channel, client):
-            return process.feed(lambda writer: writer.join(scope, channel, client, group, packed))
+            return process.feed(
+                lambda writer: writer.join(scope, channel, client, group, packed, traits=traits)
+            )
 
     def update(self, i: int, channel: str, client: str, meta: object) -> int:
         """Replace the metadata of a client of node `i`, as `join` does. None clears it."""

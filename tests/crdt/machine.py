@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, invariant, multiple, rule
 
 from crdtpubsub._crdt import admission, memberset
-from crdtpubsub._crdt.delta import Delta, Extra, OwnerChange
+from crdtpubsub._crdt.delta import USUAL, Delta, Extra, OwnerChange, Traits
 from crdtpubsub._crdt.intervals import Ranges, contains, difference
 from crdtpubsub._crdt.memberset import MemberSet, Owner
 from crdtpubsub.names import DECLARATION, NodeId
@@ -73,12 +73,20 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
         client=some.clients,
         group=some.groups,
         meta=some.metas,
+        traits=some.traits,
     )
     def join_or_update(
-        self, at: NodeId, channel: str, client: str, group: str, meta: bytes | None
+        self,
+        at: NodeId,
+        channel: str,
+        client: str,
+        *,
+        group: str,
+        meta: bytes | None,
+        traits: Traits,
     ) -> Sent:
-        change, ranges = self.real[at].join(channel, client, group=group, meta=meta)
-        meaning = self.textbook[at].join(channel, client, group, meta)
+        change, ranges = self.real[at].join(channel, client, group=group, meta=meta, traits=traits)
+        meaning = self.textbook[at].join(channel, client, group, meta, traits)
         self.issued |= {add[:2] for add in meaning.adds}
         self.watch(at, change)
         if self.follows_textbook:
@@ -91,16 +99,23 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
         rows=st.lists(st.tuples(some.channels, some.clients), max_size=12),
         group=some.groups,
         meta=some.metas,
+        traits=st.dictionaries(some.clients, some.traits.filter(lambda traits: traits != USUAL)),
     )
     def join_many(
-        self, at: NodeId, rows: list[tuple[str, str]], group: str, meta: bytes | None
+        self,
+        at: NodeId,
+        rows: list[tuple[str, str]],
+        group: str,
+        meta: bytes | None,
+        traits: dict[str, Traits],
     ) -> Sent:
         """Join in bulk, which must equal joining one by one."""
         real, book = self.real[at], self.textbook[at]
         new = [row for row in dict.fromkeys(rows) if row[1] not in real.clients(at, row[0])]
-        change, seqs = real.add_many(rows, group=group, meta=meta or b"")
+        change, seqs = real.add_many(rows, group=group, meta=meta or b"", traits=traits)
         for channel, client in new:
-            self.issued |= {add[:2] for add in book.join(channel, client, group, meta).adds}
+            meaning = book.join(channel, client, group, meta, traits.get(client, USUAL))
+            self.issued |= {add[:2] for add in meaning.adds}
         self.watch(at, change)
         assert len(expand(seqs)) == len(new)
         return Sent(real.delta(at, seqs), book.send(at, expand(seqs)))
@@ -201,7 +216,7 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
             assert not pull
             return multiple()
         if self.follows_textbook:
-            versions = {b: book.extra(live.owner, b)[0] for b in alive}
+            versions = {b: book.extra(live.owner, b).version for b in alive}
             versions.update(dict.fromkeys(known - alive.keys(), TOP))
             ahead = {b for b, v in live.listed.items() if b in versions and versions[b] > v}
             behind = {b for b, v in live.listed.items() if versions.get(b, -1) < v}
@@ -248,7 +263,7 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
         for channel, client, seq, extra in change.updated:
             old_seq, old = seen[change.owner, channel, client]
             assert old_seq == seq
-            assert old[0] < extra[0]
+            assert old.version < extra.version
             seen[change.owner, channel, client] = (seq, extra)
 
     @invariant()

@@ -1,6 +1,6 @@
 """The reference model: a textbook OR-set that keeps every add and every tombstone for ever.
 
-The model shares no code with `crdtpubsub._crdt`, and has no ranges, index or checksums. A message
+The model shares no logic with `crdtpubsub._crdt`, and has no ranges, index or checksums. A message
 between two models is a `Meaning`: three plain sets about one owner.
 
 One rule is added to the textbook. An owner issues a client's second seq only after the first was
@@ -12,15 +12,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from crdtpubsub._crdt.delta import Extra, Traits
 from crdtpubsub.names import NodeId
-
-UNLISTED = (b"\xde\x00\x01\xa7visible\xc2", b"\xde\x00\x01\xa7pattern\xc3")
-"""Marks that are set at the join and never change afterwards."""
 
 Add = tuple[NodeId, int, str, str]  # owner, seq, channel, client
 Tomb = tuple[NodeId, int]
-Version = tuple[NodeId, int, int, str, bytes]  # owner, seq, version, group, meta
-Shown = tuple[NodeId, str, str, int, tuple[int, str, bytes]]
+Version = tuple[NodeId, int, Extra]  # owner, seq, extra
+Shown = tuple[NodeId, str, str, int, Extra]
 
 
 @dataclass(frozen=True)
@@ -61,9 +59,9 @@ class Textbook:
             b: (ch, cl) for o, b, ch, cl in self.adds if o == owner and (o, b) not in self.tombs
         }
 
-    def extra(self, owner: NodeId, seq: int) -> tuple[int, str, bytes]:
+    def extra(self, owner: NodeId, seq: int) -> Extra:
         """Return the extra with the highest version."""
-        return max(v[2:] for v in self.versions if v[:2] == (owner, seq))
+        return max((v[2] for v in self.versions if v[:2] == (owner, seq)), key=lambda x: x.version)
 
     def known(self, owner: NodeId) -> set[int]:
         """Return every seq that was added or removed."""
@@ -81,25 +79,27 @@ class Textbook:
 
     # -------------------------------------------------------------- writing
 
-    def join(self, channel: str, client: str, group: str, meta: bytes | None) -> Meaning:
+    def join(
+        self, channel: str, client: str, group: str, meta: bytes | None, traits: Traits
+    ) -> Meaning:
         """Add a member, or raise the version of a live one."""
         for seq, key in self.live(self.me).items():
             if key == (channel, client):
-                version, old_group, old_meta = self.extra(self.me, seq)
-                if meta is None or old_meta in UNLISTED or meta in UNLISTED:
-                    meta = old_meta
-                values = (group or old_group, meta)
-                if values == (old_group, old_meta):
+                old = self.extra(self.me, seq)
+                if meta is None or not old.traits.visible:
+                    meta = old.meta
+                if (group or old.group, meta) == (old.group, old.meta):
                     return Meaning(self.me)
+                extra = Extra(old.version + 1, group or old.group, meta, old.traits)
                 break
         else:
-            seq, version = max(self.known(self.me), default=0) + 1, -1
-            values = (group, meta or b"")
+            seq = max(self.known(self.me), default=0) + 1
+            extra = Extra(0, group, meta or b"", traits)
         meaning = Meaning(
             self.me,
             frozenset({(self.me, seq, channel, client)}),
             frozenset(),
-            frozenset({(self.me, seq, version + 1, *values)}),
+            frozenset({(self.me, seq, extra)}),
         )
         self.merge(meaning)
         return meaning

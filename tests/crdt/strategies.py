@@ -8,7 +8,7 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from crdtpubsub._crdt.delta import INVISIBLE, PATTERN, Delta, Extra
+from crdtpubsub._crdt.delta import INVISIBLE, PATTERN, USUAL, Delta, Extra, Traits
 from crdtpubsub._crdt.intervals import Ranges, contains, intersection, pairs
 from crdtpubsub._crdt.memberset import MemberSet
 from crdtpubsub.names import DECLARATION, NodeId
@@ -23,7 +23,10 @@ nodes = st.sampled_from(REPLICAS)
 channels = st.sampled_from(CHANNELS)
 clients = st.sampled_from(CLIENTS)
 groups = st.sampled_from(("", "g", "h"))
-metas = st.sampled_from((None, b"", b"1", b"2", INVISIBLE, PATTERN))
+metas = st.sampled_from((None, b"", b"1", b"2"))
+traits = st.sampled_from(
+    (USUAL, USUAL, INVISIBLE, PATTERN, Traits(has_queue=False), Traits(has_prefetch=True))
+)
 
 
 def flatten(seqs: set[int]) -> Ranges:
@@ -148,13 +151,15 @@ def histories(draw: st.DrawFn, *, rejoin: bool = True, steps: int = 25) -> Histo
         if kind == "join":
             serial += 1
             client = draw(clients) if rejoin else f"c{serial}"
-            _, ranges = at.join(draw(channels), client, group=draw(groups), meta=draw(metas))
+            _, ranges = at.join(
+                draw(channels), client, group=draw(groups), meta=draw(metas), traits=draw(traits)
+            )
             sent.append(at.delta(at.me, ranges))
         elif kind == "update":
             rows = sorted(at.listing(at.me))
             if rows:
                 channel, client, _, _ = draw(st.sampled_from(rows))
-                _, ranges = at.join(channel, client, meta=draw(metas))
+                _, ranges = at.join(channel, client, meta=draw(metas), traits=draw(traits))
                 sent.append(at.delta(at.me, ranges))
         elif kind == "remove":
             _, ranges = at.remove(owner := draw(nodes), draw(asked_ranges))

@@ -5,13 +5,14 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from crdtpubsub._crdt.delta import Delta
+from crdtpubsub._crdt.delta import USUAL, Delta, Traits
 from crdtpubsub._crdt.followed import ShardedMembers, narrowed, parts_of, tally_of
 from crdtpubsub._crdt.intervals import from_seqs, top
 from crdtpubsub._crdt.memberset import MemberSet
 from crdtpubsub.names import NodeId
 
 FOLLOWER, OWNER = NodeId("0a" * 16), NodeId("0b" * 16)
+TRAITS = {"ann": USUAL, "bob": Traits(has_prefetch=True), "cid": Traits(has_queue=False)}
 
 steps = st.lists(
     st.tuples(
@@ -33,7 +34,7 @@ def test_followed_channels_equal_the_owners(steps, random) -> None:  # type: ign
     for step, channel, client in steps:
         if step in ("join", "update"):
             meta = b"%d" % owner.next_seq if step == "update" else None
-            _change, to_push = owner.join(channel, client, meta=meta)
+            _change, to_push = owner.join(channel, client, meta=meta, traits=TRAITS[client])
             changed += to_push[:1]  # a range of one sequence number, or empty
         elif step == "leave":
             changed.append(owner.end(channel, client) or owner.next_seq)

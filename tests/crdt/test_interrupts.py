@@ -71,7 +71,7 @@ def test_interrupt_anywhere_in_a_join(again: bool) -> None:
         assert entries(a, A) in (entries(template, A), entries(after, A)), at
         a.join("y", "u", group="h", meta=b"2")
         (extra,) = (row[3] for row in a.listing(A) if row[0] == "y")
-        assert extra[1:] == ("h", b"2")
+        assert (extra.group, extra.meta) == ("h", b"2")
         check_indexes(a)
         if not broken:
             return

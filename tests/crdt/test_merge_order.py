@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 from itertools import permutations
 
-from crdtpubsub._crdt.delta import Delta
+from crdtpubsub._crdt.delta import Delta, Extra
 from crdtpubsub._crdt.memberset import MemberSet
 from crdtpubsub.names import DECLARATION, NodeId
 from tests.crdt.strategies import (
@@ -73,14 +73,14 @@ def test_latest_update_wins_and_restores_no_removed_member() -> None:
     sets[B].merge(add)
     updates = [join(sets[A], "x", "u", meta=b"1"), join(sets[A], "x", "u", meta=b"2")]
     for late in _every_order([add, *updates]):
-        assert entries(late, A) == {("x", "u", 1, (2, "", b"2"))}
+        assert entries(late, A) == {("x", "u", 1, Extra(2, "", b"2"))}
     removal = remove(sets[B], A, add)
     for late in _every_order([add, *updates, removal]):
         assert not members(late, "x")
     sets[A].merge(removal)
     again = join(sets[A], "x", "u", meta=b"3")
     for late in _every_order([add, *updates, removal, again]):
-        assert entries(late, A) == {("x", "u", 2, (0, "", b"3"))}
+        assert entries(late, A) == {("x", "u", 2, Extra(0, "", b"3"))}
 
 
 def test_channel_added_deleted_and_added_in_every_order() -> None:
@@ -106,6 +106,6 @@ def test_old_removal_keeps_a_new_membership() -> None:
     new = join(sets[A], "x", "u")
     assert new.ranges == (2, 3)
     for late in _every_order([old, delete, new]):
-        assert entries(late, A) == {("x", "u", 2, (0, "", b""))}
+        assert entries(late, A) == {("x", "u", 2, Extra(0, "", b""))}
     sets[A].merge(delete)
     assert members(sets[A], "x") == {(A, "u")}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from crdtpubsub._crdt.delta import Delta
+from crdtpubsub._crdt.delta import Delta, Extra
 from crdtpubsub._crdt.memberset import MemberSet, SeqsClaimed
 from crdtpubsub.names import DECLARATION
 from tests.crdt.planted import PLANTED, caught_by
@@ -29,7 +29,7 @@ def test_only_the_owner_adds_its_members() -> None:
     before = canonical(mine)
     with pytest.raises(SeqsClaimed):
         mine.merge(Delta(A, (1, 3), {"x": {"u": 1}}))
-    mine.merge(Delta(A, (1, 2), {"x": {"u": 1}}, {1: (9, "g", b"forged")}))
+    mine.merge(Delta(A, (1, 2), {"x": {"u": 1}}, {1: Extra(9, "g", b"forged")}))
     mine.merge(Delta(A, (), {}))
     _, tell, pull = mine.merge_live(A, (1, 9), {1: 9, 5: 0})
     assert (tell, pull) == ((), ())
@@ -52,7 +52,7 @@ def test_reopened_scope_continues_the_sequence_numbers() -> None:
     other.add_owner(A)
     other.merge(delta)
     other.merge(again.delta(A, again.seen(A)))
-    assert entries(other, A) == {("x", "u", 2, (0, "", b""))}
+    assert entries(other, A) == {("x", "u", 2, Extra(0, "", b""))}
 
 
 def test_members_of_unknown_owners_are_ignored() -> None:

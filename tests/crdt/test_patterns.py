@@ -76,9 +76,9 @@ def test_new_pattern_invalidates_only_its_own_channels(shape):
 def test_patterns_without_subscribers_are_dropped_on_all_nodes():
     here, there = MemberSet(ME), MemberSet(PEER)
     there.add_owner(ME)
-    here.add("kept.*", "ann", meta=PATTERN)
+    here.add("kept.*", "ann", traits=PATTERN)
     for number in range(500):
-        here.add(f"user-{number}.*", "bob", meta=PATTERN)
+        here.add(f"user-{number}.*", "bob", traits=PATTERN)
         there.merge(here.delta(ME, here.seen(ME)))
         here.end(f"user-{number}.*", "bob")
     for members in (here, there):

@@ -38,7 +38,7 @@ def recount(live: dict[int, int]) -> int:
 
 def compare(seqs: SeqIndex, live: dict[int, int], asked: set[int]) -> None:
     ranges = flatten(asked)
-    extras = {b: (v, "", b"") for b, v in live.items() if v}
+    extras = {b: Extra(v, "", b"") for b, v in live.items() if v}
     assert len(seqs) == len(live)
     assert seqs.sum == recount(live)
     assert list(seqs.within(ranges)) == sorted(asked & live.keys())
@@ -82,7 +82,7 @@ def test_sequential_entries_are_stored_as_if_one_by_one(
             live[seq] = 5 if kind == 3 else 0
             one_by_one.put(seq, (f"c{kind % 2}", f"u{seq}"), live[seq])
         if kind == 3:
-            versions[seq] = (5, "", b"")
+            versions[seq] = Extra(5, "", b"")
     seqs.put_run(first, run, versions)
     for each in (seqs, one_by_one):
         compare(each, live, seqs_of(asked))

@@ -71,11 +71,8 @@ def leaves_confirmed(dispatcher: Dispatcher, until: float, *, has_workers: bool)
 def _has_sharded_workers(engine: Engine, scope: str) -> bool:
     if engine.sharded_state(scope) is None:
         return False
-    for _channel, _client, _seq, attributes in engine.member_set(scope).listing(engine.me):
-        _version, group, _meta = attributes
-        if group:
-            return True
-    return False
+    listing = engine.member_set(scope).listing(engine.me)
+    return any(extra.group for _channel, _client, _seq, extra in listing)
 
 
 def _ask_peers(engine: Engine, scope: str) -> Query:

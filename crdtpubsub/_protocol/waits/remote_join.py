@@ -23,7 +23,6 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
-from crdtpubsub._crdt.delta import UNLISTED
 from crdtpubsub._protocol.delivery.dispatcher import Dispatcher
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.responses.requests import PendingRequest
@@ -32,7 +31,7 @@ from crdtpubsub._protocol.engine.replication.silent_peers import SILENT_S
 from crdtpubsub._protocol.waits.digests import CatchUp
 from crdtpubsub._protocol.waits.members import CLIENT, MemberWait
 from crdtpubsub._protocol.waits.steps import Steps
-from crdtpubsub._protocol.wire.messages import RENEW
+from crdtpubsub._protocol.wire.messages import JOIN, JOIN_INVISIBLE, JOIN_WITH_META, RENEW
 
 HIDDEN_S: Final = 0.05
 """A join `for_integration` waits this long for a hidden owner: enough to send the invitation."""
@@ -51,6 +50,7 @@ class RemoteJoin:
         meta: bytes | None,
         group: str,
         *,
+        visible: bool,
         for_integration: bool,
     ) -> None:
         """`to` names the client and the channel, and has `meta` as its payload."""
@@ -61,6 +61,7 @@ class RemoteJoin:
         self._owner = to.owner
         self._meta = meta
         self._group = group
+        self._visible = visible
         self._renews = for_integration
         self._awaits_hidden_until = dispatcher.clock() + HIDDEN_S if for_integration else inf
         self._arrival_max_s = SILENT_S if for_integration else inf
@@ -75,19 +76,21 @@ class RemoteJoin:
         owner_wait = MemberWait(dispatcher, CLIENT, self._to.scope, owner=self._owner)
         yield from self._unless_hidden(owner_wait.steps(timeout_s / 2))
         self._version_before = self._version()
-        # Step 2. The invitation's value says what happens if the client is a member already.
-        if self._renews:
-            value = RENEW  # a new membership replaces the old one
-        elif self._meta is None:
-            value = 0  # a member keeps its metadata
-        else:
-            value = 1  # the payload replaces the metadata
-        dispatcher.requests.invite(self.pending, self._to, self._group, value, timeout_s)
+        # Step 2.
+        dispatcher.requests.invite(self.pending, self._to, self._group, self._value(), timeout_s)
         yield from self._unless_hidden(self._wait_for_answer())
         if self.pending.outcome is Outcome.DELIVERED:  # step 3: the owner has added the client
             round_trip_s = self._engine.cluster.round_trips.to(self._owner)
             until = min(until, dispatcher.clock() + self._arrival_max_s + round_trip_s)
             yield from self._unless_hidden(self._wait_for_membership(until))
+
+    def _value(self) -> int:
+        """Return the invitation's value, which says what it asks for."""
+        if self._renews:
+            return RENEW
+        if not self._visible:
+            return JOIN_INVISIBLE
+        return JOIN if self._meta is None else JOIN_WITH_META
 
     def _unless_hidden(self, steps: Steps) -> Steps:
         """Run these steps, but stop if the owner is hidden after `_awaits_hidden_until`."""
@@ -131,8 +134,7 @@ class RemoteJoin:
         seq = members.clients(self._owner, self._to.channel).get(self._to.client)
         if seq is None:
             return None
-        version, _, _ = members.attributes(self._owner, seq)
-        return seq, version
+        return seq, members.attributes(self._owner, seq).version
 
     def _is_applied_here(self) -> bool:
         """Return whether this node's member set shows the result of the join."""
@@ -146,10 +148,9 @@ class RemoteJoin:
             return True
         # The member is unchanged, so the join is done only if it asked for no change.
         seq, _ = current
-        _, group, meta = self._engine.member_set(self._to.scope).attributes(self._owner, seq)
-        if self._group and self._group != group:
+        extra = self._engine.member_set(self._to.scope).attributes(self._owner, seq)
+        if self._group and self._group != extra.group:
             return False
-        # An unlisted member has a marker as its metadata, which no second join adds or removes.
-        if self._meta in UNLISTED or meta in UNLISTED:
+        if not extra.traits.visible:  # a second join gives an unlisted member no metadata
             return True
-        return self._meta is None or self._meta == meta
+        return self._meta is None or self._meta == extra.meta

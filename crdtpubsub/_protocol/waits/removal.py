@@ -40,7 +40,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import starmap
 from typing import Final
 
-from crdtpubsub._crdt.delta import PATTERN
+from crdtpubsub._crdt.delta import USUAL
 from crdtpubsub._crdt.intervals import EMPTY, Ranges, from_seqs
 from crdtpubsub._crdt.token import Token, Writes
 from crdtpubsub._protocol.delivery.buffers.entry import QueueEntry
@@ -299,7 +299,7 @@ class RemovalCall:
                 found = [
                     members.clients(owner, channel).get(client)
                     for _, channel, client in rows[start : start + size]
-                    if members.unlisted(owner, channel).get(client) != PATTERN
+                    if not members.unlisted(owner, channel).get(client, USUAL).is_pattern
                 ]
                 # Leave out the clients that are no members, and those that are named twice.
                 yield owner, [*dict.fromkeys(filter(None, found))]

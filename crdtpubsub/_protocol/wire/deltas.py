@@ -78,15 +78,15 @@ def _share_names(entries: dict[str, dict[str, int]]) -> None:
 def _check_extras(extras: dict[int, Extra], live: set[int]) -> None:
     if not live.issuperset(extras):
         refuse("an extra of a sequence number that is not listed")
-    groups: dict[str, str] = {}  # the members of a queue group share one `str`
-    for seq, extra in extras.items():
-        version, group, meta = extra
-        if not 0 <= version <= U32_MAX:
-            bad("version", version)
-        if len(meta) > META_BYTES_MAX:
+    for extra in extras.values():
+        traits = extra.traits
+        if not 0 <= extra.version <= U32_MAX:
+            bad("version", extra.version)
+        if len(extra.meta) > META_BYTES_MAX:
             refuse(f"metadata beyond {META_BYTES_MAX} bytes")
-        if group:
-            check_name("queue group", group)
-            extras[seq] = version, groups.setdefault(group, group), meta
-        elif extra == PLAIN:  # senders omit it
+        if extra.group:
+            check_name("queue group", extra.group)
+        if traits.is_pattern and traits.visible:
+            refuse("a pattern that is visible")
+        if extra == PLAIN:  # senders omit it
             refuse("an extra that says nothing")

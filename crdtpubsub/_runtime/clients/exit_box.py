@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from crdtpubsub._crdt.delta import Traits
 from crdtpubsub._runtime.clients.inbox import Inbox
 from crdtpubsub._runtime.clients.mailbox import ClientOptions, Mailbox, QueueTotals
 from crdtpubsub._runtime.clients.message import Exit, Message, Run
@@ -19,7 +20,7 @@ class ExitBox(Inbox):
 
     __slots__ = ("_fan_out", "_queue")
 
-    takes_messages = False
+    traits = Traits(has_queue=False)
     dropped = expired = 0
     gets_requests = False
 

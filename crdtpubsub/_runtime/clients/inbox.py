@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import ClassVar, Final, Literal
 
+from crdtpubsub._crdt.delta import USUAL, Traits
 from crdtpubsub._runtime.clients.message import Exit, Message, Run
 from crdtpubsub._util.concurrency.bell import Bell
 
@@ -25,8 +26,8 @@ class Inbox:
 
     __slots__ = ("channels", "client", "closed", "outlives_drain", "replaces", "scope")
 
-    takes_messages: ClassVar[bool] = True
-    has_prefetch: ClassVar[bool] = False
+    traits: ClassVar[Traits] = USUAL  # of its visible memberships
+    has_prefetch: ClassVar[bool] = False  # as in `traits`; each read checks it
 
     bell: Bell  # wakes the readers that wait for an item
     dropped: int  # messages lost to overflow

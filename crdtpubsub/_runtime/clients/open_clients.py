@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from crdtpubsub._crdt.delta import Traits
 from crdtpubsub._protocol.engine.effects import GapCause
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._runtime.clients.fan_out import FanOut
@@ -70,6 +71,9 @@ class OpenClients:
         if mailbox is None or mailbox.closed or self._status.draining:
             return False
         return mailbox.scope == scope
+
+    def traits_of(self, client: str) -> Traits:
+        return self.mailboxes[client].traits
 
     def handles_gaps(self, client: str) -> bool:
         return client in self.gap_mailboxes or self.mailbox_of(client) is None

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from crdtpubsub._crdt.delta import Traits
 from crdtpubsub._runtime.clients.mailbox import ClientOptions, Mailbox, QueueTotals
 from crdtpubsub._runtime.clients.message import Exit, Message
 
@@ -17,6 +18,7 @@ class PrefetchMailbox(Mailbox):
 
     __slots__ = ("_on_place_freed", "_prefetch", "_refused_bytes", "_waiting_readers", "end_wait")
 
+    traits = Traits(has_prefetch=True)
     has_prefetch = True
 
     def __init__(

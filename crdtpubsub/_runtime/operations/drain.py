@@ -107,7 +107,7 @@ class Drain:
         # keeps a copy of the members, by which this node routes the messages that still arrive.
         self._core.scopes[scope].departed.on_leaving(rows)
         self._keep_metas(scope, rows)
-        if any(group for _, _, _, (_version, group, _meta) in rows):
+        if any(extra.group for _, _, _, extra in rows):
             self.has_workers = True
         return self._core.leave(scope, [(channel, client) for channel, client, _, _ in rows])
 
@@ -118,8 +118,7 @@ class Drain:
             mailbox = self._core.mailboxes.get(client)
             seq = members.clients(members.me, channel).get(client)
             if mailbox is not None and seq is not None:
-                _version, _group, meta = members.attributes(members.me, seq)
-                self._last_metas[channel, mailbox] = meta
+                self._last_metas[channel, mailbox] = members.attributes(members.me, seq).meta
 
     def last_meta(self, channel: str, mailbox: Inbox) -> bytes | None:
         """Return the packed metadata of a member that the drain has made leave, or else None."""

@@ -14,7 +14,6 @@ from __future__ import annotations
 from heapq import nsmallest
 from typing import Final
 
-from crdtpubsub._crdt.delta import UNLISTED
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer
 from crdtpubsub._protocol.wire.limits import PAGE_ROWS_MAX
@@ -64,9 +63,9 @@ def _page(engine: Engine, request: PageRequest, asker: KnownPeer) -> Page:
         if index == PAGE_ROWS_MAX or size >= PAGE_BYTES:
             next_seq = seq
             break
-        _version, group, meta = state.members.attributes(request.owner, seq)
-        if client != DECLARATION and meta not in UNLISTED:
-            rows.append((client, group, meta))
-            size += len(client) + len(group) + len(meta)
+        extra = state.members.attributes(request.owner, seq)
+        if client != DECLARATION and extra.traits.visible:
+            rows.append((client, extra.group, extra.meta))
+            size += len(client) + len(extra.group) + len(extra.meta)
     asker.allowance.spend(len(rows) + len(clients) // MEMBERS_PER_UNIT)
     return Page(request.id, tuple(rows), next_seq)

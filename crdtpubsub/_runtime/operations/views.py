@@ -7,7 +7,7 @@ A member list is sorted by node and client id. `Views.members` gets it in the ch
     no list is cached, and the channel is small        build the list under the lock
     no list is cached, and the channel is large        build it outside the lock, and then patch it
 
-Lists omit the invisible members and those with a pattern, whose metadata is a marker in `UNLISTED`.
+Lists omit the invisible members and those with a pattern.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
 from typing import Final, Generic, Protocol, TypeVar
 
-from crdtpubsub._crdt.delta import UNLISTED
 from crdtpubsub._crdt.owner import Listing
 from crdtpubsub._protocol.waits.removal import owners_with_unknown_members
 from crdtpubsub._runtime.clients.member_cache import CachedMembers, MemberCache
@@ -129,10 +128,12 @@ class Views(Generic[M]):
             seq = members.clients(owner, channel).get(client)
             current: list[M] = []  # the member as it is now; empty if it is not listed
             if seq is not None and engine.is_visible(owner):
-                version, group, meta = members.attributes(owner, seq)
-                if meta not in UNLISTED:
+                extra = members.attributes(owner, seq)
+                if extra.traits.visible:
                     down = False
-                    member = self._member(channel, client, owner, meta, down, group, seq, version)
+                    member = self._member(
+                        channel, client, owner, extra.meta, down, extra.group, seq, extra.version
+                    )
                     current = [member]
             at = bisect_left(patched, key, key=_sort_key)
             was_listed = at < len(patched) and _sort_key(patched[at]) == key
@@ -173,17 +174,19 @@ class Views(Generic[M]):
         member = self._member
         down = False  # `engine.members` omits hidden owners, and also the unlisted members
         for owner, client, seq in engine.members(self._scope, channel):
-            version, group, meta = attributes_of(owner, seq)
-            found.append(member(channel, client, owner, meta, down, group, seq, version))
+            extra = attributes_of(owner, seq)
+            found.append(
+                member(channel, client, owner, extra.meta, down, extra.group, seq, extra.version)
+            )
         return tuple(found)
 
     def _to_members(self, listings: Iterable[tuple[NodeId, bool, Listing]]) -> list[M]:
         member = self._member
         return [
-            member(channel, client, owner, meta, down, group, seq, version)
+            member(channel, client, owner, extra.meta, down, extra.group, seq, extra.version)
             for owner, down, listing in listings
-            for channel, client, seq, (version, group, meta) in listing
-            if meta not in UNLISTED
+            for channel, client, seq, extra in listing
+            if extra.traits.visible
         ]
 
     def count(self, channel: str) -> int:

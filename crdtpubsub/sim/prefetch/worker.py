@@ -77,7 +77,8 @@ class SimulatedWorker:
         process.queues[client] = self._put
         if self.prefetch is not None:
             process.dispatcher.offers.add_worker(client, self)
-        process.feed(lambda writer: writer.join(scope, channel, client, group))
+        traits = process.traits_of(client)
+        process.feed(lambda writer: writer.join(scope, channel, client, group, traits=traits))
 
     @property
     def member(self) -> GroupMember:

@@ -253,7 +253,7 @@ def test_claims_about_own_members_change_none_of_them() -> None:
     for seq, delta in enumerate((forged, loud)):
         node.receive(frame_from(PEER, msg.Deltas(DEFAULT_SCOPE, (delta,)), seq=2 + seq), 100, 0.3)
     assert node.members(DEFAULT_SCOPE, "room") == ((ME, "alice", 1),)
-    assert node.member_set(DEFAULT_SCOPE).attributes(ME, 1)[0] == 0
+    assert node.member_set(DEFAULT_SCOPE).attributes(ME, 1).version == 0
 
 
 def test_any_node_may_remove_a_member_and_it_gets_one_exit() -> None:

@@ -152,12 +152,16 @@ class Notation:
         members = []
         for channel, clients in delta.entries.items():
             for client, seq in clients.items():
-                version, group, meta = delta.extras.get(seq, PLAIN)
+                extra = delta.extras.get(seq, PLAIN)
                 parts = [
                     f"{seq}={channel}/{client}",
-                    self._field("version", version),
-                    self._field("group", group),
-                    self._field("meta", meta),
+                    self._field("version", extra.version),
+                    self._field("group", extra.group),
+                    self._field("meta", extra.meta),
+                    "" if extra.traits.visible else "visible=False",
+                    "is_pattern" if extra.traits.is_pattern else "",
+                    "" if extra.traits.has_queue else "has_queue=False",
+                    "has_prefetch" if extra.traits.has_prefetch else "",
                 ]
                 members.append(" ".join(filter(None, parts)))
         return f"{self.names[delta.owner]}: {format_ranges(delta.ranges)} {{{', '.join(members)}}}"

@@ -6,13 +6,13 @@ from contextlib import suppress
 
 import pytest
 
-from crdtpubsub._crdt.delta import Delta
+from crdtpubsub._crdt.delta import Delta, Extra
 from crdtpubsub._protocol.wire.encode import Encoder
 from crdtpubsub._protocol.wire.messages import Deltas, Goodbye, PipedPush, PipeProbe
 from crdtpubsub._protocol.wire.pipe_entries import decode_entries, encode_entry
 from crdtpubsub.errors import WireError
 
-PUSH = Deltas("s", (Delta("0a" * 16, (3, 5), {"room": {"ann": 4}}, {4: (0, "g", b"\x01")}),))
+PUSH = Deltas("s", (Delta("0a" * 16, (3, 5), {"room": {"ann": 4}}, {4: Extra(0, "g", b"\x01")}),))
 ENTRY = encode_entry(Encoder().record(PUSH), False, True, 4, (2, 7))
 
 

@@ -352,8 +352,7 @@ class Requests:
     ) -> None:
         """Ask the owner of a client to join it to a channel.
 
-        `value` decides about an existing membership: 0 keeps its metadata, 1 replaces that by the
-        payload, and `RENEW` replaces the whole membership.
+        `value` is `JOIN`, or one of the other values that are described there.
         """
         assert to.owner is not None
         self._order.queue_preceding(to)

@@ -22,6 +22,8 @@ from crdtpubsub._protocol.wire.messages import (
     DEMAND,
     DISCARD,
     INVITE,
+    JOIN_INVISIBLE,
+    JOIN_WITH_META,
     MESSAGE,
     OFFER,
     RENEW,
@@ -77,20 +79,16 @@ class Arrivals:
             cluster.counters["publications_late"] += len(batch.payloads)
         elif first.kind == INVITE:
             cluster.counters["confirmed_received"] += 1
-            # An invitation is alone in its batch. Its value says what the sender asks for:
-            #   0        join the client, and keep any metadata that it has
-            #   1        join the client, with the payload as its metadata
-            #   REVOKE   end the membership
-            #   RENEW    join the client, and replace an existing membership by a new one
+            # An invitation is alone in its batch. Its value says what the sender asks for.
             value = batch.values[0]
             if value == REVOKE:
                 changed = self._invitations.revoke(first)
                 refused = 0
             else:
-                renews = value == RENEW
-                has_meta = value != 0 and not renews
-                meta = batch.payloads[0] if has_meta else None
-                changed, refused = self._invitations.accept(first, meta, sender, now, renews=renews)
+                meta = batch.payloads[0] if value == JOIN_WITH_META else None
+                changed, refused = self._invitations.accept(
+                    first, meta, sender, now, renews=value == RENEW, visible=value != JOIN_INVISIBLE
+                )
             cluster.out.append(Invited(sender, batch.numbers[0], changed, refused))
         else:
             age = cluster.inbound.ages.get(sender)  # a record before the batch, if it has waited

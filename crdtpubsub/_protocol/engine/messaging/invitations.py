@@ -10,6 +10,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from crdtpubsub._crdt.intervals import from_seqs
 from crdtpubsub._protocol.engine.replication.replication import LocalClients
 from crdtpubsub._protocol.engine.replication.writer import LocalWriter
@@ -29,7 +31,14 @@ class Invitations:
         self._clients = clients
 
     def accept(
-        self, invite: Envelope, meta: bytes | None, sender: NodeId, now: float, *, renews: bool
+        self,
+        invite: Envelope,
+        meta: bytes | None,
+        sender: NodeId,
+        now: float,
+        *,
+        renews: bool,
+        visible: bool,
     ) -> tuple[int, int]:
         """Join a client. Return how many clients joined, and how many were refused at a limit.
 
@@ -59,7 +68,8 @@ class Invitations:
             return 0, 1
         if renews:
             writer.renew(invite.scope, invite.channel, invite.client)
-        writer.join(invite.scope, invite.channel, invite.client, invite.group, meta)
+        traits = replace(self._clients.traits_of(invite.client), visible=visible)
+        writer.join(invite.scope, invite.channel, invite.client, invite.group, meta, traits=traits)
         # The inviter may ask other nodes whether they have seen the join. A sharded node sees only
         # the version of this node's marks, so that version must cover the join.
         state.raise_version()

@@ -20,7 +20,6 @@ from typing import Final
 
 from msgspec import Struct
 
-from crdtpubsub._crdt.delta import VERSION
 from crdtpubsub._protocol.engine.effects import ClosePipe, ProbePipe, PushToPipes
 from crdtpubsub._protocol.engine.events import PipesWritten
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
@@ -146,7 +145,7 @@ class PipeWriter:
         if not is_only_delta:
             top = max([each.ranges[-1] for each in record.deltas if each.owner == delta.owner])
         # An update takes the link, which wakes the peer's watchers at once.
-        has_update = any([extra[VERSION] for extra in delta.extras.values()])  # noqa: C419
+        has_update = any([extra.version for extra in delta.extras.values()])  # noqa: C419
         # A rejoin would end the old membership at once, ahead of the messages before the leave.
         suits_pipes = is_only_delta and not state.ledger.has_rejoin(delta)
         pipes = self.proved[state]

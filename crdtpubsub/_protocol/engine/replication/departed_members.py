@@ -50,9 +50,9 @@ class DepartedMembers:
         """
         self.is_draining = True
         self._router.drop_routes()
-        for channel, client, _seq, (_version, group, meta) in rows:
+        for channel, client, _seq, extra in rows:
             if seq := self._replicated.clients(self._replicated.me, channel).get(client):
-                self._copies.add(channel, client, group=group, meta=meta)
+                self._copies.add(channel, client, group=extra.group, traits=extra.traits)
                 self._names_by_former_seq[seq] = channel, client
 
     def confirmation_query(self, ask_peers: Callable[[], Query]) -> Query:

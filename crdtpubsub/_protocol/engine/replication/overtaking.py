@@ -241,6 +241,5 @@ def _first_joins(members: MemberSet, question: _Question, count_max: int) -> Del
         entries.setdefault(channel, {})[client] = seq
         if extra != PLAIN:
             extras[seq] = extra
-        _, group, meta = extra
-        size_bytes += len(channel) + len(client) + len(group) + len(meta)
+        size_bytes += len(channel) + len(client) + len(extra.group) + len(extra.meta)
     return Delta(owner, (first, beyond) if first < beyond else EMPTY, entries, extras)

@@ -31,7 +31,7 @@ class Room:
     ("channel", "client", "options", "awaited_seq"),
     [
         ("room", "ann", {}, 1),
-        ("*", "ann", {"meta": PATTERN}, 1),
+        ("*", "ann", {"traits": PATTERN}, 1),
         ("hall", "ann", {}, 2),
         ("room", "ann", {"group": "workers"}, 2),
         ("room", DECLARATION, {}, 2),

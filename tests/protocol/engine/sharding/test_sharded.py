@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from crdtpubsub._crdt.delta import Delta
+from crdtpubsub._crdt.delta import Delta, Extra
 from crdtpubsub._crdt.marks import OwnMarks, mark_of, marks_scope, pack_marks
 from crdtpubsub._protocol.engine import events as ev
 from crdtpubsub._protocol.engine.engine import Engine
@@ -50,7 +50,7 @@ def node_with_sharded_peer() -> Engine:
     marks = pack_marks(map(mark_of, ("room", "attic")))
     node.receive(frame_from(PEER, msg.Marks(SECOND, 0, 3, marks), seq=2), 100, 0.2)
     node.writer(0.2).follow(CHAT, "room")
-    listed = Delta(PEER, (1, 3), {"room": {"her": 1}}, {1: (0, "", b"m")})
+    listed = Delta(PEER, (1, 3), {"room": {"her": 1}}, {1: Extra(0, "", b"m")})
     node.receive(frame_from(PEER, msg.Members(SECOND, "room", listed, 3), seq=3), 100, 0.2)
     asked = msg.Follow(SECOND, "room", msg.DigestEntry(ME, (), 0, 0))
     node.receive(frame_from(PEER, asked, seq=4), 100, 0.2)
