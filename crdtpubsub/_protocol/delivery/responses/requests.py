@@ -42,7 +42,6 @@ from crdtpubsub._protocol.delivery.prefetch.pool import WaitingJob
 from crdtpubsub._protocol.delivery.prefetch.signals import PoolName
 from crdtpubsub._protocol.delivery.prefetch.waiting import WaitingJobs
 from crdtpubsub._protocol.delivery.responses.questions import Question, Questions
-from crdtpubsub._protocol.delivery.responses.queueless import members_with_queues, prefer_members
 from crdtpubsub._protocol.delivery.responses.revocations import Invitation, Revocations
 from crdtpubsub._protocol.engine.effects import Answered, Report
 from crdtpubsub._protocol.engine.engine import Engine
@@ -413,12 +412,7 @@ class Requests:
                 return
             age_ms = 0 if since is None else int(1000 * (pending.sent_at - since))
             took, full = self._driver.offer_request(owner, row, clients, age_ms)
-            outcome = outcome_of(took, full)
-            if outcome.refused:
-                listed = members_with_queues(engine, self._driver, envelope)
-                if listed is not None:  # the client has no message queue at all
-                    self.on_no_queue(owner, number, listed)
-            questions.on_answer(owner, number, outcome, clients=0)
+            questions.on_answer(owner, number, outcome_of(took, full), clients=0)
             return
         try:
             questions.send(row, (pending,), number, deadline, since)
@@ -488,18 +482,6 @@ class Requests:
             pending.kind == INVITE
         ):  # its caller is a generator in `_protocol/waits/`, which progress resumes
             self._driver.on_progress(Answered(pending.message.scope, pending.owner))
-
-    def on_no_queue(self, owner: NodeId, number: int, listed: bytes) -> None:
-        """Handle the refusal of a client without a message queue, such as a browser tab.
-
-        Such a client can never take a request. `listed` names the owner's members of the channel
-        that have a queue, and later requests prefer those.
-        """
-        pending = self._questions.open.get((owner, number))
-        if isinstance(pending, PendingRequest):
-            message = pending.message
-            if message.owner is None:
-                prefer_members(self._engine, message.scope, message.channel, owner, listed)
 
     def _unload(self, member: GroupMember) -> None:
         load = self._load.pop(member, 0)

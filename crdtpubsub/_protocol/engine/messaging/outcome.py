@@ -1,14 +1,8 @@
 """`Outcome`: what happened to a message at one node, and how that node reports it.
 
-The node answers a confirmed message with one integer. `took` clients have queued the message, and
-`full` clients had no room for it:
-
-    below REFUSALS (2**32)    `took`
-    REFUSALS                  the node has no such member
-    REFUSALS + 1              no client took it, and some were full
-    from BOTH_COUNTS (2**62)  `took` in the low `COUNT_BITS` bits, and `full` above them
-
-A confirmed message gets the last form, and a request or an invitation one of the first three.
+A node answers a confirmed message, an invitation, or a request that it refuses, with two counts:
+`took` clients have accepted the message, and `full` clients had no room for it. If both are 0, the
+node has no such member.
 """
 
 from __future__ import annotations
@@ -16,7 +10,7 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Final
 
-from crdtpubsub._protocol.wire.messages import BOTH_COUNTS, COUNT_BITS, REFUSALS
+from crdtpubsub._protocol.wire.messages import COUNT_BITS
 
 
 class Outcome(StrEnum):
@@ -72,9 +66,6 @@ MEMBER_GONE: Final = (Outcome.REFUSED_NOBODY, Outcome.REFUSED_RESTARTED, Outcome
 """The refusals which show that a member has ended. After these, a message with a key is sent to
 the key's next owner. After the others, the member still owns the key while it is visible."""
 
-_ANSWER_NOBODY: Final = REFUSALS
-_ANSWER_FULL: Final = REFUSALS + 1
-
 
 def outcome_of(took: int, full: int) -> Outcome:
     """Return the outcome of a delivery that `took` clients accepted, while `full` had no space."""
@@ -84,25 +75,11 @@ def outcome_of(took: int, full: int) -> Outcome:
 
 
 def answer_of(took: int, full: int) -> int:
-    """Return the outcome of a delivery as the number that an ANSWER carries on the wire."""
-    if took:
-        return took
-    return _ANSWER_FULL if full else _ANSWER_NOBODY
+    """Return the value of the ANSWER that reports these counts."""
+    return (full << COUNT_BITS) + took
 
 
-def answer_with_both_counts(took: int, full: int) -> int:
-    """Like `answer_of`, but also report the refusals if some clients accepted the message."""
-    return BOTH_COUNTS + (full << COUNT_BITS) + took
-
-
-def read_answer(answer: int) -> tuple[Outcome, int]:
-    """Decode `answer_of`: return the outcome, and the number of clients that have the message."""
-    took = answer if answer < REFUSALS else 0
-    full = 1 if answer == _ANSWER_FULL else 0
-    return outcome_of(took, full), took
-
-
-def read_both_counts(answer: int) -> tuple[Outcome, int, int]:
-    """Return the outcome, and the numbers of clients that have the message and that refused it."""
-    full, took = divmod(answer - BOTH_COUNTS, 1 << COUNT_BITS)
-    return outcome_of(took, full), took, full
+def read_answer(answer: int) -> tuple[int, int]:
+    """Return the counts `(took, full)` in the value of an ANSWER."""
+    full, took = divmod(answer, 1 << COUNT_BITS)
+    return took, full

@@ -12,7 +12,7 @@ from crdtpubsub._protocol.engine.engine import NoClients
 from crdtpubsub._protocol.engine.messaging.invitations import INVITE_COST
 from crdtpubsub._protocol.wire import messages as msg
 from crdtpubsub._protocol.wire.envelope import REPLY_ENVELOPE, envelope_of
-from crdtpubsub._protocol.wire.messages import REFUSALS, RESENT
+from crdtpubsub._protocol.wire.messages import RESENT
 from crdtpubsub.names import DEFAULT_SCOPE
 from tests.protocol.engine.helpers import (
     ME,
@@ -24,7 +24,7 @@ from tests.protocol.engine.helpers import (
     linked,
 )
 
-NOBODY, FULL = REFUSALS, REFUSALS + 1
+NOBODY, FULL = 0, 1 << 32
 
 
 class OnlyAnn(NoClients):
@@ -49,7 +49,7 @@ class Receiving:
         self._seq, self._published = self._seq + 1, published + len(batches)
         self.node.receive(frame, 100, 0.2)
         sender = Mock()
-        driver = Mock(offer=self._offer, offer_request=self._offer, lacks_queue=lambda _: False)
+        driver = Mock(offer=self._offer, offer_request=self._offer)
         receiver = Receiver(
             self.node, sender, dispatcher_without_workers(requests=self.requests), driver
         )
