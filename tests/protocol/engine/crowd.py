@@ -8,9 +8,10 @@ from crdtpubsub._protocol.engine import effects as ef
 from crdtpubsub._protocol.engine import events as ev
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.wire import messages as msg
-from crdtpubsub._protocol.wire.messages import ANYBODY, Frame, Header, NodeInfo
+from crdtpubsub._protocol.wire.messages import ANYBODY, NodeInfo
 from crdtpubsub.config import Config
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
+from tests.protocol.engine.helpers import frame_from
 
 ME = NodeId(f"{1:032x}")
 
@@ -33,10 +34,6 @@ def node_id(number: int) -> NodeId:
 
 def at(number: int) -> str:
     return f"tcp://127.0.0.1:{number + 1000}"
-
-
-def frame_from(by: NodeId, message: msg.Record, *, seq: int = 0, to: NodeId = ME) -> Frame:
-    return Frame(Header(b"", by, to, 1, seq, 0), (message,))
 
 
 def info_of(number: int, *, endpoint: str | None = None, scopes: int = 1) -> NodeInfo:

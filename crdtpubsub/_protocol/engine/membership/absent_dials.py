@@ -48,7 +48,7 @@ def worth_waiting_for(cluster: Cluster, asker: NodeId) -> tuple[NodeInfo, ...]:
 
 def ask_a_peer(cluster: Cluster) -> None:
     """Ask about the absent dials. If no peer can be asked, now or soon, give them up."""
-    peers = [peer for peer in cluster.peers.values() if peer.up]
+    peers = [peer for peer in cluster.peers.values() if peer.up and peer.has_had_link]
     expects_peers = any(row.is_awaited and not row.is_absent for row in cluster.doubts.unanswered())
     if peers:
         best = _best_informed(peers, set(cluster.me.scopes))

@@ -287,6 +287,11 @@ class KnownPeer(Struct):
         return self.relayed.count >= 2 and self.linked and self.up
 
     @property
+    def has_had_link(self) -> bool:
+        """False for a peer that is known only through a relay, and may never accept a link."""
+        return self.linked or self._has_lost_link
+
+    @property
     def is_accused(self) -> bool:
         return self.accusations.accused_incarnation is not None
 
