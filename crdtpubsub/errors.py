@@ -287,9 +287,9 @@ class QueueFullError(CrdtPubSubError, RuntimeError):
 
     Raised by `publish_nowait` if no node accepted the message; by `publish` and `send` with
     `confirm=`, `request`, and `join` of a remote client if all receivers are stalled and their send
-    buffers are full; by these and `reply` if a node of an earlier release owes too many answers;
-    by `reply` if unsent replies pile up; by `token` after too many unconfirmed changes; by a
-    stream's writer at `max_bytes`; and by `add_channel` at the limits of lasting channels.
+    buffers are full; by `reply` if unsent replies pile up; by `token` after too many unconfirmed
+    changes; by a stream's writer at `max_bytes`; and by `add_channel` at the limits of lasting
+    channels.
 
     Nothing was queued, and the loss is counted. Publish less often, use `await publish(...)` for
     backpressure, or raise the limit.

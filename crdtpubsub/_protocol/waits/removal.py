@@ -445,9 +445,8 @@ class RemovalCall:
             for owner, last in self._pending.items()
         )
         for owner, ranges, query in self._queries:
-            if (self._still_lists(owner, ranges) and engine.cluster.is_expected(owner)) or (
-                owner not in skipped and query.update_lacking()
-            ):
+            owes_update = self._still_lists(owner, ranges) and engine.cluster.is_expected(owner)
+            if owes_update or (owner not in skipped and query.update_lacking()):
                 is_confirmed = False
         return is_confirmed
 

@@ -242,14 +242,11 @@ class Replies:
         for request in requests:
             if self._can_notify(request):
                 self._core.counters["requests_discarded"] += 1
-                # If the send buffer is full, the caller gets no notice, and waits until its
-                # timeout.
-                with suppress(QueueFullError):
-                    row = discard(request.id, read=request.read)
-                    ignored_blockers: Blockers = []  # nobody waits for room for a notice
-                    self._core.dispatcher.requests.reply(
-                        request.scope, request.sender, row, request.until, ignored_blockers
-                    )
+                row = discard(request.id, read=request.read)
+                ignored_blockers: Blockers = []  # nobody waits for room for a notice
+                self._core.dispatcher.requests.reply(
+                    request.scope, request.sender, row, request.until, ignored_blockers
+                )
                 request.until = 0.0  # a later reply is too late
             self._close(request)
 

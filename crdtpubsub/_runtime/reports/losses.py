@@ -33,8 +33,8 @@ LOSSES: Final[Mapping[str, str]] = {
     "returned": "{count} message(s) for {who} are lost: their receiver had closed or left, or "
     "has no queue, and no other worker could take them; pass confirm= to handle that when you send",
     "not_returned": "dropped {count} message(s) for {who}, whose receiver had closed or left, or "
-    "was busy; their publisher may not know that, because it has ended, does not answer, or runs "
-    "a release before 0.8; stop workers with drain",
+    "was busy; their publisher may not know that, because it has ended or does not answer; "
+    "stop workers with drain",
     "unread_jobs": "{count} job(s) or direct message(s) for {who} were still unread when their "
     "client ended, and go to no other worker; after close, read to the end",
     "jobs_expired": "{count} job(s) or direct message(s) for {who} expired in a queue, and go to "

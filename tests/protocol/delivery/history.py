@@ -173,7 +173,7 @@ class History:
             self.sender.add_unlimited(self.peer.id, barrier)
 
     def route(self) -> None:
-        """Resolve the first barriers and unrouted entries, as `LateRouting.tick` does."""
+        """Resolve the first barriers and unrouted entries, as `LateRouting.route_held` does."""
         if (held := self.sender.held.get(self.peer.id)) is None:
             return
         routable = [*held.unrouted][: self.rng.choice((1, 2, STEPS))]

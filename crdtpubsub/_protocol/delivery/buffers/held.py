@@ -253,8 +253,8 @@ def _are_guesses(entries: Iterable[QueueEntry], guesses: Guesses) -> bool:
             scopes = [entry.audience.scope]
         elif (batch := batch_in(entry)) is not None:
             scopes = [to.scope for to in batch.envelopes if to.kind == MESSAGE]
-        else:  # a record for a release before 0.3 is not decoded, so assume the latest guess
-            scopes = [max(guesses, key=guesses.__getitem__)]
+        else:  # a request for an acknowledgement, which is no message
+            continue
         if any(entry.since > guesses.get(scope, -inf) for scope in scopes):
             return False
     return True

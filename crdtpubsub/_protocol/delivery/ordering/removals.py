@@ -64,26 +64,21 @@ class _Addressees:
     def __init__(self) -> None:
         self._decoded_until = -inf
         self._found: set[tuple[str, str, str]] = set()  # scope, channel and client
-        self._is_partial = False  # a record for an old release was skipped: it may be for anyone
 
     def extend(self, newest_first: Iterable[QueueEntry], until: float) -> None:
         """Add the addresses of the entries that were published since the last call's `until`."""
         for entry in newest_first:
             if entry.since < self._decoded_until:
                 break
-            if entry.since <= until and entry.messages and not isinstance(entry, RemovalEntry):
-                batch = batch_in(entry)
-                if batch is None:
-                    self._is_partial = True
-                else:
-                    self._found.update([(x.scope, x.channel, x.client) for x in batch.envelopes])
+            if entry.since <= until and (batch := batch_in(entry)) is not None:
+                self._found.update([(x.scope, x.channel, x.client) for x in batch.envelopes])
         self._decoded_until = until
 
     def include(self, scope: str, member: MemberRow) -> bool:
         """Return whether a message may be for a member: by channel, by client, or by both."""
         channel, client, _, _ = member
         addresses = (scope, channel, ""), (scope, channel, client), (scope, "", client)
-        return self._is_partial or not self._found.isdisjoint(addresses)
+        return not self._found.isdisjoint(addresses)
 
 
 class Removals:

@@ -478,9 +478,8 @@ class Requests:
         if self._overdue.backoffs and (pending.reply is not None or pending.read):
             self._overdue.on_reply(pending.member)
         self._driver.wake(pending)
-        if (
-            pending.kind == INVITE
-        ):  # its caller is a generator in `_protocol/waits/`, which progress resumes
+        if pending.kind == INVITE:
+            # Its caller is a generator in `_protocol/waits/`, which progress resumes.
             self._driver.on_progress(Answered(pending.message.scope, pending.owner))
 
     def _unload(self, member: GroupMember) -> None:

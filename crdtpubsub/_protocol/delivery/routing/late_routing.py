@@ -122,18 +122,8 @@ class LateRouting:
             waiting.append(self._sender.replay.entries)
         return any(entry.audience.scope == scope for entries in waiting for entry in entries)
 
-    def tick(self) -> None:
-        for node_id in self.route_held():
-            # Rare: a peer of release 0.1 has lost its link. Such a peer cannot resume on the next
-            # link, so drop the messages that have waited for it here.
-            if self._engine.is_visible(node_id) and not self._is_linked_or_held(node_id):
-                self._sender.give_up(node_id)
-
-    def route_held(self) -> list[NodeId]:
-        """Route the messages whose groups are known, and request the groups for the next ones.
-
-        Return the nodes whose messages were waiting.
-        """
+    def route_held(self) -> None:
+        """Route the messages whose groups are known, and request the groups for the next ones."""
         engine = self._engine
         sender = self._sender
         self.spreading = False  # `_routable` sets it again if jobs still wait
@@ -150,13 +140,12 @@ class LateRouting:
                 for scope, until in self._spread_until.items()
                 if engine.unknown(scope).awaited
             }
-            return []
+            return
         sender.seal()
         self._route({node_id: self._routable(node_id, held) for node_id, held in queues.items()})
         for held in queues.values():
             self._request_groups(islice(held.unrouted, LOOKAHEAD))
         engine.set_alarm(sender.clock() + CHECK_INTERVAL_S)
-        return [*queues]
 
     def report_unknown_groups(self, node_id: NodeId) -> None:
         """Report the jobs that may miss a queue group, before a node's held messages are dropped.

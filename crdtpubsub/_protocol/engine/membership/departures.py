@@ -133,5 +133,4 @@ def purge(cluster: Cluster, peer: KnownPeer, *, remember: bool) -> None:
     said_goodbye = peer.state is PeerState.LEFT
     cause = Cause.OP if said_goodbye else Cause.NODE_DOWN  # OP: its clients left on purpose
     cluster.listener.purged(peer.node, cause)
-    for watcher in cluster.watchers:
-        watcher.purged(peer.node, cause)
+    cluster.link_observer.purged(peer.node)

@@ -61,7 +61,7 @@ many messages, because the replay log slows it down."""
 
 REJOIN_S: Final = 10.0
 """If no seed answered its first dial, the view is incomplete for this long after one has answered.
-That is twice the longest time after which a node of an earlier release redials a seed."""
+That is twice the longest back-off of a running node that has the seed only as a peer."""
 
 
 GIVEN_UP_MAX: Final = 64
@@ -297,9 +297,8 @@ class Discovery:
     def on_seed_welcome(self, welcome: Welcome, *, at_first_dial: bool) -> None:
         flags = welcome.flags
         seed = welcome.info.node
-        may_add_rows = seed not in self.seeds.starting and self.doubts.keeps_log_as_precaution
         if flags & VIEW_RETURNING:
-            if may_add_rows:
+            if seed not in self.seeds.starting and self.doubts.keeps_log_as_precaution:
                 self._knows_if_seed_restarted = True
                 self._await_redials(self._clock.now + SEED_REDIAL_S)
         else:

@@ -38,7 +38,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from crdtpubsub._protocol.engine.effects import Cause, FramesAcked
+from crdtpubsub._protocol.engine.effects import FramesAcked
 from crdtpubsub._protocol.engine.membership import admission, departures, unverified
 from crdtpubsub._protocol.engine.membership.admission import INCARNATION_JUMP_MAX
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
@@ -516,17 +516,15 @@ class Liveness:
 
     # ---------------------------------------------------------------- as a `LinkObserver`
 
-    def link_changed(self, peer: KnownPeer, now: float) -> None:
+    def link_changed(self, peer: KnownPeer) -> None:
         """If the link to `peer` broke, ignore its acks so far, and replace it as a helper."""
-        del now
         if not peer.linked:
             # The peer may have answered just before it died. That ack would undo the refusal.
             self._detector.ignore_acks(peer.node)
             self._helper_lost(peer.node)
 
-    def purged(self, node_id: NodeId, cause: Cause) -> None:
+    def purged(self, node_id: NodeId) -> None:
         """Remove a purged peer as a helper; it may have been the last one."""
-        del cause
         self._rumours.drop(node_id)
         self._helper_lost(node_id)
 

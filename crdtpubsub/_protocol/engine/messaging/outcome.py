@@ -29,8 +29,7 @@ class Outcome(StrEnum):
         REFUSED_NO_LINK: there is no connection to that node, and nothing is held for it.
         REFUSED_LAGGING: the send buffer for that node is full, and the node has stalled or the call
             could wait no longer.
-        REFUSED_SILENT: that node accepts a connection but does not answer, so it was not sent.
-            Only for nodes of earlier releases.
+        REFUSED_SILENT: never reported. It exists for programs and pickles that name it.
         REFUSED_NOBODY: that node has no such member any more.
         REFUSED_FULL: the queue of the client is full. With a `prefetch`: no worker became free in
             time, or the buffer of the waiting jobs is full.

@@ -82,8 +82,8 @@ class DepartedMembers:
         """Return the departed members that this message was meant for.
 
         A broadcast is meant for them until its sender has confirmed their leave. A message that
-        names its client is meant for them even afterwards, because a sender of an earlier release
-        may confirm the leave while it still holds a job for that client.
+        names its client is meant for them even afterwards, because its sender may name a member
+        that it has looked up earlier.
         """
         has_confirmed = self._confirmation is not None and sender not in self._confirmation.pending
         if has_confirmed and not to.client:
