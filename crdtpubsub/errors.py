@@ -218,14 +218,6 @@ class MembersLeftError(UnreachableError, NoMembersError):
     """All members left while a confirmed message was on its way. Users catch either base class."""
 
 
-class OwnerTimeoutError(UnreachableError, TimeoutError):
-    """The node of a client did not answer a sharded `join`. Up to 0.5, this was a timeout."""
-
-
-class TimeoutTypeError(ConfigError, TypeError):
-    """The timeout of a sharded `join` is no number. Up to 0.5, this was a `TypeError`."""
-
-
 class RemoteError(CrdtPubSubError, RuntimeError):
     """The member that was asked answered with `Message.fail`.
 

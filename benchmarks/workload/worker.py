@@ -147,8 +147,6 @@ def _import_tree(tree: Path) -> None:
     """Replace the package that the fork server has imported; also for our tree, to be fair."""
     for name in [name for name in sys.modules if name.partition(".")[0] == "crdtpubsub"]:
         del sys.modules[name]
-    # Its import hook would map the other tree's modules to our names.
-    sys.meta_path[:] = [x for x in sys.meta_path if not x.__module__.startswith("crdtpubsub.")]
     sys.path.insert(0, str(tree))
     node_module = sys.modules[import_module("crdtpubsub").Node.__module__]
     assert Path(node_module.__file__ or "").is_relative_to(tree), node_module

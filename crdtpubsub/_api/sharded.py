@@ -7,7 +7,7 @@ to them. A follow expires after a minute, unless a call renews it.
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING
 
 from crdtpubsub._api.channel_watch import ChannelWatch
 from crdtpubsub._api.client import Client
@@ -15,7 +15,7 @@ from crdtpubsub._api.joining import JoinOptions
 from crdtpubsub._api.requests import INVITE_S
 from crdtpubsub._api.scope import Scope
 from crdtpubsub._api.suspending import seconds_left, wait_for_nodes
-from crdtpubsub._api.types import Address, Member
+from crdtpubsub._api.types import Member
 from crdtpubsub._api.validation import (
     check_flag,
     check_member_count,
@@ -27,7 +27,7 @@ from crdtpubsub._protocol.waits.members import LIST, OWNERS_LIST, MemberWait
 from crdtpubsub._runtime.clients.mailbox import ClientOptions
 from crdtpubsub._runtime.operations.views import Views
 from crdtpubsub._util.system import monotonic
-from crdtpubsub.errors import ConfigError, OwnerTimeoutError, TimeoutTypeError, short_repr
+from crdtpubsub.errors import ConfigError, UnreachableError
 from crdtpubsub.names import NodeId, check_channel
 
 if TYPE_CHECKING:
@@ -100,29 +100,6 @@ class ShardedScope(Scope):
             timeout = seconds_left(began_at + timeout)
         return await super().wait_for(channel, count, timeout=timeout)
 
-    async def join(
-        self,
-        channel: str,
-        client: Client | Member | Address,
-        *,
-        meta: object = None,
-        queue: str | None = None,
-        visible: bool = True,
-        wait: Literal["all"] | int | None = None,
-        timeout: float | None = None,
-    ) -> None:
-        """See `Node.join`."""
-        # This override only changes the class of one error. Earlier releases raised a `TypeError`
-        # here, so `TimeoutTypeError` is both that and the usual `ConfigError`.
-        unchecked: object = timeout
-        if not isinstance(unchecked, int | float | None):
-            raise TimeoutTypeError(
-                f"timeout must be a number of seconds or None, got {short_repr(timeout)}"
-            )
-        await super().join(
-            channel, client, meta=meta, queue=queue, visible=visible, wait=wait, timeout=timeout
-        )
-
     async def _invite(self, member: Member, options: JoinOptions) -> float | None:
         """Ask another node to add its client to a channel; return what is left of the timeout.
 
@@ -134,7 +111,7 @@ class ShardedScope(Scope):
         try:
             await self._follow(member.channel, timeout_s, member.node)
         except TimeoutError as error:
-            raise OwnerTimeoutError(f"{error}; nothing was changed") from None
+            raise UnreachableError(f"{error}; nothing was changed") from None
         left_s = await super()._invite(member, options._replace(timeout=seconds_left(until)))
         return None if options.timeout is None else left_s
 

@@ -10,14 +10,14 @@ from typing import Any, Self
 from crdtpubsub._protocol.wire.messages import ProcessInfo
 from crdtpubsub._protocol.wire.payload import ObjectHook, unpack
 from crdtpubsub._runtime.runtime import Runtime
-from crdtpubsub._util.dataclass import loads_old_pickles
+from crdtpubsub._util.pickles import loads_old_pickles, pickled_by_name
 from crdtpubsub._util.text import text_of
 from crdtpubsub.codec import Codec
 from crdtpubsub.errors import ConfigError, PayloadError, short_repr
 from crdtpubsub.names import NodeId, is_name, is_node_id
 
 
-@loads_old_pickles  # a pickle of an earlier release may lack the last fields
+@loads_old_pickles
 @dataclass(frozen=True, slots=True)
 class Member:
     """A client in a channel, on any node, as it was when it was listed.
@@ -80,6 +80,7 @@ class Member:
         return unpack(packed) if packed else None
 
 
+@pickled_by_name
 class _CodedMeta(bytes):
     """Packed metadata that `Member.meta` reads with the codec of the node that listed them."""
 
@@ -210,6 +211,7 @@ class Stats:
         return _stats, (dict(self.counters), dict(self.peers), *figures, dict(self.elections))
 
 
+@pickled_by_name
 def _stats(counters: dict[str, int], peers: dict[str, int], *others: Any) -> Stats:
     """Return `Stats` with read-only mappings. The arguments are its fields, in order."""
     stats = Stats(MappingProxyType(counters), MappingProxyType(peers), *others)

@@ -34,7 +34,7 @@ from crdtpubsub._runtime.reports.notices import Notice
 from crdtpubsub._runtime.runtime import Runtime
 from crdtpubsub._util.concurrency.conditions import loop_here, pause
 from crdtpubsub._util.concurrency.native import RLock
-from crdtpubsub._util.dataclass import loads_old_pickles
+from crdtpubsub._util.pickles import loads_old_pickles
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.errors import ClosedError, WouldBlockError
 from crdtpubsub.names import NodeId

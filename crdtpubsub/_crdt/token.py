@@ -20,6 +20,7 @@ from typing import Final, Self
 
 from crdtpubsub._crdt.intervals import EMPTY, Ranges, difference, from_seqs, is_ranges, union
 from crdtpubsub._crdt.memberset import MemberSet
+from crdtpubsub._util.pickles import pickled_by_name
 from crdtpubsub.errors import ConfigError, short_repr
 from crdtpubsub.names import NodeId, is_name
 
@@ -33,6 +34,7 @@ _NODE_ID_BYTES: Final = 16
 _NUMBER_MAX: Final = 2**62 + 1  # the highest number in the text form; a range's end is exclusive
 
 
+@pickled_by_name
 @dataclass(frozen=True, slots=True)
 class Writes:
     """The changes to the members of one node.

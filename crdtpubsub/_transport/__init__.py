@@ -25,7 +25,6 @@ __all__ = [
     "Failed",
     "FrameIn",
     "HandshakeFailed",
-    "Happening",
     "Security",
     "Transport",
     "TransportEvent",
@@ -33,6 +32,3 @@ __all__ = [
     "ZmqTransport",
     "is_endpoint",
 ]
-
-Happening = TransportEvent
-"""The name of `TransportEvent` in version 0.1.0."""

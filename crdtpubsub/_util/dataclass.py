@@ -1,4 +1,4 @@
-"""Decorators for internal dataclasses, and loading pickles of earlier releases.
+"""Decorators for internal dataclasses.
 
 `dataclasses.dataclass` compiles three to six methods for each class, which was half of the time of
 `import crdtpubsub`. These decorators let it collect the fields, and compile only `__init__`.
@@ -91,19 +91,3 @@ def _compile_init(cls: Any) -> Any:
 def _repr(self: Any) -> str:
     shown = [f"{each.name}={getattr(self, each.name)!r}" for each in fields(self) if each.repr]
     return f"{type(self).__qualname__}({', '.join(shown)})"
-
-
-def loads_old_pickles(cls: type[_T]) -> type[_T]:
-    """Let a frozen dataclass with slots load pickles that lack its last fields.
-
-    Apply it above `dataclass`, which in Python 3.11.2 overwrites a class's own `__setstate__`.
-    """
-    cast(Any, cls).__setstate__ = _restore_fields
-    return cls
-
-
-def _restore_fields(self: Any, state: list[object]) -> None:
-    """Set the fields from `state`, their pickled values. Missing ones get their default."""
-    for number, each in enumerate(fields(self)):
-        default = each.default if each.default_factory is MISSING else each.default_factory()
-        object.__setattr__(self, each.name, state[number] if number < len(state) else default)

@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Any, ClassVar, Protocol
 from uuid import UUID
 
-from crdtpubsub._util.dataclass import loads_old_pickles
+from crdtpubsub._util.pickles import loads_old_pickles
 from crdtpubsub._util.text import text_of
 from crdtpubsub.asgi.expiry import unix_seconds
 from crdtpubsub.errors import ConfigError, CrdtPubSubError, short_repr

@@ -9,8 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from crdtpubsub._util.aliases import MOVED_PACKAGES
-
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "crdtpubsub"
 
@@ -33,7 +31,10 @@ def test_packages_without_an_underscore_are_the_public_ones():
 
 
 def test_pages_and_comments_name_only_directories_and_files_that_exist():
-    packages = "|".join([*MOVED_PACKAGES, "_[a-z]+"])
+    # These names also catch a path that lacks its underscore, or its parent package.
+    private = {x.name.lstrip("_") for x in PACKAGE.glob("_[a-z]*")}
+    nested = {x.parent.name for x in PACKAGE.glob("_[a-z]*/*/__init__.py")}
+    packages = "|".join([*private, *nested, "_[a-z]+"])
     quoted_path = re.compile(rf"`(?:crdtpubsub/)?((?:{packages})/[\w/.]*)[`:]")
     texts = [*files_in(PACKAGE), *files_in(ROOT / "docs", "*.md"), ROOT / "CONTRIBUTING.md"]
     named = {name for path in texts for name in quoted_path.findall(path.read_text("utf-8"))}

@@ -1,8 +1,15 @@
-"""The data that release 0.9.0 stored opens whole: pickles, maps, digests and state directories."""
+"""The data that release 0.9.0 stored opens whole: pickles, maps, digests and state directories.
 
+New pickles name no private module, so that later releases can load them too.
+"""
+
+import copy
+import io
 import json
 import pickle
 import shutil
+import subprocess
+import sys
 from base64 import b64decode
 from dataclasses import fields
 
@@ -10,6 +17,7 @@ import pytest
 
 from crdtpubsub import ChannelMap, ConfigError, SyncNode
 from tests.project.stored_0_9.write import CLASSES, HEADERS, HERE, LASTING, LOOPBACK, describe
+from tests.support.releases import ROOT
 
 PICKLES = json.loads((HERE / "pickles.json").read_text())
 
@@ -50,6 +58,37 @@ def test_each_pickled_field_is_loaded_under_its_own_name(name):
 @pytest.mark.parametrize("name", PICKLES["classes"])
 def test_pickled_class_is_the_public_one(name):
     assert load(PICKLES["classes"][name]) is CLASSES[name]
+
+
+@pytest.mark.parametrize("name", ["request", "members"])
+def test_pickle_loads_in_a_process_that_has_not_imported_the_package(name):
+    program = "import pickle, sys; print(pickle.load(sys.stdin.buffer))"
+    for data in b64decode(PICKLES["values"][name][0]), pickle.dumps(stored_value(name)):
+        command = [sys.executable, "-W", "error", "-c", program]
+        output = subprocess.check_output(command, input=data, cwd=ROOT)
+        assert output.decode().strip() == str(stored_value(name))
+
+
+class PublicUnpickler(pickle.Unpickler):
+    def find_class(self, module, name):
+        assert "._" not in module
+        assert sys.modules[module].__spec__ is not None, "only old pickles name this module"
+        return super().find_class(module, name)
+
+
+@pytest.mark.parametrize("protocol", [2, pickle.HIGHEST_PROTOCOL])
+@pytest.mark.parametrize("name", PICKLES["values"])
+def test_new_pickle_names_only_public_modules(name, protocol):
+    value = stored_value(name)
+    data = pickle.dumps(value, protocol, fix_imports=False)
+    assert describe(PublicUnpickler(io.BytesIO(data)).load()) == describe(value)
+    assert describe(copy.copy(value)) == describe(copy.deepcopy(value)) == describe(value)
+
+
+@pytest.mark.parametrize("name", PICKLES["fields"])
+def test_new_pickle_of_each_dataclass_names_only_public_modules(name):
+    value = load(PICKLES["fields"][name][0])
+    assert PublicUnpickler(io.BytesIO(pickle.dumps(value))).load() == value
 
 
 def test_pickled_members_keep_their_metadata_and_group():

@@ -1,7 +1,4 @@
-"""Turns off the stretching of timeouts under load, for the fixture `fixed_timeouts`.
-
-Child processes import this module, some of them with an earlier release: hence the old names.
-"""
+"""Turns off the stretching of timeouts under load, for the fixture `fixed_timeouts`."""
 
 from __future__ import annotations
 
@@ -14,5 +11,5 @@ VARIABLE: Final = "CRDTPUBSUB_TEST_FIXED_TIMEOUTS"
 
 
 def turn_off(assign: Callable[[object, str, int], None] = setattr) -> None:
-    assign(import_module("crdtpubsub.engine.membership.clock"), "SLOWDOWN_MAX", 1)
-    assign(import_module("crdtpubsub.engine.replication.pace"), "PATIENCE_FACTOR", 0)
+    assign(import_module("crdtpubsub._protocol.engine.membership.clock"), "SLOWDOWN_MAX", 1)
+    assign(import_module("crdtpubsub._protocol.engine.replication.pace"), "PATIENCE_FACTOR", 0)

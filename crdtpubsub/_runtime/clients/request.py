@@ -10,6 +10,7 @@ from weakref import ref
 
 from crdtpubsub._protocol.wire.payload import ObjectHook
 from crdtpubsub._runtime.clients.message import CodedMessage, Message, Replied
+from crdtpubsub._util.pickles import pickled_by_name
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.errors import ConfigError
 from crdtpubsub.names import NodeId
@@ -33,6 +34,7 @@ class Replier(Protocol):
         """Notify the sender, which has timed out, that the client is free again."""
 
 
+@pickled_by_name
 @dataclass(eq=False, repr=False, slots=True)
 class OpenRequest:
     """A received request. Copies of its message share this object, so only one can reply.
@@ -78,6 +80,7 @@ class OpenRequest:
         return not self.replied and monotonic() < self.until
 
 
+@pickled_by_name
 class RequestMessage(CodedMessage):
     """The message that delivers a request.
 

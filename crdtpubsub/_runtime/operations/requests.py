@@ -9,13 +9,7 @@ from crdtpubsub._protocol.delivery.responses.requests import PendingRequest
 from crdtpubsub._protocol.engine.messaging.outcome import MEMBER_GONE
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome as Outcome  # noqa: PLC0414  (for `_api/`)
 from crdtpubsub._protocol.engine.messaging.queue_groups import GroupMember
-from crdtpubsub._runtime.clients import request as received
 from crdtpubsub._runtime.core import Core, unexpected
-
-# Pickles of earlier releases refer to these two classes by these names, in this module. They are
-# unrelated to the code below.
-Question = received.RequestMessage
-OpenRequest = received.OpenRequest
 
 
 class RequestOperations:
