@@ -75,14 +75,13 @@ groups:
         annotations:
           summary: "Many WebSockets are rejected, or exceed a limit: code {{ $labels.code }}"
       - record: election:crdtpubsub_leader:sum
-        # Each node counts once, whichever jobs scrape it. Versions before 0.7 have no node_info.
+        # Each node counts once, whichever jobs scrape it.
         expr: >
           sum by (cluster_name, election) (
             max by (cluster_name, election, node_id) (
               crdtpubsub_leader * ignoring(election, cluster_name, node_id)
               group_left(cluster_name, node_id) crdtpubsub_node_info
             )
-            or (crdtpubsub_leader unless ignoring(election, cluster_name, node_id) crdtpubsub_node_info)
           )
       - alert: CrdtPubSubNoLeader
         # An election without candidates has no series, so count 0 for those of the last day.

@@ -7,7 +7,12 @@ import sys
 
 from tests.support.releases import ROOT, unpack_release
 
-REMOVED: dict[str, str] = {}
+REMOVED = {
+    ".sim.World.__init__ takes earlier_share=": "it added nodes of an earlier release",
+    ".sim.World.__init__ has a default for earlier_share": "the argument is gone",
+    ".sim.World.__init__ takes earlier_resumes=": "it described those nodes",
+    ".sim.World.__init__ has a default for earlier_resumes": "the argument is gone",
+}
 """A fact of `SURFACE` that was removed on purpose -> the reason. The changelog has the steps."""
 
 SURFACE = """
