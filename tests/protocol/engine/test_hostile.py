@@ -598,7 +598,9 @@ def test_endless_answers_of_not_seen_get_digests_up_to_a_budget() -> None:
     assert token is not None
     number = node.queries.open(token, None).ids[0]
     node.take()
-    frame = frame_from(PEER, *[msg.Seen(DEFAULT_SCOPE, number, False)] * 60_000, seq=2)
+    frame = frame_from(
+        PEER, *[msg.Seen(DEFAULT_SCOPE, number, msg.Purpose.QUERY, False)] * 60_000, seq=2
+    )
     node.receive(frame, 0, 0.3)
     assert 1 < len(sent_of_kind(node, msg.Digest)) < 40_000
     assert node.counters["over_budget"] > 20_000
@@ -621,8 +623,12 @@ def test_question_about_removals_stops_at_the_first_live_member(
 
     monkeypatch.setattr(SeqIndex, "within", counted)
     everything = Writes(ME, 3001, (), (1, 3001), ())
-    node.receive(frame_from(PEER, msg.Ask(DEFAULT_SCOPE, 1, (everything,)), seq=2), 100, 0.3)
-    assert sent_of_kind(node, msg.Seen) == [msg.Seen(DEFAULT_SCOPE, 1, False)]
+    node.receive(
+        frame_from(PEER, msg.Ask(DEFAULT_SCOPE, 1, msg.Purpose.QUERY, (everything,)), seq=2),
+        100,
+        0.3,
+    )
+    assert sent_of_kind(node, msg.Seen) == [msg.Seen(DEFAULT_SCOPE, 1, msg.Purpose.QUERY, False)]
     assert looked_at == 1
 
 
@@ -694,7 +700,7 @@ def test_one_delta_that_ends_many_memberships_is_cut_into_batches() -> None:
 def test_frame_of_many_small_messages_is_cut_into_batches() -> None:
     """One batch would hold the lock for seconds."""
     header = Header(b"", PEER, ME, 1, 2)
-    frame = Frame(header, (msg.Ask(DEFAULT_SCOPE, 1, ()),) * 60_000)
+    frame = Frame(header, (msg.Ask(DEFAULT_SCOPE, 1, msg.Purpose.QUERY, ()),) * 60_000)
     parts = list(slices(frame, 512))
     assert max(len(part.records) for part in parts) == 512
     assert [part.part for part in parts] == [*range(118)]

@@ -225,8 +225,9 @@ def test_follower_holds_a_channel_while_it_has_readers() -> None:
     world.run_for(0.1)
     assert world.members(0, "room", scope=CHAT) == truth(world)
     members = records_sent(world, "Members")
+    follows = records_sent(world, "Follow")
     world.run_for(45.0)
-    assert records_sent(world, "Renewals") == 2 * 2  # every 20 s
+    assert records_sent(world, "Follow") - follows == 2 * 2  # every 20 s
     assert records_sent(world, "Members") == members
     world.run_for(20.0)
     assert followed(world, 0) is None

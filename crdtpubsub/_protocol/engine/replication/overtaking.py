@@ -4,8 +4,8 @@ The rule: only a *copy* overtakes, and only on a link whose send window is full.
 its place, so a copy may be dropped or ignored. For example, B reads slowly:
 
     A queues for B    3,000 messages, DELTAS(Ann leaves, Bob joins), ASK
-    A sends at once   ASK_AHEAD(Bob joins)
-    B answers         SEEN_AHEAD(yes), so Bob's `subscribe` returns
+    A sends at once   a copy of the ASK, with Bob's join
+    B answers         SEEN(yes), so Bob's `subscribe` returns
     seconds later     B gets the messages, and then Ann leaves
 
 A copy adds only the joins that directly follow those that its receiver knows. Otherwise the answer
@@ -25,17 +25,13 @@ from msgspec import Struct, field
 from crdtpubsub._crdt.delta import PLAIN, Delta, Extra
 from crdtpubsub._crdt.intervals import EMPTY, difference, from_seqs, top
 from crdtpubsub._crdt.memberset import MemberSet
+from crdtpubsub._crdt.token import Writes
 from crdtpubsub._protocol.engine.effects import Send
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
+from crdtpubsub._protocol.engine.replication.antientropy import PARTIAL
 from crdtpubsub._protocol.engine.replication.backoff import REPEAT_BUSY_S
 from crdtpubsub._protocol.engine.replication.scopes import OpenScopes, ScopeState
-from crdtpubsub._protocol.wire.messages import (
-    ROUND_IDS,
-    Ask,
-    AskAhead,
-    DigestAhead,
-    SeenAhead,
-)
+from crdtpubsub._protocol.wire.messages import Ask, Digest, Purpose, Seen
 from crdtpubsub._util.bounded import put_bounded
 from crdtpubsub.names import NodeId
 
@@ -48,14 +44,16 @@ QUESTIONS_MAX: Final = 1024
 _SEQ: Final = 2
 """The index of the sequence number in a `MemberRow`."""
 
-_NO_QUERY: Final = 0
-"""The id of a question that only transfers joins."""
+_Key = tuple[int, Purpose]
+"""The id and the purpose of an ASK, which together identify its question."""
+
+_TRANSFER: Final[_Key] = (0, Purpose.TRANSFER)
 
 
 class _Question(NamedTuple):
     """Whether a peer knows the joins of `owner` below `top`. The copy has those from `first` on."""
 
-    id: int
+    key: _Key
     owner: NodeId
     first: int
     top: int
@@ -64,11 +62,12 @@ class _Question(NamedTuple):
 class _Exchange(Struct):
     """The copies to one peer about one owner's joins. Only the highest question is continued."""
 
-    id: int = _NO_QUERY  # of that question
+    owner: NodeId
+    key: _Key = _TRANSFER  # of that question
     top: int = 0
     continued_from: int = 0
     continued_at: float = -inf
-    tops: dict[int, int] = field(default_factory=dict)  # of the unanswered questions, by their id
+    tops: dict[_Key, int] = field(default_factory=dict)  # of the unanswered questions
 
 
 class Overtaking:
@@ -104,33 +103,37 @@ class Overtaking:
         for node_id in self._cluster.backlogged(node_ids):
             (joins,) = ask.writes
             first = first_seq or joins.written[0]
-            question = _Question(ask.id, joins.owner, first, max(joins.top, top(joins.written)))
-            self._begin(state, node_id, question)
+            beyond = max(joins.top, top(joins.written))
+            self._begin(
+                state, node_id, _Question((ask.id, ask.purpose), joins.owner, first, beyond)
+            )
 
     def _begin(self, state: ScopeState, node_id: NodeId, question: _Question) -> None:
         """Send a question, with only those joins that no earlier one has covered."""
         if not state.members.holds(question.owner):
             return
         exchanges = self._exchanges.setdefault(node_id, {})
-        exchange = exchanges.setdefault((state.scope, question.owner), _Exchange())
+        exchange = exchanges.setdefault((state.scope, question.owner), _Exchange(question.owner))
         first = max(question.first, exchange.top)
         if question.top >= exchange.top:
-            exchange.id = question.id
+            exchange.key = question.key
             exchange.top = question.top
-        put_bounded(exchange.tops, question.id, question.top, QUESTIONS_MAX)
+        put_bounded(exchange.tops, question.key, question.top, QUESTIONS_MAX)
         self._send(state, node_id, question._replace(first=first))
 
     def _send(self, state: ScopeState, node_id: NodeId, question: _Question) -> None:
         joins = _first_joins(state.members, question, self._cluster.config.transfer_births)
-        self._send_ahead(node_id, AskAhead(state.scope, question.id, question.top, joins))
+        writes = Writes(question.owner, question.top, EMPTY, EMPTY, ())
+        self._send_ahead(node_id, Ask(state.scope, *question.key, (writes,), joins))
 
-    def _send_ahead(self, node_id: NodeId, record: AskAhead | SeenAhead) -> None:
+    def _send_ahead(self, node_id: NodeId, record: Ask | Seen) -> None:
         """Continue an exchange of copies, even if the link in this direction has no backlog."""
         if (endpoint := self._cluster.link_of(node_id)) is not None:
             self._cluster.out.append(Send((endpoint,), record, is_copy=True))
 
-    def on_ask(self, ask: AskAhead, sender: NodeId, now: float) -> None:
+    def on_ask(self, ask: Ask, sender: NodeId, now: float) -> None:
         """Merge the joins that may overtake, and answer."""
+        assert ask.joins is not None
         if (state := self._scopes.get(ask.scope)) is None:
             return
         owner = ask.joins.owner
@@ -139,8 +142,13 @@ class Overtaking:
         else:
             self._merge_new_joins(state, ask.joins, sender, now)
             known_below = state.joins_known_below(owner)
-        seen = known_below >= ask.top or (ask.id >= ROUND_IDS and state.routes_to(owner, ask.top))
-        self._send_ahead(sender, SeenAhead(ask.scope, ask.id, seen, owner, known_below))
+        beyond = ask.writes[0].top
+        is_round = ask.purpose is Purpose.ROUND
+        seen = known_below >= beyond or (is_round and state.routes_to(owner, beyond))
+        answer = Seen(
+            ask.scope, ask.id, ask.purpose, seen, is_copy=True, owner=owner, known_below=known_below
+        )
+        self._send_ahead(sender, answer)
 
     def _merge_new_joins(self, state: ScopeState, joins: Delta, sender: NodeId, now: float) -> None:
         first = state.joins_known_below(joins.owner)
@@ -155,22 +163,23 @@ class Overtaking:
         elif new.owner == sender:  # only a sharded node itself reports its members
             state.on_joins_ahead(new, now)
 
-    def on_answer(self, answer: SeenAhead, sender: NodeId, now: float) -> list[int]:
-        """Return the ids of the questions that this answer confirms, and continue with the rest."""
-        confirmed = [answer.id] if answer.seen else []
+    def on_answer(self, answer: Seen, sender: NodeId, now: float) -> list[Seen]:
+        """Return a yes for each question that this copy confirms, and continue with the rest."""
+        if answer.owner is None:  # the question had no joins
+            return [answer] if answer.seen else []
+        confirmed = [(answer.id, answer.purpose)] if answer.seen else []
         state = self._scopes.get(answer.scope)
         exchange = self._exchanges.get(sender, {}).get((answer.scope, answer.owner))
-        if state is None or exchange is None:
-            return confirmed
-        confirmed += [x for x, beyond in exchange.tops.items() if beyond <= answer.known_below]
-        for ask_id in confirmed:
-            exchange.tops.pop(ask_id, None)
-        if not answer.seen and answer.known_below < exchange.top:
-            self._continue(state, sender, exchange, answer, now)
-        return [*dict.fromkeys(confirmed)]
+        if state is not None and exchange is not None:
+            confirmed += [x for x, beyond in exchange.tops.items() if beyond <= answer.known_below]
+            for key in confirmed:
+                exchange.tops.pop(key, None)
+            if not answer.seen and answer.known_below < exchange.top:
+                self._continue(state, sender, exchange, answer, now)
+        return [Seen(answer.scope, *key, seen=True) for key in dict.fromkeys(confirmed)]
 
     def _continue(
-        self, state: ScopeState, peer: NodeId, exchange: _Exchange, answer: SeenAhead, now: float
+        self, state: ScopeState, peer: NodeId, exchange: _Exchange, answer: Seen, now: float
     ) -> None:
         """Ask again from the first join that the peer lacks, unless it has just refused that."""
         cluster = self._cluster
@@ -181,12 +190,12 @@ class Overtaking:
             cluster.peers[peer].transfer_allowance.spend(cluster.config.transfer_births)
             exchange.continued_from = first
             exchange.continued_at = now
-            self._send(state, peer, _Question(exchange.id, answer.owner, first, exchange.top))
+            self._send(state, peer, _Question(exchange.key, exchange.owner, first, exchange.top))
 
     def confirm(self, ask: Ask, sender: NodeId) -> None:
         """Copy the yes to a question that has arrived in order, if the way back is backlogged."""
         if self._cluster.backlogged((sender,)):
-            self._send_ahead(sender, SeenAhead(ask.scope, ask.id, True, sender, known_below=0))
+            self._send_ahead(sender, Seen(ask.scope, ask.id, ask.purpose, seen=True, is_copy=True))
 
     # ---------------------------------------------------------------- digests
 
@@ -198,15 +207,13 @@ class Overtaking:
         if state.shares(cluster.peers[node_id]):
             beyond = state.members.next_seq
             first = max(beyond - cluster.config.transfer_births, 1)
-            self._begin(state, node_id, _Question(_NO_QUERY, cluster.me.node, first, beyond))
+            self._begin(state, node_id, _Question(_TRANSFER, cluster.me.node, first, beyond))
         rows = state.digest_rows(node_id)
-        reply = DigestAhead(state.scope, stamp, rows, state.lasting.store.root())
+        lasting = state.lasting.store.root()
+        reply = Digest(
+            state.scope, PARTIAL, rows, reply=True, stamp=stamp, lasting=lasting, is_copy=True
+        )
         cluster.send_ahead((node_id,), reply)
-
-    def on_digest(self, digest: DigestAhead, sender: NodeId) -> None:
-        if (state := self._scopes.get(digest.scope)) is not None:
-            state.lasting.compare_root(sender, digest.lasting, digest.stamp)
-            state.answers.on_answer_ahead(sender, digest.stamp, digest.rows)
 
 
 def _first_joins(members: MemberSet, question: _Question, count_max: int) -> Delta:

@@ -19,7 +19,7 @@ from crdtpubsub._crdt.intervals import from_seqs
 from crdtpubsub._crdt.memberset import MemberSet
 from crdtpubsub._crdt.patterns import Patterns
 from crdtpubsub._protocol.engine.sharding.follows import Followers, Follows
-from crdtpubsub._protocol.wire.messages import Follow, Members, Renewals
+from crdtpubsub._protocol.wire.messages import Follow, Members
 from crdtpubsub.names import NodeId
 
 
@@ -32,7 +32,7 @@ class SharedPatterns:
         scope: str,
         part_size: int,
         owners: Callable[[], Iterable[NodeId]],
-        send: Callable[[Iterable[NodeId], Follow | Renewals | Members], None],
+        send: Callable[[Iterable[NodeId], Follow | Members], None],
         *,
         changed: Callable[[Iterable[str] | None], object],
     ) -> None:

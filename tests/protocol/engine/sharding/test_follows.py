@@ -7,7 +7,7 @@ from itertools import permutations
 from crdtpubsub._crdt.followed import Followed
 from crdtpubsub._crdt.memberset import MemberSet
 from crdtpubsub._protocol.engine.sharding.follows import Followers, Follows
-from crdtpubsub._protocol.wire.messages import DigestEntry, Follow, Members
+from crdtpubsub._protocol.wire.messages import FollowRow, Members
 from tests.protocol.engine.helpers import ME, PEER
 
 
@@ -16,7 +16,7 @@ def test_list_is_complete_only_with_all_its_parts() -> None:
     for number in range(30):
         members.add("room", str(number))
     owner = Followers("s", members, 10, lambda _, record: records.append(record))
-    owner.take(Follow("s", "room", DigestEntry(PEER, (), 0, 0)), ME, 1.0)
+    owner.take(FollowRow("room", 0, 0, 0), ME, 1.0, is_renewal=False)
     while owner.busy:
         owner.work()
     for change, client in ((members.end, "0"), (members.add, "new")):

@@ -15,7 +15,7 @@ from crdtpubsub._protocol.engine.sharding.follows import (
     Follows,
 )
 from crdtpubsub._protocol.engine.sharding.request_window import REQUESTS_MAX
-from crdtpubsub._protocol.wire.messages import Renewals
+from crdtpubsub._protocol.wire.messages import FollowRow
 from crdtpubsub.names import NodeId
 from tests.support.steps import steps
 
@@ -25,20 +25,14 @@ FOLLOWER, OWNER = NodeId("0a" * 16), NodeId("0b" * 16)
 class Site:
     """An owner with a member in each room, and a follower that has all lists."""
 
-    def __init__(self, count, *, renews=True):
+    def __init__(self, count):
         self.rooms = [f"room-{n:04}" for n in range(count)]
         self.requests = []
         self.answers = []
         self.members = MemberSet(OWNER)
         self.copy = Followed(FOLLOWER)
         self.followers = Followers("s", self.members, 400, lambda _, x: self.answers.append(x))
-        self.follows = Follows(
-            "s",
-            self.copy,
-            self.owners,
-            lambda _, x: self.requests.append(x),
-            renews=renews,
-        )
+        self.follows = Follows("s", self.copy, self.owners, lambda _, x: self.requests.append(x))
         self.vacated = set()
         for room in self.rooms:
             self.members.add(room, "ann")
@@ -49,15 +43,16 @@ class Site:
     def owners(self, room):
         return [] if room in self.vacated else [OWNER]
 
-    def exchange(self, now):
+    def deliver_requests(self, now):
         while self.requests:
             request = self.requests.pop(0)
-            if isinstance(request, Renewals):
-                self.followers.renew(request, FOLLOWER, now)
-                while self.followers.busy:
-                    self.followers.work()
-            else:
-                self.followers.take(request, FOLLOWER, now)
+            for row in request.rows:
+                self.followers.take(row, FOLLOWER, now, is_renewal=request.is_renewal)
+            while request.is_renewal and self.followers.busy:
+                self.followers.work()
+
+    def exchange(self, now):
+        self.deliver_requests(now)
         while self.answers:
             self.follows.take(self.answers.pop(0), OWNER, now)
 
@@ -113,21 +108,19 @@ def test_idle_lists_share_their_renewals_and_get_no_answers():
         ticks += 1
         site.follows.tick(now, lambda _: True)
         site.followers.expire(now)
-        while site.requests:
-            site.followers.renew(site.requests.pop(), FOLLOWER, now)
+        site.deliver_requests(now)
     assert ticks == 2 * (4 + 1)  # four renewals, and one check whether the lists are still wanted
     assert not site.answers
     assert not site.followers.busy
     site.join(now=now)
 
 
-@pytest.mark.parametrize("renews", [False, True])
 @pytest.mark.parametrize("now", [REPEAT_S, FOLLOWED_S + 1], ids=["lost", "follower_expired"])
 @pytest.mark.parametrize(
     ("change", "client"), [(MemberSet.add, "bob"), (MemberSet.end, "ann")], ids=["join", "leave"]
 )
-def test_renewal_repairs_a_missed_update(change, client, now, renews):
-    site = Site(3, renews=renews)
+def test_renewal_repairs_a_missed_update(change, client, now):
+    site = Site(3)
     room = site.rooms[0]
     seq = change(site.members, room, client)
     site.followers.announce({room}, (seq, seq + 1), now)
@@ -141,17 +134,17 @@ def test_renewal_repairs_a_missed_update(change, client, now, renews):
 @pytest.mark.parametrize("known_below", [0, 2**64 - 1])
 def test_renewal_with_an_impossible_number_gets_the_whole_list(known_below):
     site = Site(1)
-    site.followers.renew(Renewals("s", ((site.rooms[0], known_below, 0, 0),)), FOLLOWER, 1)
+    site.followers.take(FollowRow(site.rooms[0], known_below, 0, 0), FOLLOWER, 1, is_renewal=True)
     site.followers.work()
     assert [answer.delta.ranges for answer in site.answers] == [(1, 2)]
 
 
-def test_repeated_follows_are_sent_in_slices():
-    site = Site(3 * SLICE_CHANNELS, renews=False)
+def test_renewals_are_sent_in_slices():
+    site = Site(3 * SLICE_CHANNELS)
     site.follows.tick(REPEAT_S, lambda _: True)
-    assert len(site.requests) == SLICE_CHANNELS
+    assert [len(request.rows) for request in site.requests] == [SLICE_CHANNELS]
     site.tick(REPEAT_S)
-    assert [request.channel for request in site.requests] == site.rooms
+    assert [row.channel for request in site.requests for row in request.rows] == site.rooms
 
 
 def test_silent_owner_gets_a_limited_number_of_requests_and_later_all():
@@ -178,4 +171,4 @@ def test_request_to_a_former_owner_frees_its_place():
     site.vacated.update(site.rooms[:-1])
     site.follows.recheck_owners(site.rooms)
     site.tick(1)
-    assert [request.channel for request in site.requests] == site.rooms[-1:]
+    assert [row.channel for request in site.requests for row in request.rows] == site.rooms[-1:]

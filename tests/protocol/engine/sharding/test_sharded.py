@@ -52,7 +52,7 @@ def node_with_sharded_peer() -> Engine:
     node.writer(0.2).follow(CHAT, "room")
     listed = Delta(PEER, (1, 3), {"room": {"her": 1}}, {1: Extra(0, "", b"m")})
     node.receive(frame_from(PEER, msg.Members(SECOND, "room", listed, 3), seq=3), 100, 0.2)
-    asked = msg.Follow(SECOND, "room", msg.DigestEntry(ME, (), 0, 0))
+    asked = msg.Follow(SECOND, (msg.FollowRow("room", 0, 0, 0),))
     node.receive(frame_from(PEER, asked, seq=4), 100, 0.2)
     node.handle(ev.Tick(), 0.3)
     node.take()
@@ -149,7 +149,7 @@ def test_false_marks_do_not_affect_other_owners() -> None:
     before = len(state(node).interests.table)
     wrong = (
         msg.Marks(CHAT, 0, 9, b""),
-        msg.Follow(CHAT, "room", msg.DigestEntry(ME, (), 0, 0)),
+        msg.Follow(CHAT, (msg.FollowRow("room", 0, 0, 0),)),
         msg.Members(CHAT, "room", Delta(PEER, (1, 9), {})),
         msg.Members(SECOND, "room", Delta(ME, (1, 9), {})),
         msg.Members(SECOND, "unknown", Delta(PEER, (1, 9), {"unknown": {"x": 1}})),
