@@ -34,6 +34,7 @@ from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.responses.requests import PendingRequest
 from crdtpubsub._protocol.waits.remote_join import RemoteJoin
 from crdtpubsub._protocol.wire.failure import read_failure
+from crdtpubsub._protocol.wire.messages import FAILED
 from crdtpubsub._runtime.clients.message import Message
 from crdtpubsub._runtime.operations.publisher import next_ring_of
 from crdtpubsub._runtime.operations.requests import Outcome
@@ -218,9 +219,10 @@ class Requester:
         """Return the reply, or None if the member certainly did not read the request; or raise."""
         failure = None
         if pending.reply is not None:
-            _, payload, headers, _, _ = pending.reply
-            if (failure := read_failure(payload)) is None:  # the text of `Message.fail`, if any
+            _, payload, headers, _, value = pending.reply
+            if value != FAILED:
                 return self._make_message(pending.message.channel, payload, pending.owner, headers)
+            failure = read_failure(payload)
         who = f"{pending.client!r} on {self._name_of(pending.owner)}"
         if failure is not None:
             raise RemoteError(who=who, text=failure)

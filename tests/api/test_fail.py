@@ -77,11 +77,8 @@ async def test_any_text_or_exception_arrives_as_bounded_text() -> None:
 
 @async_test
 async def test_no_ordinary_reply_is_a_failure() -> None:
-    lookalike = {"crdtpubsub.error": "no"}
-    replies = [
-        lookalike,
-        b"\xdf\x00\x00\x00\x01\xb0crdtpubsub.error\xa2no",
-    ]
+    lookalike = {"error": "no"}
+    replies = [lookalike, "no", b"no", 1]
     async with nodes(2) as (here, there):
         ann = await joined(there, "ann", "work")
         for data in replies:

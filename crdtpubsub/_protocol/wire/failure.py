@@ -1,23 +1,13 @@
-"""The payload of a reply that reports a failure.
-
-The payload is the map `{"crdtpubsub.error": text}`. An ordinary reply might contain the same map,
-so a failure is encoded differently: its map has msgpack's 32-bit header, which `pack` uses only for
-65,536 or more entries. No data of a user can therefore be mistaken for a failure. A release that
-does not know this rule can still unpack the payload, as an ordinary map.
-"""
+"""The payload of a reply with the value `FAILED`: a short text, in UTF-8."""
 
 from __future__ import annotations
 
 from contextlib import suppress
 from typing import Final
 
-from crdtpubsub._protocol.wire.payload import pack, unpack
-from crdtpubsub.errors import ConfigError, PayloadError, short_repr
+from crdtpubsub.errors import ConfigError, short_repr
 
 TEXT_CHARS_MAX: Final = 1000
-
-_PREFIX: Final = b"\xdf\x00\x00\x00\x01" + pack("crdtpubsub.error")
-"""The 32-bit header of a map with one entry, and the key of that entry."""
 
 
 def pack_failure(text: object) -> bytes:
@@ -32,17 +22,11 @@ def pack_failure(text: object) -> bytes:
         raise ConfigError(f"text must be a str or an exception, got {short_repr(text)}")
     # UTF-8 cannot encode a lone surrogate. Its escape is longer, so the text is shortened again.
     escaped = _shorten(text).encode(errors="backslashreplace").decode()
-    return _PREFIX + pack(_shorten(escaped))
+    return _shorten(escaped).encode()
 
 
-def read_failure(payload: bytes) -> str | None:
-    """Return the text of a failure, or None if `payload` is an ordinary reply."""
-    if payload.startswith(_PREFIX):
-        with suppress(PayloadError):
-            text = unpack(payload[len(_PREFIX) :])
-            if isinstance(text, str):
-                return _shorten(text)
-    return None
+def read_failure(payload: bytes) -> str:
+    return _shorten(payload.decode(errors="replace"))
 
 
 def _describe(error: BaseException) -> str:

@@ -30,7 +30,7 @@ from crdtpubsub._protocol.delivery.buffers.batch import discard
 from crdtpubsub._protocol.delivery.buffers.queues import Turn
 from crdtpubsub._protocol.wire.envelope import NO_HEADERS, REPLY_ENVELOPE
 from crdtpubsub._protocol.wire.failure import pack_failure
-from crdtpubsub._protocol.wire.messages import Row
+from crdtpubsub._protocol.wire.messages import FAILED, SUCCEEDED, Row
 from crdtpubsub._protocol.wire.payload import check_headers, pack
 from crdtpubsub._runtime.clients.inbox import Inbox
 from crdtpubsub._runtime.clients.loops import ReadLoop
@@ -146,11 +146,11 @@ class Replies:
     ) -> Replied:
         payload = pack(data, self._payload_max, "payload", self._core.codec)
         checked = check_headers(headers) if headers else NO_HEADERS
-        # The row repeats the number of the request. Its last field, `value`, is 0 for a reply.
-        return self._answer(request, (REPLY_ENVELOPE, payload, checked, request.id, 0))
+        return self._answer(request, (REPLY_ENVELOPE, payload, checked, request.id, SUCCEEDED))
 
     def fail(self, request: OpenRequest, text: object) -> Replied:
-        return self._answer(request, (REPLY_ENVELOPE, pack_failure(text), {}, request.id, 0))
+        payload = pack_failure(text)
+        return self._answer(request, (REPLY_ENVELOPE, payload, NO_HEADERS, request.id, FAILED))
 
     def _answer(self, request: OpenRequest, row: Row) -> Replied:
         blockers: Blockers = []

@@ -10,7 +10,7 @@ import pytest
 
 from crdtpubsub._protocol.delivery import receiver
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
-from crdtpubsub._protocol.engine.messaging.outcome import answer_of, answer_with_both_counts
+from crdtpubsub._protocol.delivery.responses.questions import Questions
 from crdtpubsub.sim.faults import Weather
 from crdtpubsub.sim.receipts import wrong_verdict
 from crdtpubsub.sim.world import World
@@ -53,13 +53,25 @@ def test_receipts_are_exact_while_members_change(sharded):
     assert seen["refusal_hidden_by_a_join"]
 
 
+def refusals_inferred_by_the_publisher(patch):
+    plain = Questions.on_answer
+
+    def on_answer(self, owner, number, outcome, clients, _refusals=None):
+        plain(self, owner, number, outcome, clients)
+
+    patch.setattr(Questions, "on_answer", on_answer)
+
+
+def partial_refusal_omitted(patch):
+    plain = receiver.answer_row
+    patch.setattr(
+        receiver, "answer_row", lambda number, took, full: plain(number, took, 0 if took else full)
+    )
+
+
 @each_kind_of_scope
-@pytest.mark.parametrize(
-    "answer",
-    [answer_of, lambda took, full: answer_with_both_counts(took, 0 if took else full)],
-    ids=["inferred by the publisher", "partial refusal omitted"],
-)
-def test_model_detects_a_wrong_verdict(sharded, answer, monkeypatch):
-    monkeypatch.setattr(receiver, "answer_with_both_counts", answer)
+@pytest.mark.parametrize("plant", [refusals_inferred_by_the_publisher, partial_refusal_omitted])
+def test_model_detects_a_wrong_verdict(sharded, plant, monkeypatch):
+    plant(monkeypatch)
     wrong, _ = churn(0, sharded=sharded)
     assert any("check() says None" in text for text in wrong)

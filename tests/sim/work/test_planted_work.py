@@ -84,13 +84,13 @@ def new_members_not_asked(patch: pytest.MonkeyPatch) -> None:
 
 
 def full_queue_reported_as_delivered(patch):
-    plain = receiver.answer_of
-    patch.setattr(receiver, "answer_of", lambda took, full: plain(took or full, 0))
+    plain = receiver.answer_row
+    patch.setattr(receiver, "answer_row", lambda number, took, full: plain(number, took or full, 0))
 
 
 def delivery_reported_as_full_queue(patch):
-    plain = receiver.answer_of
-    patch.setattr(receiver, "answer_of", lambda took, full: plain(0, took or full))
+    plain = receiver.answer_row
+    patch.setattr(receiver, "answer_row", lambda number, took, full: plain(number, 0, took or full))
 
 
 def delivered_to_the_wrong_group(patch):
@@ -175,7 +175,7 @@ def draining_node_routes_by_channel_alone(patch):
     def on_leaving(self, rows):
         def clients_for(to):
             here = [
-                (client, extra[1]) for channel, client, _, extra in rows if channel == to.channel
+                (client, extra.group) for channel, client, _, extra in rows if channel == to.channel
             ]
             found = tuple(
                 client for client, group in here if group == to.group or client == to.client

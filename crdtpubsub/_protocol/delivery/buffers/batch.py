@@ -33,7 +33,7 @@ from crdtpubsub._protocol.engine.messaging.returns import is_returnable
 from crdtpubsub._protocol.wire.batch import BATCH_PREFIX
 from crdtpubsub._protocol.wire.decode import ONE_RECORD, Decoder
 from crdtpubsub._protocol.wire.encode import Encoder
-from crdtpubsub._protocol.wire.envelope import DISCARD_ENVELOPE, NO_HEADERS
+from crdtpubsub._protocol.wire.envelope import ANSWER_ENVELOPE, DISCARD_ENVELOPE, NO_HEADERS
 from crdtpubsub._protocol.wire.limits import BATCH_ROWS_MAX
 from crdtpubsub._protocol.wire.messages import (
     ANSWER,
@@ -55,6 +55,7 @@ RECORD_BYTES: Final = 32
 """What a record needs on the wire besides its rows."""
 _HEADER_BYTES: Final = 6
 """What one of a message's headers needs on the wire besides its name and value."""
+_COUNT_BYTES: Final = 4
 
 NO_NUMBER: Final = 0
 """The fourth field of a `Row` that needs no number to pair it with a response."""
@@ -255,6 +256,17 @@ def discard(number: int, *, read: bool) -> Row:
     `read` tells the caller whether the client had read the request.
     """
     return DISCARD_ENVELOPE, b"", NO_HEADERS, number, int(read)
+
+
+def answer_row(number: int, took: int, full: int) -> Row:
+    """Return the response to message `number`: `took` clients have it, and `full` had no room."""
+    payload = full.to_bytes(_COUNT_BYTES) if full else b""
+    return ANSWER_ENVELOPE, payload, NO_HEADERS, number, took
+
+
+def full_count(payload: bytes) -> int:
+    """Return `full` from the payload of an `answer_row`."""
+    return int.from_bytes(payload[:_COUNT_BYTES])
 
 
 def batch_in(entry: QueueEntry) -> Batch | None:

@@ -20,8 +20,8 @@ member that has let a request time out counts as fully loaded for a while: see `
 While all members are busy and have a prefetch, it waits for a free one, and has no question.
 
 A row is `(envelope, payload, headers, number, value)`. The number pairs a response with its
-request. The value of a request is its timeout in milliseconds, and that of a discard is whether the
-request was read.
+request. The value of a request is its timeout in milliseconds, that of a reply is whether it is a
+failure, and that of a discard is whether the request was read.
 """
 
 from __future__ import annotations
@@ -496,15 +496,16 @@ class Requests:
 
     def on_reply(self, sender: NodeId, row: Row) -> bool:
         """Pass a reply or a discard to the caller that waits for it; return False if none does."""
-        envelope, _, _, number, read = row
+        envelope, _, _, number, value = row
         pending = self._questions.open.get((sender, number))
         if not isinstance(pending, PendingRequest) or pending.kind != REQUEST:
             self._engine.counters["replies_late"] += 1
-            if envelope.kind != DISCARD or read:  # otherwise only the member's node has acted
+            was_read = envelope.kind != DISCARD or value
+            if was_read:  # otherwise only the member's node has acted
                 self._overdue.on_late_reply(sender, number)
             return False
         if envelope.kind == DISCARD:
-            pending.read = bool(read)
+            pending.read = bool(value)
             pending.discarded = True
         else:
             pending.reply = row

@@ -10,8 +10,6 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Final
 
-from crdtpubsub._protocol.wire.messages import COUNT_BITS
-
 
 class Outcome(StrEnum):
     """What happened to a message at one node, as far as the publisher can know.
@@ -71,14 +69,3 @@ def outcome_of(took: int, full: int) -> Outcome:
     if took:
         return Outcome.DELIVERED
     return Outcome.REFUSED_FULL if full else Outcome.REFUSED_NOBODY
-
-
-def answer_of(took: int, full: int) -> int:
-    """Return the value of the ANSWER that reports these counts."""
-    return (full << COUNT_BITS) + took
-
-
-def read_answer(answer: int) -> tuple[int, int]:
-    """Return the counts `(took, full)` in the value of an ANSWER."""
-    full, took = divmod(answer, 1 << COUNT_BITS)
-    return took, full

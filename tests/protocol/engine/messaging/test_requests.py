@@ -6,6 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from crdtpubsub._protocol.delivery.buffers.batch import full_count
 from crdtpubsub._protocol.delivery.receiver import Receiver
 from crdtpubsub._protocol.engine import effects as ef
 from crdtpubsub._protocol.engine.engine import NoClients
@@ -24,7 +25,10 @@ from tests.protocol.engine.helpers import (
     linked,
 )
 
-NOBODY, FULL = 0, 1 << 32
+Counts = tuple[int, int]  # of the clients that accepted a message, and of those that were full
+ACCEPTED: Counts = 1, 0
+NOBODY: Counts = 0, 0
+FULL: Counts = 0, 1
 
 
 class OnlyAnn(NoClients):
@@ -42,8 +46,8 @@ class Receiving:
         self.offered: list[tuple[str, ...]] = []
         self._seq, self._published = 2, 0
 
-    def receive(self, *batches: msg.Batch, resent: bool = False) -> list[tuple[int, int]]:
-        """Receive a frame of `PEER`; return the number and the value of each answer."""
+    def receive(self, *batches: msg.Batch, resent: bool = False) -> list[tuple[int, Counts]]:
+        """Receive a frame of `PEER`; return the number and the counts of each answer."""
         published, flags = (0, RESENT) if resent else (self._published, 0)
         frame = frame_from(PEER, *batches, seq=self._seq, published=published, flags=flags)
         self._seq, self._published = self._seq + 1, published + len(batches)
@@ -59,7 +63,7 @@ class Receiving:
             elif isinstance(effect, ef.Deliver):
                 receiver.deliver(effect)
         rows = [row for call in sender.put_answers.call_args_list for row in call.args[1]]
-        return [(number, value) for _envelope, _payload, _headers, number, value in rows]
+        return [(number, (took, full_count(payload))) for _, payload, _, number, took in rows]
 
     def _offer(self, _sender, _row, clients, _age_ms) -> tuple[int, int]:
         self.offered.append(clients)
@@ -85,7 +89,7 @@ def request(number: int) -> msg.Batch:
 
 def test_peer_can_invite_only_existing_clients(here: Receiving) -> None:
     invites = invite(1), invite(2, "bob"), invite(3, scope="east"), invite(4, "")
-    assert here.receive(*invites) == [(1, 1), (2, NOBODY), (3, NOBODY), (4, NOBODY)]
+    assert here.receive(*invites) == [(1, ACCEPTED), (2, NOBODY), (3, NOBODY), (4, NOBODY)]
     assert here.node.members(DEFAULT_SCOPE, "room-1") == ((ME, "ann", 1),)
     assert here.node.names(DEFAULT_SCOPE) == {"room-1"}
     assert here.node.counters["invites_nobody"] == 3
@@ -106,7 +110,7 @@ def test_invitations_of_a_peer_are_limited(here: Receiving) -> None:
     assert peer.allowance.refill(0.2)
     peer.allowance.spend(int(peer.allowance._left) - 10 * INVITE_COST)
     answers = here.receive(*map(invite, range(1, 101)))
-    assert [value for _, value in answers] == [1] * 10 + [FULL] * 90
+    assert [counts for _, counts in answers] == [ACCEPTED] * 10 + [FULL] * 90
     assert len(here.node.names(DEFAULT_SCOPE)) == 10
     assert here.node.counters["over_budget"] == 90
 
@@ -117,7 +121,7 @@ def test_peer_that_is_limited_for_its_pulls_can_still_invite(here: Receiving) ->
     pulls = [msg.Pull(DEFAULT_SCOPE, here.node.cluster.me.node, (1, 1601), 1)] * 400
     here.receive(*pulls)
     assert here.node.counters["over_budget"] > 0
-    assert [value for _, value in here.receive(invite(1))] == [1]
+    assert here.receive(invite(1)) == [(1, ACCEPTED)]
 
 
 def test_reply_is_delivered_once_and_not_answered(here: Receiving) -> None:
