@@ -355,8 +355,7 @@ class Channels:
             check_seconds("confirm", confirm)
         expect_reply()  # if a handler removes its own user, the browser gets the reply first
         node = await self._service.node()
-        problems = await removals.carry_out(node, removal, confirm)
-        for problem in problems:
+        if problem := await removals.carry_out(node, removal, confirm):
             log.warning(
                 "%s", problem, extra=log_fields("logout_unconfirmed", self._service.node_name)
             )
@@ -365,8 +364,8 @@ class Channels:
         # With a single worker, nothing above suspends. Yield, so that this worker's receiving task
         # applies the removal. Otherwise the caller would go on to handle the user's next frame.
         await asyncio.sleep(0)
-        if problems and confirm is not None:
-            raise UnreachableError("; ".join(problems))
+        if problem and confirm is not None:
+            raise UnreachableError(problem)
 
     def wrap(self, app: Application, path: str) -> Application:
         """Return an application that serves WebSockets under `path`, and passes the rest to `app`.

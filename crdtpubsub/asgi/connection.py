@@ -506,7 +506,7 @@ class Connection:
         topic = frame.topic
         params = frame.payload
         channel = service.prefix + topic
-        if topic in {"", HEARTBEATS} or channel.startswith(REMOVALS) or not names.is_name(channel):
+        if topic in {"", HEARTBEATS} or channel == REMOVALS or not names.is_name(channel):
             raise PushError("invalid topic")
         if not isinstance(params, dict):
             raise PushError("invalid payload")

@@ -7,8 +7,7 @@ application's function that admits a user to a topic. `carry_out` has three step
     2. It publishes the `Removal` to the channel `REMOVALS`, and waits for confirmations. Each
        worker applies it to its own browsers (`admissions.py`).
     3. It removes the memberships of step 1. That takes the users off the presence list even if
-       their worker is silent. On a worker of release 0.4, `close_topic` and `disconnect` have no
-       other effect.
+       their worker is silent.
 
 A join that is under way cannot escape a removal. A worker becomes an invisible member of
 `REMOVALS`, and waits until the other nodes know that, before it runs `authorize`. It stays while it
@@ -18,18 +17,16 @@ worker receives the `Removal`, before any message that is published later.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Final, NamedTuple
 
 from crdtpubsub import (
     Address,
-    ConfigError,
     Member,
     Message,
     Node,
-    NodeId,
     NoMembersError,
     Outcome,
     PayloadError,
@@ -47,7 +44,6 @@ from crdtpubsub._api.for_integrations import (
     may_reconnect,
     possible_owners,
     remove_within,
-    runtime_of,
     with_round_trips,
 )
 from crdtpubsub._util.system import monotonic
@@ -55,9 +51,6 @@ from crdtpubsub.asgi.people import key_of
 
 REMOVALS: Final = "crdtpubsub.asgi.removals"
 """The channel of the messages, each a `Removal` as a list."""
-
-NEWER_WORKERS: Final = f"{REMOVALS}.all"
-"""A channel without messages, which serves as a version marker: workers after 0.4 join it."""
 
 CONFIRM_S: Final = 2.0
 """Without `confirm=`, the longest wait for a worker that does not answer, beyond round trips."""
@@ -85,7 +78,7 @@ def spared_by_own_removals(attempt_id: str) -> Iterator[None]:
 
 
 class Removal(NamedTuple):
-    """Who loses access to what. Workers of 0.4 read the first three fields."""
+    """Who loses access to what."""
 
     channel: str | None  # None: close the user's sockets that have joined a topic of `prefix`
     key: str | None  # None: all users
@@ -112,22 +105,17 @@ def read(message: Message) -> Removal | None:
     except PayloadError:
         return None
     match data:
-        case [str() | None, str() | None, _, str() | None, str(), *_]:
-            return Removal(*data[:5])  # a later release may send more fields
-        case [str(channel), str(key), spared, *_]:  # from a node of 0.4
-            return Removal(channel, key, spared)
+        case [str() | None, str() | None, _, str() | None, str()]:
+            return Removal(*data)
     return None
 
 
-async def carry_out(node: Node | Scope, removal: Removal, confirm_s: float | None) -> list[str]:
-    """Send a removal to all workers, and wait until they have it. Return the warnings to log."""
+async def carry_out(node: Node | Scope, removal: Removal, confirm_s: float | None) -> str | None:
+    """Send a removal to all workers, and wait until they have it. Return the warning, if any."""
     confirm_s = confirm_s or with_round_trips(node, CONFIRM_S, TRANSFER_TRIPS)
-    old_workers: set[NodeId] = set()
-    if removal.channel is None or removal.key is None:  # workers of 0.4 ignore such a removal
-        old_workers = _workers_of_0_4(node)
     memberships = [  # step 1
         (member.channel, Address(member.node, member.id))
-        for member in await _members_in_topics(node, removal, old_workers)
+        for member in await _members_in_topics(node, removal)
         if (key := key_of(member)) is not None and removal.covers(key)
     ]
     deadline = monotonic() + confirm_s
@@ -140,52 +128,22 @@ async def carry_out(node: Node | Scope, removal: Removal, confirm_s: float | Non
         causes = _describe_unconfirmed(node, removal, receipt)
     finally:
         await remove_within(node, memberships, left_s)  # step 3
-    problems = []
-    if causes:
-        problems.append(f"a worker has not confirmed that {removal}: {'; '.join(causes)}")
-    if old_workers:
-        names = sorted(runtime_of(node).lookups.names_of(old_workers))
-        problems.append(
-            f"{removal}, but {', '.join(names)} runs 0.4 or older: there "
-            "only the memberships that this node lists were removed, and the sockets stay open; "
-            "finish the upgrade"
-        )
-    return problems
+    if not causes:
+        return None
+    return f"a worker has not confirmed that {removal}: {'; '.join(causes)}"
 
 
-def _workers_of_0_4(node: Node | Scope) -> set[NodeId]:
-    """Return the workers that are in `REMOVALS`, but not in `NEWER_WORKERS`."""
-    newer = possible_owners(node, NEWER_WORKERS)
-    unmarked = possible_owners(node, REMOVALS) - newer
-    if unmarked:  # a newer worker may have joined both channels between the two reads
-        unmarked -= possible_owners(node, NEWER_WORKERS)
-    return unmarked
-
-
-async def _members_in_topics(
-    node: Node | Scope, removal: Removal, old_workers: Collection[NodeId]
-) -> list[Member]:
+async def _members_in_topics(node: Node | Scope, removal: Removal) -> list[Member]:
     """Return the members, of any user, in the topics from which step 3 removes."""
-    if removal.channel is not None:
-        # Waiting for 0 members makes a sharded scope fetch the list. If a worker is silent, the
-        # wait times out, and `_describe_unconfirmed` names that worker.
-        with suppress(TimeoutError):
-            await node.wait_for(removal.channel, 0, timeout=with_round_trips(node, LIST_S))
-        return known_members(node, removal.channel)
-    # This is a `disconnect`, after which the browser must rejoin its topics. It would not rejoin a
-    # topic whose membership was removed. So only members on workers of 0.4 are removed.
-    if not old_workers:
+    if removal.channel is None:
+        # This is a `disconnect`, after which the browser must rejoin its topics. It would not
+        # rejoin a topic whose membership was removed.
         return []
-    try:
-        channels = node.channels(removal.prefix)
-    except ConfigError:  # a sharded scope cannot list the channels of other nodes
-        channels = node.local_channels(removal.prefix)
-    return [
-        member
-        for channel in channels
-        for member in known_members(node, channel)
-        if member.node in old_workers
-    ]
+    # Waiting for 0 members makes a sharded scope fetch the list. If a worker is silent, the wait
+    # times out, and `_describe_unconfirmed` names that worker.
+    with suppress(TimeoutError):
+        await node.wait_for(removal.channel, 0, timeout=with_round_trips(node, LIST_S))
+    return known_members(node, removal.channel)
 
 
 def _describe_unconfirmed(node: Node | Scope, removal: Removal, receipt: Receipt) -> list[str]:
@@ -211,7 +169,7 @@ def _describe_unconfirmed(node: Node | Scope, removal: Removal, receipt: Receipt
 
 
 def _unconfirmed_have_no_browsers(node: Node | Scope, receipt: Receipt) -> bool:
-    """Return whether each unconfirmed worker has ended, or runs 0.5 and its last browser left."""
+    """Return whether each unconfirmed worker has ended, or its last browser has left."""
     outcomes = receipt.owners
     unconfirmed = [worker for worker in outcomes if outcomes[worker] is not Outcome.DELIVERED]
     running = [x for x in unconfirmed if may_be_running(node, x) or may_reconnect(node, x)]

@@ -47,7 +47,7 @@ from crdtpubsub.asgi.admissions import Admissions, Attempt, Socket
 from crdtpubsub.asgi.outbox import SEND_BYTES, BrowserOutbox
 from crdtpubsub.asgi.payloads import without_objects
 from crdtpubsub.asgi.people import MemberId, People, identity_of
-from crdtpubsub.asgi.removals import NEWER_WORKERS, REMOVALS, Removal
+from crdtpubsub.asgi.removals import REMOVALS, Removal
 from crdtpubsub.asgi.tasks import Tasks, log
 from crdtpubsub.asgi.types import Presence
 
@@ -232,15 +232,9 @@ class Rooms:
         self._subscribed = tasks.spawn(self._subscribe())
 
     async def _subscribe(self) -> None:
-        """Join the channel `REMOVALS`, in which each `Removal` is published.
-
-        `NEWER_WORKERS` is a channel too, but carries no messages. Membership in it shows other
-        nodes that this process runs a release after 0.4, and so understands every `Removal`.
-        """
+        """Join the channel `REMOVALS`, in which each `Removal` is published."""
         with suppress(ClosedError):  # `_read` gets the same error
-            await join_and_wait(
-                self._client, NEWER_WORKERS, REMOVALS, visible=False, needs_answers=True
-            )
+            await join_and_wait(self._client, REMOVALS, visible=False, needs_answers=True)
 
     @contextmanager
     def attempt(self, topic: str, socket: Socket) -> Iterator[Attempt]:

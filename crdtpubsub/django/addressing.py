@@ -41,7 +41,7 @@ publication to this channel reaches all normal channels whose inboxes have joine
 The metadata is `[channel name, is active]`. A member that is not active is about to leave, so
 senders do not rely on it. The publication is `[data, names that must skip it]`. It names each
 normal channel for which the sender does not use the shortcut, so that none gets the message twice.
-Releases up to 0.3 neither join this channel nor publish to it."""
+"""
 GROUP_OF_LAPSED: Final = "lapsed."
 """Lists the lapsed listeners of a group, which rejoin it with their next `receive`. Until then, any
 process can discard a listener from the group by removing its member here."""

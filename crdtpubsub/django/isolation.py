@@ -20,7 +20,7 @@ from crdtpubsub._api.for_integrations import (
     log_fields,
     runtime_of,
 )
-from crdtpubsub.django.addressing import GROUP, SERVERS, prefix_of
+from crdtpubsub.django.addressing import SERVERS, prefix_of
 
 log: Final = child_log("django")
 
@@ -43,8 +43,7 @@ class LayerWarnings:
 
         With a server there is no warning, because it is normal for a group to be empty.
         """
-        # Servers of earlier releases do not join `SERVERS`, but any group with a member shows one.
-        found = await has_receivers(self._scope, SERVERS) or self._scope.channels(GROUP)
+        found = await has_receivers(self._scope, SERVERS)
         if self._reach.update(reached=found):
             self._warn(
                 "reached_nobody",
@@ -102,8 +101,7 @@ def describe_peers(scope: Scope) -> list[tuple[Peer, bool, str]]:
     """Return each known process, whether this layer reaches it, and a description."""
     scopes = runtime_of(scope).lookups.scopes_of_peers()
     other_key = {peer.node for peer in _with_other_key(scope)}
-    channels = (SERVERS, *scope.channels(GROUP))
-    servers = {member.node for channel in channels for member in scope.members(channel)}
+    servers = {member.node for member in scope.members(SERVERS)}
     described = []
     for peer in scope.node.peers():
         reached = peer.linked and scope.name in scopes.get(peer.node, ())

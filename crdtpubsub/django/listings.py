@@ -2,7 +2,7 @@
 
 Any process may read such a channel, or none. So `group_add("chat", "jobs")` creates a *listing*: a
 member of `GROUP_OF_NORMAL + "chat"` that receives nothing, and has "jobs" as its metadata. Senders
-of all releases find the group's channels there, and send to them one by one.
+find the group's channels there, and send to them one by one.
 
 A channel that this process has read expires: after `group_expiry` without a reader in any process,
 it leaves all its groups. `direct_members.py` has a shortcut for those that only this process reads.

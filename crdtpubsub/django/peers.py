@@ -59,8 +59,8 @@ class Peers:
         try:
             outcome = await confirm_or_hold(scope, address, data, self._expiry_s, wait_s=wait_s)
         except QueueFullError:
-            # There is no room for a confirmed message, so send an unconfirmed one. A node of an
-            # earlier release still accepts that. For any other, this node reports it as lost.
+            # The process is stalled, and its send buffer is full. An unconfirmed send does not
+            # raise: if there is still no room, this node reports the message as lost.
             await scope.send(address, data)
             return Outcome.UNKNOWN
         if outcome is None and wait_s:  # it has not answered in the full time

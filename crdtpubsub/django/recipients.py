@@ -62,7 +62,7 @@ def find_recipients(scope: Scope, group: str, kept: KeptMessages) -> Recipients 
         if is_active
         # Two direct members of one channel would both get the message.
         and candidate_counts[channel] == 1
-        # When an earlier release takes a channel out of a group, it removes only the listing.
+        # A direct member outlasts its listing if the process that discards has not seen it yet.
         and (member.node, channel) in listed_by_node
         # Earlier messages wait in this process for a reader, and must not be overtaken.
         and channel not in kept
@@ -85,7 +85,7 @@ def memberships_of(scope: Scope, group: str, channel: str) -> list[tuple[str, Ad
     """Return the listings and direct members that stand for a normal channel in a group."""
     members = [x for x in scope.members(GROUP_OF_NORMAL + group) if x.meta == channel]
     for member in scope.members(GROUP_OF_DIRECT + group):
-        its_channel, *_ = member.meta
+        its_channel, _is_active = member.meta
         if its_channel == channel:
             members.append(member)
     return [(member.channel, Address(member.node, member.id)) for member in members]

@@ -87,7 +87,6 @@ class Offer(NamedTuple):
     end: str | None  # None while open, '' if finished, or else the writer's error
     start: int  # the position of the first of `payloads`
     payloads: list[bytes]
-    knows_hosts: bool = False  # False from release 0.3, whose ranking ignores hosts
 
 
 class Due:
@@ -194,14 +193,8 @@ class Copies:
 
     def _is_spare(self, log: StreamLog) -> bool:
         """Return whether `log.targets` are still the best keepers, so that this copy may go."""
-        keepers = self._keepers()
-        here = self._store.address
-        ranking = keepers.ranking(log, self._silent)
-        if ranking[:COPIES] != log.targets or here not in ranking:
-            return False
-        # Release 0.3 ignores hosts. If it chooses this node, it would offer a dropped copy again.
-        is_chosen_without_hosts = here in keepers.ranking(log, self._silent, by_host=False)[:COPIES]
-        return not (log.is_from_old_release and is_chosen_without_hosts)
+        ranking = self._keepers().ranking(log, self._silent)
+        return ranking[:COPIES] == log.targets and self._store.address in ranking
 
     def warn_of_last_copies(self, logs: Iterable[StreamLog]) -> None:
         """Warn of the streams that no keeper took over, unless there never was another keeper."""
@@ -301,7 +294,6 @@ class Copies:
                     end=log.end,
                     start=start,
                     payloads=payloads,
-                    knows_hosts=True,
                 )
             due.remove(log)
         return batch
@@ -315,7 +307,7 @@ class Copies:
         memory limit of `block`, which is None if no block here accepts copies.
         """
         store = self._store
-        offer = Offer(*row[: len(Offer._fields)])  # a later release may send more fields
+        offer = Offer(*row)
         if block is None or block.closed or store.closing:
             return None
         log = store.logs.get(offer.channel)
@@ -326,8 +318,6 @@ class Copies:
                 log = await self._create(offer, sent_at, block)
                 if log is None:
                     return None
-            if not offer.knows_hosts:
-                log.is_from_old_release = True
             with store.lock:
                 return None if log.dropped else self._merge(log, offer, sent_at)
         except ClosedError:

@@ -360,9 +360,9 @@ class StreamService:
     async def _reply(self, request: Message) -> None:
         """The replies are not awaited: a slow caller must not delay the others."""
         match request.data:
-            case ["fetch", str(channel), str(epoch), int(start), *_]:
+            case ["fetch", str(channel), str(epoch), int(start)]:
                 request.reply(self._page(channel, epoch, start))
-            case ["copy", list(rows), *_]:
+            case ["copy", list(rows)]:
                 sent_at = monotonic() - request.age_s
                 block = self.store.keeping_block()
                 request.reply([await self._copies.accept(row, sent_at, block) for row in rows])

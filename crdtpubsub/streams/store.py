@@ -89,7 +89,6 @@ class StreamLog:
     refused: tuple[Address, ...] = ()  # the keepers that have refused it
     copied: int = -1  # the `progress` that needs no more copying; an ending writer waits for it
     has_copy: bool = False  # another keeper has all of it, according to the latest answers
-    is_from_old_release: bool = False  # a node of release 0.3 has sent this copy
     bell: Bell = field(default_factory=Bell)  # rings when `copied` or `dropped` is set
 
     # All entries share one buffer: an object for each small entry would triple the memory, and

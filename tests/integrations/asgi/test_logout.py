@@ -249,14 +249,6 @@ async def test_a_hidden_worker_is_named_and_disconnects_when_it_recovers(caplog)
         assert await ann.until(lambda: ann.closed) == 3000
 
 
-@async_test
-async def test_a_removal_from_a_node_of_0_4_is_applied():
-    async with site() as (sockets, node), TestClient(sockets, token="eve") as eve:
-        await eve.join("room")
-        await node.publish(removals.REMOVALS, ["web:room", "eve", None])
-        assert await eve.removed("room") is None
-
-
 # ---------------------------------------------------------------- replies
 
 
