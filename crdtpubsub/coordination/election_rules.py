@@ -1,6 +1,6 @@
 """The decisions of one candidate, without I/O and without a clock.
 
-Each candidate is a member of one channel, and its metadata are its `Ballot`: a role and a vote. In
+Each candidate is a member of one channel, and its metadata hold its `Ballot`: a role and a vote. In
 this module, a *job* is the application's work that only the leader may run. The roles are:
 
     JOINING    it only votes: it may not know all candidates, lacks the quorum, its event loop is
@@ -61,7 +61,7 @@ CALL: Final = "?"
 
 
 class Role(StrEnum):
-    """The values are read by other nodes, and must not change."""
+    """The values are part of the metadata that other nodes read."""
 
     JOINING = "joining"
     STANDBY = "standby"
@@ -80,9 +80,9 @@ class Loss(Enum):
 
 
 class Ballot(NamedTuple):
-    """The metadata of a candidate, as a list: the `object_hook` of a codec may convert dicts.
+    """What a candidate publishes. Its metadata are these fields, and then its grace period.
 
-    Release 0.2.0 ignores a candidate whose list has another length.
+    They form a list, because the `object_hook` of a codec may convert dicts.
     """
 
     role: Role

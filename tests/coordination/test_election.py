@@ -104,10 +104,10 @@ async def test_job_runs_only_with_the_quorum_and_starts_again() -> None:
             await until(lambda: roles(node) == ["joining"])
             assert (job.begun, job.cancelled) == (count - 1, count - 1)
             async with node.client() as voter:  # which never claims
-                await voter.join(CHANNEL, meta=["joining", ""])
+                await voter.join(CHANNEL, meta=["joining", "", 0.0])
                 await until(lambda: "claiming" in roles(node))
                 (claim,) = [x for x in node.members(CHANNEL) if x.id != voter.id]
-                await voter.update(CHANNEL, meta=["joining", claim.ref])
+                await voter.update(CHANNEL, meta=["joining", claim.ref, 0.0])
                 await until(lambda count=count: job.begun == count)
                 assert await election.lost(timeout=0) is False
             assert await election.lost(timeout=WAIT_S)
@@ -455,8 +455,19 @@ async def test_codec_that_converts_every_dict_has_no_influence() -> None:
 
 
 @async_test
+async def test_grace_period_is_a_field_of_the_metadata() -> None:
+    async with Node(config=PATIENT) as node, Election(node, "cron", grace_s=5) as election:
+        await election.won(timeout=WAIT_S)
+        await until(lambda: roles(node) == ["leading"])
+        (member,) = node.members(CHANNEL)
+        assert member.meta == ["leading", "", 5.0]
+        assert "grace" not in member.id
+
+
+@async_test
 async def test_other_members_and_elections_have_no_influence() -> None:
-    garbage = [None, 5, ["leading"], ["king", ""], [[], 5], {"role": "leading"}]
+    garbage = [None, 5, ["leading"], ["king", "", 0.0], [[], 5, 0.0], {"role": "leading"}]
+    garbage += [["leading", "", grace_s] for grace_s in (None, "5", -1.0, float("nan"))]
     async with Node(config=PATIENT, codec=Codec.standard()) as node:
         for meta in garbage:
             await node.client().join(CHANNEL, meta=meta)
