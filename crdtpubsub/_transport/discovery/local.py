@@ -70,6 +70,7 @@ RESTORE_WAIT_S: Final = 5.0
 _NAME: Final = "crdtpubsub"
 
 # Lines of a lock file, counted from 0.
+_CLUSTER_LINE: Final = 1
 _ENVIRONMENT_LINE: Final = 2
 _PID_LINE: Final = 3
 
@@ -164,7 +165,9 @@ class LocalEntry:
 
     def others(self) -> tuple[str, ...]:
         """Return the endpoints of the other running nodes, and remove the files of dead ones."""
-        if system.monotonic() >= self._expect_until or not _awaits_restore(self._directory):
+        # A node binds its new socket before it closes the deleted one. So it has a deleted socket
+        # in this check, or a file in the scan below.
+        if system.monotonic() >= self._expect_until or not _deleted_sockets(self._directory):
             self._expect_until = 0.0  # the wait for restored sockets is over, or there was none
         found = _sweep_sockets(self._directory, exclude=self._path)
         for base in filter(_is_private, self._other_bases):
@@ -196,7 +199,7 @@ class LocalEntry:
     def environment_of(self, endpoint: str) -> str:
         """Return another node's virtual environment, or '' if it has recorded none.
 
-        Only nodes of the cluster "default" record one. Commands and earlier releases never do.
+        Only nodes of the cluster "default" record one. Commands never do.
         """
         return _lock_line(Path(endpoint.removeprefix("ipc://")), _ENVIRONMENT_LINE)
 
@@ -206,20 +209,16 @@ class LocalEntry:
         return f"{endpoint} (pid {pid})" if pid.isdecimal() else endpoint
 
     def other_clusters(self) -> list[str]:
-        """Return the names of the other clusters that have a running node where this one searches.
-
-        Nodes of earlier releases record no name. For their cluster, the result has the name of the
-        directory, a hash, unless that is the hash of "default".
-        """
+        """Return the names of the other clusters with a running node where this one searches."""
         found = set()
         for base in filter(_is_private, [self.base, *self._other_bases]):
             with contextlib.suppress(OSError):
                 for directory in base.iterdir():
                     if directory.name == self._directory.name:
                         continue
-                    if live := _sweep_sockets(directory):
-                        found.add(_cluster_in(directory, live))
-        return sorted(found)
+                    for path in _sweep_sockets(directory):
+                        found.add(_lock_line(path, _CLUSTER_LINE))
+        return sorted(found - {""})  # a node that starts has not written the name yet
 
     def _clean_up(self) -> None:
         """Remove the stale files of other clusters, whose nodes may never run again."""
@@ -255,52 +254,6 @@ def _lock_line(socket_path: Path, line: int) -> str:
 
 def directory_name(cluster: str) -> str:
     return blake2b(cluster.encode(), digest_size=8).hexdigest()
-
-
-def _cluster_in(directory: Path, sockets: list[Path]) -> str:
-    """Return the cluster name whose hash `directory` has as its name, or else that hash."""
-    names = ["default"]  # the candidates: this one, and each line of the lock files
-    for path in sockets:
-        with contextlib.suppress(OSError, UnicodeError):
-            names += Path(f"{path}{LOCK_SUFFIX}").read_bytes().decode().split("\n")
-    return next((x for x in names if directory_name(x) == directory.name), directory.name)
-
-
-def _awaits_restore(directory: Path) -> bool:
-    """Return whether `directory` has a deleted socket, or a held lock without its socket.
-
-    Either means that a running node may be about to restore its socket. A node of an earlier
-    release does that in three steps:
-
-        1. It locks a new lock file.      From here on, the held lock shows the node.
-        2. It closes the deleted socket.  Until here, the deleted socket shows the node.
-        3. It listens again.
-
-    So the deleted socket must be checked first. In the other order, steps 1 and 2 could both happen
-    between the two checks, and neither check would find the node.
-    """
-    if _deleted_sockets(directory):
-        return True
-    try:
-        names = {path.name for path in directory.iterdir()}
-    except OSError:
-        return False
-    # A name without the suffix stays unchanged, and is found in `names`.
-    locks_without_socket = [name for name in names if name.removesuffix(LOCK_SUFFIX) not in names]
-    return any(_is_held(directory / name) for name in locks_without_socket)
-
-
-def _is_held(lock: Path) -> bool:
-    """Return whether a running node holds this lock. A killed node leaves only the file."""
-    try:
-        with _open_lock(lock) as file:
-            # The test is to take the lock. Skip it for an empty file: a node may be about to lock
-            # that, and must not find it taken.
-            if os.fstat(file.fileno()).st_size:
-                system.lock_file(file.fileno())
-    except OSError as error:  # it is held; or there is no evidence, as without free descriptors
-        return not isinstance(error, FileNotFoundError)
-    return False
 
 
 def _open_lock(lock: Path) -> FileIO:
@@ -345,7 +298,7 @@ def _base() -> Path:
 
 
 def _shared_bases() -> list[Path]:
-    """Return this user's bases in /tmp and /dev/shm. Earlier releases know only the first."""
+    """Return this user's bases in /tmp and /dev/shm."""
     return [Path(x, f"{_NAME}-{system.user_id()}") for x in (_SHARED_TMP, _SHARED_MEMORY)]
 
 
@@ -467,7 +420,7 @@ def _sweep_sockets(directory: Path, exclude: Path | None = None) -> list[Path]:
         elif name.endswith(LOCK_SUFFIX) and name.removesuffix(LOCK_SUFFIX) not in existing:
             _remove_orphan(directory / name)
         elif name.endswith(PIPE_SUFFIX) and name.replace(PIPE_SUFFIX, ".sock") not in existing:
-            _remove_unless_listening(directory / name)  # an earlier release has removed the rest
+            _remove_unless_listening(directory / name)  # its node was killed while it closed
     return found
 
 

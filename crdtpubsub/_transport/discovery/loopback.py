@@ -127,7 +127,7 @@ class LoopbackRendezvous:
         return False  # a port that refuses has no node
 
     def environment_of(self, endpoint: str) -> str:
-        """Return another node's virtual environment; '' for a command or an earlier release."""
+        """Return another node's virtual environment, or '' if it has recorded none."""
         for path, its_endpoint in _sweep_entries(self._directory):
             if its_endpoint == endpoint:
                 with contextlib.suppress(OSError, UnicodeError):

@@ -82,10 +82,10 @@ def test_command_of_another_environment_announces_none(start, monkeypatch):
 
 def test_only_a_node_that_stays_for_a_minute_counts():
     others = OtherApplications()
-    environments = {"old release": "", "ours": this_environment(), "a": "'/a'", "b": "'/b'"}
+    environments = {"command": "", "ours": this_environment(), "a": "'/a'", "b": "'/b'"}
 
     def find(now, *endpoints):
-        return others.find(["old release", "ours", *endpoints], environments.get, now)
+        return others.find(["command", "ours", *endpoints], environments.get, now)
 
     assert find(0, "a") is None
     assert find(BESIDE_S - 1, "a") is None

@@ -308,22 +308,22 @@ async def test_first_message_after_a_restart_of_the_runtime_directory_arrives(
             await web.close()
 
 
-def test_node_is_expected_between_closing_its_deleted_socket_and_listening_again(
+def test_node_is_expected_until_it_has_replaced_its_deleted_socket(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Then only its restored lock file shows that it runs."""
     monkeypatch.setattr(local, "RESTORE_WAIT_S", 1000)
     web, worker = LocalEntry("default"), LocalEntry("default")
     web.prepare()
     path = Path(worker.endpoint.removeprefix("ipc://"))
-    lock = PathLock(worker.endpoint, str(path))
-    web.announce(web.endpoint)
-    assert (web.others(), web.expects_more) == ((), True)
-    with socket.socket(socket.AF_UNIX) as listener:
-        listener.bind(str(path))
-        listener.listen()
+    with socket.socket(socket.AF_UNIX) as deleted, socket.socket(socket.AF_UNIX) as restored:
+        deleted.bind(str(path))
+        deleted.listen()
+        path.unlink()
+        web.announce(web.endpoint)
+        assert (web.others(), web.expects_more) == ((), True)
+        restored.bind(str(path))
+        restored.listen()
         assert (web.others(), web.expects_more) == ((worker.endpoint,), False)
-    lock.release(bound=True)
 
 
 @pytest.mark.parametrize("content", [b"", b"held\ndefault\n"])
@@ -346,8 +346,8 @@ async def test_other_running_clusters_are_named() -> None:
     async with Node(cluster="shop"), Node(cluster="größe") as node, Node():
         assert LocalEntry("shop").other_clusters() == ["default", "größe"]
         lock = Path(node.endpoint.removeprefix("ipc://") + ".lock")
-        lock.write_text("held\n")  # as earlier releases do
-        assert LocalEntry("default").other_clusters() == [lock.parent.name, "shop"]
+        lock.write_text("held\n")  # as before `announce`
+        assert LocalEntry("default").other_clusters() == ["shop"]
         shutil.rmtree(lock.parent)
 
         async def named() -> bool:

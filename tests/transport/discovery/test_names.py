@@ -409,7 +409,7 @@ def test_seed_with_an_invalid_host_name_is_refused(host: str) -> None:
 @pytest.mark.parametrize("host", ["web-0..svc", "x" * 64 + ".svc"])
 @async_test
 async def test_invalid_advertised_host_name_does_not_affect_peers(host: str) -> None:
-    """Older nodes accept such a name. `getaddrinfo` raises UnicodeError for it, not OSError."""
+    """A peer may send any name. `getaddrinfo` raises UnicodeError for these, not OSError."""
     async with nodes(2) as (a, b):
         newcomer = Node(LOOPBACK, seeds=[a.endpoint, b.endpoint])
         runtime_of(newcomer).addresses._advertise = f"tcp://{host}:7400"
