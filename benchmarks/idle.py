@@ -16,6 +16,7 @@ import argparse
 import asyncio
 import json
 import sys
+from bisect import bisect_left
 from collections.abc import Callable
 from pathlib import Path
 from time import monotonic
@@ -28,7 +29,7 @@ from benchmarks.harness.command import Parser, run_command
 from benchmarks.harness.output import ROOT, emit
 from benchmarks.harness.processes import cpu_seconds, rss_bytes
 from benchmarks.harness.progress import steps
-from crdtpubsub._transport.broker.roster import ALL, CALL, CHECK, HEARTBEAT_S, ROLL, address_of
+from crdtpubsub._transport.broker.roster import ALL, CALL, HEARTBEAT, HEARTBEAT_S, ROLL, address_of
 from crdtpubsub.names import VIA, NodeId
 from crdtpubsub.sim.checks import Checks
 from crdtpubsub.sim.process import CLUSTER, Process
@@ -83,6 +84,11 @@ class StandIns(BrokerWorld):
     def _create(self, index: int, node: NodeId, **options: Any) -> Process:
         return StandIn(self, index, node, **options | {"endpoint": VIA + node, "seeds": ()})
 
+    def before_real(self) -> str:
+        """Return the address from which the real node expects heartbeats."""
+        ring = sorted(self._by_address)
+        return ring[bisect_left(ring, self.real) - 1] if ring else ""
+
     def forward(self, to: str, message: bytes) -> None:
         if to == self.real:
             self._publish(to, message)
@@ -110,10 +116,10 @@ async def measure(server: str, tree: Path, count: int, args: argparse.Namespace)
     async def receive(message: Any) -> None:
         peers.receive(message.subject.removeprefix(PREFIX), message.data)
 
-    async def check_regularly() -> None:
+    async def send_heartbeats() -> None:
         while True:
             await asyncio.sleep(HEARTBEAT_S * (10 if args.slow_timers else 1))
-            publish(peers.real or ALL, CHECK)
+            publish(peers.real or ALL, HEARTBEAT + peers.before_real().encode())
 
     async def live_peers() -> int:
         assert node.stdin and node.stdout  # noqa: PT018
@@ -124,7 +130,7 @@ async def measure(server: str, tree: Path, count: int, args: argparse.Namespace)
     for to in (ALL, *(address_of(each.endpoint) for each in peers.slots)):
         await client.subscribe(PREFIX + to, cb=receive)
     await client.flush()
-    checking = asyncio.create_task(check_regularly())
+    checking = asyncio.create_task(send_heartbeats())
     node = await asyncio.create_subprocess_exec(
         *(sys.executable, "-c", NODE, f"nats://{server}", json.dumps(settings)),
         cwd=tree,

@@ -59,15 +59,13 @@ FRAME: Final = b"\xc5p"  # a frame of `_protocol/wire/`
 SEALED: Final = b"\xc5S"  # any other kind, encrypted: see `seal.py`
 CALL: Final = b"\xc5C"  # endpoint, node id, unanswered calls, "new" (it has no roll yet) or "old"
 ROLL: Final = b"\xc5R"  # the caller's node id, or "" in answer to a KNOCK; then the endpoints
-KNOCK: Final = b"\xc5K"  # endpoint; from `_answer_call` also two durations in milliseconds
+KNOCK: Final = b"\xc5K"  # endpoint, two durations in milliseconds; 0 except from `_answer_call`
 GONE: Final = b"\xc5G"  # the address of the absent node
-# These three share their bytes, which every release accepts. Their fields distinguish them.
 HEARTBEAT: Final = b"\xc5N"  # the sender's address
-CHECK: Final = HEARTBEAT  # no fields: it only tests whether there is a subscriber
-RECONNECT_TIME: Final = HEARTBEAT  # the sender's address, its endpoint, milliseconds
-KINDS: Final = (FRAME, SEALED, CALL, ROLL, KNOCK, HEARTBEAT, GONE)
-"""The first two bytes of a message. Except in FRAME and SEALED, the fields follow as lines of text.
-A later release may append fields to CALL, KNOCK and RECONNECT_TIME."""
+CHECK: Final = b"\xc5Q"  # no fields: it only tests whether there is a subscriber
+RECONNECT_TIME: Final = b"\xc5T"  # endpoint, milliseconds
+KINDS: Final = (FRAME, SEALED, CALL, ROLL, KNOCK, GONE, HEARTBEAT, CHECK, RECONNECT_TIME)
+"""The first two bytes of a message. Except in FRAME and SEALED, lines of text follow as fields."""
 
 ALL: Final = "all"
 FIRST: Final = "first"  # the tag of a starting node's CHECK to `ALL`, sent before it subscribes
@@ -200,7 +198,7 @@ class Roster:
         if address in self._present:
             self._link_up(address)
         elif self.connected:
-            self._send(address, KNOCK, self.endpoint)
+            self._send(address, KNOCK, self.endpoint, "0", "0")
 
     def redial(self, endpoint: str) -> None:
         if address_of(endpoint) in self._dialled:
@@ -253,24 +251,25 @@ class Roster:
                 self._early_frames.append(FrameIn(message))
             return True
         match message[2:].decode(errors="replace").split("\n", NODES_MAX + 2):
-            case [endpoint, node_id, repeats, age, *_] if kind == CALL and _is_node(endpoint):
+            case [endpoint, node_id, repeats, age] if kind == CALL and _is_node(endpoint):
                 if endpoint != self.endpoint:
-                    self._on_call(endpoint, node_id[:32], _decode_count(repeats), age == "new", now)
+                    self._on_call(endpoint, node_id[:32], _count(repeats), age == "new", now)
             case [node_id, *endpoints] if kind == ROLL and all(map(_is_node, endpoints)):
                 self._on_roll(endpoints, answers_call=node_id == self._node_id)
-            case [endpoint, *durations] if kind == KNOCK and _is_node(endpoint):
-                self._on_knock(endpoint, now, *map(_seconds, durations[:2]))
+            case [endpoint, settle_ms, reconnect_ms] if kind == KNOCK and _is_node(endpoint):
+                self._on_knock(endpoint, _seconds(settle_ms), _seconds(reconnect_ms), now)
             case [address] if kind == GONE:
                 if address in self._present:
                     self._watched.discard(address)  # one GONE is enough
                     self._missing[address] = max(now, self._settled_at)  # without `CONFIRM_S`
-            case [_, endpoint, duration, *_] if kind == RECONNECT_TIME and _is_node(endpoint):
+            case [endpoint, duration] if kind == RECONNECT_TIME and _is_node(endpoint):
                 if duration.isdecimal() and len(self._reconnect_times) < NODES_MAX:
                     self._reconnect_times.record(endpoint, _seconds(duration))
-            case [sender, *_] if kind == HEARTBEAT:
-                # A heartbeat of release 0.3 names no sender. So a CHECK counts as one too.
-                if sender in ("", self._previous()):
+            case [sender] if kind == HEARTBEAT:
+                if sender == self._previous():
                     self._unheard_at = now + UNHEARD_S * self.stretch
+            case [""] if kind == CHECK:
+                pass
             case _:
                 return False
         return True
@@ -285,7 +284,7 @@ class Roster:
         self._publish(to, kind + "\n".join(fields).encode(), tag or to)
 
     def _call(self, now: float) -> None:
-        repeats = _encode_count(self._unanswered_calls)
+        repeats = str(self._unanswered_calls)
         age = "old" if self._has_roll else "new"
         self._send(ALL, CALL, self.endpoint, self._node_id, repeats, age)
         self._last_call_at = now
@@ -329,9 +328,7 @@ class Roster:
             self._send(address, KNOCK, self.endpoint, str(settle_ms), str(reconnect_ms))
         self._send(address, ROLL, node_id, self.endpoint, *self._present.values())
 
-    def _on_knock(
-        self, endpoint: str, now: float, settle_s: float = 0.0, reconnect_s: float = 0.0
-    ) -> None:
+    def _on_knock(self, endpoint: str, settle_s: float, reconnect_s: float, now: float) -> None:
         if not self._has_roll:
             self._settled_at = max(self._settled_at, now + settle_s)
             self._reconnect_times.on_relayed(reconnect_s)
@@ -380,8 +377,7 @@ class Roster:
 
     def _announce_reconnect_time(self, to: str) -> None:
         reconnect_ms = int(1000 * self._reconnect_times.of(self.endpoint))
-        own = address_of(self.endpoint)
-        self._send(to, RECONNECT_TIME, own, self.endpoint, str(reconnect_ms), tag=_IGNORED_TAG)
+        self._send(to, RECONNECT_TIME, self.endpoint, str(reconnect_ms), tag=_IGNORED_TAG)
 
     # ---------------------------------------------------------------- failure detection
 
@@ -472,13 +468,9 @@ class Roster:
             self._call(now)
 
 
-def _encode_count(count: int) -> str:
-    """Write the number of unanswered calls in unary, as all releases read it: 3 is "+++"."""
-    return "+" * count
-
-
-def _decode_count(field: str) -> int:
-    return min(len(field), CALLS_COUNTED_MAX)
+def _count(calls: str) -> int:
+    """Return the number of unanswered calls in a field of a CALL, or 0 if the field has none."""
+    return min(int(calls[:2]), CALLS_COUNTED_MAX) if calls.isdecimal() else 0
 
 
 def _seconds(milliseconds: str) -> float:

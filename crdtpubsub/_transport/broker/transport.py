@@ -233,8 +233,11 @@ class BrokerTransport:
         # The data is from another program, or from a node whose secret differs. `KINDS` are the
         # first bytes of all messages of nodes. Without a secret, this node fails to read only
         # `SEALED` ones. With a secret, it also rejects those that are not encrypted.
-        is_from_node = data.startswith(SEALED if self._seal is None else KINDS)
-        if is_from_node:
+        if self._seal is None:
+            has_other_secret = data.startswith(SEALED)
+        else:
+            has_other_secret = message is None and data.startswith(KINDS)
+        if has_other_secret:
             self._reject_secret(is_sealed=data.startswith(SEALED))
 
     def _reject_secret(self, *, is_sealed: bool) -> None:

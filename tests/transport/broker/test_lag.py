@@ -6,9 +6,17 @@ import pytest
 
 from crdtpubsub import Config, Node
 from crdtpubsub._protocol.engine.membership.reconnect_times import ReconnectTimes
+from crdtpubsub._transport.base import Unheard
 from crdtpubsub._transport.broker import lag
 from crdtpubsub._transport.broker.lag import PATIENCE_MIN_S, BrokerLag
-from crdtpubsub._transport.broker.roster import CALL, Roster
+from crdtpubsub._transport.broker.roster import (
+    CALL,
+    CHECK,
+    HEARTBEAT,
+    UNHEARD_S,
+    Roster,
+    address_of,
+)
 from crdtpubsub.names import VIA
 from tests.support.coroutines import async_test
 from tests.support.lines import Line
@@ -88,6 +96,25 @@ def test_node_withdraws_a_reconnect_time_that_load_has_caused():
     roster.lag.on_ping(0.001, 1.0)
     roster.tick(1.0, 1)
     assert known_to_other.longest_s == 0.0
+
+
+@pytest.mark.parametrize(
+    ("message", "is_heard"),
+    [
+        (HEARTBEAT + address_of(VIA + "a" * 32).encode(), True),
+        (HEARTBEAT + address_of(VIA + "c" * 32).encode(), False),
+        (CHECK, False),
+    ],
+    ids=["previous node", "other node", "check"],
+)
+def test_only_a_heartbeat_of_the_previous_node_shows_that_it_runs(message, is_heard):
+    roster = new_roster("b", lambda _message: None, ReconnectTimes())
+    roster.on_subscribed(0.0)
+    previous = new_roster("a", lambda call: roster.on_message(call, 0.0), ReconnectTimes())
+    previous.on_subscribed(0.0)
+    assert roster.on_message(message, UNHEARD_S / 2)
+    roster.tick(UNHEARD_S, 1)
+    assert (Unheard(previous.endpoint) not in roster.events) is is_heard
 
 
 def test_timeouts_double_the_patience_twice():
