@@ -641,7 +641,7 @@ class ScopeBase:
                 the members. See `coordination.owner`. If the owner's queue is full, no other member
                 is tried. A node that has just started first waits until it knows the members.
             headers: a dict of str to str to send with the message: up to 64 pairs, each str up to
-                4,096 bytes. The W3C header `baggage` can be longer.
+                4,096 bytes. The W3C header `baggage` can have 256 KiB.
             exclude: a member that does not get the message, usually the client that publishes.
             confirm: a timeout in seconds, not a count: wait this long for the members' nodes to
                 acknowledge the message. For throughput, publish from many tasks.

@@ -173,7 +173,8 @@ def limits_page() -> Iterator[str]:
                 "`headers` of a message",
                 (
                     f"{limits.HEADERS_MAX} headers; each name and each value can have "
-                    f"{limits.HEADER_TEXT_BYTES_MAX:,} bytes"
+                    f"{limits.HEADER_TEXT_BYTES_MAX:,} bytes, and the value of `baggage` "
+                    f"{limits.BAGGAGE_BYTES_MAX // 1024} KiB"
                 ),
                 "`ConfigError`",
             ),

@@ -29,6 +29,7 @@ Reading validates every column, but leaves the payloads packed. `bad` and `refus
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import Annotated, Final
 
 import msgspec
@@ -41,7 +42,6 @@ from crdtpubsub._protocol.wire.errors import refuse
 from crdtpubsub._protocol.wire.fields import check_name
 from crdtpubsub._protocol.wire.limits import (
     BATCH_ROWS_MAX,
-    HEADER_TEXT_BYTES_MAX,
     HEADERS_MAX,
     KEY_BYTES_MAX,
     META_BYTES_MAX,
@@ -64,6 +64,7 @@ from crdtpubsub._protocol.wire.messages import (
     Envelope,
     Node,
 )
+from crdtpubsub._protocol.wire.payload import FITTING_CHARS, headers_fit
 
 CACHE_BYTES_MAX: Final = 16 * 1024 * 1024
 """The memory for decoded envelopes: about 30,000 with names of the usual length."""
@@ -75,8 +76,7 @@ BATCH_PREFIX: Final = bytes((0x97, _TAG))
 _COLUMN: Final = Meta(max_length=BATCH_ROWS_MAX)
 _PackedEnvelope = Annotated[bytes, Meta(max_length=ENVELOPE_BYTES_MAX)]
 _Payload = Annotated[bytes, Meta(max_length=PAYLOAD_BYTES_MAX)]
-_HeaderText = Annotated[str, Meta(max_length=HEADER_TEXT_BYTES_MAX)]
-_Headers = Annotated[dict[_HeaderText, _HeaderText], Meta(max_length=HEADERS_MAX)]
+_Headers = Annotated[dict[str, str], Meta(max_length=HEADERS_MAX)]
 _Key = Annotated[bytes, Meta(max_length=KEY_BYTES_MAX)]
 _MessageKind = Annotated[int, Meta(ge=MESSAGE, le=OFFER)]
 
@@ -158,8 +158,8 @@ def read_columns(batch: PackedBatch) -> Columns:
     count = len(payloads)
     if not count or len(batch.envelopes) not in (1, count):
         refuse("a batch needs payloads, and one envelope for all or for each")
-    if headers and len(headers) != count:
-        refuse("a batch needs headers for each message, or for none")
+    if headers:
+        _check_headers(headers, count)
     if (numbers or values) and (len(numbers) != count or len(values) != count):
         refuse("a batch needs a number and a value for each message, or for none")
     envelopes = (*map(_cached_envelope, batch.envelopes),)
@@ -177,6 +177,16 @@ def read_columns(batch: PackedBatch) -> Columns:
         if not envelope.client and values[0] != REVOKE:  # only a REVOKE may cover a whole channel
             refuse("an invitation needs a client")
     return envelopes, payloads, headers, numbers, values
+
+
+def _check_headers(column: tuple[dict[str, str], ...], count: int) -> None:
+    """The limit of a value depends on its name, which an annotation cannot express."""
+    if len(column) != count:
+        refuse("a batch needs headers for each message, or for none")
+    names_and_values = chain(*column, *map(dict.values, column))
+    has_long_text = max(map(len, names_and_values), default=0) > FITTING_CHARS
+    if has_long_text and not all(map(headers_fit, column)):
+        refuse("a header is too long")
 
 
 def packed_batch(batch: Batch) -> PackedBatch:

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from crdtpubsub import ConfigError, InvalidNameError
-from crdtpubsub._protocol.wire.payload import check_headers, read_headers
+from crdtpubsub._protocol.wire.limits import BAGGAGE_BYTES_MAX
+from crdtpubsub._protocol.wire.payload import check_headers
 from crdtpubsub.names import _is_name_cached, check_channel
 
 
@@ -21,6 +22,10 @@ def test_headers_travel_or_are_refused() -> None:
         {1: "a"},
         {"a": None},
         {"a": "x" * 4097},
+        {"a": "ö" * 2049},
+        {"x" * 4097: ""},
+        {"baggage 2": "x" * 4097},
+        {"baggage": "x" * (BAGGAGE_BYTES_MAX + 1)},
         {f"h{n}": "" for n in range(65)},
         {"a": "\ud800"},
     ]
@@ -38,7 +43,7 @@ def test_headers_travel_or_are_refused() -> None:
         f"a=1,{'x' * 9000}",
         "x" * 4097,
         "x" * 4096,
-        "," * 9000,
+        "," * BAGGAGE_BYTES_MAX,
         "",
     ],
     ids=lambda text: f"{text[:9]} {len(text)}",
@@ -46,16 +51,7 @@ def test_headers_travel_or_are_refused() -> None:
 @pytest.mark.parametrize("name", ["baggage", "Baggage"])
 def test_baggage_may_be_longer_than_a_header(name: str, baggage: str, more: dict[str, str]) -> None:
     headers = {name: baggage, **more}
-    sent = check_headers(headers)
-    assert max(len(text.encode()) for text in sent.values()) <= 4096
-    assert baggage.startswith(sent[name])
-    assert read_headers(sent) == headers
-    assert check_headers(read_headers(sent)) == sent
-
-
-def test_header_that_is_only_named_like_a_part_of_baggage_stays() -> None:
-    headers = {"baggage": "a=1", "baggage 2": "b=2"}
-    assert read_headers(check_headers(headers)) == headers
+    assert check_headers(headers) == headers
 
 
 def test_overlong_name_is_not_cached() -> None:
