@@ -1,6 +1,8 @@
 """Formats decoded records as text, without the fields that would distract a reader."""
 
-from dataclasses import MISSING, fields, is_dataclass, replace
+from enum import Enum
+from functools import cache
+from inspect import signature
 from itertools import count
 
 from crdtpubsub._crdt.delta import PLAIN, Delta
@@ -10,9 +12,9 @@ from crdtpubsub.names import DEFAULT_SCOPE
 
 # These fields are random, or change with each release or with the number of hidden probes.
 OMITTED = {"nonce", "echo", "id", "stamp", "link", "seq", "process"}
-HASHES = {"root", "sum"}
+HASHES = {"root", "sum", "checksum", "lasting"}
 MESSAGE_KINDS = "MESSAGE CONFIRMED REQUEST INVITE REPLY DISCARD ANSWER DEMAND OFFER"
-VIEW_BITS = "VIEW_INCOMPLETE VIEW_RETURNING VIEW_UNANSWERED VIEW_AWAITS_SEEDS"
+WELCOME_FLAGS = "VIEW_INCOMPLETE VIEW_RETURNING VIEW_AWAITS_SEEDS HAS_PIPE"
 
 
 def format_ranges(ranges):
@@ -24,27 +26,14 @@ def format_ranges(ranges):
     return ",".join(parts)
 
 
-def format_capabilities(bits):
-    """Name the bits that describe the sender's view, and those that differ from this release's."""
-    names = []
-    for name in VIEW_BITS.split():
-        if bits & getattr(wire, name):
-            names.append(name)
-            bits &= ~getattr(wire, name)
-    if bits != wire.CAPABILITIES:
-        names.append(f"capabilities={bits:#x}")
-    return " ".join(names)
+def format_flags(bits):
+    return " ".join(name for name in WELCOME_FLAGS.split() if bits & getattr(wire, name))
 
 
-def field_values(value):
-    """Return the names and values of the fields that differ from their default."""
-    if not is_dataclass(value):
-        return list(value._asdict().items())
-    return [
-        (field.name, getattr(value, field.name))
-        for field in fields(value)
-        if field.default is MISSING or getattr(value, field.name) != field.default
-    ]
+@cache
+def defaults_of(kind):
+    """Return the default of each field of a `Struct`, a dataclass or a `NamedTuple`."""
+    return {name: field.default for name, field in signature(kind).parameters.items()}
 
 
 class Notation:
@@ -80,7 +69,7 @@ class Notation:
             kind = MESSAGE_KINDS.split()[envelope.kind]
             parts = [
                 f"#{next(message_numbers)} {kind} {self._value(payload)}",
-                self._fields(replace(envelope, packed=b"", kind=0)),
+                self._fields(envelope, without=("packed", "kind")),
                 self._field("headers", headers),
                 self._field("number", number),
                 self._field("value", value),
@@ -90,8 +79,14 @@ class Notation:
             rows.append(self._field("after", batch.after))
         return ", ".join(rows)
 
-    def _fields(self, value):
-        parts = [self._field(name, item) for name, item in field_values(value)]
+    def _fields(self, value, without=()):
+        parts = []
+        for name, default in defaults_of(type(value)).items():
+            item = getattr(value, name)
+            if item is False and default is True:
+                parts.append(f"{name}=False")
+            elif item != default and name not in without:
+                parts.append(self._field(name, item))
         return " ".join(filter(None, parts))
 
     def _field(self, name, value):
@@ -101,12 +96,14 @@ class Notation:
             return "yes" if value else "no"
         if name in ("first", "closed_at", "below", "published") and value is not None:
             return f"{name}=#{value}"  # the number of a message, where 0 is no default
+        if isinstance(value, Enum):
+            return value.name
         if not value:
             return ""
         if value is True or name == "answers":  # `answers` is the id of a `Pull`
             return name
-        if name == "capabilities":
-            return format_capabilities(value)
+        if name == "flags":
+            return format_flags(value)
         if name in ("deltas", "writes"):
             return ", ".join(map(self._value, value))
         if name in HASHES:
@@ -126,7 +123,7 @@ class Notation:
             case Delta():
                 return self._delta(value)
             case Writes() if value.top == 1:  # this `top` asks for nothing
-                return self._owned(replace(value, top=0))
+                return self._owned(value, "top")
             case Writes() | wire.DigestEntry():
                 return self._owned(value)
             case str():
@@ -138,30 +135,24 @@ class Notation:
             case dict():
                 pairs = [f"{key}: {self._value(item)}" for key, item in value.items()]
                 return "{" + ", ".join(pairs) + "}"
-            case tuple() | list():
+            case tuple() | list() if not hasattr(value, "_fields"):
                 return "[" + ", ".join(map(self._value, value)) + "]"
+            case Enum():
+                return value.name
+            case None | float():
+                return str(value)
             case int():
                 return f"{value:d}"
         return f"({self._fields(value)})"
 
-    def _owned(self, value):
-        content = self._fields(replace(value, owner=""))
+    def _owned(self, value, *without):
+        content = self._fields(value, without=("owner", *without))
         return f"{self.names[value.owner]}: {content or 'nothing'}"
 
     def _delta(self, delta):
         members = []
         for channel, clients in delta.entries.items():
             for client, seq in clients.items():
-                extra = delta.extras.get(seq, PLAIN)
-                parts = [
-                    f"{seq}={channel}/{client}",
-                    self._field("version", extra.version),
-                    self._field("group", extra.group),
-                    self._field("meta", extra.meta),
-                    "" if extra.traits.visible else "visible=False",
-                    "is_pattern" if extra.traits.is_pattern else "",
-                    "" if extra.traits.has_queue else "has_queue=False",
-                    "has_prefetch" if extra.traits.has_prefetch else "",
-                ]
-                members.append(" ".join(filter(None, parts)))
+                extra = self._fields(delta.extras.get(seq, PLAIN))
+                members.append(f"{seq}={channel}/{client} {extra}".rstrip())
         return f"{self.names[delta.owner]}: {format_ranges(delta.ranges)} {{{', '.join(members)}}}"

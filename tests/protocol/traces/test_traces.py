@@ -1,10 +1,10 @@
 """The nodes send the records that the golden traces show."""
 
-from dataclasses import replace
 from difflib import unified_diff
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from crdtpubsub._protocol.wire.encode import Encoder
 from crdtpubsub._protocol.wire.messages import Returns
