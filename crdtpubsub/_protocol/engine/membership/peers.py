@@ -231,7 +231,7 @@ class KnownPeer(Struct):
     lagging: bool = False  # its outbox has dropped gossip
     unlinked_at: float = 0.0  # when the link last broke
     _has_lost_link: bool = False  # it had a link, and has none now
-    has_pipe: bool = False
+    may_have_pipe: bool = True  # until its WELCOME, which a peer linked by an ECHO may never send
     groups: WelcomeGroups = field(default_factory=WelcomeGroups)
 
     # Why the peer is suspect or down.
@@ -358,7 +358,7 @@ class KnownPeer(Struct):
 
     def on_welcome(self, welcome: Welcome) -> None:
         self.process = welcome.process or self.process
-        self.has_pipe = bool(welcome.flags & HAS_PIPE)
+        self.may_have_pipe = bool(welcome.flags & HAS_PIPE)
 
     def on_found_preexisting(self) -> None:
         self.admitted.preexisting = True

@@ -60,7 +60,7 @@ class PipeWriter:
         """Ask those of these peers for a proof that may have a pipe."""
         cluster = self._cluster
         for peer in peers:
-            if cluster.has_pipe and peer.has_pipe and _gets_pushes(peer, state):
+            if self._may_use_pipe(peer, state):
                 self._probed_endpoints[peer.node] = peer.endpoint
                 nonces = self._nonces.setdefault(peer.node, {})
                 if state not in nonces:
@@ -75,10 +75,13 @@ class PipeWriter:
         if state in self._fully_probed or len(node_ids) > cluster.config.pipe_peers_max:
             return
         unprobed = [cluster.peers[x] for x in node_ids if state not in self._nonces.get(x, ())]
-        new = [x for x in unprobed if cluster.has_pipe and x.has_pipe and _gets_pushes(x, state)]
+        new = [x for x in unprobed if self._may_use_pipe(x, state)]
         self.probe(state, new[:NEW_PROBES_PER_CYCLE])
         if not new:
             self._fully_probed.add(state)
+
+    def _may_use_pipe(self, peer: KnownPeer, state: ScopeState) -> bool:
+        return self._cluster.has_pipe and peer.may_have_pipe and _gets_pushes(peer, state)
 
     def on_opened(self, endpoint: str) -> None:
         for peer in self._cluster.at(endpoint):

@@ -12,6 +12,7 @@ from crdtpubsub._protocol.delivery.ordering.removals import Removals
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.responses.revocations import Revocations
 from crdtpubsub._protocol.engine import effects as ef
+from crdtpubsub._protocol.engine import events as ev
 from crdtpubsub._protocol.engine.membership import absent_dials, admission
 from crdtpubsub._protocol.engine.membership.peers import PeerEvent, PeerView
 from crdtpubsub._protocol.wire import messages as msg
@@ -20,7 +21,16 @@ from crdtpubsub._protocol.wire.envelope import envelope_of
 from crdtpubsub.names import DEFAULT_SCOPE
 from tests.protocol.delivery.helpers import unreported_outbound
 from tests.protocol.delivery.pair import CLUSTER
-from tests.protocol.engine.helpers import OTHER, PEER, PEER_ENDPOINT, engine, info_of, linked
+from tests.protocol.engine.helpers import (
+    OTHER,
+    PEER,
+    PEER_ENDPOINT,
+    engine,
+    frame_from,
+    info_of,
+    linked,
+    nonce_on,
+)
 
 OTHER_INFO = info_of(OTHER, "tcp://127.0.0.1:3")
 
@@ -85,3 +95,22 @@ def test_it_is_not_asked_about_absent_nodes(node):
     peer.process = msg.ProcessInfo("host", 1, "program", "1", started_ms=1)
     absent_dials.ask_a_peer(node.cluster)
     assert node.take() == [ef.Send((PEER_ENDPOINT,), msg.View(complete=False))]
+
+
+@pytest.mark.parametrize(
+    ("flags", "is_probed"),
+    [(None, True), (msg.HAS_PIPE, True), (0, False)],
+    ids=["ECHO", "WELCOME with a pipe", "WELCOME without"],
+)
+def test_its_pipe_is_probed_unless_it_denies_having_one(node, flags, is_probed):
+    """An ECHO can link such a peer. No HELLO is repeated then, so a lost WELCOME stays lost."""
+    node.cluster.has_pipe = True
+    node.handle(ev.LinkUp(OTHER_INFO.endpoint, 1), 0.2)
+    nonce = nonce_on(node, OTHER_INFO.endpoint)
+    answer = (
+        msg.Echo(nonce) if flags is None else msg.Welcome(nonce, 8, OTHER_INFO, (), flags=flags)
+    )
+    node.receive(frame_from(OTHER, answer, seq=1), 100, 0.2)
+    assert node.cluster.peers[OTHER].linked
+    node.replication.pipe_writer.probe_new_peers(node.replication.scopes[DEFAULT_SCOPE], [OTHER])
+    assert any(isinstance(effect, ef.ProbePipe) for effect in node.take()) == is_probed
