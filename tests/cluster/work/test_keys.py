@@ -1,4 +1,4 @@
-"""Keys across processes: the commands, other hash seeds, and workers of earlier releases."""
+"""Keys across processes: the commands, and workers with other hash seeds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`request_all` and `fail` between real processes, also of the earlier releases."""
+"""`request_all` and `fail` between real processes."""
 
 from __future__ import annotations
 

@@ -61,13 +61,13 @@ class HandOvers:
         self, job: WaitingJob, reachable: list[GroupMember], router: Router
     ) -> list[GroupMember]:
         """Return the workers of other nodes, if possible of healthy ones; or else the own."""
-        allowed = [member for member in reachable if may_be_sent_unasked(job, member)]
+        allowed = [member for member in reachable if _may_be_sent_unasked(job, member)]
         remote = [(client, owner) for client, owner in allowed if owner != self._engine.me]
         grade = router.round_robin.grade
         healthy = [(client, owner) for client, owner in remote if grade(owner) == Grade.GOOD]
         return healthy or remote or allowed
 
 
-def may_be_sent_unasked(job: WaitingJob, member: GroupMember) -> bool:
+def _may_be_sent_unasked(job: WaitingJob, member: GroupMember) -> bool:
     _, owner = member
     return member not in job.excluded and job.returned_by.count(owner) < RETURNS_MAX

@@ -26,9 +26,7 @@ from crdtpubsub._protocol.delivery.buffers.streams import Stream
 from crdtpubsub._protocol.delivery.driver import Driver
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.prefetch.forwarder import Forwarder
-from crdtpubsub._protocol.delivery.prefetch.hand_over import (
-    HandOvers,
-)
+from crdtpubsub._protocol.delivery.prefetch.hand_over import HandOvers
 from crdtpubsub._protocol.delivery.prefetch.offers import Offers
 from crdtpubsub._protocol.delivery.prefetch.pool import Pool, WaitingJob
 from crdtpubsub._protocol.delivery.prefetch.signals import (

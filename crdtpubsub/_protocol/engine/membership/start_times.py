@@ -74,14 +74,9 @@ class StartTimes:
 
     def ran_long_before(self, peer: KnownPeer) -> bool:
         """Return whether a peer started before this node, even if their clocks differ."""
-        later_s = self._started_later_s(peer.process)
-        return later_s is not None and later_s < -SKEW_S
-
-    def _started_later_s(self, theirs: ProcessInfo | None) -> float | None:
-        mine = self.process
-        if mine is None or theirs is None:
-            return None
-        return self._later_s(mine, theirs)
+        if self.process is None or peer.process is None:
+            return False
+        return self._later_s(self.process, peer.process) < -SKEW_S
 
     def _later_s(self, mine: ProcessInfo, theirs: ProcessInfo) -> float:
         # The peer may have read its clock before or after a step. Assume what makes it older.
