@@ -19,8 +19,7 @@ def replicated_meta(world):
     world.run_for(1.0)
     engine = world.slots[1].engine
     [(owner, _client, seq)] = engine.members(DEFAULT_SCOPE, "room")
-    _version, _group, meta = engine.member_set(DEFAULT_SCOPE).attributes(owner, seq)
-    return meta
+    return engine.member_set(DEFAULT_SCOPE).attributes(owner, seq).meta
 
 
 @pytest.mark.parametrize("meta", [{"a": [1, b"x"]}, {}, "away", "", 0, False])

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from crdtpubsub._crdt.delta import PATTERN
+from crdtpubsub._crdt.delta import PATTERN, USUAL
 from crdtpubsub._protocol.engine.membership.discovery import SEED_REDIAL_S, patience_s
 from crdtpubsub._protocol.engine.replication.join_acks import CHURN_S, JoinAcks
 from crdtpubsub._protocol.engine.replication.silent_peers import SILENT_S
@@ -32,8 +32,8 @@ def subscribe_and_publish_at_random(seed, world_type=World):
             world.open_scope(reader, "s", sharded=rng.random() < sharded_share)
         if paused := faulty and n and rng.random() < 0.2:
             world.pause(writer)
-        name, meta = rng.choice([(f"job.{n}.x", None), (f"job.{n}.*", PATTERN)])
-        waited_s = subscribe(world, reader, name, f"c{n}", scope="s", meta=meta, limit_s=10.0)
+        name, traits = rng.choice([(f"job.{n}.x", USUAL), (f"job.{n}.*", PATTERN)])
+        waited_s = subscribe(world, reader, name, f"c{n}", scope="s", traits=traits, limit_s=10.0)
         assert faulty or waited_s < SILENT_S  # lost frames look like load, which adds patience
         if paused:
             world.run_for(rng.choice((0.0, 1.0, 10.0)))
@@ -77,14 +77,14 @@ def test_random_worlds_notice_a_subscriber_that_does_not_wait(pinned):
     [
         ({}, {}, False),
         ({"group": "g"}, {"group": "g"}, False),
-        ({"meta": PATTERN}, {"meta": PATTERN}, False),
-        ({"meta": PATTERN}, {"channel": "ab"}, False),
+        ({"traits": PATTERN}, {"traits": PATTERN}, False),
+        ({"traits": PATTERN}, {"channel": "ab"}, False),
         ({}, {"channel": "ab"}, True),
-        ({}, {"meta": PATTERN}, True),
+        ({}, {"traits": PATTERN}, True),
         ({}, {"group": "g"}, True),
         ({"group": "g"}, {}, True),
         ({"group": "g"}, {"group": "h"}, True),
-        ({"meta": PATTERN}, {"channel": "ab", "group": "g"}, True),
+        ({"traits": PATTERN}, {"channel": "ab", "group": "g"}, True),
     ],
 )
 def test_subscriber_waits_only_for_messages_that_peers_do_not_send_yet(first, second, waits):

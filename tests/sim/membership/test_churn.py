@@ -187,7 +187,7 @@ class Site:
 def versions(reader, owner):
     members = reader.engine.member_set(SCOPE)
     seqs = members.clients(owner.node, USERS).values()
-    return {seq: members.attributes(owner.node, seq)[0] for seq in seqs}
+    return {seq: members.attributes(owner.node, seq).version for seq in seqs}
 
 
 def run_site(seed, *, partition=True):

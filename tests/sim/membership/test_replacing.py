@@ -7,7 +7,7 @@ from itertools import product
 
 import pytest
 
-from crdtpubsub._crdt.delta import PATTERN
+from crdtpubsub._crdt.delta import PATTERN, USUAL
 from crdtpubsub._protocol.engine.replication.replacements import CYCLES_MAX
 from crdtpubsub.sim import World
 from crdtpubsub.sim.process import Process
@@ -177,15 +177,15 @@ def test_exit_tells_replaced_from_removed(old_is_smaller: bool) -> None:
     assert exits(old) == [("hall", False), ("room", True)]
 
 
-@pytest.mark.parametrize("metas", [*product((None, PATTERN), repeat=2)])
-def test_patterns_and_channels_of_the_same_text_replace_only_their_own_kind(metas) -> None:
+@pytest.mark.parametrize("kinds", [*product((USUAL, PATTERN), repeat=2)])
+def test_patterns_and_channels_of_the_same_text_replace_only_their_own_kind(kinds) -> None:
     world, old, new = three_nodes(1, old_is_smaller=True)
     open_chat(new)
-    for process, meta in zip((old, new), metas, strict=True):
+    for process, traits in zip((old, new), kinds, strict=True):
         process.engine.replication.commits.replacing["ann"] = process.clock()
-        process.feed(lambda writer, meta=meta: writer.join(CHAT, "a.*", "ann", meta=meta))
+        process.feed(lambda writer, traits=traits: writer.join(CHAT, "a.*", "ann", traits=traits))
         world.run_for(0.5)
-    assert (exits(old), exits(new)) == ([("a.*", True)] * (metas[0] == metas[1]), [])
+    assert (exits(old), exits(new)) == ([("a.*", True)] * (kinds[0] == kinds[1]), [])
 
 
 def test_larger_node_id_wins_if_no_age_arrives() -> None:

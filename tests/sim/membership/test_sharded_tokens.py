@@ -36,7 +36,7 @@ def finish(world, operation):
 def listed(world: World) -> dict[str, bytes]:
     """Return the metadata of the owner's members, as the follower has them."""
     members, owner = state(world.slots[FOLLOWER]).members, world.slots[OWNER].node
-    return {c: members.attributes(owner, n)[2] for c, n in members.clients(owner, "room").items()}
+    return {c: members.attributes(owner, n).meta for c, n in members.clients(owner, "room").items()}
 
 
 def followed_room(*clients: str, full: int = 0) -> World:

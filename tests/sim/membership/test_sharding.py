@@ -301,12 +301,12 @@ def test_followers_converge_under_churn_crashes_and_a_partition() -> None:
 @pytest.mark.parametrize("targets", [(0,), (1,), (0, 1)])
 def test_changes_during_a_link_reset_arrive_with_the_new_link(targets: tuple[int, ...]) -> None:
     world = sharded_world(1, nodes=2)
-    world.slots[1].feed(lambda writer: writer.join(CHAT, "a.*", "ann", meta=PATTERN))
+    world.slots[1].feed(lambda writer: writer.join(CHAT, "a.*", "ann", traits=PATTERN))
     join(world, 1, "room", "ann")
     follow(world, 0)
     world.run_for(1.0)
     reset_links(world, *targets)
-    world.slots[1].feed(lambda writer: writer.join(CHAT, "b.*", "ann", meta=PATTERN))
+    world.slots[1].feed(lambda writer: writer.join(CHAT, "b.*", "ann", traits=PATTERN))
     join(world, 1, "room", "bob")
     world.run_for(2.0)
     assert world.slots[0].engine.route(CHAT, "b.1").links
@@ -318,7 +318,7 @@ def test_changes_during_a_link_reset_arrive_with_the_new_link(targets: tuple[int
 def test_scope_that_was_reopened_unnoticed_is_followed_again(how: str) -> None:
     world = sharded_world(1, nodes=2)
     reader, route = world.slots[1], partial(world.slots[0].engine.route, CHAT)
-    reader.feed(lambda writer: writer.join(CHAT, "old.*", "ann", meta=PATTERN))
+    reader.feed(lambda writer: writer.join(CHAT, "old.*", "ann", traits=PATTERN))
     join(world, 1, "room", "ann")
     follow(world, 0)
     world.run_for(1.0)
@@ -331,7 +331,7 @@ def test_scope_that_was_reopened_unnoticed_is_followed_again(how: str) -> None:
         world.network.weather = replace(weather, loss=1.0)
     reader.feed(lambda writer: writer.close_scope(CHAT))
     reader.feed(lambda writer: writer.open_scope(CHAT, sharded=True))
-    reader.feed(lambda writer: writer.join(CHAT, "new.*", "bob", meta=PATTERN))
+    reader.feed(lambda writer: writer.join(CHAT, "new.*", "bob", traits=PATTERN))
     join(world, 1, "room", "bob")
     world.run_for(0.2)
     world.network.weather = weather
@@ -362,7 +362,9 @@ def test_new_pattern_keeps_the_routes_of_other_channels(full: int) -> None:
     world.run_for(3.0)  # the end of the start drops all routes
 
     def subscribe(user: int) -> None:
-        world.slots[1].feed(lambda writer: writer.join(CHAT, f"user.{user}.*", "ann", meta=PATTERN))
+        world.slots[1].feed(
+            lambda writer: writer.join(CHAT, f"user.{user}.*", "ann", traits=PATTERN)
+        )
         world.run_for(0.1)
 
     def routes() -> list[Route]:

@@ -27,7 +27,7 @@ def test_update_changes_one_channel_only() -> None:
     world.run_until_quiet()
     set_there, owner = world.slots[1].engine.member_set("default"), world.slots[0].node
     metas = {
-        channel: set_there.attributes(owner, seq)[2]
+        channel: set_there.attributes(owner, seq).meta
         for channel in ("one", "two")
         for _, _, seq in world.slots[1].engine.members("default", channel)
     }

@@ -50,9 +50,9 @@ class SimulatedCandidate:
         members = engine.member_set(self._scope)
         me, others, silent = None, [], []
         for owner, client, seq in engine.members(self._scope, CHANNEL, include_down=True):
-            version, _, meta = members.attributes(owner, seq)
-            role, vote = meta.decode().split(" ")
-            ref = f"{owner}:{seq}:{version}"
+            extra = members.attributes(owner, seq)
+            role, vote = extra.meta.decode().split(" ")
+            ref = f"{owner}:{seq}:{extra.version}"
             entry = Contender((owner, client), ref, Role(role), vote, self._grace_s)
             if owner == engine.me:
                 me = entry
