@@ -7,12 +7,14 @@ from itertools import count
 
 from crdtpubsub._crdt.delta import PLAIN, Delta
 from crdtpubsub._crdt.token import Writes
+from crdtpubsub._crdt.marks import mark_of, marks_scope, read_marks
 from crdtpubsub._protocol.wire import messages as wire
 from crdtpubsub.names import DEFAULT_SCOPE
 
 # These fields are random, or change with each release or with the number of hidden probes.
 OMITTED = {"nonce", "echo", "id", "stamp", "link", "seq", "process"}
 HASHES = {"root", "sum", "checksum", "lasting"}
+PADDING = b" "  # fills a payload to the size that a script asks for
 MESSAGE_KINDS = "MESSAGE CONFIRMED REQUEST INVITE REPLY DISCARD ANSWER DEMAND OFFER"
 WELCOME_FLAGS = "VIEW_INCOMPLETE VIEW_RETURNING VIEW_AWAITS_SEEDS HAS_PIPE"
 
@@ -24,6 +26,17 @@ def format_ranges(ranges):
         last = beyond - 1
         parts.append(f"{first}" if first == last else f"{first}-{last}")
     return ",".join(parts)
+
+
+def format_call(record, content):
+    name = type(record).__name__
+    return f"{name}({content})" if content else name
+
+
+def format_payload(payload):
+    """Format a payload's text, and its size if it is padded."""
+    text = f'"{payload.rstrip(PADDING).decode()}"'
+    return f"{text} ({len(payload) // 1024} KiB)" if payload.endswith(PADDING) else text
 
 
 def format_flags(bits):
@@ -42,6 +55,14 @@ class Notation:
     def __init__(self):
         self.names = {}  # by node id and by endpoint
         self._hash_labels = {}
+        self._channels_by_mark = {}
+        self._omitted_scopes = {DEFAULT_SCOPE}
+
+    def name_mark(self, channel):
+        self._channels_by_mark[mark_of(channel)] = channel
+
+    def omit_scope(self, scope):
+        self._omitted_scopes |= {scope, marks_scope(scope)}
 
     def forget_hashes(self):
         self._hash_labels.clear()
@@ -60,8 +81,11 @@ class Notation:
                 content = f"#{next(message_numbers)} {self._fields(record)}"
             else:
                 content = self._fields(record)
-            name = type(record).__name__
-            yield f"{name}({content})" if content else name
+            yield format_call(record, content)
+
+    def record(self, record):
+        """Format a record that has no number in the sequence of messages."""
+        return format_call(record, self._fields(record))
 
     def _batch(self, batch, message_numbers):
         rows = []
@@ -90,7 +114,7 @@ class Notation:
         return " ".join(filter(None, parts))
 
     def _field(self, name, value):
-        if name in OMITTED or (name, value) == ("scope", DEFAULT_SCOPE):
+        if name in OMITTED or (name == "scope" and value in self._omitted_scopes):
             return ""
         if name == "seen":
             return "yes" if value else "no"
@@ -106,10 +130,16 @@ class Notation:
             return format_flags(value)
         if name in ("deltas", "writes"):
             return ", ".join(map(self._value, value))
+        if name == "delta":
+            return self._value(value)
         if name in HASHES:
             text = self._hash_labels.setdefault(value, f"h{len(self._hash_labels) + 1}")
+        elif name == "joins":
+            text = f"({self._value(value)})"
         elif name in ("ranges", "ahead", "written", "removed"):
             text = format_ranges(value)
+        elif name in ("present", "absent"):
+            text = self._value([self._channels_by_mark[mark] for mark in read_marks(value)])
         elif name in ("bitmap", "busy"):
             text = bin(int.from_bytes(value, "little"))
         else:
@@ -128,8 +158,8 @@ class Notation:
                 return self._owned(value)
             case str():
                 return self.names.get(value, value)
-            case bytes() if value.isalnum():
-                return f'"{value.decode()}"'
+            case bytes() if value.rstrip(PADDING).isalnum():
+                return format_payload(value)
             case bytes():
                 return f"0x{value.hex()}"
             case dict():

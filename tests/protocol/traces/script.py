@@ -10,11 +10,13 @@ from pathlib import Path
 
 from crdtpubsub._protocol.waits.removal import RemovalCall
 from crdtpubsub._protocol.wire.decode import decode
-from crdtpubsub._protocol.wire.messages import ACK_REQUEST, Ack, Digest, Probe
+from crdtpubsub._protocol.wire.messages import ACK_REQUEST, Ack, Digest, PipedPush, Probe
+from crdtpubsub._protocol.wire.pipe_entries import decode_entries
 from crdtpubsub.names import DEFAULT_SCOPE
-from crdtpubsub.sim import Weather, World
+from crdtpubsub.sim import Weather
+from crdtpubsub.sim.pipes import PipedWorld, SimulatedPipes
 from crdtpubsub.sim.process import CLUSTER
-from tests.protocol.traces.notation import Notation
+from tests.protocol.traces.notation import PADDING, Notation, format_payload
 from tests.sim import subscribers
 
 TRACES = sorted(Path(__file__).parent.glob("*.txt"))
@@ -22,7 +24,7 @@ PROMPT = "> "
 INDENT = "  "
 # Each frame takes 10 ms. The extra microsecond keeps an `Age` of 30 ms from being cut to 29.
 DELAY_S = 0.010_001
-SETTLE_S = 15.0  # longer than all timers of a start
+SETTLE = "15000ms"  # longer than all timers of a start
 
 
 def run_script(trace):
@@ -48,7 +50,23 @@ def is_periodic(record):
     return isinstance(record, Probe | Ack) and record != ACK_REQUEST
 
 
-class TracedWorld(World):
+class TracedPipes(SimulatedPipes):
+    """Logs the entries that a node writes into the pipes of its peers."""
+
+    def write(self, endpoint, entry, generation):
+        is_written = super().write(endpoint, entry, generation)
+        if is_written:
+            self._process.world.log_entry(self._process, endpoint, entry)
+        return is_written
+
+    def write_probe(self, endpoint, entry, nonce):
+        is_written = super().write_probe(endpoint, entry, nonce)
+        if is_written:
+            self._process.world.log_entry(self._process, endpoint, entry)
+        return is_written
+
+
+class TracedWorld(PipedWorld):
     """Logs the records of each frame when it is sent, and what an application would observe."""
 
     outbox_bytes_max = 2**20
@@ -58,6 +76,7 @@ class TracedWorld(World):
         self.notation = Notation()
         self.origin_s = 0.0  # the time that the output shows as 0
         self.shows_periodic = False
+        self.has_pipes = False
         self.frames_to_lose = Counter()  # by the names of sender and receiver
         self._output = []
         self._waits = []  # (process, name of the call, whether it is done)
@@ -71,11 +90,19 @@ class TracedWorld(World):
     def _seeds(self):
         return super()._seeds()[:1]
 
+    def _add_pipes(self, process):
+        if self.has_pipes:
+            self.pipes[process] = TracedPipes(process, self._pipes_at)
+
     def name_of(self, process):
         return self.notation.names[process.node]
 
     def log_when_done(self, process, call, is_done):
         self._waits.append((process, call, is_done))
+
+    def log_event(self, process, text):
+        self._log_events()
+        self._log(self.name_of(process), f"* {text}")
 
     def take_output(self):
         self._log_events()
@@ -108,6 +135,12 @@ class TracedWorld(World):
         else:
             super().send(link, data)
 
+    def log_entry(self, writer, endpoint, data):
+        (entry,) = decode_entries(data)
+        record = entry.record if isinstance(entry, PipedPush) else entry
+        route = f"{self.name_of(writer)} => {self.notation.names[endpoint]}"
+        self._log(route, self.notation.record(record))
+
     def _log(self, subject, first, *others):
         prefix = f"{1000 * (self.now - self.origin_s):4.0f} ms  {subject:6}  "
         self._output.append(prefix + first)
@@ -125,7 +158,7 @@ class TracedWorld(World):
             if before.get(index) != states.get(index):
                 yield f"* peer {self.name_of(self.slots[index])} is {states.get(index, 'removed')}"
         for client, _channel, payload in self._unlogged(process, "delivered"):
-            yield f'* {client} receives "{payload.decode()}"'
+            yield f"* {client} receives {format_payload(payload)}"
         for exited in self._unlogged(process, "exits"):
             yield f"* {exited.client} gets Exit({exited.channel})"
         for _ in self._unlogged(process, "gap_times"):
@@ -146,23 +179,39 @@ class TracedWorld(World):
 
 
 class Commands:
-    """The commands of a script. Time advances only in `run` and `settle`."""
+    """The commands of a script. Time advances only in `run`, `skip` and `settle`."""
 
     def __init__(self, world):
         self._world = world
+        self._scope = DEFAULT_SCOPE
 
     def _process(self, node):
         return {self._world.name_of(x): x for x in self._world.slots}[node]
+
+    def use_pipes(self):
+        """Give a pipe to each node that starts from now on."""
+        self._world.has_pipes = True
 
     def start(self, *nodes):
         """Start nodes. The first node of the script is the seed of all."""
         for node in nodes:
             self._world.add_node(node)
 
+    def open_sharded(self, scope):
+        """Open a sharded scope on all nodes. Later commands use it, and the output omits it."""
+        self._scope = scope
+        self._world.notation.omit_scope(scope)
+        for process in self._world.slots:
+            self._world.open_scope(process.index, scope, sharded=True)
+
     def settle(self):
         """Run without output until the cluster is idle, and count the time from there."""
+        self.skip(SETTLE)
+
+    def skip(self, duration):
+        """Run without output, and count the time from there."""
         world = self._world
-        world.run_for(SETTLE_S)
+        self.run(duration)
         world.take_output()
         world.notation.forget_hashes()
         world.origin_s = world.now
@@ -174,30 +223,52 @@ class Commands:
         """Also show probes, their answers, and digests that have only a root."""
         self._world.shows_periodic = True
 
+    def freeze_windows(self):
+        """Keep each send window from growing, as a slow peer would."""
+        for process in self._world.slots:
+            for link in process.sender.links.values():
+                link.outbox.window.bytes_max = link.outbox.window.bytes
+
     def lose_next_frame(self, sender, receiver):
         """Drop the next frame that the output shows between these nodes."""
         self._world.frames_to_lose[sender, receiver] += 1
 
     def join(self, node, channel, client, group=""):
-        self._world.join(self._process(node).index, channel, client, group=group)
+        self._world.notation.name_mark(channel)
+        index = self._process(node).index
+        self._world.join(index, channel, client, group=group, scope=self._scope)
 
     def leave(self, node, channel, client):
-        self._world.leave(self._process(node).index, channel, client)
+        self._world.leave(self._process(node).index, channel, client, scope=self._scope)
+
+    def follow(self, node, channel):
+        """Follow a channel of the sharded scope, as the first call that reads its members does."""
+        process = self._process(node)
+        process.feed(lambda writer: writer.follow(self._scope, channel))
+        is_complete = partial(process.engine.replication.followed, self._scope, channel)
+        self._world.log_when_done(process, f"follow of {channel}", is_complete)
+
+    def members(self, node, channel):
+        process = self._process(node)
+        members = self._world.members(process.index, channel, scope=self._scope)
+        clients = sorted(member.partition("@")[0] for member in members)
+        self._world.log_event(process, f"members of {channel}: {', '.join(clients) or 'none'}")
 
     def subscribe(self, node, channel, client):
         process = self._process(node)
-        wait = subscribers.begin(self._world, process.index, channel, client)
+        wait = subscribers.begin(self._world, process.index, channel, client, scope=self._scope)
         call = f"subscribe of {client}"
         self._world.log_when_done(process, call, lambda: wait is None or wait.done)
 
-    def publish(self, node, channel, payload):
-        self._world.publish(self._process(node).index, channel, payload.encode())
+    def publish(self, node, channel, text, size="0KiB"):
+        payload = text.encode().ljust(int(size.removesuffix("KiB")) * 1024, PADDING)
+        self._world.publish(self._process(node).index, channel, payload, scope=self._scope)
 
     def del_channel(self, node, channel):
         # `World.del_channel` does not wait for the owners, as the public call does.
         process = self._process(node)
-        self._world.checks.deleting(process, DEFAULT_SCOPE, channel)
-        call = process.call(RemovalCall(process.dispatcher, DEFAULT_SCOPE, channel).steps())
+        self._world.checks.deleting(process, self._scope, channel)
+        call = process.call(RemovalCall(process.dispatcher, self._scope, channel).steps())
         self._world.log_when_done(process, "del_channel", lambda: call.is_done)
 
     def close(self, node):
