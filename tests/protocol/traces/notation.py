@@ -6,8 +6,8 @@ from inspect import signature
 from itertools import count
 
 from crdtpubsub._crdt.delta import PLAIN, Delta
-from crdtpubsub._crdt.token import Writes
 from crdtpubsub._crdt.marks import mark_of, marks_scope, read_marks
+from crdtpubsub._crdt.token import Writes
 from crdtpubsub._protocol.wire import messages as wire
 from crdtpubsub.names import DEFAULT_SCOPE
 

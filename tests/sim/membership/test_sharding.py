@@ -15,7 +15,7 @@ from crdtpubsub._crdt.token import Token
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub._protocol.engine.messaging.routes import Route
 from crdtpubsub._protocol.engine.sharding.announcer import FRAMES_PER_S
-from crdtpubsub._protocol.engine.sharding.follows import FOLLOWED_S
+from crdtpubsub._protocol.engine.sharding.follows import FOLLOWED_S, REPEAT_S, Followers
 from crdtpubsub._protocol.waits.changes import seen_by_linked
 from crdtpubsub._protocol.wire.messages import Digest
 from crdtpubsub.names import DECLARATION
@@ -339,6 +339,24 @@ def test_scope_that_was_reopened_unnoticed_is_followed_again(how: str) -> None:
     world.run_for(4.0)
     assert (bool(route("old.1").links), bool(route("new.1").links)) == (False, True)
     assert world.members(0, "room", scope=CHAT) == {"bob@1"}
+
+
+def test_renewal_of_patterns_is_answered_only_if_it_lacks_a_change() -> None:
+    world = sharded_world(1, nodes=2)
+    reader, route = world.slots[1], partial(world.slots[0].engine.route, CHAT)
+    reader.feed(lambda writer: writer.join(CHAT, "a.*", "ann", traits=PATTERN))
+    world.run_for(1.0)
+    members = records_sent(world, "Members")
+    world.run_for(2 * FOLLOWED_S)
+    assert records_sent(world, "Members") == members
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Followers, "announce", lambda *_: None)
+        reader.feed(lambda writer: writer.join(CHAT, "b.*", "ann", traits=PATTERN))
+        leave(world, 1, "a.*", "ann")
+        world.run_for(0.1)
+    assert (bool(route("a.1").links), bool(route("b.1").links)) == (True, False)
+    world.run_for(REPEAT_S)
+    assert (bool(route("a.1").links), bool(route("b.1").links)) == (False, True)
 
 
 def test_declaration_is_followed_and_removed_but_attracts_no_messages() -> None:

@@ -31,16 +31,11 @@ def test_peer_is_skipped_after_the_patience_and_by_later_waits_too(node):
 
 def test_any_frame_extends_the_wait_up_to_resume_s(node):
     silent = node.replication.silent
-    node.receive(
-        frame_from(PEER, Seen(DEFAULT_SCOPE, 0, Purpose.KEEP_ALIVE, seen=False), seq=2), 100, 0.25
-    )
+    no = Seen(DEFAULT_SCOPE, 0, Purpose.KEEP_ALIVE, seen=False)
+    node.receive(frame_from(PEER, no, seq=2), 100, 0.25)
     assert silent.awaited_until(PEER, SINCE) == 0.25 + SILENT_S
     limit_at = SINCE + node.cluster.config.resume_s
-    node.receive(
-        frame_from(PEER, Seen(DEFAULT_SCOPE, 0, Purpose.KEEP_ALIVE, seen=False), seq=3),
-        100,
-        limit_at - 0.1,
-    )
+    node.receive(frame_from(PEER, no, seq=3), 100, limit_at - 0.1)
     assert silent.awaited_until(PEER, SINCE) == limit_at
 
 

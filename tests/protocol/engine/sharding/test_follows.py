@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from itertools import permutations
 
+import pytest
+
 from crdtpubsub._crdt.followed import Followed
 from crdtpubsub._crdt.memberset import MemberSet
 from crdtpubsub._protocol.engine.sharding.follows import Followers, Follows
-from crdtpubsub._protocol.wire.messages import FollowRow, Members
+from crdtpubsub._protocol.wire.errors import FrameError
+from crdtpubsub._protocol.wire.messages import Follow, FollowRow, Members
+from crdtpubsub._protocol.wire.rules import check_record
 from tests.protocol.engine.helpers import ME, PEER
 
 
@@ -31,3 +35,11 @@ def test_list_is_complete_only_with_all_its_parts() -> None:
             follows.take(records[index], PEER, 1.0)
             assert follows.check_complete("room") == ({0, 1, 2} <= set(order[:count])), order
         assert held.clients(PEER, "room") == members.clients(PEER, "room")
+
+
+def test_only_a_renewal_may_name_several_channels() -> None:
+    """An owner answers any other FOLLOW at once, so many rows would hold its lock for long."""
+    rows = (FollowRow("room", 0, 0, 0), FollowRow("hall", 0, 0, 0))
+    check_record(Follow("s", rows, is_renewal=True))
+    with pytest.raises(FrameError, match="only a renewal"):
+        check_record(Follow("s", rows))
