@@ -1139,7 +1139,8 @@ class ScopeBase:
             TimeoutError: fewer nodes answered; or the members of some have not arrived yet. `peers`
                 distinguishes the two. Or `state_dir` was not read in time.
             StorageError: `state_dir` cannot be read.
-            ConfigError: `count` is not an integer.
+            ConfigError: `count` is not an integer. Or a node of this cluster runs a release with
+                another wire version, and no call of `met` has returned on this node yet.
             ClosedError, ForkedError: the node is not running in this process.
 
         Cancelling this call changes nothing.

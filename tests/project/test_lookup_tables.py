@@ -6,13 +6,14 @@ import ast
 import re
 from collections.abc import Iterator
 from functools import cache
+from logging import WARNING
 from typing import Final
 
 from crdtpubsub import LIMITS
 from crdtpubsub._api import environment
 from crdtpubsub._runtime.io.isolation import WARNINGS
 from crdtpubsub._runtime.reports.losses import LOSSES
-from crdtpubsub._runtime.reports.reporter import HARMLESS, LOSSY_LIMITS
+from crdtpubsub._runtime.reports.reporter import LEVELS, LOSSY_LIMITS
 from tests.project.pages import ROOT
 
 PACKAGE: Final = ROOT / "crdtpubsub"
@@ -86,7 +87,8 @@ def test_every_warning_is_listed() -> None:
     beginnings = tuple(first_column("reference/warnings.md"))
     only_an_event = {"rejected"}
     texts = {as_listed(text) for text in warnings_of_the_source()}
-    texts = {text for text in texts - HARMLESS - only_an_event if not COMPUTED.match(text)}
+    harmless = {kind for kind, level in LEVELS.items() if level < WARNING}
+    texts = {text for text in texts - harmless - only_an_event if not COMPUTED.match(text)}
     assert sorted(text for text in texts if not text.startswith(beginnings)) == []
 
 

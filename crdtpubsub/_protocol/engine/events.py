@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
+from crdtpubsub._protocol.wire.introduction import Introduction
 from crdtpubsub._protocol.wire.messages import PipedPush, PipeProbe
 
 
@@ -69,6 +70,12 @@ class LinkDrained(_EndpointEvent, frozen=True):
     """The send queue of a lagging `endpoint` is empty again."""
 
 
+class OtherVersion(Struct, frozen=True):
+    """A HELLO of this cluster has arrived with another wire version."""
+
+    sender: Introduction
+
+
 class EndpointChanged(_EndpointEvent, frozen=True):
     """The advertised endpoint of this node changed."""
 
@@ -129,6 +136,7 @@ Event = (
     | NodesFound
     | LinkLagging
     | LinkDrained
+    | OtherVersion
     | EndpointChanged
     | SeedsChanged
     | Tick

@@ -34,10 +34,8 @@ from crdtpubsub._protocol.wire.messages import (
     Columns,
     Control,
     Frame,
-    Hello,
     Origin,
     Record,
-    Welcome,
 )
 from crdtpubsub._protocol.wire.rules import check_record
 
@@ -85,18 +83,6 @@ def cached_bodies() -> Bodies:
     return lru_cache(BODIES_MAX)(_decode_body)
 
 
-def advertised_by_stranger(data: bytes) -> str:
-    """Return the endpoint that a node of another cluster names in its HELLO or WELCOME, or ''."""
-    try:
-        packed_origin, _seq_field, _published = split_header(data)
-        its_cluster = read_origin(packed_origin).cluster
-        records = decode(data, its_cluster).records
-    except Exception:  # noqa: BLE001 - untrusted input can raise anything
-        return ""
-    first = records[0] if records else None
-    return first.info.endpoint if isinstance(first, Hello | Welcome) else ""
-
-
 class Decoder:
     """Decodes frames of one cluster."""
 
@@ -141,9 +127,7 @@ class Decoder:
         return Frame(header_of(origin, seq_field, published), records)
 
     def _new_origin(self, packed: bytes) -> Origin:
-        origin = read_origin(packed)
-        if origin.cluster != self._cluster:
-            refuse("the frame is from another cluster", reason="cluster")
+        origin = read_origin(packed, self._cluster)
         if len(self._origins) >= ORIGINS_MAX:
             self._origins.clear()
         self._origins[packed] = origin

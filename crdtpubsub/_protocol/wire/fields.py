@@ -14,7 +14,7 @@ from typing import Final
 
 from crdtpubsub._crdt.intervals import Ranges, is_ranges, pairs
 from crdtpubsub._protocol.wire.errors import bad, refuse
-from crdtpubsub._protocol.wire.limits import NODE_ID_PATTERN, SEQ_MAX
+from crdtpubsub._protocol.wire.limits import ENDPOINT_BYTES_MAX, NODE_ID_PATTERN, SEQ_MAX
 from crdtpubsub.names import is_name
 
 _is_node_id: Final = re.compile(NODE_ID_PATTERN).match
@@ -28,6 +28,11 @@ def check_name(what: str, text: str) -> None:
 
 
 @lru_cache(maxsize=1024)
+def check_endpoint(endpoint: str) -> None:
+    if not endpoint.isprintable() or not 0 < len(endpoint.encode()) <= ENDPOINT_BYTES_MAX:
+        bad("endpoint", endpoint)
+
+
 def check_node_id(text: str) -> None:
     if not _is_node_id(text):
         bad("node id", text)

@@ -69,13 +69,20 @@ def header_of(origin: Origin, seq_field: int, published: int) -> Header:
     )
 
 
-def read_origin(packed: bytes) -> Origin:
-    """Decode and validate the start of a header. The caller compares the cluster tag."""
+def read_origin(packed: bytes, own_cluster: bytes) -> Origin:
+    """Decode and validate the start of a header."""
     magic, version, flags, cluster, sender, to, link = _ORIGIN.unpack(packed)
     if magic != _MAGIC:
         refuse("the data is not a frame of crdtpubsub: wrong magic bytes", reason="header")
-    if version != WIRE_VERSION:
-        refuse(f"wire version must be {WIRE_VERSION}, got {version}", reason="version")
     if sender == NOBODY:
         refuse("the frame has no sender", reason="header")
+    if cluster != own_cluster:  # before the version: other clusters may run any release
+        refuse("the frame is from another cluster", reason="cluster")
+    if version != WIRE_VERSION:
+        refuse(f"wire version must be {WIRE_VERSION}, got {version}", reason="version")
     return Origin(cluster, node_id_of(sender), node_id_of(to), link, flags)
+
+
+def read_version_and_sender(frame: bytes) -> tuple[int, NodeId]:
+    _magic, version, _flags, _cluster, sender, _to, _link = _ORIGIN.unpack_from(frame)
+    return version, node_id_of(sender)

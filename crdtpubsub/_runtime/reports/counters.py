@@ -352,6 +352,7 @@ _WARNINGS: Final = {
         "a bug, or forges data."
     ),
     "foreign_claim": "Times that another node advertised the endpoint of this node.",
+    "other_version": "Times that this node refused a node that has another wire version.",
     "same_name": "Peers discovered with the same name as another running node.",
     "unanswered": (
         "Endpoints that accepted a connection but did not answer the handshake of this node."

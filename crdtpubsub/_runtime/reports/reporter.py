@@ -45,8 +45,16 @@ TROUBLED_MAX = 4096
 TRANSIENT: Final = frozenset({"unanswered", "unresolved"})
 """Reports that also occur while a cluster starts. `io/isolation.py` warns if they last."""
 
-HARMLESS: Final = TRANSIENT | {"key_refused", "same_name"}
-"""The reports that are logged at INFO. All others with a text are warnings."""
+EXPLAIN_SILENCE: Final = TRANSIENT | {"handshake_failed", "other_version"}
+"""The reports that say why their subject, an endpoint, does not answer."""
+
+LEVELS: Final[Mapping[str, int]] = {
+    **dict.fromkeys(TRANSIENT, logging.INFO),
+    "key_refused": logging.INFO,
+    "same_name": logging.INFO,
+    "other_version": logging.ERROR,
+}
+"""All other reports with a text are warnings."""
 
 _HANDSHAKE: Final = "give all nodes the same secret, and keep other programs off their ports"
 
@@ -170,12 +178,12 @@ class Reporter:
         if note.kind in notices.IMMEDIATE:
             self.board.post(notices.IMMEDIATE[note.kind](note.subject, note.text))
         self._counters[f"noted_{note.kind}"] += 1
-        if note.kind in TRANSIENT or note.kind == "handshake_failed":  # the subject is an endpoint
+        if note.kind in EXPLAIN_SILENCE:
             if len(self.causes) >= TROUBLED_MAX:
                 self.causes.clear()
             self.causes[note.subject] = note.text
         if self.throttle.allows(note.kind, note.subject):
-            level = logging.INFO if note.kind in HARMLESS else logging.WARNING
+            level = LEVELS.get(note.kind, logging.WARNING)
             remedy = f"; {REMEDIES[note.kind]}" if note.kind in REMEDIES else ""
             log.log(
                 level,

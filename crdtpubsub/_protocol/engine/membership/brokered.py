@@ -178,6 +178,8 @@ class Brokered:
         """Suspect a peer that the broker has lost. It may reconnect, so its messages stay held."""
         cluster = self._cluster
         now = cluster.clock.now
+        if (link := cluster.links.get(endpoint)) is not None:
+            link.on_process_gone()
         dial = cluster.doubts.get(dial_of(endpoint))
         if dial is not None:  # the node there has not answered this one yet
             dial.on_absent()

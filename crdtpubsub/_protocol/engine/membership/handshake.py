@@ -150,16 +150,22 @@ class Handshake:
         said_goodbye = sender in cluster.former.left
         if hello.info.node != sender or said_goodbye:
             return
-        known = sender in cluster.peers or hello.info.endpoint in cluster.links
+        if (link := self.dial_back(sender, hello.info.endpoint, now)) is not None:
+            self._answer_hello(link, hello, sender, now)
+
+    def dial_back(self, sender: NodeId, endpoint: str, now: float) -> Link | None:
+        """Return the link to the sender of a HELLO, or None if this node must not dial it."""
+        cluster = self._cluster
+        known = sender in cluster.peers or endpoint in cluster.links
         if not known and self._has_too_many_strangers():
             cluster.report("strangers_refused", subject=sender)
-            return
-        if not cluster.may_dial(hello.info.endpoint):
-            return
-        link = cluster.links.connect(hello.info.endpoint)
+            return None
+        if not cluster.may_dial(endpoint):
+            return None
+        link = cluster.links.connect(endpoint)
         if link is None:  # the endpoint leads to this node
             self._report_foreign_claim(sender)
-            return
+            return None
         peer = cluster.peers.get(sender)
         if peer is None:
             if cluster.doubts.keeps_log and not link.refused:
@@ -174,7 +180,7 @@ class Handshake:
             self.redialer.reconnect(peer, now)
         if not known and not link.on_trial:
             link.begin_trial(now + cluster.links.first_answer_timeout_s())
-        self._answer_hello(link, hello, sender, now)
+        return link
 
     def _has_too_many_strangers(self) -> bool:
         cluster = self._cluster

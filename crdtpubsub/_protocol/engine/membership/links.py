@@ -187,6 +187,7 @@ class Link(Struct):
     next_hello_at: float = 0.0
     greeted_since: float = 0.0
     was_reported_unanswered: bool = False
+    other_version: str = ""  # describes the node at the far end, while it has another version
 
     # Why the endpoint is dialled.
     trial_ends_at: float | None = None
@@ -242,8 +243,15 @@ class Link(Struct):
             self.progress = DialProgress(now)
         self.state = LinkState.DIALLING
 
+    def on_other_version(self, description: str) -> None:
+        self.other_version = description
+
+    def on_process_gone(self) -> None:
+        self.other_version = ""
+
     def on_refused(self) -> None:
         self.refused = True
+        self.on_process_gone()
         # The transport reports a refusal only once, perhaps before gossip names the node. So it
         # counts for all nodes that have sent a HELLO from this endpoint.
         self.refusers = (self.welcomes.last_recipient, *self.welcomes.owed)
@@ -270,6 +278,7 @@ class Link(Struct):
     def on_verified(self, node_id: NodeId) -> None:
         self.state = LinkState.UP
         self.node_id = node_id
+        self.other_version = ""
         self.end_trial()
         self.speculative = False
         self.redials.patience_s = PATIENCE_MIN_S
