@@ -2,7 +2,11 @@
 
 Windows has no `fork`, no /proc and no `ipc://`, so many functions here do nothing, or return the
 value for "unknown" or "not supported".
+
+`win32.py` is imported on first use: pywin32 is slow to load, and many nodes never need it.
 """
+
+# ruff: noqa: PLC0415
 
 from __future__ import annotations
 
@@ -12,19 +16,20 @@ assert sys.platform == "win32"
 
 import _socket
 import asyncio
+import ctypes
 import errno
 import msvcrt
 import os
 import shutil
 import signal
 import socket
+import struct
 import subprocess
 import time
 from collections.abc import Callable
+from ctypes.wintypes import DWORD, HANDLE
 from pathlib import Path
 from typing import Final
-
-from crdtpubsub._util.system import win32
 
 # -------------------------------------------------------------------- clocks
 
@@ -66,6 +71,8 @@ def host_name() -> str:
 
 
 def user_id() -> int | str:
+    from crdtpubsub._util.system import win32
+
     return win32.user_sid()
 
 
@@ -134,10 +141,14 @@ def is_mounted_read_only(_path: Path) -> bool:
 
 def open_private(path: Path) -> int:
     """Open a file, or create it for this user only. Raise `OSError` if it is not private."""
+    from crdtpubsub._util.system import win32
+
     return win32.open_private(str(path))
 
 
 def make_private_directory(directory: Path) -> None:
+    from crdtpubsub._util.system import win32
+
     win32.make_private_directory(str(directory))
 
 
@@ -151,6 +162,11 @@ CAN_DUP_SOCKETS: Final[bool] = False
 SO_LISTENER: Final[int] = socket.SO_EXCLUSIVEADDRUSE
 CONNECT_PENDING: Final[int] = errno.EWOULDBLOCK  # the result of a `connect_ex` that has begun
 REFUSAL_DELAY_S: Final[float] = 2.0  # Windows retries a refused connection for this long
+
+_SIO_TCP_INITIAL_RTO: Final = 0x9800_0011
+_NO_SYN_RETRIES: Final = struct.pack("HBx", 0xFFFF, 0xFE)
+"""TCP_INITIAL_RTO_PARAMETERS, with the codes for an unspecified round trip and no retries."""
+_winsock: Final = ctypes.WinDLL("ws2_32")  # neither `socket.ioctl` nor pywin32 can set that option
 
 
 def socketpair() -> tuple[_socket.socket, _socket.socket]:
@@ -174,7 +190,19 @@ def is_backlog_full(code: int | None, lock: Path) -> bool:  # noqa: ARG001
 
 
 def skip_refusal_delay(connection: socket.socket) -> None:
-    win32.disable_syn_retries(connection.fileno())
+    """Report a refused connection at once. Versions before Windows 10 1709 ignore the request."""
+    returned_bytes = DWORD()
+    _winsock.WSAIoctl(
+        HANDLE(connection.fileno()),
+        DWORD(_SIO_TCP_INITIAL_RTO),
+        _NO_SYN_RETRIES,
+        len(_NO_SYN_RETRIES),
+        None,  # no output buffer
+        0,
+        ctypes.byref(returned_bytes),
+        None,  # no overlapped I/O
+        None,
+    )
 
 
 def require_ttl(listener: socket.socket, ttl_min: int) -> None:

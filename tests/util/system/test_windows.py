@@ -120,6 +120,26 @@ def test_only_rights_of_this_user_and_of_administrators_are_private(
             win32.check_private(rights)
 
 
+def test_errors_of_private_files_are_os_errors(tmp_path):
+    for create in (system.open_private, system.make_private_directory):
+        with pytest.raises(FileNotFoundError):
+            create(tmp_path / "missing" / "name")
+
+
+def test_private_file_is_not_inherited_and_a_rejected_one_is_closed(tmp_path):
+    with os.fdopen(system.open_private(tmp_path / "größe 東京"), "r+b") as file:
+        assert not os.get_inheritable(file.fileno())
+    make_open(tmp_path / "open")
+    with pytest.raises(OSError, match="other users have access") as _keeps_the_frames:
+        system.open_private(tmp_path / "open")
+    (tmp_path / "open").unlink()  # Windows cannot delete an open file
+
+
+def test_import_does_not_load_pywin32():
+    program = "import sys, crdtpubsub; assert 'pywintypes' not in sys.modules"
+    subprocess.run([sys.executable, "-c", program], timeout=60, check=True)
+
+
 def test_key_cannot_be_deleted_while_a_node_uses_it() -> None:
     key = rendezvous("default").base / "key"
     with SyncNode(), pytest.raises(PermissionError):

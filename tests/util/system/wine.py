@@ -19,7 +19,7 @@ from tests.support.tools import install_from_conda_forge
 PYTHON: Final = "3.12"
 """A version whose `time.monotonic` is still coarse."""
 
-ONLY_ON_WINDOWS: Final = ("colorama", "tzdata")
+ONLY_ON_WINDOWS: Final = ("colorama", "pywin32", "tzdata")
 """Dependencies that pip misses, because it evaluates markers for the system on which it runs."""
 
 FOR_WINE: Final = "cryptography<42"
