@@ -21,7 +21,7 @@ from crdtpubsub._transport.base import is_endpoint
 from crdtpubsub._transport.refusal import address_of
 from crdtpubsub._util import system
 from crdtpubsub._util.concurrency.native import socket
-from crdtpubsub._util.settings import read_existing_path
+from crdtpubsub._util.settings import expand_home
 from crdtpubsub._util.text import unquote
 from crdtpubsub.errors import ConfigError, short_repr
 
@@ -129,7 +129,7 @@ class _AllowedForms(msgspec.Struct, frozen=True):
 def _ipc(path: str, rule: _AllowedForms) -> str:
     directory, _, name = path.rpartition("/")
     if directory.startswith("~"):
-        path = f"{read_existing_path(directory)}/{name}"
+        path = f"{expand_home(directory)}/{name}"
     if problem := system.ipc_problem(path):
         rule.fail(problem)
     if not is_endpoint(f"ipc://{path}"):

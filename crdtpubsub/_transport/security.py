@@ -18,8 +18,7 @@ that socket begins its next handshake, libzmq 4.3.5 aborts the process. With CUR
 listening side asks. Without it both sides would, so a node without a secret has no handler.
 
 A node may have several secrets, for key rotation. It listens with the first, dials with each in
-turn, and admits the holders of any. An ambiguous secret also counts as several: see
-`SecretReadings`.
+turn, and admits the holders of any.
 """
 
 from __future__ import annotations
@@ -27,7 +26,6 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 from typing import Final
 from weakref import WeakSet
 
@@ -158,49 +156,25 @@ def zap_handlers() -> list[ZapHandler]:
     return list(_handlers)
 
 
-@dataclass(frozen=True, slots=True)
-class SecretReadings:
-    """The two readings of an ambiguous text with secrets. Both are validated already.
-
-    For example, a file contains `"3f9a..."`. The user means the text between the quotes, but
-    earlier releases took the quotes as a part of the secret. Running peers may use either reading,
-    so a node dials with the keys of both, and admits both.
-
-    But a node can listen with only one key. By default that is of the earlier reading, which is the
-    only one that an earlier release knows. Before the node listens, `choose_listening_key` dials
-    the running nodes. If they accept only the intended reading, it calls `listen_as_meant`.
-    """
-
-    earlier: tuple[str, ...] = field(repr=False)  # as earlier releases read the text
-    # The intended reading, as the user meant the text. Its first secret is not in `earlier`.
-    meant: tuple[str, ...] = field(repr=False)
-
-
 class CurveSecurity:
     """Allows handshakes, in both directions, only with holders of one of the secrets.
 
     Holds keys, never a secret, and shows neither.
     """
 
-    __slots__ = ("_admitted", "_keys", "_meant")
+    __slots__ = ("_admitted", "_keys")
 
-    def __init__(self, secrets: str | Sequence[str] | SecretReadings) -> None:
+    def __init__(self, secrets: str | Sequence[str]) -> None:
         """Derive the keys; about 50 ms for each secret.
 
         Args:
-            secrets: listen with the first, dial with each in turn, admit holders of any. With
-                `SecretReadings`, the earlier reading comes first: see `listen_as_meant`.
+            secrets: listen with the first, dial with each in turn, admit holders of any.
 
         Raises:
             ConfigError: no secret can be used as given, or this libzmq has no CURVE. The message
                 shows nothing of a secret.
         """
-        if isinstance(secrets, SecretReadings):
-            checked = tuple(dict.fromkeys((*secrets.earlier, *secrets.meant)))
-            meant = tuple(checked.index(secret) for secret in secrets.meant)
-        else:
-            checked = check_secrets(secrets)
-            meant = ()
+        checked = check_secrets(secrets)
         if not zmq.has("curve"):
             raise ConfigError(
                 f"{spelled('secret')} needs a libzmq with CURVE, and this one was built without "
@@ -208,7 +182,6 @@ class CurveSecurity:
             )
         self._keys = tuple(_Keys(secret) for secret in checked)
         self._admitted = frozenset(keys.client_raw for keys in self._keys)
-        self._meant = meant  # where the keys of the intended reading are in `_keys`
 
     def __repr__(self) -> str:
         return f"CurveSecurity({len(self._keys)} secrets)"
@@ -218,24 +191,9 @@ class CurveSecurity:
         """The number of secrets. The `key` of `prepare_outbound` is an index below it."""
         return len(self._keys)
 
-    @property
-    def meant(self) -> int:
-        """The index of the first secret of the intended reading: see `SecretReadings`.
-
-        0 if there is only one reading, or after `listen_as_meant`.
-        """
-        return self._meant[0] if self._meant else 0
-
-    def listen_as_meant(self) -> None:
-        """Listen with the intended reading: move its keys to the front. Call this before a bind."""
-        others = (index for index in range(len(self._keys)) if index not in self._meant)
-        self._keys = tuple(self._keys[index] for index in (*self._meant, *others))
-        self._meant = ()
-
     def broker_keys(self) -> list[bytes]:
-        """Return a symmetric key for each secret. The intended reading comes first."""
-        order = dict.fromkeys((*self._meant, *range(len(self._keys))))  # each index once
-        server_secrets = [self._keys[index].server_secret for index in order]
+        """Return a symmetric key for each secret."""
+        server_secrets = [keys.server_secret for keys in self._keys]
         return [
             hashlib.blake2b(key=secret, digest_size=KEY_BYTES, person=b"broker/1").digest()
             for secret in server_secrets

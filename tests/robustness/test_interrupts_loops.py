@@ -31,7 +31,6 @@ EXEMPT_PACKAGES: Final = {"asgi", "cli"}
 NEVER_IN_MAIN_THREAD: Final = {
     "FinalFlush",  # the I/O thread
     "Runtime._serve",  # the I/O thread
-    "choose_listening_key",  # the I/O thread
     "DiskThread._run",
     "LocalLayer._sweep",  # the maintenance thread
 }

@@ -1,6 +1,5 @@
 """Every setting that names a path reads it by the same rules."""
 
-import shutil
 import tempfile
 from pathlib import Path
 
@@ -69,7 +68,7 @@ def test_runtime_directory(text, home, monkeypatch):
 def test_secret_file(text, home):
     (home / "x").write_text(KEY)
     assert from_variable("SECRET_FILE", text) == {"secret": (KEY,)}
-    assert read_secret_file(text, "--secret-file", pytest.fail) == (KEY,)
+    assert read_secret_file(text, "--secret-file") == (KEY,)
 
 
 def test_files_of_a_broker(text, home):
@@ -95,36 +94,16 @@ def test_nodes_discover_each_other_however_the_directory_is_written(home, monkey
             assert [peer.node for peer in second.peers()] == [first.id]
 
 
-# ---------------------------------------------------------------- what keeps its meaning
-
-
-@pytest.mark.parametrize("name", ["~", "$HOME", "${HOME}", "a # b"])
-def test_existing_path_is_taken_literally(name, home, monkeypatch):
+@pytest.mark.parametrize("name", ["~", "$HOME", "${HOME}"])
+def test_file_under_the_literal_text_does_not_change_a_path(name, home, monkeypatch):
     Path(name).mkdir()
-    Path(name, "x").write_text(KEY)
-    (home / "x").write_text("cd" * 32)
+    Path(name, "x").write_text("cd" * 32)
+    (home / "x").write_text(KEY)
     monkeypatch.setenv(RUNTIME_DIR, name)
-    assert rendezvous("shop").base == home / "cwd" / name / "crdtpubsub"
+    assert rendezvous("shop").base == home / "crdtpubsub"
     assert from_variable("SECRET_FILE", f"{name}/x") == {"secret": (KEY,)}
-    assert broker_option("password_file", f"{name}/x") == f"{name}/x"
-    assert read_bind(f"ipc://{name}/s") == f"ipc://{name}/s"
-
-
-@pytest.mark.parametrize("name", ['"x"', "x "])
-def test_existing_runtime_directory_keeps_its_quotes_and_spaces(name, home, monkeypatch):
-    Path(name).mkdir()
-    Path("x").mkdir()
-    monkeypatch.setenv(RUNTIME_DIR, name)
-    assert rendezvous("shop").base.parent.name == name
-    shutil.rmtree(name)
-    assert rendezvous("shop").base.parent.name == "x"
-
-
-def test_runtime_directory_with_a_literal_variable_is_reported(home, monkeypatch):
-    Path("${NOT_SET}").mkdir()
-    monkeypatch.setenv(RUNTIME_DIR, "${NOT_SET}")
-    with pytest.warns(UserWarning, match=f"^{RUNTIME_DIR} contains the name of a variable"):
-        Node.from_env()
+    assert broker_option("password_file", f"{name}/x") == str(home / "x")
+    assert read_bind("ipc://~/s") == f"ipc://{home}/s"
 
 
 def test_argument_expands_only_the_home_directory(home):
@@ -142,7 +121,14 @@ def test_empty_runtime_directory_counts_as_unset(empty, home, monkeypatch):
     assert rendezvous("shop").base == default
 
 
-# ---------------------------------------------------------------- what stays an error
+# ---------------------------------------------------------------- errors
+
+
+def test_runtime_directory_with_an_unset_variable_is_an_error_even_if_it_exists(home, monkeypatch):
+    Path("${NOT_SET}").mkdir()
+    monkeypatch.setenv(RUNTIME_DIR, "${NOT_SET}")
+    with pytest.raises(ConfigError, match=f"^{RUNTIME_DIR} contains the name of a variable"):
+        Node.from_env()
 
 
 @pytest.mark.net
@@ -173,7 +159,7 @@ def test_error_does_not_show_a_variable_that_was_given_as_a_path(home, monkeypat
 @pytest.mark.parametrize("path", ["~\0/x", "${\ud800}"])
 def test_text_that_is_no_path_is_a_config_error(path):
     with pytest.raises(ConfigError, match="cannot be read"):
-        read_secret_file(path, "--secret-file", pytest.fail)
+        read_secret_file(path, "--secret-file")
 
 
 def test_django_worker_reads_a_quoted_advertised_address(monkeypatch):

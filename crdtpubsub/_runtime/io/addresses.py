@@ -52,7 +52,6 @@ from crdtpubsub._transport.endpoints import (
     with_port_of,
 )
 from crdtpubsub._transport.ipc import path_of
-from crdtpubsub._transport.listening_key import choose_listening_key
 from crdtpubsub._transport.options import is_interface, is_port_taken
 from crdtpubsub._transport.refusal import address_of
 from crdtpubsub._transport.zmq import ZmqTransport
@@ -122,7 +121,7 @@ class Addresses:
         self._environment = this_environment() if cluster == UNNAMED_CLUSTER else ""
         self._applications = OtherApplications() if cluster is UNNAMED_CLUSTER else None
         self.rotates_keys = False  # the node has several secrets
-        self._uses_key = False  # the secret is the key from `default_security`
+        self._uses_key = False  # the secret is the key from `default_secret`
         self._interval_s = config.discovery_interval_s
         self._seeds = [_absolute(seed) for seed in seeds]
         self.seeds = Seeds(self._seeds)
@@ -141,32 +140,18 @@ class Addresses:
         self._environment = ""
         self._applications = None
 
-    def default_security(self) -> CurveSecurity | None:
-        """Return the security of a node that was given no secret: usually None.
+    def choose_security(self, given: CurveSecurity | None) -> CurveSecurity | None:
+        """Return the security of the direct connections. Without a secret, it is usually None.
 
         On a system without `ipc://`, the nodes of a host connect over TCP. They then use a key of
         this user as their secret.
         """
+        if given is not None:
+            self.rotates_keys = given.keys > 1
+            return given
         secret = default_secret(self._cluster, self._seeds, local=self._bind is None)
         self._uses_key = secret is not None
         return None if secret is None else CurveSecurity(secret)
-
-    def choose_key(self, security: CurveSecurity | None, closing: Callable[[], bool]) -> None:
-        """Choose the key to listen with, in the rare case that the secret is ambiguous.
-
-        Earlier releases parse the text of some secrets differently, which gives other keys. This
-        node then dials the running nodes, to find out which keys they use.
-        """
-        self.rotates_keys = security is not None and security.keys > 1
-        if security is None or not security.meant:  # `meant` is 0 unless the secret is ambiguous
-            return
-        # `open` has not set up `self.seeds` yet, so a temporary `Seeds` finds the nodes to dial.
-        seeds = Seeds(self._seeds)
-        if self._bind is None:
-            seeds.local = rendezvous(self._cluster)
-        seeds.resolve(self._interval_s, lambda: None)
-        if self._seeds or seeds.scan_and_poll(monotonic()):
-            choose_listening_key(security, lambda: seeds.scan_and_poll(monotonic()), closing)
 
     def open(self, core: Core, closing: Callable[[], bool]) -> str:
         """Start listening, and return the endpoint to advertise.

@@ -45,7 +45,7 @@ from typing import Final
 
 from crdtpubsub._util import system
 from crdtpubsub._util.concurrency.native import socket
-from crdtpubsub._util.settings import read_existing_path
+from crdtpubsub._util.settings import read_path, read_variable
 from crdtpubsub.errors import ConfigError
 
 RUNTIME_DIR: Final = "CRDTPUBSUB_RUNTIME_DIR"
@@ -283,7 +283,8 @@ def _deleted_sockets(directory: Path) -> set[Path]:
 
 def runtime_dir() -> str:
     """Return the directory in `CRDTPUBSUB_RUNTIME_DIR`, or '' if there is none."""
-    return read_existing_path(os.environ.get(RUNTIME_DIR, ""))
+    path = read_path(os.environ.get(RUNTIME_DIR, ""))
+    return path or read_variable(RUNTIME_DIR)  # `$EMPTY` is a mistake, and no empty setting
 
 
 def _base() -> Path:

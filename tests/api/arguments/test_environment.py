@@ -51,6 +51,7 @@ def test_quotes_and_spaces_around_a_variable_are_removed(around: str, read: Any)
         "SEEDS": "tcp://web-1:7400",
         "ADVERTISE": "tcp://web-2:7400",
         "NAME": "web-2",
+        "CLUSTER": "prod",
     }
     given, words = read(**{name: around.format(text) for name, text in values.items()})
     assert given == {
@@ -58,20 +59,14 @@ def test_quotes_and_spaces_around_a_variable_are_removed(around: str, read: Any)
         "seeds": ("tcp://web-1:7400",),
         "advertise": "tcp://web-2:7400",
         "name": "web-2",
+        "cluster": "prod",
     }
     assert words == []
 
 
-def test_cluster_name_from_the_environment_keeps_its_meaning(read: Any) -> None:
-    """A running cluster may have the quotes in its name."""
-    assert read(CLUSTER="prod\r\n") == ({"cluster": "prod"}, [])
-    assert read(CLUSTER='"prod"\n') == ({"cluster": "prod"}, [])
-    assert read(CLUSTER="a b") == ({"cluster": "a b"}, [])
-    for text in ('"prod"', " prod", "prod "):
-        given, (words,) = read(CLUSTER=text)
-        assert given == {"cluster": text}
-        assert words.startswith("CRDTPUBSUB_CLUSTER: ")
-        assert "does not join cluster 'prod'" in words
+def test_comment_after_a_cluster_name_is_removed(read: Any) -> None:
+    assert read(CLUSTER='"prod" # of the shop') == ({"cluster": "prod"}, [])
+    assert read(CLUSTER="a b#1") == ({"cluster": "a b#1"}, [])
 
 
 @pytest.mark.parametrize("placeholder", ["${APP}", "${APP:-shop}", "$(APP)"])
@@ -87,23 +82,23 @@ def test_cluster_name_from_the_environment_keeps_its_meaning(read: Any) -> None:
         ],
     ],
 )
-def test_literal_variable_keeps_its_meaning_and_is_reported(
-    name, form, placeholder, read, monkeypatch
-):
+def test_literal_variable_is_rejected(name, form, placeholder, read, monkeypatch):
     monkeypatch.setenv("APP", "shop")
-    text = form.format(placeholder)
-    given, (warning,) = read(**{name: text})
-    assert given == {name.lower(): (text,) if name == "SEEDS" else text}
-    assert warning.startswith(f"CRDTPUBSUB_{name} contains the name of a variable")
-    assert "APP" not in warning
+    with pytest.raises(ConfigError, match=f"^CRDTPUBSUB_{name} .* not expanded") as caught:
+        read(**{name: form.format(placeholder)})
+    assert "APP" not in str(caught.value)
 
 
-def test_warning_of_a_literal_variable_points_at_the_caller(read, monkeypatch):
+def test_overridden_variable_is_not_read(read, monkeypatch):
     monkeypatch.setenv("CRDTPUBSUB_CLUSTER", "${APP}")
-    with pytest.warns(UserWarning, match="not expanded") as caught:
+    assert make_from_environment(dict, {"cluster": "shop"}) == {"cluster": "shop"}
+
+
+def test_warning_points_at_the_caller(read, monkeypatch):
+    monkeypatch.setenv("CRDTPUBSUB_CLUSTR", "shop")
+    with pytest.warns(UserWarning, match="not a setting") as caught:
         Node.from_env()
     assert [warning.filename for warning in caught] == [__file__]
-    Node.from_env(cluster="shop")  # an overridden variable is not read
 
 
 @pytest.mark.parametrize(
@@ -168,9 +163,8 @@ def test_secret_from_a_file(read: Any, tmp_path: Path) -> None:
         {"secret": ("/" + "s" * 300,)},
         [],
     )  # too long a name
-    given, (words,) = read(SECRET=str(path))
-    assert given == {"secret": (str(path),)}
-    assert "to read the file, set CRDTPUBSUB_SECRET_FILE" in words
+    with pytest.raises(ConfigError, match="to read the file, set CRDTPUBSUB_SECRET_FILE"):
+        read(SECRET=str(path))
 
 
 def test_empty_secret_or_seeds_are_reported(read: Any) -> None:

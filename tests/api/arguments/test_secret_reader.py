@@ -1,19 +1,16 @@
-"""Reading secrets: common formats work, errors are specific, and a running cluster stays intact."""
+"""Reading secrets: the documented formats work, and errors name the cause but no secret."""
 
 from __future__ import annotations
 
-import base64
 import os
 import threading
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import pytest
 
 from crdtpubsub import ConfigError, Node
-from crdtpubsub._api.environment import read_environment
 from crdtpubsub._api.secret_reader import read_secret_file, read_secret_variable
-from crdtpubsub._transport.security import CurveSecurity, SecretReadings
 from tests.support.coroutines import async_test
 from tests.support.nodes import until
 from tests.support.systems import WINDOWS, needs_unix
@@ -25,10 +22,6 @@ OTHER: Final = "correct horse battery staple"
 
 
 BOM: Final = "\ufeff"
-
-
-def quiet(words: str) -> None:
-    raise AssertionError(words)
 
 
 def saved(tmp_path: Path, text: str | bytes) -> Path:
@@ -56,90 +49,55 @@ def saved(tmp_path: Path, text: str | bytes) -> Path:
         ((BOM + KEY + "\r\n").encode("utf-16-be"), [KEY]),
         ((KEY + "\r\n").encode("utf-16-le"), [KEY]),
         ((KEY + "\r\n").encode("utf-16-be"), [KEY]),
-        (f'{{\n  "secret": "{KEY}"\n}}\n', [KEY]),
-        (base64.encodebytes(f"{KEY}\n".encode()), [KEY]),
+        (f"{BOM}{KEY}\r\n", [KEY]),
+        (f"{KEY}\u200b\n", [KEY]),
+        (f'"{KEY}"\n', [KEY]),
+        (f"'{KEY}'\n", [KEY]),
+        (f"“{KEY}”\n", [KEY]),
+        (f'{KEY}\n"{KEY}"\n', [KEY]),
+        (f'export CRDTPUBSUB_SECRET="{KEY}"\n', [KEY]),
+        (f"CRDTPUBSUB_CLUSTER=production\nCRDTPUBSUB_SECRET={KEY}\n", [KEY]),
+        (f"{KEY}\nCRDTPUBSUB_SECRET={OTHER}\n", [KEY, OTHER]),
+        (f"CRDTPUBSUB_SECRET={KEY},{OTHER}\n", [KEY, OTHER]),
+        (f"{KEY} # of production\n", [KEY]),
+        (f"{OTHER}\t#of production\n", [OTHER]),
+        (f'"{OTHER} # 2"\n', [f"{OTHER} # 2"]),
+        ("a#hash-is-a-part-of-a-password\n", ["a#hash-is-a-part-of-a-password"]),
+        ("c2VjcmV0IG9mIG9wZW5zc2w=\n", ["c2VjcmV0IG9mIG9wZW5zc2w="]),
     ],
 )
-def test_unambiguous_secret_file_is_read_silently(
-    text: str | bytes, secrets: list[str], tmp_path: Path
-) -> None:
-    assert read_secret_file(saved(tmp_path, text), "--secret-file", quiet) == tuple(secrets)
-
-
-@pytest.mark.parametrize(
-    ("text", "form"),
-    [
-        (f"{BOM}{KEY}\r\n", "byte-order mark"),
-        (f"{KEY}\u200b\n", "invisible"),
-        (f'"{KEY}"\n', "quotes"),
-        (f"'{KEY}'\n", "quotes"),
-        (f"“{KEY}”\n", "quotes"),
-        (f'{{"secret": "{KEY}"}}\n', "JSON"),
-        (f"CRDTPUBSUB_SECRET={KEY}\n", "name of a variable"),
-        (f'export CRDTPUBSUB_SECRET="{KEY}"\n', "name of a variable"),
-        (f"- CRDTPUBSUB_SECRET={KEY}\n", "name of a variable"),
-        (f"KEY={KEY} # of production\n", "comment"),
-        (f"secret: {KEY}\n", "name of a variable"),
-        (f"{KEY} # of production\n", "comment"),
-        (f"{KEY.upper()}\n", "capital"),
-        (f"{KEY[:32]} {KEY[32:]}\n", "whitespace"),
-        (base64.b64encode(f"{KEY}\n".encode()), "base64"),
-    ],
-)
-def test_earlier_reading_of_a_secret_is_accepted_beside_the_new(
-    text: str | bytes, form: str, tmp_path: Path
-) -> None:
-    words: list[str] = []
-    found = read_secret_file(path := saved(tmp_path, text), "--secret-file", words.append)
-    assert isinstance(found, SecretReadings)
-    assert found.meant == (KEY,)
-    earlier = tuple(line.strip() for line in path.read_text("utf-8").splitlines())
-    assert found.earlier == earlier
-    (warning,) = words
-    assert warning.startswith(f"--secret-file {path} contains the secret ")
-    assert form in warning
-    assert "To correct it" in warning
-    assert KEY[:8] not in (warning + repr(found)).lower()
+def test_secret_file_is_read(text: str | bytes, secrets: list[str], tmp_path: Path) -> None:
+    assert read_secret_file(saved(tmp_path, text), "--secret-file") == tuple(secrets)
 
 
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
         ("${CRDTPUBSUB_SECRET}", "not expanded"),
-        ("CRDTPUBSUB_SECRET=", "without a value"),
+        ("CRDTPUBSUB_SECRET=${THE_KEY_OF_THE_CLUSTER}", "not expanded"),
+        ("CRDTPUBSUB_SECRET=", "name of a setting"),
+        ('CRDTPUBSUB_CLUSTER=production\nCRDTPUBSUB_SECRET=""', "contains no secret"),
         ('{"secret": null}', "JSON"),
-        (f"{{'secret': '{KEY}'}}", "JSON"),
+        (f'{{"secret": "{KEY}"}}', "JSON"),
+        (f'["{KEY}", "{OTHER}"]', "JSON"),
+        (f'{{\n  "secret": "{OTHER}"\n}}\n', "name of a setting"),
+        (f"cluster: production-eu\nsecret: {OTHER}", "name of a setting"),
+        (f'$env:CRDTPUBSUB_SECRET = "{OTHER}"', "name of a setting"),
         (f'"{KEY}', "stray text"),
         (f"{KEY}\\n", "stray text"),
+        (f"API_KEY={'4e' * 32}\nCLUSTER_KEY={KEY}", "stray text"),
         (OTHER.replace(" ", "\u200b"), "invisible"),
-        (f"API_KEY={'4e' * 32}\nCLUSTER_KEY={KEY}", "several keys"),
+        ('"fourteen chars"', "at least 16 characters, got 14"),
     ],
 )
-def test_mistake_is_named_and_refused_unless_a_cluster_may_run_on_it(
-    text: str, cause: str, tmp_path: Path
-) -> None:
-    path, warnings = saved(tmp_path, text), list[str]()
-    assert read_secret_file(path, "--secret-file", warnings.append) == tuple(text.split("\n"))
-    (warning,) = warnings
-    assert cause in warning
-    assert KEY[:8] not in warning
-    with pytest.raises(ConfigError, match=cause):
-        read_environment({"CRDTPUBSUB_SECRET_FILE": str(path)}, quiet)
-
-
-def test_other_settings_in_a_secret_file_never_admit_a_node_silently(tmp_path: Path) -> None:
-    path = saved(tmp_path, f"CRDTPUBSUB_CLUSTER=production\nCRDTPUBSUB_SECRET={KEY}\n")
-    assert read_environment({"CRDTPUBSUB_SECRET_FILE": str(path)}, quiet) == {"secret": (KEY,)}
-    warnings: list[str] = []
-    found = read_secret_file(path, "--secret-file", warnings.append)
-    assert found == SecretReadings(tuple(path.read_text().split()), (KEY,))
-    assert "each of them is accepted as a secret" in warnings[0]
-
-
-def test_bare_key_counts_beside_a_named_one(tmp_path: Path) -> None:
-    path = saved(tmp_path, f"{KEY}\nold: {'4e' * 32}\n")
-    given = read_environment({"CRDTPUBSUB_SECRET_FILE": str(path)}, [].append)
-    assert given["secret"][:2] == (KEY, "4e" * 32)
+def test_mistake_is_named_and_the_secret_is_not(text: str, cause: str, tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=cause) as of_file:
+        read_secret_file(saved(tmp_path, text), "--secret-file")
+    with pytest.raises(ConfigError, match=cause) as of_variable:
+        read_secret_variable(text, "CRDTPUBSUB_SECRET")
+    for error in (of_file.value, of_variable.value):
+        assert KEY[:8] not in str(error)
+        assert "horse" not in str(error)
 
 
 @pytest.mark.parametrize(
@@ -147,16 +105,7 @@ def test_bare_key_counts_beside_a_named_one(tmp_path: Path) -> None:
 )
 def test_comment_in_a_variable_is_no_secret(text: str) -> None:
     with pytest.raises(ConfigError, match="only comments"):
-        read_secret_variable(text, "CRDTPUBSUB_SECRET", quiet)
-
-
-def test_secret_file_during_a_correction_uses_one_secret(tmp_path: Path) -> None:
-    """The corrected line stands beside the old one, which is removed last."""
-    for text in (f'{KEY}\n"{KEY}"\n', f'"{KEY}"\n{KEY}\n'):
-        found = read_secret_file(saved(tmp_path, text), "--secret-file", [].append)
-        assert found == (KEY, f'"{KEY}"')
-    for old in (f'"{KEY}"', f'{{"secret": "{KEY}"}}', f"KEY={KEY}"):
-        assert read_secret_variable(f"{old}, {KEY}", "CRDTPUBSUB_SECRET", [].append) == (KEY, old)
+        read_secret_variable(text, "CRDTPUBSUB_SECRET")
 
 
 @pytest.mark.parametrize(
@@ -169,6 +118,7 @@ def test_secret_file_during_a_correction_uses_one_secret(tmp_path: Path) -> None
         (f"{KEY}\nshort\n", "number 2, must have at least 16"),
         (b"\xff\x00\xfe" * 20, "UTF-8"),
         (f"{KEY}\nSchl\u00fcssel des Clusters".encode("latin-1"), "in line 2; save it as UTF-8"),
+        (f"{KEY},{'4e' * 32}\n", "stray text"),
         ("x" * 70_000, "longer than"),
         ("\n".join(f"{OTHER} {n}" for n in range(9)), "1 to 8"),
     ],
@@ -178,7 +128,7 @@ def test_file_without_a_secret_is_refused_by_name(
 ) -> None:
     path = saved(tmp_path, text)
     with pytest.raises(ConfigError) as caught:
-        read_secret_file(path, "--secret-file", quiet)
+        read_secret_file(path, "--secret-file")
     assert str(caught.value).startswith(f"--secret-file {path}")
     assert expected in str(caught.value)
     assert caught.value.__context__ is None  # an error of Python's would hold what was read
@@ -187,26 +137,19 @@ def test_file_without_a_secret_is_refused_by_name(
 @pytest.mark.parametrize("secret", [KEY, OTHER + " and more", "q/" * 20, "x" * 300])
 def test_secret_in_the_place_of_its_file_is_not_shown(secret: str) -> None:
     with pytest.raises(ConfigError, match="path of a file") as caught:
-        read_secret_file(secret, "--secret-file", quiet)
+        read_secret_file(secret, "--secret-file")
     assert secret not in str(caught.value)
-    assert read_secret_variable(f"/{secret}", "CRDTPUBSUB_SECRET", quiet) == (f"/{secret}",)
+    assert read_secret_variable(f"/{secret}", "CRDTPUBSUB_SECRET") == (f"/{secret}",)
 
 
 def test_unreadable_path_is_named(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"nowhere cannot be read: No such file"):
-        read_secret_file(tmp_path / "nowhere", "--secret-file", quiet)
+        read_secret_file(tmp_path / "nowhere", "--secret-file")
     with pytest.raises(ConfigError, match=r"nowhere cannot be read: No such file"):
-        read_secret_file(r"C:\ProgramData\service\secrets\nowhere", "--secret-file", quiet)
+        read_secret_file(r"C:\ProgramData\service\secrets\nowhere", "--secret-file")
     cause = "Permission denied" if WINDOWS else "Is a directory"
     with pytest.raises(ConfigError, match=f"cannot be read: {cause}"):
-        read_secret_file(tmp_path, "--secret-file", quiet)
-
-
-def test_quoted_secret_too_short_without_quotes_keeps_them(tmp_path: Path) -> None:
-    words: list[str] = []
-    path = saved(tmp_path, '"fourteen chars"')
-    assert read_secret_file(path, "--secret-file", words.append) == ('"fourteen chars"',)
-    assert "at least 16" in words[0]
+        read_secret_file(tmp_path, "--secret-file")
 
 
 @needs_unix("named pipes")
@@ -216,7 +159,7 @@ def test_pipe_is_read_as_a_file_is(tmp_path: Path) -> None:
     os.mkfifo(path)
     writer = threading.Thread(target=path.write_text, args=(KEY,))
     writer.start()
-    assert read_secret_file(path, "--secret-file", quiet) == (KEY,)
+    assert read_secret_file(path, "--secret-file") == (KEY,)
     writer.join()
 
 
@@ -227,72 +170,27 @@ def test_pipe_is_read_as_a_file_is(tmp_path: Path) -> None:
         (f"{KEY}, {OTHER}", (KEY, OTHER)),
         ("#a-password-of-a-generator", ("#a-password-of-a-generator",)),
         (f"#a-password-of-a-generator, {KEY}", ("#a-password-of-a-generator", KEY)),
-    ],
-)
-def test_unambiguous_secret_variable_is_read_silently(text: str, secrets: tuple[str, ...]) -> None:
-    assert read_secret_variable(text, "CRDTPUBSUB_SECRET", quiet) == secrets
-
-
-@pytest.mark.parametrize(
-    ("text", "meant"),
-    [
         (f'"{KEY}"', (KEY,)),
-        (f"{KEY}\n{OTHER}\n", (KEY, OTHER)),
+        (f'"{KEY},{OTHER}"', (KEY, OTHER)),
         (f'"{KEY}","{OTHER}"', (KEY, OTHER)),
-        (f'["{KEY}", "{OTHER}"]', (KEY, OTHER)),
+        (f"{KEY}\n{OTHER}\n", (KEY, OTHER)),
         (f"# the secret of the cluster\n{KEY}\n", (KEY,)),
+        (f"{OTHER} # of production", (OTHER,)),
+        (f"CRDTPUBSUB_SECRET={KEY},{OTHER}", (KEY, OTHER)),
     ],
 )
-def test_variable_with_two_readings(text: str, meant: tuple[str, ...]) -> None:
-    words: list[str] = []
-    found = read_secret_variable(text, "CRDTPUBSUB_SECRET", words.append)
-    assert isinstance(found, SecretReadings)
-    assert found.meant == meant
-    assert found.earlier == tuple(part.strip() for part in text.split(","))
-    assert len(words) == 1
-    assert KEY[:8] not in words[0]
-
-
-def test_readings_of_a_secret_are_keys_of_one_node() -> None:
-    security = CurveSecurity(SecretReadings((f'"{KEY}"', OTHER), (KEY, OTHER)))
-    earlier, both = security._keys, security.keys
-    assert (both, security.meant) == (3, 2)
-    security.listen_as_meant()
-    assert security._keys == (earlier[2], earlier[1], earlier[0])
-    assert security.meant == 0
-    assert CurveSecurity(KEY).meant == 0
+def test_secret_variable_is_read(text: str, secrets: tuple[str, ...]) -> None:
+    assert read_secret_variable(text, "CRDTPUBSUB_SECRET") == secrets
 
 
 @pytest.mark.net
-@pytest.mark.parametrize("running", [KEY, f'"{KEY}"'], ids=["as it is meant", "as it was read"])
 @pytest.mark.parametrize("seeded", [True, False], ids=["by a seed", "on this host"])
-def test_new_node_connects_with_either_reading(running: str, seeded: bool, tmp_path: Path) -> None:
-    @async_test
-    async def scenario() -> None:
-        secret: Any = read_secret_file(saved(tmp_path, f'"{KEY}"\n'), "--secret-file", [].append)
-        bind = "tcp://127.0.0.1:*" if seeded else None
-        async with Node(bind, name="there", secret=running) as there:
-            seeds = [there.endpoint] if seeded else []
-            async with Node(name="new", seeds=seeds, secret=secret) as new:
-                await until(lambda: [p.name for p in there.peers() if p.linked] == ["new"])
-                await until(lambda: [p.name for p in new.peers() if p.linked] == ["there"])
-
-    scenario()
-
-
-@pytest.mark.net
-def test_earlier_versions_can_join_the_first_upgraded_node(tmp_path: Path) -> None:
-    """They connect to it, and know only the earlier reading of the secret."""
-
-    @async_test
-    async def scenario() -> None:
-        secret = read_secret_file(saved(tmp_path, f"{BOM}{KEY}\n"), "--secret-file", [].append)
-        given: Any = {"secret": secret}
-        async with (
-            Node("tcp://127.0.0.1:*", name="first", **given) as first,
-            Node(seeds=[first.endpoint], name="old", secret=BOM + KEY) as old,
-        ):
-            await until(lambda: [p.name for p in first.peers() if p.linked] == ["old"])
-            await until(lambda: [p.name for p in old.peers() if p.linked] == ["first"])
-
-    scenario()
+@async_test
+async def test_quoted_secret_connects_to_the_bare_one(seeded: bool, tmp_path: Path) -> None:
+    secret = read_secret_file(saved(tmp_path, f'"{KEY}"\n'), "--secret-file")
+    bind = "tcp://127.0.0.1:*" if seeded else None
+    async with Node(bind, name="there", secret=KEY) as there:
+        seeds = [there.endpoint] if seeded else []
+        async with Node(name="new", seeds=seeds, secret=secret) as new:
+            await until(lambda: [p.name for p in there.peers() if p.linked] == ["new"])
+            await until(lambda: [p.name for p in new.peers() if p.linked] == ["there"])
