@@ -100,7 +100,8 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
             prefix: layers of one project with different prefixes are separate.
             expiry: seconds after which a message that was not received is dropped.
             group_expiry: seconds without a reader after which a normal channel leaves its groups,
-                if the process that added it has read it. A consumer stays while it runs.
+                if the process that added it has read it. A consumer stays while it runs. With
+                `math.inf`, no channel expires.
             capacity: the maximum number of queued messages per consumer; further ones are refused.
                 A queue is also full at 16 MiB.
             channel_capacity: a dict of capacities for channel names that match a glob or a compiled
@@ -128,6 +129,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         check_node(node, (Node, Scope), node_options)
         _check_secret_key(secret_key)
         _check_expiry(expiry)
+        _check_group_expiry(group_expiry)
         _check_capacity("capacity", capacity)
         for pattern, value in (channel_capacity or {}).items():
             _check_capacity(f"channel_capacity[{pattern!r}]", value)
@@ -180,7 +182,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
             scope,
             self._suffix,
             expiry_s=self.expiry,
-            group_expiry_s=_seconds_or_never(self.group_expiry),
+            group_expiry_s=self.group_expiry,
         )
         await new.peers.meet()  # waits briefly for the other processes to answer
         self._local = self._locals.setdefault(node.id, new)  # another task may have been faster
@@ -345,11 +347,6 @@ def _unpack_flat(data: bytes) -> dict[Any, Any] | None:
     return message if is_flat else None
 
 
-def _seconds_or_never(value: object) -> float:
-    """Return `group_expiry`, or infinity for a value such as None, which 0.3 has accepted."""
-    return value if isinstance(value, int | float) and value > 0 else inf
-
-
 def _check_secret_key(value: object) -> None:
     if value is not None and not (isinstance(value, str | bytes) and value):
         got = repr(value) if isinstance(value, str | bytes) else type(value).__name__
@@ -359,6 +356,13 @@ def _check_secret_key(value: object) -> None:
 def _check_expiry(value: object) -> None:
     if not isinstance(value, int | float) or not 0 < value < inf:
         raise InvalidChannelLayerError(f"expiry must be a positive number, got {value!r}")
+
+
+def _check_group_expiry(value: object) -> None:
+    if not (isinstance(value, int | float) and value > 0):
+        raise InvalidChannelLayerError(
+            f"group_expiry must be a positive number, or math.inf for no expiry, got {value!r}"
+        )
 
 
 def _check_capacity(name: str, value: object) -> None:

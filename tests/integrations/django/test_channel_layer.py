@@ -315,6 +315,9 @@ def test_unknown_settings_are_refused_by_name() -> None:
     for wrong in (
         {"expiry": 0},
         {"expiry": "60"},
+        {"group_expiry": None},
+        {"group_expiry": 0},
+        {"group_expiry": "60"},
         {"secret_key": ""},
         {"secret_key": 7},
         {"capacity": 0},

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from typing import Any
 
@@ -220,10 +221,9 @@ async def test_only_a_channel_that_its_adder_has_read_expires(
     assert caplog.messages == []
 
 
-@pytest.mark.parametrize("group_expiry", [None, 0, "60"])
 @async_test
-async def test_group_expiry_that_is_no_duration_never_expires(group_expiry, later) -> None:
-    layer = server(group_expiry=group_expiry)
+async def test_infinite_group_expiry_never_expires(later) -> None:
+    layer = server(group_expiry=math.inf)
     await open_pages(layer, "page")
     later(2 * DAY_S)
     await swept(layer)
