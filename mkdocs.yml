@@ -87,7 +87,6 @@ nav:
       - monitoring.md
       - troubleshooting.md
       - platforms.md
-      - upgrading.md
   - Background:
       - guarantees.md
       - failures.md
@@ -127,7 +126,6 @@ nav:
       - reference/detailed-guarantees.md
       - reference/rare-failures.md
       - reference/measurements.md
-      - reference/earlier-versions.md
       - reference/counters.md
   - Changelog: CHANGELOG.md
   - Development:

@@ -1,6 +1,6 @@
 """Rendezvous hashing: a key belongs to the member with the highest score for it.
 
-Nodes of all versions must choose alike, so this definition of the score must never change:
+All nodes must choose alike, so a change to this definition of the score needs a new wire version:
 
 1. A member's name is hashed to 128 bits. `h[0..127]` are these bits, and `h[128..255]` the same
    bits inverted, so that any byte is an index of `h`.
