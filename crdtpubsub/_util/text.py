@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import codecs
+import json
 import re
 from typing import Final
 
@@ -19,25 +19,12 @@ _QUOTES: Final = frozenset({'""', "''", "``", "“”", "„“", "””", "‘
 
 
 def encoding_of(start: bytes) -> str:
-    """Return the encoding of the text that begins with `start`: UTF-8, or a form of UTF-16.
+    """Return the codec for the text that begins with `start`. It strips a byte-order mark.
 
-    Notepad and PowerShell write UTF-16 with a byte-order mark, which the returned codec strips.
-    Without the mark, UTF-16 is recognised if most characters are Latin, whose high byte is zero.
+    Notepad and PowerShell write UTF-16 with that mark, and `cmd /u` without. Then the zeros in the
+    first four bytes show the encoding, provided that the text begins with a Latin character.
     """
-    if start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return "utf-16"
-    zeros_at_even = start[0::2].count(0)
-    zeros_at_odd = start[1::2].count(0)
-    # Latin text in UTF-16 has a zero in most pairs of bytes, always on the same side. So one side
-    # must lead by more than half of the pairs, which is a quarter of the bytes.
-    if 4 * abs(zeros_at_odd - zeros_at_even) <= len(start) + 1:
-        return "utf-8"
-    encoding = "utf-16-le" if zeros_at_odd > zeros_at_even else "utf-16-be"
-    whole_pairs = start[: len(start) // 2 * 2]
-    if b"\n" in whole_pairs and "\n".encode(encoding) not in whole_pairs:
-        # The newline is a single byte, so this is UTF-8 after all. Its zeros separate short fields.
-        return "utf-8"
-    return encoding
+    return json.detect_encoding(start)
 
 
 def escape(text: str) -> str:

@@ -19,8 +19,8 @@ from crdtpubsub.cli.output import notify
 
 STDIN: Final = 0
 READ_BYTES: Final = 65_536
-BOM_PREFIXES: Final = (b"\xef", b"\xef\xbb", b"\xfe", b"\xff")
-"""The incomplete byte-order marks, after which the encoding is still unknown."""
+DETECTION_BYTES: Final = 4
+"""The encoding shows in this many bytes."""
 LINE_END: Final = re.compile(rb"\r\n|\r|\n")
 
 
@@ -52,7 +52,7 @@ async def lines(limit_bytes: int = PAYLOAD_BYTES_MAX) -> AsyncIterator[bytes]:
     not only of the first, because the input may be several concatenated files.
 
     Raises:
-        ConfigError: the input ends in the middle of a UTF-16 character.
+        ConfigError: the input begins as UTF-16, but is not valid in that encoding.
         PayloadTooLargeError: an unfinished line exceeds `limit_bytes`.
     """
     rest = bytearray()  # the beginning of a line whose end has not arrived
@@ -77,26 +77,27 @@ async def lines(limit_bytes: int = PAYLOAD_BYTES_MAX) -> AsyncIterator[bytes]:
 async def _as_utf8() -> AsyncIterator[bytes]:
     """Yield stdin in parts, as UTF-8. Its first bytes show whether it is UTF-8 or UTF-16."""
     part = await _read_chunk()
-    while part in BOM_PREFIXES:
+    while len(part) < DETECTION_BYTES and not LINE_END.search(part):  # a whole line does not wait
         more = await _read_chunk()
         if not more:
             break
         part += more
     encoding = encoding_of(part)
-    if encoding == "utf-8":
-        yield part
-        while part := await _read_chunk():
+    if encoding.startswith("utf-8"):  # a line that is not text is published as bytes
+        while part:
             yield part
+            part = await _read_chunk()
         return
     # A lone surrogate would make the decoder fail for a whole part. `surrogatepass` lets it through
     # as invalid UTF-8, so that only its own line is affected.
     decoder = codecs.getincrementaldecoder(encoding)("surrogatepass")
-    while part:
-        yield decoder.decode(part).encode(errors="surrogatepass")
-        part = await _read_chunk()
-    undecoded, _flags = decoder.getstate()
-    if undecoded:
-        raise ConfigError("stdin ends in the middle of a UTF-16 character")
+    try:
+        while part:
+            yield decoder.decode(part).encode(errors="surrogatepass")
+            part = await _read_chunk()
+        decoder.decode(b"", final=True)
+    except UnicodeDecodeError as error:
+        raise ConfigError(f"stdin is not valid {encoding.upper()}: {error.reason}") from None
 
 
 async def _read_chunk() -> bytes:

@@ -15,8 +15,7 @@ from typing import Any
 
 import pytest
 
-from crdtpubsub import SyncNode
-from crdtpubsub._util.text import encoding_of
+from crdtpubsub import ConfigError, SyncNode
 from crdtpubsub.cli import output, stdin
 from crdtpubsub.cli.__main__ import main
 from tests.cli.helpers import WITHIN_S, Running, records, run, run_process, running
@@ -217,12 +216,36 @@ def test_blank_lines_between_json_values_are_skipped(world: str) -> None:
         assert [sub.record()["data"] for _ in range(3)] == [{"a": 1}, "", 3]
 
 
+async def lines_of(monkeypatch, *parts):
+    unread = iter(parts)
+    monkeypatch.setattr(stdin, "_read_chunk", lambda: asyncio.sleep(0, next(unread, b"")))
+    return [line async for line in stdin.lines()]
+
+
 @pytest.mark.parametrize(
-    "start",
-    [b"", b"a", b"a\0\n", b"1\x002\x003\n", b"abc\0\nde\0\n", b"a\0b\0 and more", bytes(64)],
+    ("data", "lines"),
+    [
+        (b"", []),
+        (b"a", [b"a"]),
+        (b"caf\xe9\n", [b"caf\xe9"]),
+        (b"a\0\n", [b"a\0"]),
+        (b"abc\0\nde\0\n", [b"abc\0", b"de\0"]),
+        ("\ufeff東 is east".encode("utf-16-le"), ["東 is east".encode()]),
+        (b"\xef\xbb\xbfa\0b\n", [b"a\0b"]),
+        ("größe".encode("utf-16-be"), ["größe".encode()]),
+        ("a 東\r\nb".encode("utf-16-le"), ["a 東".encode(), b"b"]),
+    ],
 )
-def test_zero_bytes_alone_are_not_decoded_as_utf_16(start: bytes) -> None:
-    assert encoding_of(start) == "utf-8"
+@async_test
+async def test_first_bytes_select_the_encoding(data, lines, monkeypatch):
+    assert await lines_of(monkeypatch, data) == lines
+
+
+@pytest.mark.parametrize("data", [b"a\0b\0 and more", bytes(3) + b"a and more!!"])
+@async_test
+async def test_input_that_is_invalid_in_its_encoding_is_rejected(data, monkeypatch):
+    with pytest.raises(ConfigError, match=r"^stdin is not valid UTF-\d\d-[LB]E: \w"):
+        await lines_of(monkeypatch, data)
 
 
 @pytest.mark.nightly
@@ -233,7 +256,7 @@ def test_zero_bytes_alone_are_not_decoded_as_utf_16(start: bytes) -> None:
         (b'{"a": 1}\n\n2\n{a}\n4\n', 2, "line 4: --parse needs JSON: Expecting property name"),
         (b"[1]\n2\n\xff\n", 2, "line 3: --parse needs JSON, got data that is not UTF-8"),
         (b"[1]\n2\n18446744073709551616\n", 1, "line 3: cannot pack int: "),
-        (b"\xff\xfe[\x001\x00]\x00\n\x002\x00\n\x003", 2, "line 3: stdin ends in the"),
+        (b"\xff\xfe[\x001\x00]\x00\n\x002\x00\n\x003", 2, "line 3: stdin is not valid UTF-16"),
     ],
     ids=["no JSON", "no text", "no payload", "no UTF-16"],
 )  # fmt: skip

@@ -85,8 +85,10 @@ def read_lines(option: str, path: str, bytes_max: int = LOGIN_BYTES_MAX) -> str:
 
 
 def read_password(path: str) -> str:
-    """Return all but the white space around the text: a password may contain any character."""
+    """Return all but the white space around the text: a password may contain quotes, # or =."""
     password = _read_text("password_file", path, "strict")
+    if "\0" in password:  # UTF-16 that `encoding_of` has not recognised
+        raise file_error("password_file", path, "it contains a zero byte; save it as UTF-8")
     if "-----BEGIN " in password and "\n" in password:
         raise file_error("password_file", path, "it contains a key or certificate, not a password")
     return password

@@ -1,7 +1,7 @@
 """Creates the TLS context for Redis or NATS from the `ssl_` options of a broker's URL.
 
 An editor may have changed a PEM file so that OpenSSL skips a part of it. `loadable_path` then
-returns the path of a repaired copy. If OpenSSL still fails, its error rarely names the cause. So
+returns the path of a clean copy. If OpenSSL still fails, its error rarely names the cause. So
 `check_kinds` raises a clearer one if the file lacks a certificate or a key.
 
 A + in an option of a URL is decoded as a space. `PLUS_ADVICE` says so, where that may be the cause.
@@ -48,7 +48,7 @@ def tls_context(url: BrokerUrl) -> ssl.SSLContext | None:
 def _load(option_items: tuple[tuple[str, str], ...], _versions: object) -> ssl.SSLContext:
     """Create a context. The `_versions` serve only as a part of the cache key."""
     options = dict(option_items)
-    with ExitStack() as copies:  # deletes the repaired copies of PEM files
+    with ExitStack() as copies:  # deletes the clean copies of PEM files
         context = _trusting(options, copies)
         if options.get("ssl_certfile"):
             _load_certificate(context, options, copies)

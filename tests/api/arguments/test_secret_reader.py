@@ -116,7 +116,7 @@ def test_comment_in_a_variable_is_no_secret(text: str) -> None:
         ("# nothing but a remark about it\n", "only comments"),
         ("short\n", "at least 16 characters, got 5"),
         (f"{KEY}\nshort\n", "number 2, must have at least 16"),
-        (b"\xff\x00\xfe" * 20, "UTF-8"),
+        (b"\xff\xfd\x00" * 20, "UTF-8"),
         (f"{KEY}\nSchl\u00fcssel des Clusters".encode("latin-1"), "in line 2; save it as UTF-8"),
         (f"{KEY},{'4e' * 32}\n", "stray text"),
         ("x" * 70_000, "longer than"),

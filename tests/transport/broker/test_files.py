@@ -13,7 +13,7 @@ import pytest
 
 from crdtpubsub import ConfigError, Node, SyncNode
 from crdtpubsub._transport.broker.files import LOGIN_BYTES_MAX, read_password
-from crdtpubsub._transport.broker.pem import REPAIRED_BYTES_MAX
+from crdtpubsub._transport.broker.pem import CLEANED_BYTES_MAX
 from crdtpubsub._transport.broker.tls import tls_context
 from crdtpubsub._transport.broker.urls import FILE_OPTIONS, read_broker
 from tests.support.brokers import KINDS, Broker
@@ -118,10 +118,10 @@ def test_each_authority_of_a_bundle_counts(tmp_path):
 
 
 @pytest.mark.parametrize("form", ["no last line end", "indented"])
-def test_files_that_were_joined_without_a_line_end_count(form, tmp_path):
+def test_files_that_were_joined_without_a_line_end_are_refused(form, tmp_path):
     parts = [FORMS[form](split(write_certificate(tmp_path))[0].rstrip()) for _ in range(3)]
     (path := tmp_path / "bundle").write_bytes(b"".join(parts))
-    assert len(context_of(f"ssl_ca_certs={path}").get_ca_certs()) == 3
+    assert refusal(f"ssl_ca_certs={path}").endswith("it has no END line of its own")
 
 
 @pytest.mark.parametrize("form", ["crlf", "indented", "utf-16"])
@@ -130,8 +130,8 @@ def test_certificate_that_is_cut_short_is_never_dropped_silently(form, cut, tmp_
     parts = [split(write_certificate(tmp_path))[0] for _ in range(2)]
     parts[cut] = parts[cut].partition("-----END")[0]
     (path := tmp_path / "bundle").write_bytes(FORMS[form]("".join(parts)))
-    assert len(context_of(f"ssl_ca_certs={path}").get_ca_certs()) == 2
-    parts[cut] = "".join(parts[cut].splitlines(keepends=True)[:-2])
+    assert refusal(f"ssl_ca_certs={path}").endswith("it has no END line of its own")
+    parts[cut] = "".join(parts[cut].splitlines(keepends=True)[:-2]) + "-----END CERTIFICATE-----\n"
     path.write_bytes(FORMS[form]("".join(parts)))
     assert f"damaged in ssl_ca_certs={str(path)!r}" in refusal(f"ssl_ca_certs={path}")
 
@@ -146,7 +146,7 @@ ODD_BUT_VALID = {
         b"-----BEGIN X9.42 DH PARAMETERS-----\nAAAA\n-----END X9.42 DH PARAMETERS-----\n" + pem
     ),
     "an old label": lambda pem: pem.replace(b" CERTIFICATE-", b" X509 CERTIFICATE-"),
-    "large": lambda pem: pem + (REPAIRED_BYTES_MAX // 200 + 1) * (199 * b"#" + b"\n"),
+    "large": lambda pem: pem + (CLEANED_BYTES_MAX // 200 + 1) * (199 * b"#" + b"\n"),
 }
 
 
@@ -233,6 +233,11 @@ def test_password_keeps_all_its_characters(password, tmp_path):
     assert read_password(str(path)) == password
 
 
+def test_password_in_unrecognised_utf_16_is_refused(tmp_path):
+    (path := tmp_path / "password").write_bytes("東s3cr3t".encode("utf-16-le"))
+    assert refusal(f"password_file={path}").endswith("it contains a zero byte; save it as UTF-8")
+
+
 @pytest.mark.parametrize("kind", KINDS)
 @async_test
 async def test_refused_login_names_the_password_file(kind, tmp_path):
@@ -271,7 +276,7 @@ def test_unusable_file_is_refused_with_its_path_and_cause(option, tmp_path):
         path.write_bytes(data)
         assert refusal(options).startswith(start + cause)
     if option.startswith("ssl_"):
-        os.truncate(path, REPAIRED_BYTES_MAX + 1)
+        os.truncate(path, CLEANED_BYTES_MAX + 1)
         assert "is damaged" in refusal(options)
     else:
         os.truncate(path, LOGIN_BYTES_MAX + 1)
