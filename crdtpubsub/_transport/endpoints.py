@@ -1,4 +1,4 @@
-"""Endpoints: lenient parsing of what users write, and which addresses belong to this host.
+"""Endpoints: parsing of what users write, and which addresses belong to this host.
 
     localhost:7400   TCP://localhost:7400/   ::1:7400   ->   tcp://host:port
 
@@ -10,10 +10,10 @@ from __future__ import annotations
 import contextlib
 import errno
 import re
-import unicodedata
 from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Address, IPv6Address
 from typing import Final, NoReturn
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -34,16 +34,15 @@ _LOOPBACK_NAMES: Final = frozenset(
 )  # fmt: skip
 """The loopback names in the `/etc/hosts` of Debian and Fedora."""
 
-_SCHEME: Final = re.compile(
-    r"(?P<any>[A-Za-z][A-Za-z0-9+.-]*)://+|(?P<ours>tcp|dns|ipc):/*(?=[^/])", re.IGNORECASE
-)
-"""Any scheme with `://`, or one of ours with any number of slashes, as in `tcp:/host:7400`."""
 _FORMS: Final = {"tcp": "tcp://host:port", "dns": "dns://name:port", "ipc": "ipc://path"}
 _PORT: Final = re.compile(r"[0-9]{1,9}", re.ASCII)
 _PORTS: Final = re.compile(r"([0-9]{1,9})-([0-9]{1,9})", re.ASCII)
 _PORT_MIN: Final = 1024
 """After an IPv6 address without brackets, a lower number is more likely part of the address."""
-_WINDOWS_PATH: Final = re.compile(r"[A-Za-z]:[\\/]|\\\\")
+_BRACKETS_RULE: Final = (
+    "brackets must enclose an IPv6 address, and the bracket must be followed by :port"
+)
+_WINDOWS_PATH: Final = re.compile(r"[A-Za-z]:(\\|/(?!/))|\\\\")
 
 
 class PortError(ConfigError):
@@ -86,24 +85,26 @@ def read_endpoint(
     if "ipc" in schemes and text.startswith("ipc://") and is_endpoint(text):
         return _ipc(text.removeprefix("ipc://"), rule)
     typed = unquote(text)
-    match = _SCHEME.match(typed)
-    if match is None:
+    if _WINDOWS_PATH.match(typed):
+        rule.fail("it is the path of a file, not an endpoint")
+    scheme, has_scheme, rest = typed.partition("://")
+    if not has_scheme:
         scheme = "tcp"
         rest = typed
-    else:
-        scheme = str(match["any"] or match["ours"]).lower()
-        rest = typed[match.end() :]
+    scheme = scheme.lower()
     if scheme.startswith(("redis", "valkey", "nats")):
         rule.fail("pass the URL of a broker as broker=, --broker or CRDTPUBSUB_BROKER")
+    if "@" in typed and scheme != "ipc":
+        _, _, after_login = typed.rpartition("@")
+        without_password = msgspec.structs.replace(rule, text=f"...@{after_login}")
+        without_password.fail("an endpoint has no user or password")
+    if not has_scheme and typed.lower().startswith(("tcp:", "dns:", "ipc:")):
+        rule.fail("the scheme must be followed by ://")
     if scheme not in schemes:
         rule.fail(f"{scheme}:// is not allowed here")
     if scheme == "ipc":
-        _, _, path = typed.partition(":")
-        return _ipc(path.removeprefix("//"), rule)
-    if match is None and _WINDOWS_PATH.match(typed):
-        rule.fail("it is the path of a file, not an endpoint")
-    # NFKC converts full-width colons and digits, which Chinese and Japanese input methods produce.
-    host, port = _split(unicodedata.normalize("NFKC", rest).rstrip("/"), rule)
+        return _ipc(rest, rule)
+    host, port = _split(rest, rule)
     return f"{scheme}://{_host(host, rule)}:{_port(port, rule)}"
 
 
@@ -141,28 +142,33 @@ def _ipc(path: str, rule: _AllowedForms) -> str:
 
 def _split(rest: str, rule: _AllowedForms) -> tuple[str, str]:
     """Split `rest` into host and port. An IPv6 host is returned in brackets."""
-    if rest.startswith("["):
-        address, bracket, port = rest.partition("]")
-        host = address + bracket
-        if port and not port.startswith(":"):
-            rule.fail("the bracket must be followed by a colon and the port")
-    elif rest.count(":") > 1:  # an IPv6 address without brackets, which is accepted before a port
-        address, _, port = rest.rpartition(":")
-        is_high_number = _PORT.fullmatch(port) is not None and int(port) >= _PORT_MIN
-        ends_with_port = is_high_number or port == "*" or _PORTS.fullmatch(port) is not None
-        if _ipv6(address) is None or not ends_with_port:
-            rule.fail("an IPv6 address needs brackets, as in tcp://[::1]:7400")
-        return f"[{address}]", port
-    else:
-        host, colon, port = rest.partition(":")
-        if _PORT.fullmatch(rest) and not colon:  # a number alone is a port
-            host = ""
-            port = rest
+    if not (rest.isascii() and rest.isprintable()):
+        rule.fail("it may contain only printable ASCII characters")
+    try:
+        parts = urlsplit(f"//{rest}")
+    except ValueError:
+        rule.fail(_BRACKETS_RULE)
+    if parts.netloc != rest.rstrip("/"):
+        rule.fail("an endpoint has no path or options")
+    # `parts.hostname` would change the case of an interface, and `parts.port` rejects * and ranges.
+    host, colon, port = parts.netloc.rpartition(":")
+    if parts.netloc.endswith("]") or not (colon or port.isdigit()):  # a number alone is a port
+        host = parts.netloc
+        port = ""
     if not host:
         rule.fail("the host is missing; use 127.0.0.1 for this host")
-    if port in ("", ":"):
+    if host.startswith("["):
+        if not host.endswith("]"):
+            rule.fail(_BRACKETS_RULE)
+    elif ":" in host:  # a template such as tcp://$(POD_IP):7400 adds no brackets
+        is_high_number = _PORT.fullmatch(port) is not None and int(port) >= _PORT_MIN
+        is_port = is_high_number or port == "*" or _PORTS.fullmatch(port) is not None
+        if _ipv6(host) is None or not is_port:
+            rule.fail("an IPv6 address needs brackets, as in tcp://[::1]:7400")
+        host = f"[{host}]"
+    if not port:
         rule.fail(f"the port is missing, as in {host}:7400", port=True)
-    return host, port.removeprefix(":")
+    return host, port
 
 
 def _host(host: str, rule: _AllowedForms) -> str:

@@ -28,9 +28,6 @@ from crdtpubsub._transport.endpoints import (
         (" tcp://web-1:7400\n", "tcp://web-1:7400"),
         ('"tcp://web-1:7400"', "tcp://web-1:7400"),
         ("TCP://web-1:7400/", "tcp://web-1:7400"),
-        ("tcp:/web-1:7400", "tcp://web-1:7400"),
-        ("tcp:web-1:7400", "tcp://web-1:7400"),
-        ("tcp://web-1：７４００", "tcp://web-1:7400"),
         ("tcp://web-1:07400", "tcp://web-1:7400"),
         ("tcp://localhost.:7400", "tcp://localhost:7400"),
         ("tcp://::1:7400", "tcp://[::1]:7400"),
@@ -39,7 +36,7 @@ from crdtpubsub._transport.endpoints import (
         ("tcp://[fe80::1%eth0]:7400", "tcp://[fe80::1%eth0]:7400"),
         ("ipc:///run/a b,c;d ", "ipc:///run/a b,c;d "),  # any character may be one of a path
         ("IPC:///run/node.sock", "ipc:///run/node.sock"),
-        ("ipc:/run/node.sock\n", "ipc:///run/node.sock"),
+        ("ipc:///run/node.sock\n", "ipc:///run/node.sock"),
         ("ipc://@name", "ipc://@name"),
     ],
 )
@@ -65,7 +62,14 @@ def test_shorthand_endpoints_are_completed(typed: str, meant: str) -> None:
         ("tcp://web-1:80000", "1 to 65535"),
         ("http://web-1:7400", "http:// is not allowed"),
         ("dns://web-1:7400", "dns:// is not allowed"),
-        ("tcp://user@web-1:7400", "not a valid host name"),
+        ("tcp:/web-1:7400", "the scheme must be followed by ://"),
+        ("tcp:web-1:7400", "the scheme must be followed by ://"),
+        ("ipc:7400", "the scheme must be followed by ://"),
+        ("tcp://web-1：７４００", "only printable ASCII"),
+        ("tcp://web-1:74\n00", "only printable ASCII"),
+        ("tcp://web-1:7400/path", "no path or options"),
+        ("tcp://web-1:7400#1", "no path or options"),
+        ("tcp://[::1:7400", "brackets must enclose an IPv6 address"),
         ("tcp://web-0..svc:7400", "not a valid host name"),
         ("tcp://web 1:7400", "not a valid host name"),
         ("tcp://*:7400", "not a valid host name"),
@@ -82,6 +86,15 @@ def test_invalid_endpoints_are_refused_with_the_rule(typed: Any, why: str) -> No
     text = str(caught.value)
     assert text.startswith(f"advertise must be tcp://host:port or ipc://path, got {typed!r}: ")
     assert why in text
+
+
+@pytest.mark.parametrize(
+    "typed", ["tcp://u:s3cr@h:1", "u:s3cr@h", "tcp:u:s3cr@h", "amqp://u:a/s3cr@@h:1"]
+)
+def test_endpoint_with_a_login_is_rejected_without_its_password(typed):
+    with pytest.raises(ConfigError, match="has no user or password") as caught:
+        Node(typed)
+    assert "s3cr" not in str(caught.value)
 
 
 @pytest.mark.parametrize(
@@ -172,7 +185,7 @@ def test_several_seeds_in_one_text(text: str, seeds: list[str]) -> None:
 
 
 def test_seeds_of_a_node() -> None:
-    assert read_seeds(["a:1,b:2", "dns:c:3"]) == ("tcp://a:1", "tcp://b:2", "dns://c:3")
+    assert read_seeds(["a:1,b:2", "DNS://c:3"]) == ("tcp://a:1", "tcp://b:2", "dns://c:3")
     with pytest.raises(ConfigError, match=r"^each seed must be .*got 'dns://c': the port is miss"):
         read_seeds(["dns://c"])
 

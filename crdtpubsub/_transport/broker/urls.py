@@ -5,9 +5,9 @@
 The *kind* of a URL is its broker, "redis" or "nats". Its *form* is the kind, or "sentinel" for a
 scheme such as `redis+sentinel`, which lists several hosts and ends with the name of the primary.
 
-People often paste a password without escaping its special characters. So this module splits a URL
-itself, and tolerates most of them. A wrong split can put a part of the password into any other
-field, so most errors do not quote the text that they reject.
+The options begin at the first ?, and the login ends at the last @ before it. `urlsplit` gets only
+the servers, one at a time: it would cut a password at / or #, and remove line ends from an option.
+A ? in a password puts a part of it into other fields, so most errors do not quote what they reject.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, NoReturn
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qsl, urlsplit
 from urllib.parse import unquote as percent_decode
 
 from crdtpubsub._util.settings import expand_home, read_credentials_path
@@ -63,13 +63,9 @@ _IGNORED_OPTIONS: Final = re.compile(
 """Options of redis-py that mean nothing here. An application's clients may share one URL."""
 
 _BETWEEN_URLS: Final = re.compile(r"[\s,;]+(?=[A-Za-z]+(?:\+sentinel)?://)")
-_QUERY: Final = re.compile(r"\?(?=[a-z_]+=|[A-Za-z_]+=[^@]*\Z|\Z)")
-"""The ? that begins the options. A password may contain an unescaped ? too, so it counts only if it
-is followed by `name=` in lower case, by `Name=` with no later @, or by the end of the URL."""
-_SERVER: Final = re.compile(r"(?P<host>\[[0-9A-Fa-f:.]+\]|[^:/]*)(?::(?P<port>[0-9]{1,5}))?")
-_SPLIT_PASSWORD: Final = re.compile(r"\?(?!.*password=)[a-z_]+=.*@")
-"""A `?name=` before an @, where `_QUERY` has probably cut a password in two. If `password=`
-follows, the @ may be a part of that option instead."""
+_SPLIT_PASSWORD: Final = re.compile(r"\?(?!.*password=).*@")
+"""A ? before an @, which has probably cut a password in two. If `password=` follows, the @ may be a
+part of that option instead."""
 _PLUS_IN_LOGIN: Final = re.compile(r"(password|username)=[^&]*\+", re.IGNORECASE)
 _COMMENT: Final = re.compile(r"\s#")
 _VARIABLE: Final = re.compile(r"\$\{\w+\}|\$\(\w+\)|(?<!\w)\$[A-Z_]{3,}\b|%[A-Z_]{3,}%")
@@ -155,7 +151,7 @@ def _read_scheme(text: str) -> tuple[str, str, str]:
 
 
 def _reject_common_mistakes(scheme: str, login: str, address: str, query: str) -> None:
-    if re.search("[?&=]", address):  # the address is logged, and an option may be a password
+    if re.search("[&=]", address):  # the address is logged, and an option may be a password
         _reject("must have its options at the end, as in ?name=value&name=value")
     before_password, _, _ = query.partition("password=")
     if _COMMENT.search(before_password):  # a password itself may contain " #"
@@ -170,9 +166,8 @@ def _read_url(text: str) -> BrokerUrl:
     base = scheme.removesuffix(_SENTINEL)
     form = "sentinel" if scheme.endswith(_SENTINEL) else kind
     # Split the rest into `login@address?query`. The address is the hosts and the path.
-    rest, *after_mark = _QUERY.split(rest, maxsplit=1)
-    query = after_mark[0] if after_mark else ""
-    options = {name.lower(): value for name, value in parse_qsl(query)}
+    rest, _, query = rest.partition("?")
+    options = _read_options(query)
     login, _, address = rest.rpartition("@")  # a password often has an unescaped /, # or @
     if scheme == "unix" and rest.startswith("/"):
         login = ""  # any @ is a part of the path
@@ -218,18 +213,26 @@ def _read_url(text: str) -> BrokerUrl:
     )
 
 
+def _read_options(query: str) -> dict[str, str]:
+    try:
+        pairs = parse_qsl(query.strip("&"), strict_parsing=True)
+    except ValueError:  # its message may quote a password
+        _reject("must have name=value for each option; in a password, write ? as %3F, and & as %26")
+    return {name.lower(): value for name, value in pairs}
+
+
 def _read_server(text: str, scheme: str, form: str) -> Server:
-    match = _SERVER.fullmatch(text)
-    host = match["host"] if match else ""
-    if not host and form == "redis":
-        host = "localhost"  # as in redis-py
-    is_valid_host = host != "" and (host.startswith("[") or is_host(host))
-    if match is None or not is_valid_host:
-        _reject(f"must have the form {scheme}://[user:password@]host[:port]")
-    port = int(match["port"] or _PORTS[form])
-    if not 0 < port < 65536:
-        _reject("must have a port from 1 to 65535")
-    return host.strip("[]"), port
+    rule = f"must have the form {scheme}://[user:password@]host[:port], with a port from 1 to 65535"
+    try:
+        server = urlsplit(f"//{text}", allow_fragments=False)
+        port = server.port
+    except ValueError:  # its message may quote a password
+        _reject(rule)
+    host = server.hostname or ("localhost" if form == "redis" else "")  # as in redis-py
+    is_ipv6 = ":" in host
+    if server.netloc != text or port == 0 or not (is_ipv6 or is_host(host)):
+        _reject(rule)
+    return host, port or _PORTS[form]
 
 
 def _read_path(path: str, database: str, scheme: str, form: str) -> tuple[int, str]:

@@ -21,6 +21,7 @@ from tests.support.nodes import WAIT_S, Resources, until
 ROUND_TRIP_S = 0.3
 """The longest distance from a broker that the manual promises."""
 PASSWORD = "s3cr/et#p@ss,w?rd"
+PASSWORD_IN_URL = PASSWORD.replace("?", "%3F")
 LOGINS = {
     "redis": f'requirepass "{PASSWORD}"',
     "nats": f'authorization {{user: default, password: "{PASSWORD}"}}',

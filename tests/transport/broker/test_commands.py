@@ -16,7 +16,7 @@ from tests.support.brokers import KINDS, Broker
 from tests.support.coroutines import async_test
 from tests.support.nodes import wait_until
 from tests.support.systems import needs_linux
-from tests.transport.broker.helpers import LOGINS, PASSWORD, daily
+from tests.transport.broker.helpers import LOGINS, PASSWORD_IN_URL, daily
 
 pytestmark = pytest.mark.net
 
@@ -44,7 +44,7 @@ def diagnose(world, expected, *options, **env):
 @pytest.mark.parametrize("kind", ["nats", pytest.param("redis", marks=pytest.mark.nightly)])
 def test_commands_need_only_the_variable(kind, world):
     with Broker(kind, LOGINS[kind]) as broker:
-        url = broker.url.replace("//", f"//default:{PASSWORD}@")
+        url = broker.url.replace("//", f"//default:{PASSWORD_IN_URL}@")
         with running(world, "sub", "room", "--reply", "noon", "--broker", url) as sub:
             assert "on via://" in sub.word()
             for command, expected in {
@@ -62,7 +62,7 @@ def test_commands_need_only_the_variable(kind, world):
             assert "hello" in sub.line()
             found = diagnose(world, {"broker", "met"}, CRDTPUBSUB_BROKER=url)
             assert f"pid {sub.process.pid}" in found
-            diagnose(world, {"broker_rejected"}, CRDTPUBSUB_BROKER=url.replace("w?rd", ""))
+            diagnose(world, {"broker_rejected"}, CRDTPUBSUB_BROKER=url.replace("s3cr", ""))
             broker.kill()
             assert f"lost {broker.url}" in sub.word()
             diagnose(world, {"broker_unreachable"}, CRDTPUBSUB_BROKER=url)
@@ -128,9 +128,9 @@ def test_doctor_in_a_mesh_finds_a_peer_with_only_the_broker(broker, world):
     ],
 )  # fmt: skip
 def test_usage_error_hides_the_password(command, world):
-    done = run(world, *command.replace("URL", f"redis://:{PASSWORD}@localhost").split())
+    done = run(world, *command.replace("URL", f"redis://:{PASSWORD_IN_URL}@localhost").split())
     assert done.returncode == 2
-    assert not [part for part in ("s3cr", "w?rd") if part in done.stdout + done.stderr]
+    assert not [part for part in ("s3cr", "w%3Frd") if part in done.stdout + done.stderr]
 
 
 @pytest.mark.nightly

@@ -26,6 +26,7 @@ from tests.support.redis_setups import command
 from tests.support.systems import needs_linux, needs_unix
 from tests.transport.broker.helpers import (
     PASSWORD,
+    PASSWORD_IN_URL,
     daily,
     exchange,
     in_operator_mode,
@@ -165,7 +166,7 @@ def test_unusable_tls_file_is_rejected(option, rule):
 
 @pytest.mark.parametrize("argument", ["bind", "seeds", "advertise"])
 def test_url_in_another_argument_is_not_shown(argument, monkeypatch):
-    url = f"redis://:{PASSWORD}@localhost"
+    url = f"redis://:{PASSWORD_IN_URL}@localhost"
     monkeypatch.setenv(f"CRDTPUBSUB_{argument.upper()}", url)
     for create in (Node.from_env, lambda: Node(**{argument: url})):
         with pytest.raises(ConfigError, match=r"'redis://\.\.\.") as caught:

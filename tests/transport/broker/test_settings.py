@@ -15,7 +15,7 @@ from tests.support.brokers import KINDS, Broker, brokered, linked
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, Resources, until
 from tests.support.systems import count_files
-from tests.transport.broker.helpers import LOGINS, PASSWORD, exchange, rejection
+from tests.transport.broker.helpers import LOGINS, PASSWORD, PASSWORD_IN_URL, exchange, rejection
 
 pytestmark = pytest.mark.net
 
@@ -27,13 +27,17 @@ pytestmark = pytest.mark.net
         ('\ufeff "REDIS://cache:1/"\r\n', "redis://cache:1", ""),
         ("redis://:a%2Fb@[::1]/2?socket_timeout=5", "redis://[::1]:6379/2", "a/b"),
         ("rediss://h?ssl_cert_reqs=CERT_NONE&db=3&password=a@b", "rediss://h:6379/3", "a@b"),
-        (f"nats://u:{PASSWORD}@a, nats://b_1:1,", "nats://a:4222 nats://b_1:1", PASSWORD),
+        (f"nats://u:{PASSWORD_IN_URL}@a, nats://b_1:1,", "nats://a:4222 nats://b_1:1", PASSWORD),
         (["nats://a", "nats://b"], "nats://a:4222 nats://b:4222", ""),
+        ("redis://h?&db=1&password=&", "redis://h:6379/1", ""),
         ("redis://:pw@:7001/0?", "redis://localhost:7001", "pw"),
         ("rediss://h?SSL_CERT_REQS=none", "rediss://h:6379", ""),
         ("unix://:pw@/run/redis.sock?db=1", "unix:///run/redis.sock", "pw"),
         ("redis+sentinel://:pw@a,b:1/2/main", "redis+sentinel://a:26379,b:1/2/main", "pw"),
-        ("redis://:a,b+c://d?DB=1@h", "redis://h:6379", "a,b+c://d?DB=1"),
+        ("redis://:a,b+c://d%3FDB=1@h", "redis://h:6379", "a,b+c://d?DB=1"),
+        ("redis://:[a]#/ \t：@b@Cache", "redis://cache:6379", "[a]#/ \t：@b"),
+        ("redis://h?password=a#\n@b", "redis://h:6379", "a#\n@b"),
+        ("redis+sentinel://[::1],[::2]:1/m", "redis+sentinel://[::1]:26379,[::2]:1/0/m", ""),
         ("unix:///run/a@b/redis.sock", "unix:///run/a@b/redis.sock", ""),
         ("rediss+sentinel://a/main", "rediss+sentinel://a:26379/0/main", ""),
     ],
@@ -56,6 +60,14 @@ def test_url_is_read_as_people_type_it(text, labels, password):
         ("redis://:s3cr@a,redis://b", "one Redis server"),
         ("redis://cache?pasword=s3cr", "unknown option 'pasword'"),
         ("redis://:pa?ss=s3cr@cache", "write \\? as %3F"),
+        ("redis://:s3cr@host?word@cache", "write \\? as %3F"),
+        ("redis://cache?password=a&s3cr", "& as %26"),
+        ("redis://:s3cr?a@cache?password=b", "must have the form"),
+        ("redis://cache?s3cr", "name=value for each option"),
+        ("redis://u：s3cr", "must have the form"),
+        ("redis://[s3cr", "must have the form"),
+        ("redis://cache#s3cr", "must have the form"),
+        ("redis://cache:0", "port from 1 to 65535"),
         ("redis://:s3cr@cache/0 # the cache", "ends with a comment"),
         ("rediss://h?ssl_cert_reqs=none # for now", "ends with a comment"),
         ("redis+sentinel://a/0/main&sentinel_password=s3cr", "options at the end"),
@@ -96,9 +108,9 @@ def test_missing_extra_is_named(kind, module, monkeypatch):
 async def test_password(kind, caplog):
     caplog.set_level(logging.DEBUG)
     with Broker(kind, LOGINS[kind]) as broker:
-        url = broker.url.replace("//", f"//default:{PASSWORD}@")
+        url = broker.url.replace("//", f"//default:{PASSWORD_IN_URL}@")
         await exchange(url)
-        for wrong in (broker.url, url.replace("w?rd", "")):
+        for wrong in (broker.url, url.replace("w%3Frd", "")):
             error = (await rejection(wrong)).lower()
             assert broker.url in error
             assert "auth" in error or "password" in error

@@ -214,7 +214,7 @@ def test_nodes_of_another_runtime_directory_are_not_found(
     ("text", "why"),
     [
         (r"ipc://C:\run\node.sock", "Windows has no ipc://; use a port"),
-        ("IPC:node.sock", "Windows has no ipc://; use a port"),
+        ("IPC://node.sock", "Windows has no ipc://; use a port"),
         (r"C:\run\node.sock", "it is the path of a file"),
         (r"\\.\pipe\node", "it is the path of a file"),
     ],
