@@ -19,6 +19,7 @@ from crdtpubsub import (
     UnreachableError,
 )
 from crdtpubsub._protocol.delivery.prefetch import waiting
+from crdtpubsub._protocol.engine.messaging.routes import Router
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, nodes, until, wait_until
 
@@ -112,8 +113,7 @@ async def test_reader_of_batches_leaves_the_other_readers_their_jobs(place):
 
 
 @async_test
-async def test_first_burst_reaches_the_only_free_worker_in_order(monkeypatch):
-    monkeypatch.setattr(waiting, "RETURNS_WAIT_S", WAIT_S)  # a busy machine may need that long
+async def test_first_burst_reaches_the_only_free_worker_in_order():
     async with crew(workers=2) as (boss, _, other):
         await other.close()
         async with other.client.node.subscribe("jobs", queue="g", prefetch=5) as free:
@@ -398,21 +398,41 @@ async def test_timeout_withdraws_the_job(place):
         assert await read(worker, 2) == ["first", "last"]
 
 
+def start_calls(boss):
+    return [
+        asyncio.create_task(boss.publish("jobs", "withdrawn", confirm=WAIT_S)),
+        asyncio.create_task(boss.request("jobs", "withdrawn", timeout=WAIT_S)),
+    ]
+
+
+async def cancel(calls):
+    for call in calls:
+        call.cancel()
+    await asyncio.gather(*calls, return_exceptions=True)
+
+
 @anywhere
+@async_test
+async def test_cancellation_withdraws_the_job(place):
+    async with crew(place) as (boss, worker):
+        calls = start_calls(boss)
+        await until_waiting(boss, 2)
+        await cancel(calls)
+        await publish_waiting(boss, ["last"])
+        assert await read(worker, 1) == ["last"]
+        assert (counter(boss, "jobs_waiting"), counter(boss, "jobs_returned_busy")) == (0, 0)
+
+
 @pytest.mark.parametrize("is_returned_first", [False, True])
 @async_test
-async def test_cancellation_withdraws_the_job(place, is_returned_first):
-    async with crew(place) as (boss, worker):
-        calls = [
-            asyncio.create_task(boss.publish("jobs", "withdrawn", confirm=WAIT_S)),
-            asyncio.create_task(boss.request("jobs", "withdrawn", timeout=WAIT_S)),
-        ]
-        await (until_waiting(boss, 2) if is_returned_first else asyncio.sleep(0))
-        for call in calls:
-            call.cancel()
-        await asyncio.gather(*calls, return_exceptions=True)
-        if place == "remote":
-            await until(lambda: counter(boss, "jobs_returned_busy") == 2)
+async def test_cancellation_withdraws_a_job_that_is_refused(is_returned_first, monkeypatch):
+    async with crew() as (boss, worker):
+        with monkeypatch.context() as patch:
+            patch.setattr(Router, "has_prefetch", lambda *_: False)  # send without a demand
+            calls = start_calls(boss)
+            await (until_waiting(boss, 2) if is_returned_first else asyncio.sleep(0))
+        await cancel(calls)
+        await until(lambda: counter(boss, "jobs_returned_busy") == 2)
         await publish_waiting(boss, ["last"])
         assert await read(worker, 1) == ["last"]
         assert counter(boss, "jobs_waiting") == 0

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, Final
+from unittest.mock import patch
 
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.receipt import Receipt
@@ -56,8 +59,17 @@ def publish(world: World, i: int, *jobs: Outgoing) -> list[Receipt]:
     return world.slots[i].publish(*jobs)
 
 
+@contextmanager
+def without_demand(process: Process) -> Iterator[None]:
+    """Send jobs at once, like those that were held for a hidden worker. Its node refuses them."""
+    router = process.engine.router(SCOPE)
+    with patch.object(router, "has_prefetch", return_value=False):
+        yield
+    router.drop_routes()
+
+
 def keep_busy(world: World, i: int, work_s: float) -> None:
-    """Let node `i` send the job "long" to the only worker, and learn that it has a prefetch."""
+    """Let node `i` send the job "long" to the only worker."""
     publish(world, i, job("long", work_s))
     world.run_for(0.1 + 10 * world.network.weather.delay_s)
 
@@ -69,3 +81,7 @@ def names(worker: SimulatedWorker) -> list[str]:
 
 def waiting(process: Process) -> int:
     return process.dispatcher.waiting.count()
+
+
+def busy_returns(process: Process) -> int:
+    return process.engine.counters["jobs_returned_busy"]

@@ -58,7 +58,7 @@ class Scopes:
             if core.dispatcher.late_routing.has_unrouted(scope):
                 core.dispatcher.late_routing.end_spreading(scope)
                 return True
-            self._hand_over_jobs(scope, awaits_returns=True)
+            self._hand_over_jobs(scope)
             if core.dispatcher.returned.has_movable_jobs(scope):
                 core.sender.request_acks()
                 return True
@@ -67,9 +67,9 @@ class Scopes:
 
         return core.write(command, expected=lambda: False)
 
-    def _hand_over_jobs(self, scope: str, *, awaits_returns: bool = False) -> None:
+    def _hand_over_jobs(self, scope: str) -> None:
         waiting = self._core.dispatcher.waiting
-        waiting.hand_over(waiting.pools_with_jobs(scope), awaits_returns=awaits_returns)
+        waiting.hand_over(waiting.pools_with_jobs(scope))
 
     def close(self, scope: str) -> ScopeCloser | None:
         """Close a scope; or, if it has more than one batch of local members, return its closer.

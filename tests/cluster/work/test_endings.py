@@ -120,10 +120,6 @@ def with_prefetch(crew: Crew, leaver: int | None, stayer: int | None) -> Crew:
     return replace(crew, leaver_prefetch=leaver, stayer_prefetch=stayer)
 
 
-def has_busy_returns(account: Account) -> bool:
-    return account.counters["jobs_returned_busy"] > 0
-
-
 @prefetches((0, 0), (3, 3), (0, None), (None, 0))
 @cells(
     ("job",),
@@ -131,7 +127,7 @@ def has_busy_returns(account: Account) -> bool:
     *("seeds job close", "seeds job removed", "redis job exit", "sharded seeds job drain"),
 )
 def test_jobs_for_workers_with_a_prefetch_are_all_read(crew, kind, ending, leaver, stayer):
-    account = with_prefetch(crew, leaver, stayer).run(kind, ending, until=has_busy_returns)
+    account = with_prefetch(crew, leaver, stayer).run(kind, ending)
     assert_silent_and_complete(account)
     assert account.counters["jobs_waiting"] == 0
 
@@ -141,7 +137,7 @@ def test_jobs_for_workers_with_a_prefetch_are_all_read(crew, kind, ending, leave
 def test_prefetch_does_not_hold_a_message_that_cannot_move(crew, kind, ending, leaver, stayer):
     account = with_prefetch(crew, leaver, stayer).run(kind, ending, until=has_returns)
     assert_reported_exactly(account)
-    assert not has_busy_returns(account)
+    assert account.counters["jobs_returned_busy"] == 0
 
 
 @prefetches((0, 0), (3, 0))

@@ -80,13 +80,11 @@ def test_killed_worker_loses_only_the_job_that_it_had_begun(team):
 def test_killed_idle_worker_gets_no_job_of_a_publisher_without_a_backlog(team):
     publisher = team.start("publisher")
     survivor = team.start_worker("survivor")
-    publisher.ask("publish", ["first"])
-    wait_for_jobs(1, survivor)
     victim = team.start_worker("victim")
     publisher.ask("wait_for_workers", 2)
     victim.kill()
     publisher.ask("publish", JOBS)
-    assert wait_for_jobs(1 + len(JOBS), survivor) == ["first", *JOBS]
+    assert wait_for_jobs(len(JOBS), survivor) == [*JOBS]
     assert team.warnings() == []
 
 

@@ -1,6 +1,7 @@
 """Jobs wait at their publisher for a free worker with a prefetch."""
 
 from collections import Counter
+from contextlib import nullcontext
 from itertools import pairwise
 
 import pytest
@@ -18,12 +19,14 @@ from tests.sim.prefetching import (
     SCOPE,
     Mesh,
     add_worker,
+    busy_returns,
     cluster,
     job,
     keep_busy,
     names,
     publish,
     waiting,
+    without_demand,
 )
 
 PUBLISHER, WORKER, OTHER = range(3)
@@ -53,6 +56,36 @@ def test_jobs_of_one_publisher_and_group_keep_their_call_order(node, prefetch, s
     assert not any(delivery.exceeds_prefetch for delivery in worker.deliveries)
 
 
+@pytest.mark.parametrize("is_confirmed", [False, True])
+@pytest.mark.parametrize("node", [PUBLISHER, WORKER])
+def test_first_job_waits_without_being_sent(node, is_confirmed):
+    world = cluster(3)
+    worker = add_worker(world, node)
+    keep_busy(world, OTHER, work_s=1.0)
+    publisher = world.slots[PUBLISHER]
+    if is_confirmed:
+        publisher.confirm(job("first"), 10.0)
+    else:
+        publisher.publish(job("first"))
+    assert waiting(publisher) == 1
+    world.run_for(2.0)
+    assert (names(worker), busy_returns(publisher)) == (["long", "first"], 0)
+
+
+def test_jobs_stop_waiting_once_the_last_worker_with_a_prefetch_has_left():
+    world = cluster(3)
+    publisher = world.slots[PUBLISHER]
+    limited = add_worker(world, WORKER)
+    keep_busy(world, PUBLISHER, work_s=0.01)
+    unlimited = add_worker(world, OTHER, prefetch=None)
+    limited.close()
+    world.run_for(0.1)
+    publisher.publish(job("a"))
+    assert (waiting(publisher), publisher.dispatcher.waiting.pools) == (0, {})
+    world.run_for(0.1)
+    assert names(unlimited) == ["a"]
+
+
 def test_short_jobs_pass_a_long_one():
     world = cluster(3)
     workers = [add_worker(world, i) for i in (WORKER, OTHER)]
@@ -80,13 +113,12 @@ def test_other_messages_overtake_a_waiting_job():
 def test_waiting_job_keeps_its_headers_and_age(is_returned):
     world = cluster(2)
     worker = add_worker(world, WORKER)
-    if is_returned:
-        publish(world, PUBLISHER, job("long", 2.0))
-    else:
-        keep_busy(world, PUBLISHER, work_s=2.0)
+    publisher = world.slots[PUBLISHER]
     published_at = world.now
-    publish(world, PUBLISHER, job("a", headers={"trace": "1"}, max_age_ms=5000))
+    with without_demand(publisher) if is_returned else nullcontext():
+        publisher.publish(job("long", 2.0), job("a", headers={"trace": "1"}, max_age_ms=5000))
     world.run_for(3.0)
+    assert busy_returns(publisher) == (2 if is_returned else 0)
     delivery = worker.deliveries[-1]
     to, _, headers, _, _ = delivery.row
     assert (names(worker), headers, to.max_age_ms) == (["long", "a"], {"trace": "1"}, 5000)
@@ -203,7 +235,7 @@ class CountingMesh(Mesh):
 
 @pytest.mark.parametrize("prefetch", [0, *slow(5)])
 @pytest.mark.parametrize("interval_s", [0.0, *slow(0.04, 0.1)])
-def test_eight_publishers_take_turns_and_send_a_payload_at_most_twice(interval_s, prefetch):
+def test_eight_publishers_take_turns_and_send_each_payload_once(interval_s, prefetch):
     world = cluster(10, world_type=CountingMesh)
     workers = [add_worker(world, i, prefetch) for i in (8, 9)]
     for _ in range(20):
@@ -216,7 +248,7 @@ def test_eight_publishers_take_turns_and_send_a_payload_at_most_twice(interval_s
     first_half = Counter([delivery.sender for delivery in deliveries[:80]])
     assert len(first_half) == 8
     assert min(first_half.values()) >= 7
-    assert world.crossings <= 2 * 160
+    assert world.crossings == 160
 
 
 # ---------------------------------------------------------------- costs
@@ -252,7 +284,7 @@ def test_job_costs_one_round_trip_of_300_ms_and_no_offer_lapses():
     intervals_s = [b.at - a.at for a, b in pairwise(worker.deliveries[1:])]
     assert intervals_s == pytest.approx([0.1 + 0.3] * 8, abs=0.01)
     assert worker.process.engine.counters["offers_lapsed"] == 0
-    assert world.slots[PUBLISHER].engine.counters["jobs_returned_busy"] == 10
+    assert busy_returns(world.slots[PUBLISHER]) == 0
 
 
 # ---------------------------------------------------------------- mixed groups

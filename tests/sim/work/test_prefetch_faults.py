@@ -7,15 +7,18 @@ from crdtpubsub.config import Config
 from crdtpubsub.sim import CutMode, World
 from tests.sim.prefetching import (
     CHANNEL,
+    DELAY_S,
     GROUP,
     SCOPE,
     add_worker,
+    busy_returns,
     cluster,
     job,
     keep_busy,
     names,
     publish,
     waiting,
+    without_demand,
 )
 
 PUBLISHER, WORKER, OTHER = range(3)
@@ -57,10 +60,10 @@ def test_returned_job_with_a_token_follows_the_batch_before_it():
     publisher = world.slots[PUBLISHER]
     publisher.feed(lambda writer: writer.join(SCOPE, "replies", "ann"))
     token = publisher.engine.seen_tokens.token(SCOPE)
-    with publisher.burst():
+    with without_demand(publisher), publisher.burst():
         publish(world, PUBLISHER, job("long", 1.0), job("a"), job("b", after=token))
     world.run_for(2.0)
-    assert names(worker) == ["long", "a", "b"]
+    assert (names(worker), busy_returns(publisher)) == (["long", "a", "b"], 3)
 
 
 @pytest.mark.parametrize("cut_s", [0.5, 12.0])
@@ -84,8 +87,9 @@ def test_idle_worker_that_is_paused_gets_no_job_of_a_publisher_without_a_backlog
     world = cluster(3, sharded=sharded)
     paused = add_worker(world, WORKER)
     other = add_worker(world, OTHER)
-    publish(world, PUBLISHER, job("first"))
-    world.run_for(1.0)
+    if sharded:  # such a node fetches the members at its first job
+        publish(world, PUBLISHER, job("first"))
+        world.run_for(1.0)
     paused.deliveries.clear()
     other.deliveries.clear()
     world.pause(WORKER)
@@ -123,6 +127,22 @@ def test_job_for_a_hidden_worker_follows_those_that_wait():
     assert names(worker) == ["long", "a", "b"]
 
 
+def test_job_follows_the_refused_ones_that_were_held_for_a_hidden_worker():
+    world = cluster(2)
+    worker = add_worker(world, WORKER)
+    publisher = world.slots[PUBLISHER]
+    world.partition(PUBLISHER)
+    world.run_until(lambda: world.states(PUBLISHER) == {WORKER: "down"}, within=20.0)
+    publish(world, PUBLISHER, job("long", 0.3), job("a"))
+    world.heal()
+    while world.states(PUBLISHER) == {WORKER: "down"}:
+        world.run_for(DELAY_S / 5)
+    assert busy_returns(publisher) == 0
+    publish(world, PUBLISHER, job("b"))
+    world.run_for(2.0)
+    assert (names(worker), busy_returns(publisher)) == (["long", "a", "b"], 2)
+
+
 def test_demand_that_a_full_buffer_keeps_dropping_is_repeated_only_at_intervals():
     world = cluster(2)
     worker = add_worker(world, WORKER)
@@ -141,15 +161,15 @@ def test_demand_that_a_full_buffer_keeps_dropping_is_repeated_only_at_intervals(
     assert names(worker) == ["long", "a"]
 
 
-@pytest.mark.parametrize("knows_prefetch", [False, True])
-def test_job_that_is_routed_late_keeps_its_rank_within_one_tick_of_the_clock(knows_prefetch):
+@pytest.mark.parametrize("has_pool", [False, True])
+def test_job_that_is_routed_late_keeps_its_rank_within_one_tick_of_the_clock(has_pool):
     world = cluster(2)
     worker = add_worker(world, WORKER)
     world.pause(0)  # a new node defers its jobs while it awaits this one
     new = world.slots[world.add_node()]
     new.feed(lambda writer: writer.open_scope(SCOPE))
     world.run_for(0.2)
-    if knows_prefetch:
+    if has_pool:
         new.dispatcher.waiting.on_busy(PoolName(SCOPE, CHANNEL, GROUP), worker.member)
     never_deferred = job("b", exclude=(new.node, "ann"))
     new.publish(job("long", 0.5), job("a"), never_deferred)
@@ -161,11 +181,12 @@ def test_answer_to_an_outdated_offer_lets_no_job_pass_a_refused_one():
     world = cluster(2)
     worker = add_worker(world, WORKER)
     publisher = world.slots[PUBLISHER]
-    publish(world, PUBLISHER, job("long", 0.001), job("a"))
+    with without_demand(publisher):
+        publish(world, PUBLISHER, job("long", 0.001), job("a"))
     outdated = Offer(PoolName(SCOPE, CHANNEL, GROUP), "", places=0, id=1)
     publisher.dispatcher.waiting.on_offer(worker.process.node, outdated)
     publisher.perform()
     world.run_for(0.003)
     publish(world, PUBLISHER, job("b"))
     world.run_for(1.0)
-    assert names(worker) == ["long", "a", "b"]
+    assert (names(worker), busy_returns(publisher)) == (["long", "a", "b"], 2)

@@ -1,13 +1,14 @@
 """Gives jobs to the workers that are free, for the workers that have a `prefetch`.
 
-The rule: a job that no worker accepts waits at its publisher, in call order. A publisher learns of
-a prefetch when its first job is returned as busy. From then on it sends only what is offered:
+The rule: a job that no worker accepts waits at its publisher, in call order. A membership shows
+whether its worker has a prefetch. If one has, a publisher sends only what is offered:
 
-    publisher   BATCH(job)                  round robin
-    worker      RETURNS(busy)
     publisher   DEMAND(1 job)               to each node with workers
     worker      OFFER(1 place)              once it is free
     publisher   BATCH(job), DEMAND(0)       the demand answers the offer
+
+A job that finds no place all the same, as after its offer has lapsed, is returned as *busy*, and
+waits again.
 
 A *pool* is the workers of one queue group in one channel. For requests, it is all listed members of
 the channel, and its group is `NO_GROUP`. A *place* is room for one job in a worker's queue.

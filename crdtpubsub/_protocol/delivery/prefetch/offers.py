@@ -5,8 +5,9 @@ until that publisher answers, or until the offer *lapses*. A publisher that lets
 *silent*, and gets no further place before its next demand. It is asked for that demand, once, since
 it may have missed the offer.
 
-Even a free worker refuses the job of a publisher that has no demand. So that publisher learns of
-the prefetch at once, and sends no more jobs to workers that may be dead.
+A job is refused if its offer has lapsed, and the place is taken. It is also refused if its
+publisher has no demand, since the publishers that wait go first. That is rare: the job was held for
+a hidden node, or was meant for a worker without a prefetch, which has left.
 
 Once a job is refused, so are the later jobs of its publisher and pool, up to that publisher's next
 demand. They would overtake the refused job otherwise.

@@ -13,7 +13,7 @@ from typing import Protocol
 from crdtpubsub._crdt.delta import Delta
 from crdtpubsub._protocol.delivery.buffers.batch import headers_bytes
 from crdtpubsub._protocol.delivery.buffers.budget import ENTRY_BYTES, Budget
-from crdtpubsub._protocol.delivery.buffers.entry import QueueEntry, Rank
+from crdtpubsub._protocol.delivery.buffers.entry import Rank
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.prefetch.signals import PoolName
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
@@ -73,15 +73,10 @@ class Pool:
         self.name = name
         self.jobs: deque[WaitingJob] = deque()
         self.bytes = 0
-        self.prefetching: set[GroupMember] = set()  # the workers that are known to have a prefetch
         self.last_node = last_node  # of a worker; a report of a loss names it
         self.deadline = inf  # a lower bound of the jobs' deadlines
         self.unserved_since = inf  # since then, no worker is listed for the first job
         self._budget = budget
-
-        # For a moment after its creation: the last entry that each worker's node had been sent.
-        self.last_entries: dict[NodeId, QueueEntry] = {}
-        self.returns_due_at = -inf
 
         # The nodes that have a demand, with the clients that it skips. None: it must be repeated.
         self.asked: dict[NodeId, frozenset[str] | None] = {}
@@ -139,27 +134,15 @@ class Pool:
         self.bytes = 0
         self._count(_size_bytes(self.jobs))
 
-    def await_returns(self, last_entries: dict[NodeId, QueueEntry], until: float) -> None:
-        self.last_entries = last_entries
-        self.returns_due_at = until
-
-    def stop_awaiting_returns(self) -> None:
-        self.last_entries = {}
-
     def on_served(self, *, has_worker: bool, now: float) -> None:
         self.unserved_since = inf if has_worker else min(self.unserved_since, now)
 
     # ---------------------------------------------------------------- the workers
 
-    def on_worker_seen(self, member: GroupMember, *, has_prefetch: bool) -> None:
+    def on_worker_seen(self, member: GroupMember) -> None:
         _, self.last_node = member
-        if has_prefetch:
-            self.prefetching.add(member)
-        else:
-            self.prefetching.discard(member)
 
-    def on_workers_changed(self, workers: Collection[GroupMember]) -> None:
-        self.prefetching.intersection_update(workers)
+    def on_workers_changed(self) -> None:
         self.all_asked_without = None
 
     # ---------------------------------------------------------------- the demands
@@ -195,6 +178,7 @@ class Pool:
         self.asks_all_at = inf
         self.deadline = inf
         self.unserved_since = inf
+        self.all_asked_without = None
 
 
 def _size_bytes(jobs: Iterable[WaitingJob]) -> int:

@@ -3,10 +3,10 @@
 The rule: the first job of a pool goes to the first worker that offers a place. A job is passed only
 while no worker is listed that could take it.
 
-A pool exists from the first busy return for as long as it has jobs, or a worker with a prefetch.
-Meanwhile each new job goes through it, so none is sent to a worker that is paused or dead. To save
-messages, a job first causes a demand at one node, in turn. All nodes are asked once that node is
-busy, or late. A new pool first waits a moment for the returns of the jobs that are on their way.
+A pool exists from its first job for as long as it has jobs, or a worker with a prefetch. Meanwhile
+each new job goes through it, so none is sent to a worker that is paused or dead. To save messages,
+a job first causes a demand at one node, in turn. All nodes are asked once that node is busy, or
+late.
 
 The methods only note what has happened. `advance` then does the work, so that no step runs inside
 another.
@@ -16,7 +16,6 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from itertools import starmap
 from math import ceil, inf
 from typing import Final
 
@@ -31,7 +30,6 @@ from crdtpubsub._protocol.delivery.prefetch.offers import Offers
 from crdtpubsub._protocol.delivery.prefetch.pool import Pool, WaitingJob
 from crdtpubsub._protocol.delivery.prefetch.signals import (
     NO_OFFER,
-    UNLIMITED,
     Demand,
     Offer,
     PoolName,
@@ -48,9 +46,6 @@ from crdtpubsub.names import NodeId
 ASK_ALL_S: Final = 0.02
 """How long the first nodes may take to offer a place, besides `ANSWER_TRIPS`."""
 
-RETURNS_WAIT_S: Final = 0.25
-"""How long a new pool waits for the jobs that were sent before it, besides `ANSWER_TRIPS`."""
-
 REPEAT_AFTER_S: Final = 0.25
 """Signals are repeated this long after a loss. A buffer that is still full drops them again."""
 
@@ -61,7 +56,7 @@ FOLLOW_EVERY_S: Final = 20.0
 """How often the waiting jobs renew the member list of a sharded channel, which lasts a minute."""
 
 IDLE_POOLS_MAX: Final = 4096
-"""Beyond this many pools without jobs, the oldest is forgotten. Its next job may be returned."""
+"""Beyond this many pools without jobs, the oldest is deleted. Its next job creates it again."""
 
 
 class WaitingJobs:
@@ -97,7 +92,6 @@ class WaitingJobs:
         self._idle: dict[Pool, None] = {}  # the others, the oldest first
         self._to_review: dict[Pool, None] = {}
         self._to_hand_over: set[Pool] = set()
-        self._new_pools: dict[Pool, None] = {}  # they await returns
         self._ask_again_at: dict[NodeId, float] = {}  # the nodes that may have missed signals
         self._new_offers: deque[tuple[NodeId, Offer]] = deque()
         self._early_offers: dict[tuple[NodeId, PoolName, str], Offer] = {}  # see `_is_early`
@@ -123,14 +117,21 @@ class WaitingJobs:
 
     # ---------------------------------------------------------------- jobs
 
+    def must_wait(self, scope: str, channel: str, group: str) -> bool:
+        """Return whether the jobs of a group wait for offers, except those with a key."""
+        if self.pools and self.has_pool(scope, channel, group):
+            return True
+        return self._scopes[scope].router.has_prefetch(channel, group)
+
     def first_worker(
         self, message: Outgoing, group: str, excluded: Collection[GroupMember]
     ) -> GroupMember | None:
         """If a new job has to wait for an offer, return a worker that may take it; else None."""
-        name = PoolName(message.scope, message.channel, group)
-        if message.key is not None or (pool := self._find(name)) is None:
+        if message.key is not None or not self.must_wait(message.scope, message.channel, group):
             return None
-        if pool.jobs and group != NO_GROUP:
+        name = PoolName(message.scope, message.channel, group)
+        pool = self._find(name)
+        if pool is not None and pool.jobs and group != NO_GROUP:
             # This includes hidden workers. A job that is held for one would overtake the others.
             router = self._scopes[message.scope].router
             return next(router.eligible_members(message.channel, group, None, excluded), None)
@@ -141,8 +142,8 @@ class WaitingJobs:
 
     def add(self, job: WaitingJob) -> bool:
         """Keep a new job; if its pool is full, report that and return False."""
-        pool = self._find(job.pool)
-        if pool is not None and not pool.has_room(job, self._sender.outbox_bytes_max):
+        pool = self._find(job.pool) or self._create(job.pool)
+        if not pool.has_room(job, self._sender.outbox_bytes_max):
             self._engine.counters["publications_refused"] += 1
             self._driver.report(Report("refused_busy", pool.last_node))
             self._driver.report(Report("waiting_jobs_full", _describe(pool.name)))
@@ -158,8 +159,6 @@ class WaitingJobs:
         pool = self._find(job.pool) or self._create(job.pool)
         self._idle.pop(pool, None)
         self._timers.setdefault(pool, inf)
-        if pool.last_entries:
-            self._new_pools[pool] = None
         self._review_soon(pool)
         pool.add(job)
 
@@ -167,41 +166,23 @@ class WaitingJobs:
         """Note a refusal. Its node refuses all jobs of the pool until it gets a demand."""
         pool = self._find(name) or self._create(name)
         _, owner = member
-        pool.on_worker_seen(member, has_prefetch=True)
+        pool.on_worker_seen(member)
         pool.repeat_demand(owner)
         pool.ask_all_by(-inf)
         self._review_soon(pool)
 
     def _create(self, name: PoolName) -> Pool:
-        pool = Pool(name, self._sender.budget, self._engine.me)
+        owners = [owner for _, owner in self._workers(name)]
+        pool = Pool(name, self._sender.budget, owners[0] if owners else self._engine.me)
         self._set_shortcut_anew(name)
         self.pools.setdefault((name.scope, name.channel), {})[name.group] = pool
-        sender = self._sender
-        last_entries = {
-            owner: entry
-            for owner in sorted({owner for _, owner in self._workers(name)})
-            if (entry := sender.last_unacknowledged(owner)) is not None
-        }
-        if last_entries:
-            distance_s = ANSWER_TRIPS * max(map(self._engine.cluster.round_trips.to, last_entries))
-            pool.await_returns(last_entries, until=sender.clock() + RETURNS_WAIT_S + distance_s)
-            sender.request_acks()
-        sender.seal()  # the jobs in the open batch are older than all that will wait
+        self._review_soon(pool)
+        self._sender.seal()  # the jobs in the open batch are older than all that will wait
         return pool
-
-    def _awaits_returns(self, pool: Pool, now: float) -> bool:
-        """Return whether jobs from before the pool may yet be returned, and so precede the rest."""
-        entries = pool.last_entries.items()
-        if now < pool.returns_due_at and any(starmap(self._sender.awaits_ack, entries)):
-            return True
-        pool.stop_awaiting_returns()
-        self._new_pools.pop(pool, None)
-        return False
 
     def _delete(self, pool: Pool) -> None:
         scope, channel, group = pool.name
         self._idle.pop(pool, None)
-        self._new_pools.pop(pool, None)
         self._to_review.pop(pool, None)
         del self.pools[scope, channel][group]
         if not self.pools[scope, channel]:
@@ -248,8 +229,6 @@ class WaitingJobs:
         self.advance()
 
     def on_acknowledged(self) -> None:
-        for pool in self._new_pools:
-            self._review_soon(pool)
         while self._early_offers:
             (node_id, _, _), offer = self._early_offers.popitem()
             self.on_offer(node_id, offer)
@@ -264,7 +243,7 @@ class WaitingJobs:
             keys = [(change.scope, channel) for channel in dict.fromkeys(channels)]
         for key in keys:
             for pool in self.pools.get(key, {}).values():
-                pool.on_workers_changed(self._workers(pool.name))
+                pool.on_workers_changed()
                 if change.owner in pool.asked:
                     pool.repeat_demand(change.owner)
                 self._review_soon(pool)
@@ -296,11 +275,9 @@ class WaitingJobs:
         for pool in self._timers:
             self._review_soon(pool)
 
-    def hand_over(self, names: Iterable[PoolName], *, awaits_returns: bool = False) -> None:
-        """Hand all jobs of these pools over; with `awaits_returns`, not while those are due."""
+    def hand_over(self, names: Iterable[PoolName]) -> None:
+        """Hand all jobs of these pools over."""
         for pool in filter(None, map(self._find, sorted(names))):
-            if not awaits_returns:
-                pool.stop_awaiting_returns()
             self._to_hand_over.add(pool)
             self._review_soon(pool)
         self.advance()
@@ -393,7 +370,7 @@ class WaitingJobs:
             if pool.jobs:
                 pool.ask_all_by(-inf)
         elif member in workers:
-            pool.on_worker_seen(member, has_prefetch=offer.places < UNLIMITED)
+            pool.on_worker_seen(member)
             share = ceil(len(pool.jobs) / len(workers))  # the others may be about to offer too
             self._send_first(pool, member, min(offer.places, share))
         if offer.id != NO_OFFER:
@@ -441,7 +418,7 @@ class WaitingJobs:
         self._to_hand_over.discard(pool)
         if (state := self._scopes.get(scope)) is None:
             self._lose(pool, pool.take_all(lambda _job: True))
-        elif pool.jobs and not self._awaits_returns(pool, now):
+        elif pool.jobs:
             self._push_changes(scope)
             until = inf if is_urgent else self._flushed_until(pool, now)
             self._hand_overs.hand_over(pool, state.router, until)
@@ -456,7 +433,6 @@ class WaitingJobs:
             pool.unserved_since + self._sender.config.resume_s,
             pool.asks_all_at if pool.asks_all_at > now else inf,
             pool.hands_over_at if pool.hands_over_at > now else inf,
-            pool.returns_due_at if pool.last_entries else inf,
             self._timers.get(pool, inf),
         )
         if self._engine.sharded_state(scope) is not None:
@@ -485,11 +461,11 @@ class WaitingJobs:
         for node_id in [*pool.asked]:
             self._demand(pool, ("", node_id))
         pool.on_idle()
-        pool.on_workers_changed(self._workers(pool.name))
         self._timers.pop(pool, None)
-        self._new_pools.pop(pool, None)
         self._idle[pool] = None
-        if not pool.prefetching:
+        scope, channel, group = pool.name
+        state = self._scopes.get(scope)
+        if state is None or not state.router.has_prefetch(channel, group):
             self._delete(pool)
         elif len(self._idle) > IDLE_POOLS_MAX:
             self._delete(next(iter(self._idle)))

@@ -17,7 +17,7 @@ request its final outcome, also at the deadline, or when the recipient's node ca
 
 A request to a channel goes to the member with the lowest *load*, its number of open requests. A
 member that has let a request time out counts as fully loaded for a while: see `OverdueMembers`.
-While all members are busy and have a prefetch, it waits for a free one, and has no question.
+If a member has a prefetch, the request first waits for a free one, and has no question meanwhile.
 
 A row is `(envelope, payload, headers, number, value)`. The number pairs a response with its
 request. The value of a request is its timeout in milliseconds, that of a reply is whether it is a
@@ -268,7 +268,7 @@ class Requests:
         if message.owner is not None:  # it is addressed to one client, and not to a channel
             self._send_to_client(pending, message.owner, NO_GROUP, within_ms, timeout_s)
             return None
-        if self._waiting.pools and self._waiting.first_worker(message, NO_GROUP, excluded):
+        if self._waiting.first_worker(message, NO_GROUP, excluded):
             self._wait_for_offer(pending, timeout_s)
             return None
         router = self._scopes[message.scope].router
@@ -294,8 +294,6 @@ class Requests:
                 router.round_robin.advance_past(channel, NO_GROUP, member)
                 if overdue.backoffs:
                     overdue.on_asked(member)
-            if self._waiting.has_work:  # a local member was busy
-                self._waiting.advance()
             return None
         if full_error is not None:
             raise full_error

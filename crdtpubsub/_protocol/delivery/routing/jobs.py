@@ -48,7 +48,6 @@ from crdtpubsub._protocol.delivery.buffers.sender import Sender
 from crdtpubsub._protocol.delivery.driver import Driver
 from crdtpubsub._protocol.delivery.outgoing import Outgoing, outgoing_of
 from crdtpubsub._protocol.delivery.prefetch.pool import WaitingJob
-from crdtpubsub._protocol.delivery.prefetch.signals import PoolName
 from crdtpubsub._protocol.delivery.prefetch.waiting import WaitingJobs
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
@@ -91,7 +90,6 @@ class Jobs:
         self._sender = sender
         self._admission = admission
         self._waiting = waiting
-        self._workers = waiting.offers.workers
         self._driver = driver
         self._size_bytes = 0  # of the job that is being routed, for `_is_slow`
 
@@ -125,7 +123,7 @@ class Jobs:
         router = self._scopes[message.scope].router
         sender = self._sender
         excluded = () if message.exclude is None else message.excluded
-        if self._waiting.pools and (worker := self._waiting.first_worker(message, group, excluded)):
+        if worker := self._waiting.first_worker(message, group, excluded):
             return self._wait_for_offer(message, group, after, worker)
         first_refusal: Pick | None = None
         self._size_bytes = len(message.payload)
@@ -134,8 +132,6 @@ class Jobs:
         ):
             client, owner = member
             if owner == self._engine.me:
-                if client in self._workers and self._is_refused_here(message, group, client):
-                    return self._wait_for_offer(message, group, after, member)
                 took = self._driver.deliver_to(message, client, group)
                 outcome = Outcome.DELIVERED if took else Outcome.REFUSED_NOBODY
             else:
@@ -164,15 +160,6 @@ class Jobs:
                 first_refusal = group, owner, outcome
         return first_refusal
 
-    def _is_refused_here(self, message: Outgoing, group: str, client: str) -> bool:
-        """Return whether a local worker with a prefetch is busy. If so, later jobs wait too."""
-        to = message.envelope(MESSAGE, client, group, None, message.key is not None)
-        if self._waiting.offers.own_takers(to, (client,), len(message.payload)) is not None:
-            return False
-        name = PoolName(message.scope, message.channel, group)
-        self._waiting.on_busy(name, (client, self._engine.me))
-        return True
-
     def _wait_for_offer(
         self, message: Outgoing, group: str, after: tuple[Delta, ...], worker: GroupMember
     ) -> Pick:
@@ -187,7 +174,7 @@ class Jobs:
     def must_wait(self, row: Row, group: str) -> bool:
         """Return whether a queued message has to wait for an offer of this group."""
         to, _, _, _, _ = row
-        return to.key is None and self._waiting.has_pool(to.scope, to.channel, group)
+        return to.key is None and self._waiting.must_wait(to.scope, to.channel, group)
 
     def wait_again(
         self,
@@ -263,20 +250,13 @@ class Jobs:
         """
         sender = self._sender
         message = outgoing_of(row)
-        rank = since, next_serial(), 0
         if self.must_wait(row, group):
+            rank = since, next_serial(), 0
             self.wait_again(row, group, rank, after, returned_by)
             return True
         for member in self._takers(row, group, returned_by):
             client, owner = member
             is_local = owner == self._engine.me
-            if (
-                is_local
-                and client in self._workers
-                and self._is_refused_here(message, group, client)
-            ):
-                self.wait_again(row, group, rank, after, returned_by)
-                return True
             if sender.has_buffer(owner):
                 entry = entry_of(sender.encoder, self.assign(row, group, member), since, after)
                 if returned_by:

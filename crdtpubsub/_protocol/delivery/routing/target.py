@@ -7,7 +7,7 @@ only if a message needs nothing but one row in the open batch:
     the channel's members                     without a key         with a key
     none is in a queue group                  `broadcast`           `job`: the key's owner
     all are in one queue group                `job`: round robin    `job`: the key's owner
-    a group is known to have a prefetch       no shortcut           no shortcut
+    the same, with a prefetch                 no shortcut           `job`: the key's owner
     any other mix, or not all are known yet   no shortcut           no shortcut
 
 A *worker* is a member of a queue group. A *broadcast* reaches the members that are in no such
@@ -103,9 +103,11 @@ class Target:
         if not self.groups:
             row_bytes = ROW_BYTES + len(envelope.packed)
             self.broadcast = self.receivers, envelope, row_bytes, self.receipt, None
-        elif len(self.groups) == 1 and route.groups and not (self.receivers or has_prefetch):
+        elif len(self.groups) == 1 and route.groups and not self.receivers:
             # All members are in one queue group, so each message has exactly one receiver.
-            self.only_group, self._workers = route.groups[0]
+            self.only_group, workers = route.groups[0]
+            if not has_prefetch:
+                self._workers = workers
 
     def cache_keys(self, router: Router) -> None:
         """Let `job` find the owners of keys. This requires the lock."""
