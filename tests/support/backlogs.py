@@ -1,6 +1,7 @@
 """A backlog between real nodes that lasts exactly as long as a test needs it."""
 
 from contextlib import contextmanager
+from unittest.mock import patch
 
 from tests.support.internals import core_of
 
@@ -9,12 +10,10 @@ from tests.support.internals import core_of
 def unacknowledging(node):
     """Let a node read and answer, but acknowledge nothing, so that send windows to it stay full."""
     core = core_of(node)
-    returns = core.engine.returns
-    returns.may_acknowledge = lambda _: False
     try:
-        yield
+        with patch.object(core.engine.cluster.inbound, "ack", return_value=None):
+            yield
     finally:
-        del returns.may_acknowledge
         # Send the withheld acknowledgements. Without them, the node could count as silent.
         with core.lock:
             for node_id in core.engine.cluster.up():

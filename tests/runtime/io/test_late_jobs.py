@@ -256,7 +256,7 @@ async def test_message_for_one_client_that_is_lost_with_its_node_is_logged(
         events = publisher.events()
         ann = await joined(worker, "ann", "jobs")
         # The goodbye overtakes the last acknowledgement.
-        monkeypatch.setattr(core_of(worker).engine.returns, "may_acknowledge", lambda _: False)
+        monkeypatch.setattr(core_of(worker).engine.cluster.inbound, "ack", lambda _: None)
         if key is None:
             await publisher.send(ann.address, "unacknowledged")
         else:
