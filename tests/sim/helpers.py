@@ -61,7 +61,7 @@ def metadata(world: World, i: int, channel: str = "map") -> dict[str, bytes]:
     engine = world.slots[i].engine
     extra = engine.member_set("default").attributes
     return {
-        client: extra(owner, seq)[2] for owner, client, seq in engine.members("default", channel)
+        client: extra(owner, seq).meta for owner, client, seq in engine.members("default", channel)
     }
 
 

@@ -7,13 +7,22 @@ from crdtpubsub._protocol.engine.replication.silent_peers import SILENT_S
 
 
 def begin(
-    world, i, channel, client="reader", *, scope="default", group="", traits=USUAL, **options
+    world,
+    i,
+    channel,
+    client="reader",
+    *,
+    scope="default",
+    group="",
+    meta=None,
+    traits=USUAL,
+    **options,
 ):
     """Join and start the wait, as `Memberships.subscribe` does."""
     rounds = []
 
     def command(writer):
-        writer.join(scope, channel, client, group, traits=traits)
+        writer.join(scope, channel, client, group, meta, traits=traits)
         seq = writer.scopes[scope].reliances.on_subscribed(channel, client)
         exact_client = client if writer.scopes[scope].may_list_departed(channel) else None
         rounds.append(writer.join_acks.request(scope, seq, exact_client=exact_client, **options))

@@ -16,6 +16,7 @@ import pytest
 from crdtpubsub import Config, Node
 from crdtpubsub._api.for_integrations import join_and_wait
 from crdtpubsub._api.for_integrations.access import runtime_of
+from crdtpubsub._crdt.delta import USUAL
 from crdtpubsub._protocol.delivery.pipes import PipeCarrier
 from crdtpubsub._protocol.engine.pipes.writer import PipeWriter
 from crdtpubsub._protocol.engine.replication import silent_peers
@@ -305,7 +306,7 @@ async def test_interrupt_anywhere_in_the_write_leaves_later_subscribers_right(mo
             subscribe = runtime_of(a).memberships.subscribe
 
             def act(client=client, subscribe=subscribe):
-                subscribe(client._mailbox, [("room", None)], "", listed=True)
+                subscribe(client._mailbox, [("room", None, USUAL)], "", listed=True)
 
             was_reached = interrupted(at, act, spared=SPARED)
             await join_and_wait(a.client(), "room")
