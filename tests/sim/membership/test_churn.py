@@ -141,7 +141,7 @@ class Site:
         room = f"room-{next(self.numbers)}"
         to = Outgoing(SCOPE, room, b"", owner=owner.node, client=GUEST)
         caller.feed(methodcaller("follow", SCOPE, room))
-        join = RemoteJoin(caller.dispatcher, to, None, "", for_integration=False)
+        join = RemoteJoin(caller.dispatcher, to, None, "", visible=True, for_integration=False)
         call = caller.call(join.steps(10.0))
         self.world.pause(caller.index)  # its event loop is busy
         self.world.run_for(0.2)
