@@ -3,7 +3,7 @@
 Windows has no `fork`, no /proc and no `ipc://`, so many functions here do nothing, or return the
 value for "unknown" or "not supported".
 
-`win32.py` is imported on first use: pywin32 is slow to load, and many nodes never need it.
+`win32.py` is imported on first use, because pywin32 is slow to load.
 """
 
 # ruff: noqa: PLC0415

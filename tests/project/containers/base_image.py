@@ -70,7 +70,7 @@ def offer_wheels(root, python):
     needed = [
         *settings["build-system"]["requires"],
         *settings["project"]["dependencies"],
-        *[package for extra in ("cli", "nats", "redis") for package in extras[extra]],
+        *[package for extra in ("nats", "redis") for package in extras[extra]],
     ]
     output(python / "bin/python", "-m", "pip", "wheel", "-w", root / "wheels", *needed)
     (root / "etc/pip.conf").write_text("[global]\nno-index = true\nfind-links = /wheels\n")
