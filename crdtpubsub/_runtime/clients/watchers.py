@@ -16,9 +16,10 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator
-from dataclasses import replace
 from typing import Any, Final, Generic, Self, TypeVar
 from weakref import ref
+
+from msgspec.structs import replace
 
 from crdtpubsub._crdt.delta import MemberRow
 from crdtpubsub._crdt.owner import Listing
