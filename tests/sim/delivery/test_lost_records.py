@@ -275,11 +275,12 @@ def test_every_sent_message_decodes_to_itself(monkeypatch: pytest.MonkeyPatch) -
         assert Decoder(CLUSTER).decode(data).records == (message,)
 
 
-def test_unknown_kind_of_record_is_skipped() -> None:
+def test_unknown_kind_of_record_is_counted_and_does_no_harm() -> None:
     world = World(27, nodes=2, settle=True)
-    record = msgpack.packb([251, "from the future", {}])
+    record = msgpack.packb([251, "unknown", {}])
     before = world.slots[0].faulty_frames
     inject(world, 0, world.slots[1].node, record)
-    assert world.slots[0].faulty_frames == before
+    assert world.slots[0].faulty_frames == before + 1
     world.join(1, "room", "ann")
     world.run_until_quiet()
+    assert world.members(0, "room") == {"ann@1"}
