@@ -369,7 +369,7 @@ async def test_killed_writer_loses_no_change_and_the_next_node_removes_its_files
     async with Node() as a:
         killed = await asyncio.to_thread(subprocess.run, [sys.executable, "-c", KILLED_WRITER])
         assert killed.returncode == -signal.SIGKILL
-        (directory_of(a) / "orphan.pipe").touch()  # as an earlier release leaves it
+        (directory_of(a) / "orphan.pipe").touch()  # as if killed while it closed
         async with Node() as b:
             await b.met(1, timeout=WAIT_S)
             await until_piped(b)
