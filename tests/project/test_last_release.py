@@ -30,7 +30,11 @@ PASSED_MIN: Final = {
 }
 """About three quarters of the tests that pass in each directory, without its subdirectories."""
 
-CORRECTED: Final[dict[str, str]] = {}
+CORRECTED: Final = {
+    "tests/coordination/test_election.py::test_job_runs_only_with_the_quorum_and_starts_again": (
+        "it writes a candidate's undocumented metadata, which has gained the grace period"
+    ),
+}
 """The tests that must fail, because a result was changed on purpose, and the reason for each."""
 
 PACKAGE_CHECK: Final = f"""

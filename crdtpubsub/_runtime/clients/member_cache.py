@@ -4,7 +4,7 @@ The rule: `MemberCache.listed` never holds a stale list, so it can be read witho
 change removes its channel from `listed`, and records the member as *touched*. The next read patches
 the old list instead of rebuilding it.
 
-`operations/views.py` does the reads. For one channel:
+`_runtime/operations/views.py` does the reads. For one channel:
 
     first read    `begin` creates the entry, and `store` puts the list into it and into `listed`
     Ann joins     `touch` adds Ann to the entry's `touched`, and removes the list from `listed`

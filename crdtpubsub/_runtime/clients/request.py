@@ -19,7 +19,7 @@ _ELSEWHERE: Final = "another process received this request; reply there"
 
 
 class Replier(Protocol):
-    """Sends the answers. `Replies` in `operations/replies.py` implements it."""
+    """Sends the answers. `Replies` in `_runtime/operations/replies.py` implements it."""
 
     def reply(
         self, request: OpenRequest, data: object, headers: Mapping[str, str] | None

@@ -43,7 +43,7 @@ TROUBLED_MAX = 4096
 """The most suspect or down peers, and unanswered endpoints, remembered for logging."""
 
 TRANSIENT: Final = frozenset({"unanswered", "unresolved"})
-"""Reports that also occur while a cluster starts. `io/isolation.py` warns if they last."""
+"""Reports that also occur while a cluster starts. `_runtime/io/isolation.py` warns if they last."""
 
 EXPLAIN_SILENCE: Final = TRANSIENT | {"handshake_failed", "other_version"}
 """The reports that say why their subject, an endpoint, does not answer."""
