@@ -34,7 +34,7 @@ async def fetch_down_nodes(scope: Node | Scope, channel: str, timeout_s: float) 
     """
     lookups = runtime_of(scope).lookups
     linked = tuple([peer.node for peer in scope.node.peers() if peer.linked])
-    request = CopiesRequest(id=0, scope=name_of(scope), channel=channel, skipped=linked)
+    request = CopiesRequest(scope=name_of(scope), channel=channel, skipped=linked)
     survey = Survey(request, Copies, only=linked)
     await collect_replies(scope, survey, timeout_s, RESEND_S)
     offers: dict[NodeId, list[tuple[NodeId, Copy]]] = {}  # by owner: who has which copy
@@ -61,7 +61,7 @@ async def _fetch(
     next_seq = 1 if copy.size else 0
     while next_seq:
         request = PageRequest(
-            id=0, scope=name_of(scope), channel=channel, owner=owner, first_seq=next_seq
+            scope=name_of(scope), channel=channel, owner=owner, first_seq=next_seq
         )
         survey = Survey(request, Page, only=[holder])
         await collect_replies(scope, survey, timeout_s, RESEND_S)

@@ -37,7 +37,7 @@ async def survey_nodes(
         count_s: have each node count its messages by channel for this long.
         links: have each node report its links.
     """
-    request = StatsRequest(id=0, census=census, count_ms=int(1000 * count_s), links=links)
+    request = StatsRequest(census=census, count_ms=int(1000 * count_s), links=links)
     survey = Survey(request, StatsReply, same_host=same_host)
     resend_s = with_round_trips(scope, RESEND_S, RESEND_TRIPS)
     await collect_replies(scope, survey, with_round_trips(scope, timeout_s), resend_s)

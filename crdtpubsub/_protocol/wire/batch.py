@@ -69,7 +69,7 @@ from crdtpubsub._protocol.wire.payload import FITTING_CHARS, headers_fit
 CACHE_BYTES_MAX: Final = 16 * 1024 * 1024
 """The memory for decoded envelopes: about 30,000 with names of the usual length."""
 
-_TAG: Final = 47
+_TAG: Final = 36
 BATCH_PREFIX: Final = bytes((0x97, _TAG))
 """The first bytes of every encoded batch: msgpack's header of an array of 7, and the tag."""
 

@@ -26,7 +26,6 @@ from math import inf
 from typing import Final, NamedTuple
 
 from crdtpubsub._protocol.delivery.ordering.last_removals import LastRemovals
-from crdtpubsub._protocol.engine.membership import departures
 from crdtpubsub._protocol.engine.membership.discovery import patience_s
 from crdtpubsub._protocol.trips import ANSWER_TRIPS
 from crdtpubsub._runtime.core import Core
@@ -124,7 +123,6 @@ class FinalFlush:
         self._owed: dict[NodeId, int] = {}  # the same, for the peers that this node waits for
         self._discovering = False  # a node may yet be found, and must get messages or a gap
         self._backlog = core.mutate(lambda: core.dispatcher.backlog(later=True))
-        self._gaps_flagged_at: set[NodeId] = set()
         self.last_removals = core.read(lambda: LastRemovals(core.engine, core.sender))
         self._replicating = False  # a removal is pending, or a peer may yet confirm a change
         self._replicating_until = now + self._silence_s
@@ -247,16 +245,14 @@ class FinalFlush:
         return tuple([node_id for node_id in linked if node_id not in needed])
 
     def flag_gaps_at_unlinked(self) -> None:
-        """The linked peers pass the gap on, to each node for which this one has messages."""
+        """Let the peers that get a goodbye flag a gap at the nodes that will lack messages."""
         core = self._core
         cluster = core.engine.cluster
         with core.lock:
             unlinked = {node for node in self._undelivered if cluster.link_of(node) is None}
             if core.sender.replay.entries:  # these messages are for the nodes of pending dials
                 unlinked.update(row.node_id for row in cluster.doubts.unanswered() if row.node_id)
-            departures.abandon(cluster, sorted(unlinked - self._gaps_flagged_at))
-            self._gaps_flagged_at |= unlinked
-            core.perform()
+            core.engine.abandon(unlinked)
 
     def give_up(self) -> None:
         """Drop and count the messages that peers have not accepted, and log one warning."""

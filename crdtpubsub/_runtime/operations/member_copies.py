@@ -34,7 +34,7 @@ def answer(engine: Engine, asker: KnownPeer, request: CopiesRequest | PageReques
     skipped = {asker.node, *request.skipped}
     owners = [owner for owner in engine.peers() if owner.node not in skipped]
     asker.allowance.spend(len(owners))
-    return Copies(request.id, _copies(engine, request.scope, request.channel, owners))
+    return Copies(_copies(engine, request.scope, request.channel, owners))
 
 
 def _copies(engine: Engine, scope: str, channel: str, owners: list[KnownPeer]) -> tuple[Copy, ...]:
@@ -53,7 +53,7 @@ def _copies(engine: Engine, scope: str, channel: str, owners: list[KnownPeer]) -
 def _page(engine: Engine, request: PageRequest, asker: KnownPeer) -> Page:
     state = engine.replication.scopes.get(request.scope)
     if state is None:
-        return Page(request.id, (), next_seq=0)
+        return Page((), next_seq=0)
     clients = state.members.clients(request.owner, request.channel)
     later = [(seq, client) for client, seq in clients.items() if seq >= request.first_seq]
     rows: list[tuple[str, str, bytes]] = []
@@ -68,4 +68,4 @@ def _page(engine: Engine, request: PageRequest, asker: KnownPeer) -> Page:
             rows.append((client, extra.group, extra.meta))
             size += len(client) + len(extra.group) + len(extra.meta)
     asker.allowance.spend(len(rows) + len(clients) // MEMBERS_PER_UNIT)
-    return Page(request.id, tuple(rows), next_seq)
+    return Page(tuple(rows), next_seq)

@@ -30,13 +30,14 @@ from crdtpubsub._protocol.wire.limits import STATS_ROWS_MAX
 from crdtpubsub._protocol.wire.messages import (
     ChannelTraffic,
     Copies,
-    CopiesRequest,
+    Inspect,
+    InspectReply,
     LinkReport,
     Opinion,
     Page,
-    PageRequest,
     PeerOpinion,
     ProcessInfo,
+    Question,
     StatsReply,
     StatsRequest,
 )
@@ -81,10 +82,11 @@ class NodeReport(msgspec.Struct):
 class Survey(Generic[_Reply]):
     """One request to the peers, and the replies so far."""
 
-    request: StatsRequest | CopiesRequest | PageRequest  # `ask` replaces its id of 0
+    request: Question
     reply_type: type[_Reply]
     same_host: bool = False  # ask only the peers of this host
     only: Container[NodeId] | None = None  # ask only these peers
+    id: int = 0  # `ask` chooses it
     asked: set[NodeId] = field(default_factory=set)
     replies: dict[NodeId, _Reply] = field(default_factory=dict)
 
@@ -105,9 +107,9 @@ class Surveys:
         """Send the request to the peers that have not replied. The caller must call `forget`."""
 
         def send() -> None:
-            if not survey.request.id:  # the first attempt
+            if not survey.id:  # the first attempt
                 self._last_id += 1
-                survey.request = replace(survey.request, id=self._last_id)
+                survey.id = self._last_id
                 self._open[self._last_id] = survey
                 survey.asked = {
                     peer.node
@@ -115,7 +117,9 @@ class Surveys:
                     if (survey.only is None or peer.node in survey.only)
                     and self._includes(survey, peer.process)
                 }
-            self._core.engine.cluster.send(self._awaited(survey), survey.request)
+            self._core.engine.cluster.send(
+                self._awaited(survey), Inspect(survey.id, survey.request)
+            )
             self._core.perform()
 
         self._core.submit(send, while_sealed=True)
@@ -126,7 +130,7 @@ class Surveys:
             return not self._awaited(survey)
 
     def forget(self, survey: Survey[Any]) -> None:
-        self._open.pop(survey.request.id, None)
+        self._open.pop(survey.id, None)
 
     def _shown_peers(self) -> list[KnownPeer]:
         engine = self._core.engine
@@ -197,25 +201,27 @@ class Surveys:
         core = self._core
         sender = effect.sender
         record = effect.record
-        if isinstance(record, StatsReply | Copies | Page):
+        if isinstance(record, InspectReply):
             survey = self._open.get(record.id)
-            if survey and sender in survey.asked and isinstance(record, survey.reply_type):
-                survey.replies[sender] = record
+            if survey and sender in survey.asked and isinstance(record.answer, survey.reply_type):
+                survey.replies[sender] = record.answer
                 core.wakeups.ring_due = True
             return
         peer = core.engine.cluster.peers.get(sender)
         if peer is None:
             return
-        if isinstance(record, StatsRequest):
-            reply = self._reply(record)
-            # The engine has checked the peer's allowance already. The cost of the counting is known
-            # only now, and limits the peer's next requests.
-            gauges = dict(reply.gauges)
-            counted_items = gauges.get("channels", 0) + gauges.get("clients", 0)
-            peer.allowance.spend(counted_items // ITEMS_PER_UNIT)
-            core.engine.cluster.send([sender], reply)
-        else:
-            core.engine.cluster.send([sender], member_copies.answer(core.engine, peer, record))
+        core.engine.cluster.send([sender], InspectReply(record.id, self._answer(record, peer)))
+
+    def _answer(self, inspect: Inspect, asker: KnownPeer) -> StatsReply | Copies | Page:
+        if not isinstance(inspect.question, StatsRequest):
+            return member_copies.answer(self._core.engine, asker, inspect.question)
+        reply = self._reply(inspect.question)
+        # The engine has checked the peer's allowance already. The cost of the counting is known
+        # only now, and limits the peer's next requests.
+        gauges = dict(reply.gauges)
+        counted_items = gauges.get("channels", 0) + gauges.get("clients", 0)
+        asker.allowance.spend(counted_items // ITEMS_PER_UNIT)
+        return reply
 
     def _reply(self, request: StatsRequest) -> StatsReply:
         core = self._core
@@ -242,7 +248,6 @@ class Surveys:
         gauges["counted_us"] = int(1e6 * counted_s)
         gauges.update(core.candidates.gauges())
         return StatsReply(
-            id=request.id,
             counters=_positive_items(core.snapshot()),
             gauges=_positive_items(gauges),
             troubled=self._troubled(),

@@ -11,7 +11,6 @@ from crdtpubsub._protocol.delivery.buffers.held import Held
 from crdtpubsub._protocol.delivery.buffers.streams import Outbound, Stream
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.responses.confirmations import Confirmations
-from crdtpubsub._protocol.engine.membership import departures
 from crdtpubsub._protocol.engine.membership.discovery import Discovery
 from crdtpubsub._protocol.engine.messaging import accounting
 from crdtpubsub._protocol.engine.replication.unsynced import Unsynced
@@ -346,7 +345,7 @@ def test_script_that_cannot_reach_a_subscriber_has_another_node_tell_it() -> Non
     i = script(world, b"7")
     world.run_for(4.5)
     assert world.slots[1].gaps_at == []
-    departures.abandon(world.slots[i].engine.cluster, [world.slots[1].node])
+    world.slots[i].engine.abandon([world.slots[1].node])
     world.goodbye(i)
     world.run_for(0.1)
     assert world.slots[1].gaps_at

@@ -2,7 +2,7 @@
 
 Such a node may only have lost its connection, and the peers then still list its members. So the
 rule is: its dial stays pending for as long as a peer lists members of it. The starting node asks
-a peer with the record VIEW. For example, W has the only worker:
+a peer for its VIEW. For example, W has the only worker:
 
     0.0 s   W loses the broker
     0.7 s   its peer S suspects it. From now on, the roll of S lacks W
@@ -23,7 +23,7 @@ from crdtpubsub._protocol.engine.effects import ReplayMissed
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.membership.doubts import Doubt
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer, PeerView
-from crdtpubsub._protocol.wire.messages import NodeInfo, View
+from crdtpubsub._protocol.wire.messages import NodeInfo, View, ViewRequest
 from crdtpubsub.names import NodeId
 
 # -------------------------------------------------------------------- on a running node
@@ -52,7 +52,7 @@ def ask_a_peer(cluster: Cluster) -> None:
     expects_peers = any(row.is_awaited and not row.is_absent for row in cluster.doubts.unanswered())
     if peers:
         best = _best_informed(peers, set(cluster.me.scopes))
-        cluster.send([best.node], View(complete=False))
+        cluster.send([best.node], ViewRequest(needs_complete=True))
     elif not expects_peers:
         for dial in absent(cluster):
             _give_up(cluster, dial)
@@ -91,7 +91,7 @@ def on_answer(cluster: Cluster, answer: View) -> None:
 
 def _give_up(cluster: Cluster, dial: Doubt) -> None:
     endpoint = dial.name
-    if dial.has_members and dial.is_hidden:  # hidden by the HIDDEN_NODES that precedes an answer
+    if dial.has_members and dial.is_hidden:  # the same answer has named it as hidden
         cluster.out.append(ReplayMissed(endpoint))
     cluster.discovery.end_dial(endpoint)
     cluster.gaps.flag_when_admitted(endpoint)

@@ -22,7 +22,7 @@ from crdtpubsub._protocol.engine.effects import Cause
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer, PeerEvent, PeerState
 from crdtpubsub._protocol.wire.limits import RELAYS_MAX
-from crdtpubsub._protocol.wire.messages import Abandoned, Departed
+from crdtpubsub._protocol.wire.messages import Nodes
 from crdtpubsub._util.bounded import put_bounded
 from crdtpubsub.names import NodeId
 
@@ -33,8 +33,6 @@ LEFT_MAX = 2 * LEFT_STRANGERS_MAX
 DEPARTED_MAX = 4096
 FORGOTTEN_MAX = 256
 """The sizes of the three tables. A full table evicts its oldest entry."""
-
-_IDS_PER_RECORD = RELAYS_MAX  # DEPARTED and ABANDONED share this limit with relayed probes
 
 
 def goodbye(cluster: Cluster, node_id: NodeId, now: float) -> None:
@@ -63,18 +61,8 @@ def relay_goodbyes(cluster: Cluster, peer: KnownPeer) -> None:
     """
     since = peer.unlinked_at - cluster.config.goodbye_kept_s
     gone = [node_id for node_id, at in cluster.former.departed.items() if at >= since]
-    for start in range(0, len(gone), _IDS_PER_RECORD):
-        cluster.send([peer.node], Departed(tuple(gone[start : start + _IDS_PER_RECORD])))
-
-
-def abandon(cluster: Cluster, node_ids: list[NodeId]) -> None:
-    """Ask the linked peers to tell these nodes that they may have missed messages.
-
-    This node is closing. It has messages for these nodes but no link, so it cannot tell them.
-    """
-    witnesses = [peer.node for peer in cluster.reachable()]
-    for start in range(0, len(node_ids), _IDS_PER_RECORD):
-        cluster.send(witnesses, Abandoned(tuple(node_ids[start : start + _IDS_PER_RECORD])))
+    for start in range(0, len(gone), RELAYS_MAX):
+        cluster.send([peer.node], Nodes(left=tuple(gone[start : start + RELAYS_MAX])))
 
 
 def forget_expired(cluster: Cluster, now: float) -> None:

@@ -141,7 +141,7 @@ class Detector:
         usual_s = min(max(usual_s, config.probe_timeout_min_s), timeout_max_s)
         direct_s = max(usual_s, self.grace_s(target))
         indirect_s = max(config.probe_interval_s, 2 * usual_s)
-        nonce = self._rng.getrandbits(63) | 1  # never 0: such a PROBE asks only for a FRAME_ACK
+        nonce = self._rng.getrandbits(63)
         self._deadline = None
         self.extra_targets.pop(target, None)
         self._nonce_by_target[target] = nonce

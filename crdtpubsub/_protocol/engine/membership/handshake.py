@@ -19,13 +19,11 @@ from crdtpubsub._protocol.engine.membership import (
     absent_dials,
     admission,
     departures,
-    hidden_reports,
     unverified,
 )
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.membership.detector import Asked
 from crdtpubsub._protocol.engine.membership.dial_progress import Step
-from crdtpubsub._protocol.engine.membership.dial_reports import DialReports
 from crdtpubsub._protocol.engine.membership.discovery import patience_s
 from crdtpubsub._protocol.engine.membership.links import Link, LinkState
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer, WelcomeGroups
@@ -39,7 +37,7 @@ from crdtpubsub._protocol.wire.messages import (
     Goodbye,
     Hello,
     NodeInfo,
-    NodeInfos,
+    Nodes,
     ProcessInfo,
     Welcome,
 )
@@ -55,7 +53,6 @@ class Handshake:
     def __init__(self, cluster: Cluster, now: float) -> None:
         self._cluster = cluster
         self.views = ViewExchange(cluster)
-        self.dial_reports = DialReports(cluster, self.views)
         self.redialer = Redialer(cluster, self.views, self.send_hello, now)
         self.process: ProcessInfo | None = None  # a real node sets it when it starts
 
@@ -111,7 +108,7 @@ class Handshake:
             # then queued the replay log or a gap for it. The flag announces those to the peer,
             # so it is set even if this node's view has become complete since.
             flags |= VIEW_INCOMPLETE
-        flags |= self.dial_reports.flag_for_welcome(node_id, link.endpoint)
+        flags |= self.views.dial_reports.flag_for_welcome(node_id, link.endpoint)
         welcome = Welcome(
             echo=nonce,
             nonce=link.nonce,
@@ -131,7 +128,7 @@ class Handshake:
         """
         newer = self._cluster.admitted_since(link.welcomes.admissions_named)
         if infos := self.views.sample(newer, but=newcomer):
-            self._cluster.out.append(Send((link.endpoint,), NodeInfos(infos), urgent=True))
+            self._cluster.out.append(Send((link.endpoint,), Nodes(alive=infos), urgent=True))
 
     def send_goodbyes(self) -> None:
         """Send a goodbye to nodes in mid-handshake, which may have admitted this node already."""
@@ -329,10 +326,9 @@ class Handshake:
         announced = link.welcomes.last_own_info
         # This node's info may have changed since its WELCOME, for example by opening a scope.
         if announced is not None and announced != cluster.me:
-            cluster.send([peer.node], NodeInfos((cluster.me,)))
-        self.dial_reports.on_linked(peer)
+            cluster.send([peer.node], Nodes(alive=(cluster.me,)))
+        self.views.on_linked(peer)
         if peer.is_first_meeting:
-            hidden_reports.send_report(cluster, peer.node)
             if needs_introduction and not cluster.is_brokered(link.endpoint):
                 self._introduce(link, peer.node)
             cluster.link_changed(peer, now)

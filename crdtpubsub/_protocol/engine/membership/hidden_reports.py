@@ -1,7 +1,6 @@
-"""The record HIDDEN_NODES, by which peers tell a new node whom they have hidden.
+"""The part of a VIEW by which peers tell a new node whom they have hidden.
 
-The new node then need not wait for those nodes, and can name them in its errors. A node sends its
-HIDDEN_NODES to each new peer, and again on request. An empty HIDDEN_NODES is such a request.
+The new node then need not wait for those nodes, and can name them in its errors.
 
 A hidden node may be dead, paused, or cut off. If it is on this host, no partition is possible, so a
 dial tells the cases apart: a dead node refuses the connection, and a paused one does not answer.
@@ -14,21 +13,15 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from crdtpubsub._protocol.engine.membership.allowance import STATS_COST
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.membership.peers import PeerState, is_same_host
-from crdtpubsub._protocol.wire.messages import HiddenNodes, NodeInfo
-from crdtpubsub.names import NodeId, is_via
+from crdtpubsub._protocol.wire.messages import NodeInfo
+from crdtpubsub.names import is_via
 
 NAMED_MAX: Final = 32
 
 
-def send_report(cluster: Cluster, to: NodeId) -> None:
-    if infos := _hidden_peers_that_may_run(cluster):
-        cluster.send([to], HiddenNodes(tuple(infos[:NAMED_MAX])))
-
-
-def _hidden_peers_that_may_run(cluster: Cluster) -> list[NodeInfo]:
+def hidden_peers_that_may_run(cluster: Cluster) -> tuple[NodeInfo, ...]:
     infos: list[NodeInfo] = []
     for peer in sorted(cluster.unhealthy(), key=lambda peer: -peer.down_since):
         if peer.state is not PeerState.DOWN or not cluster.may_run(peer.node):
@@ -40,16 +33,12 @@ def _hidden_peers_that_may_run(cluster: Cluster) -> list[NodeInfo]:
             scopes = cluster.listener.scopes_with_members(peer)
             if scopes:
                 infos.append(replace(peer.info, scopes=scopes))
-    return infos
+    return tuple(infos[:NAMED_MAX])
 
 
-def on_report(cluster: Cluster, record: HiddenNodes, sender: NodeId) -> None:
-    """Answer a request; or stop waiting for the named nodes, and dial those on this host."""
-    is_request = not record.infos
-    if is_request and cluster.check_allowance(sender, cluster.clock.monotonic):
-        cluster.peers[sender].allowance.spend(STATS_COST)
-        send_report(cluster, sender)
-    for info in record.infos[:NAMED_MAX]:
+def on_report(cluster: Cluster, hidden: tuple[NodeInfo, ...]) -> None:
+    """Stop waiting for the named nodes, and dial those on this host."""
+    for info in hidden[:NAMED_MAX]:
         if info.node in cluster.peers:
             continue
         cluster.doubts.on_hidden(info.endpoint)

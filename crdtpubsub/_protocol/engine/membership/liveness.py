@@ -8,9 +8,9 @@ This node A probes a *target* T. A *helper* H is a peer that probes T on behalf 
     A -> H   PROBE_FOR(nonce, T)             to three helpers: see `relays.py`
     H -> A   RELAYED_ACK(nonce, T, info)
     still none, and no other frame from T:
-    A -> T   PROBE(nonce), ACCUSE(T)         and ACCUSE to others: see `rumours.py`
+    A -> T   PROBE(nonce), NODES(accused T)  and NODES to others: see `rumours.py`
 
-The rule: this node suspects a peer only on its own evidence. An ACCUSE only makes it probe.
+The rule: this node suspects a peer only on its own evidence. An accusation only makes it probe.
 
     ALIVE -> SUSPECT   this node's probe failed, or the peer refused this node's connection
                        (`cluster.has_refused`), or this node found the peer absent at the broker
@@ -52,17 +52,15 @@ from crdtpubsub._protocol.engine.membership.peers import (
 from crdtpubsub._protocol.engine.membership.relays import Relays
 from crdtpubsub._protocol.engine.membership.rumours import FAN_OUT, Rumours, opinion_of
 from crdtpubsub._protocol.wire.messages import (
-    ACK_REQUEST,
-    Accuse,
+    Accusation,
     Ack,
-    Departed,
+    AckRequest,
     FrameAck,
     NodeInfo,
-    NodeInfos,
+    Nodes,
     Probe,
     ProbeFor,
     RelayedAck,
-    Resend,
 )
 from crdtpubsub._util.bounded import put_bounded
 from crdtpubsub.config import Config
@@ -155,7 +153,7 @@ class Liveness:
         for peer in self._cluster.at(endpoint):
             answers_probes = not peer.probing.awaits_ack and not self._detector.is_late(peer.node)
             if answers_probes:
-                self._cluster.send([peer.node], ACK_REQUEST)
+                self._cluster.send([peer.node], AckRequest())
             self.check(peer, now)
 
     def _probe(self, peer: KnownPeer, now: float) -> None:
@@ -168,7 +166,7 @@ class Liveness:
         if peer.reserve_probe(now, self._cluster.config.probe_interval_s):
             self._cluster.send([peer.node], Probe(nonce, self._sample_infos(peer.node, now)))
             if peer.state is PeerState.SUSPECT:
-                self._cluster.send([peer.node], opinion_of(peer))  # an ACCUSE, for it to refute
+                self._cluster.send([peer.node], opinion_of(peer))  # an accusation, for it to refute
             self._rumours.piggyback(peer.node)
         elif not peer.linked:
             self._detector.ask_others_now(peer.node, now)
@@ -270,7 +268,7 @@ class Liveness:
             if cluster.has_refused(target.node):
                 # The helpers may not know the target, so introduce it. Use incarnation 0, because
                 # they would take a higher one than they know for a sign of life.
-                cluster.send(helpers, NodeInfos((replace(target.info, incarnation=0),)))
+                cluster.send(helpers, Nodes(alive=(replace(target.info, incarnation=0),)))
             cluster.send(helpers, ProbeFor(nonce, target.node))
 
     # ---------------------------------------------------------------- incoming records
@@ -282,8 +280,6 @@ class Liveness:
         self._cluster.transition(peer, PeerEvent.HEARD, now)
 
     def on_probe(self, probe: Probe, sender: NodeId, now: float) -> None:
-        if probe.nonce == ACK_REQUEST.nonce:  # it only asks for a `FrameAck`; the engine sends that
-            return
         # If this node has just been paused, its ack is late, and the sender may have accused it.
         if self._cluster.clock.stopped:  # no tick has run since the pause
             self._raise_incarnation()
@@ -305,7 +301,7 @@ class Liveness:
             self._spread_refutation(sender)
 
     def on_probe_for(self, request: ProbeFor, sender: NodeId, now: float) -> None:
-        """Probe a target for `sender`. If this node accuses the target, send that ACCUSE too."""
+        """Probe a target for `sender`. Also send this node's accusation of it, if any."""
         self._relays.on_probe_for(request, sender, now)
         if (peer := self._cluster.peers.get(request.target)) is None:
             return
@@ -348,19 +344,25 @@ class Liveness:
             # once, because `remove_helper` returns False for a helper that it has removed before.
             cluster.send([sender], ProbeFor(answer.nonce, target))
 
-    def on_accuse(self, accuse: Accuse, sender: NodeId, now: float) -> None:
+    def on_nodes(self, news: Nodes, sender: NodeId, now: float) -> None:
+        self._on_alive(news.alive, sender, now)
+        if news.accused is not None:
+            self._on_accusation(news.accused, sender, now)
+        self._on_left(news.left, now)
+
+    def _on_accusation(self, accusation: Accusation, sender: NodeId, now: float) -> None:
         """Refute a suspicion of this node, or probe the suspect. Never adopt the suspicion."""
         cluster = self._cluster
-        if accuse.target == cluster.me.node:
+        if accusation.target == cluster.me.node:
             self._refute(cluster.peers[sender], now)
             return
-        peer = cluster.peers.get(accuse.target)
+        peer = cluster.peers.get(accusation.target)
         if peer is None or not peer.up:
             return
-        if accuse.incarnation < peer.incarnation and peer.state is PeerState.ALIVE:
+        if accusation.incarnation < peer.incarnation and peer.state is PeerState.ALIVE:
             if not cluster.is_observer:
                 cluster.send([sender], opinion_of(peer))  # the peer has refuted this accusation
-        elif accuse.incarnation >= peer.incarnation:
+        elif accusation.incarnation >= peer.incarnation:
             cluster.news_at = now
             self._detector.confirm(peer.node, sender, now)
             if peer.state is PeerState.ALIVE:
@@ -373,7 +375,7 @@ class Liveness:
         self._raise_incarnation()
         if accuser.cooldowns.refutation.is_over(now, REFUTE_S):
             accuser.cooldowns.refutation.begin(now)
-            cluster.send([accuser.node], NodeInfos((cluster.me,)))
+            cluster.send([accuser.node], Nodes(alive=(cluster.me,)))
         if now - self._accused_at >= REFUTE_S:
             self._accused_at = now
             cluster.counters["refuted"] += 1
@@ -388,7 +390,7 @@ class Liveness:
         since = max(cluster.clock.stops_at, self._raised_at)
         if cluster.clock.monotonic - since >= REFUTE_S:
             self._raise_incarnation()
-            cluster.send([peer.node], NodeInfos((cluster.me,)))
+            cluster.send([peer.node], Nodes(alive=(cluster.me,)))
 
     def _raise_incarnation(self) -> None:
         cluster = self._cluster
@@ -405,10 +407,10 @@ class Liveness:
         if accused is not None and peer.incarnation > accused:
             self._rumours.spread(peer, at_once=True)
 
-    def on_node_infos(self, record: NodeInfos, sender: NodeId, now: float) -> None:
+    def _on_alive(self, infos: tuple[NodeInfo, ...], sender: NodeId, now: float) -> None:
         """Adopt the sender's own node info. Another node's higher incarnation is a sign of life."""
         cluster = self._cluster
-        for info in record.infos:
+        for info in infos:
             peer = cluster.peers.get(info.node)
             if peer is not None and peer.node == sender:
                 admission.learn(cluster, peer, info, now)
@@ -424,16 +426,16 @@ class Liveness:
                     self.heard(peer, now)
                     self._rumours.spread(peer, at_once=peer.is_accused)
 
-    def on_departed(self, departed: Departed, now: float) -> None:
+    def _on_left(self, node_ids: tuple[NodeId, ...], now: float) -> None:
         """Apply relayed goodbyes, except for linked peers, which would send their own."""
         cluster = self._cluster
-        for node_id in departed.nodes:
+        for node_id in node_ids:
             peer = cluster.peers.get(node_id)
             if peer is not None and not peer.linked:
                 cluster.counters["goodbye_relayed"] += 1
                 departures.goodbye(cluster, node_id, now)
 
-    def on_frame_ack(self, ack: FrameAck | Resend, sender: NodeId, now: float) -> None:
+    def on_frame_ack(self, ack: FrameAck, sender: NodeId, now: float) -> None:
         """Report the acknowledged frames, which frees the send window, and count the peer as alive.
 
         A FRAME_ACK counts like the ack of a probe, which may be queued behind much data.
@@ -443,8 +445,8 @@ class Liveness:
         link = cluster.links.get(peer.endpoint)
         if link is None or not peer.linked or link.connection_number != ack.link:
             return  # it acknowledges the frames of an earlier connection
-        resend_from = ack.published if isinstance(ack, Resend) else None
-        cluster.out.append(FramesAcked(peer.endpoint, ack.link, ack.seq, resend_from))
+        turn_s = ack.turn_ms / 1000
+        cluster.out.append(FramesAcked(peer.endpoint, ack.link, ack.seq, ack.resend_from, turn_s))
         admission.verified(cluster, peer.info, now)
 
     # ---------------------------------------------------------------- connection events
@@ -626,6 +628,6 @@ class Liveness:
             self._extra_probes_left -= 1
         unverified_peer.on_probed(now + cluster.config.hello_interval_s)
         if unverified_peer.reported_by is not None:
-            nonce = cluster.rng.getrandbits(63) | 1
+            nonce = cluster.rng.getrandbits(63)
             put_bounded(self._unverified_nonces, nonce, unverified_peer.node, UNVERIFIED_NONCES_MAX)
             cluster.send([unverified_peer.reported_by], ProbeFor(nonce, unverified_peer.node))

@@ -30,7 +30,7 @@ from crdtpubsub._protocol.engine.membership.allowance import PROBE_FOR_COST
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer
 from crdtpubsub._protocol.wire.limits import RELAYS_MAX
-from crdtpubsub._protocol.wire.messages import Departed, NodeInfo, Probe, ProbeFor, RelayedAck
+from crdtpubsub._protocol.wire.messages import NodeInfo, Nodes, Probe, ProbeFor, RelayedAck
 from crdtpubsub.names import NodeId
 
 RELAYING_MAX: Final = 1024
@@ -78,12 +78,12 @@ class Relays:
             negative = RelayedAck(request.nonce, request.target, info=None, refused=refused)
             cluster.send([sender], negative)
             if request.target in cluster.former.departed:  # the sender has missed its goodbye
-                cluster.send([sender], Departed((request.target,)))
+                cluster.send([sender], Nodes(left=(request.target,)))
             return
         if cluster.is_observer:
             peer = None  # it probes nobody for others, but still reports a refused connection
         next_hop = None if peer is None else self._next_hop(peer, request, sender)
-        nonce = cluster.rng.getrandbits(63) | 1  # never 0: such a PROBE asks for a `FrameAck`
+        nonce = cluster.rng.getrandbits(63)
         hops = 1 if next_hop is None else 2
         self._open[nonce] = _Relay(
             asker=sender,

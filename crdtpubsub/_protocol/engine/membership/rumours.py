@@ -1,13 +1,13 @@
 """Accusations and refutations, spread at a constant cost for each node, as in memberlist.
 
 A rumour goes to a few random nodes at once, and is then piggybacked on probes and acks for a while.
-It is one of two records about a peer T, its *subject*:
+It is a NODES record with one of two statements about a peer T, its *subject*:
 
-- ACCUSE(T, incarnation): the sender's probe of T failed. The receiver probes T too, and spreads the
-  accusation only if that probe fails.
-- NODE_INFOS(T with a higher incarnation), a *refutation*: T has run since it was accused, because
-  only T raises its incarnation. The receiver ends its suspicion and passes the news on, so a slow T
-  need not answer every node itself. A receiver that never heard the accusation only piggybacks it.
+- An *accusation* of an incarnation of T: the sender's probe of T failed. The receiver probes T too,
+  and spreads the accusation only if that probe fails.
+- T alive with a higher incarnation, a *refutation*: T has run since it was accused, because only T
+  raises its incarnation. The receiver ends its suspicion and passes the news on, so a slow T need
+  not answer every node itself. A receiver that never heard the accusation only piggybacks it.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer, PeerState
-from crdtpubsub._protocol.wire.messages import Accuse, NodeInfos, Opinion
+from crdtpubsub._protocol.wire.messages import Accusation, Nodes
 from crdtpubsub.names import NodeId
 
 FAN_OUT: Final = 6
@@ -34,16 +34,16 @@ RETRANSMIT_MULT: Final = 4
 
 
 class _Rumour(Struct):
-    record: Accuse | NodeInfos
+    record: Nodes
     frames_left: int
 
 
-def opinion_of(peer: KnownPeer) -> Accuse | NodeInfos:
+def opinion_of(peer: KnownPeer) -> Nodes:
     """Return an accusation of a peer that is suspect or down, or else a refutation."""
     if peer.state is PeerState.ALIVE:
         # `peer.incarnation` includes what other nodes have reported, so it may exceed the info's.
-        return NodeInfos((replace(peer.info, incarnation=peer.incarnation),))
-    return Accuse(peer.node, peer.incarnation, Opinion.SUSPECT if peer.up else Opinion.DOWN)
+        return Nodes(alive=(replace(peer.info, incarnation=peer.incarnation),))
+    return Nodes(accused=Accusation(peer.node, peer.incarnation))
 
 
 class Rumours:
@@ -52,7 +52,7 @@ class Rumours:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._to_piggyback: dict[NodeId, _Rumour] = {}  # by subject; next in turn first
-        self.to_fan_out: dict[NodeId, Accuse | NodeInfos] = {}
+        self.to_fan_out: dict[NodeId, Nodes] = {}
 
     def spread(self, subject: KnownPeer, *, at_once: bool) -> None:
         """Spread this node's present opinion of `subject`, in place of an earlier one.
@@ -64,7 +64,7 @@ class Rumours:
         nodes = len(self._cluster.up()) + 2  # with this node, and with a subject that may be down
         frames = ceil(RETRANSMIT_MULT * log10(nodes))
         self._to_piggyback[subject.node] = _Rumour(record, frames_left=frames)
-        if isinstance(record, Accuse):
+        if record.accused is not None:
             subject.on_accused()
         else:
             subject.on_refuted()
@@ -93,10 +93,10 @@ class Rumours:
                 if rumour.frames_left:
                     self._to_piggyback[subject] = rumour  # at the end of the queue
 
-    def _is_current(self, subject: NodeId, record: Accuse | NodeInfos) -> bool:
+    def _is_current(self, subject: NodeId, record: Nodes) -> bool:
         """Return whether a rumour is still an opinion that this node gives about its subject."""
         is_alive = self._cluster.peers[subject].state is PeerState.ALIVE
-        is_refutation = isinstance(record, NodeInfos)
+        is_refutation = record.accused is None
         if is_refutation:
             return is_alive and not self._cluster.is_observer
         return not is_alive

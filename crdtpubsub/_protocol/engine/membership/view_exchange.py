@@ -10,6 +10,7 @@ from typing import Final
 from crdtpubsub._protocol.engine.membership import absent_dials, hidden_reports, unverified
 from crdtpubsub._protocol.engine.membership.allowance import STATS_COST
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
+from crdtpubsub._protocol.engine.membership.dial_reports import DialReports
 from crdtpubsub._protocol.engine.membership.doubts import (
     Evidence,
     Key,
@@ -17,13 +18,13 @@ from crdtpubsub._protocol.engine.membership.doubts import (
     Wait,
     dial_of,
 )
+from crdtpubsub._protocol.engine.membership.peers import KnownPeer
 from crdtpubsub._protocol.engine.membership.seed_answers import Answer
 from crdtpubsub._protocol.wire.messages import (
     VIEW_AWAITS_SEEDS,
-    Dials,
-    HiddenNodes,
     NodeInfo,
     View,
+    ViewRequest,
     Welcome,
 )
 from crdtpubsub.names import NodeId
@@ -47,6 +48,7 @@ class ViewExchange:
         self._cluster = cluster
         self._discovery = cluster.discovery
         self._doubts = cluster.doubts
+        self.dial_reports = DialReports(cluster)
         self._poll_at = -inf
         self._polled_at: dict[NodeId, float] = {}
 
@@ -80,15 +82,16 @@ class ViewExchange:
             self._expect(infos)
 
     def on_view(self, view: View, sender: NodeId, now: float) -> None:
-        """A VIEW that is not `complete` is a poll, and a `complete` one its answer."""
-        is_starting_seed = sender in self._discovery.seeds.starting
+        hidden_reports.on_report(self._cluster, view.hidden)
+        for endpoint in view.given_up:
+            self._discovery.on_given_up_by_peer(endpoint)
+        if sender in self._discovery.peers_behind_seeds():
+            self.meet(view.known, sender, now)
+            self.dial_reports.on_awaited_by_peer(sender, view.awaited)
         if not view.complete:
-            if is_starting_seed:
-                self._discovery.on_polled_by(sender)
-            self._answer_view(sender)
             return
         absent_dials.on_answer(self._cluster, view)
-        if is_starting_seed:
+        if sender in self._discovery.seeds.starting:
             self.meet(view.known, sender, now)
             self._discovery.on_answer(Answer.COMPLETE)
 
@@ -118,13 +121,14 @@ class ViewExchange:
         if not self._doubts.keeps_log or now < self._poll_at:
             return
         self._poll_at = now + (now - self._discovery.started_at) * POLL_SHARE
-        cluster.send(self._seeds_to_poll(now), View(complete=False))
-        cluster.send(self._discovery.peers_behind_seeds(), Dials(reply=False))
+        seeds = self._seeds_to_poll(now)
+        others = set(self._discovery.peers_behind_seeds())
         rows = [x for x in self._doubts.unanswered() if x.key.reason is not Reason.BEHIND_SEED]
         if any(row.evidence is Evidence.NAMED and row.wait is Wait.OVERDUE for row in rows):
             peers = [peer.node for peer in cluster.reachable()]
-            one_peer = cluster.rng.sample(peers, min(1, len(peers)))
-            cluster.send(one_peer, HiddenNodes(()))  # empty, it asks whom the peer has hidden
+            others.update(cluster.rng.sample(peers, min(1, len(peers))))  # whom has it hidden?
+        cluster.send(seeds, ViewRequest(needs_complete=True))
+        cluster.send(others.difference(seeds), ViewRequest())
         if any(row.is_absent for row in rows):
             absent_dials.ask_a_peer(cluster)
 
@@ -139,19 +143,44 @@ class ViewExchange:
 
     # ---------------------------------------------------------------- answering
 
-    def _answer_view(self, asker: NodeId) -> None:
+    def on_linked(self, peer: KnownPeer) -> None:
+        is_new = peer.is_first_meeting
+        has_hidden = is_new and bool(hidden_reports.hidden_peers_that_may_run(self._cluster))
+        if has_hidden or self.dial_reports.has_news_for(peer):
+            self._send_view(peer)
+
+    def on_doubts_changed(self) -> None:
+        for node_id in self.dial_reports.due_listeners():
+            self._send_view(self._cluster.peers[node_id])
+
+    def on_request(self, request: ViewRequest, sender: NodeId) -> None:
         cluster = self._cluster
-        is_brokered = cluster.is_brokered(cluster.peers[asker].endpoint)
-        can_answer = is_brokered or not cluster.doubts.keeps_log
-        if not can_answer or not cluster.check_allowance(asker, cluster.clock.monotonic):
+        if request.needs_complete and sender in self._discovery.seeds.starting:
+            self._discovery.on_polled_by(sender)
+        if not cluster.check_allowance(sender, cluster.clock.monotonic):
             return
-        cluster.peers[asker].allowance.spend(STATS_COST)
-        if is_brokered:  # the asker looks for an absent node, so a sample would not suffice
-            hidden_reports.send_report(cluster, asker)
-            known = absent_dials.worth_waiting_for(cluster, asker)
+        peer = cluster.peers[sender]
+        peer.allowance.spend(STATS_COST)
+        can_vouch = cluster.is_brokered(peer.endpoint) or not self._doubts.keeps_log
+        self._send_view(peer, complete=request.needs_complete and can_vouch)
+
+    def _send_view(self, peer: KnownPeer, *, complete: bool = False) -> None:
+        cluster = self._cluster
+        if not complete:
+            known = self.sample(self.dial_reports.admitted_since_welcome(peer.node), but=peer.node)
+        elif cluster.is_brokered(peer.endpoint):  # it looks for an absent node: no sample suffices
+            known = absent_dials.worth_waiting_for(cluster, peer.node)
         else:
-            known = self.sample(cluster.up(), but=asker)
-        cluster.send([asker], View(complete=True, known=known))
+            known = self.sample(cluster.up(), but=peer.node)
+        view = View(
+            complete=complete,
+            known=known,
+            hidden=hidden_reports.hidden_peers_that_may_run(cluster),
+            awaited=self.dial_reports.awaited(),
+            given_up=self.dial_reports.given_up(peer),
+        )
+        cluster.send([peer.node], view)
+        self.dial_reports.on_reported(peer.node)
 
     def sample(self, node_ids: Sequence[NodeId], *, but: NodeId) -> tuple[NodeInfo, ...]:
         """Return the node infos of a sample of peers. A sample suffices: each peer names others."""

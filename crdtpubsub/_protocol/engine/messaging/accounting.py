@@ -50,7 +50,6 @@ from crdtpubsub._protocol.wire.messages import (
     Origin,
     Record,
     Removal,
-    Resend,
 )
 from crdtpubsub.names import NodeId
 
@@ -114,13 +113,13 @@ class Inbound:
         known = self._last.keys() | self._greeted.keys() | self._unacked_bytes.keys()
         return len(known | self._accounted.keys())
 
-    def ack(self, sender: NodeId) -> FrameAck | Resend | None:
+    def ack(self, sender: NodeId) -> FrameAck | None:
         """Return the acknowledgement of the sender's last frame, if there was one."""
         link, expected, _ = self._last.get(sender, _NO_FRAME)
         if not expected:  # the next frame number is still 0
             return None
         if sender in self._holes:
-            return Resend(link, expected - 1, self._accounted.get(sender, 0))
+            return FrameAck(link, expected - 1, resend_from=self._accounted.get(sender, 0))
         return FrameAck(link, expected - 1)
 
     def next_number(self, sender: NodeId) -> int:

@@ -4,9 +4,9 @@ The rule: an acknowledgement never overtakes a return, because it carries the re
 numbers of the messages travel back. Their publisher still has the messages, since it keeps each
 one until its acknowledgement:
 
-    publisher   BATCH(messages 7, 8)          the worker of 8 has closed
-    receiver    RETURNS(frame 3; message 8)   in place of FRAME_ACK, until it is confirmed
-    publisher   RETURNS_ACK(9)                it has moved job 8, or has reported it as lost
+    publisher   BATCH(messages 7, 8)             the worker of 8 has closed
+    receiver    FRAME_ACK(frame 3; returns 8)    so does each FRAME_ACK, until that is confirmed
+    publisher   RETURNS_ACK(9)                   it has moved job 8, or has reported it as lost
 
 A job or request is also returned if its workers have a prefetch, and are *busy*. It then waits at
 its publisher: see `_protocol/delivery/prefetch/`.
@@ -28,8 +28,6 @@ from crdtpubsub._protocol.wire.messages import (
     MESSAGE,
     REQUEST,
     Envelope,
-    FrameAck,
-    Resend,
     Returns,
 )
 from crdtpubsub._util.bitmap import Bitmap
@@ -118,19 +116,14 @@ class PendingReturns:
         pending.last = to
         return pending
 
-    def with_returns(
-        self, publisher: NodeId, ack: FrameAck | Resend
-    ) -> FrameAck | Resend | Returns:
-        """Return the record that acknowledges the same frames, and carries the returns, if any."""
+    def to(self, publisher: NodeId) -> Returns | None:
+        """Return what the next acknowledgement for this publisher must carry."""
         pending = self.by_publisher.get(publisher)
         is_closed = self._are_clients_closed
         if pending is None and not is_closed:
-            return ack
+            return None
         numbers = Bitmap() if pending is None else pending.numbers
         return Returns(
-            ack.link,
-            ack.seq,
-            resend_from=ack.published if isinstance(ack, Resend) else None,
             first=numbers.first,
             bitmap=numbers.to_bytes(),
             closed_at=self._cluster.inbound.next_number(publisher) if is_closed else None,
