@@ -18,7 +18,7 @@ from tests.support.coroutines import async_test
 
 def report(name, working, unanswered="", **gauges):
     links = LinkReport(tuple(working), tuple(unanswered))
-    reply = StatsReply(1, (), tuple(gauges.items()), (), (), links)
+    reply = StatsReply((), tuple(gauges.items()), (), (), links)
     return NodeReport(name, name, "alive", True, None, reply, endpoint=name)
 
 

@@ -262,8 +262,8 @@ def test_screen_fits_and_keeps_the_node_that_drops(width: int, height: int) -> N
     ],
 )
 def test_each_kind_of_drop_is_counted_with_its_cause(counter: str, cause: str) -> None:
-    before = StatsReply(1, ((counter, 2),), (), (), ())
-    reply = StatsReply(2, ((counter, 12),), (("clock_us", 2_000_000),), (), ())
+    before = StatsReply(((counter, 2),), (), (), ())
+    reply = StatsReply(((counter, 12),), (("clock_us", 2_000_000),), (), ())
     node = _node(NodeReport(NodeId("f" * 32), "shop", "alive", True, None, reply), before)
     assert node["dropped"] == 12
     lines = plain_screen(crowded("name", "host") | {"nodes": [node]}, 80, 23)

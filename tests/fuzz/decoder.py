@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import fields, is_dataclass
+from dataclasses import is_dataclass
+from functools import cache
 from random import Random
-from typing import Any
+from typing import Any, get_type_hints
 
 import msgpack
+from msgspec import Struct
 
 from crdtpubsub._protocol.wire.decode import Decoder
 from crdtpubsub._protocol.wire.errors import FrameError
@@ -16,26 +18,32 @@ from tests.fuzz.corpus import CLUSTER, EXAMPLES, encode, seeds, spoil
 
 BLOCK = 50_000
 
-PLAIN = {"int": int, "bool": bool, "str": str, "bytes": bytes}
+PLAIN = (int, bool, str, bytes)
 OF_EACH_TYPE = (None, True, -1, 2**64 - 1, 0.5, "x", b"x", (), (1,), {})
+
+
+@cache
+def field_types(cls: type) -> dict[str, Any]:
+    hints = get_type_hints(cls)
+    return {name: hints[name] for name in cls.__match_args__}
 
 
 def check(value: Any) -> None:
     """Check that each field has exactly its declared type, and each number fits 64 bits."""
-    for field in fields(value):
-        held: Any = getattr(value, field.name)
-        if (kind := PLAIN.get(str(field.type))) is not None:
-            assert type(held) is kind, f"{field.name} is {held!r:.80}"
+    for name, kind in field_types(type(value)).items():
+        held: Any = getattr(value, name)
+        if kind in PLAIN:
+            assert type(held) is kind, f"{name} is {held!r:.80}"
             number: Any = held if kind is int else 0
-            assert 0 <= number < 2**64, f"{field.name} is {number}"
+            assert 0 <= number < 2**64, f"{name} is {number}"
         for part in held if isinstance(held, tuple) else (held,):
-            if is_dataclass(part):
+            if isinstance(part, Struct) or is_dataclass(part):
                 check(part)
 
 
 def replace_value(frame: bytes, rng: Random) -> bytes:
     """Give one value another type. Mutated bytes rarely do that and stay valid msgpack."""
-    body = msgpack.unpackb(frame[HEADER_BYTES:])
+    body = msgpack.unpackb(frame[HEADER_BYTES:], strict_map_key=False)
     arrays = [body]
     for array in arrays:
         arrays += [item for item in array if isinstance(item, list) and item]
@@ -70,5 +78,4 @@ def run(seed: int, block: int, inputs: int, examples: int = EXAMPLES) -> Counter
             assert again == frame, f"heard another thing: {data.hex()}"
         if len(data) < 2000 and len(pool) < 5 * len(good):
             pool.append(data)  # mutate this input further
-    outcomes["unknown records"] += decoder.unknown_records
     return outcomes

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
 from crdtpubsub._crdt import digest
@@ -9,10 +10,12 @@ from crdtpubsub._crdt.intervals import intersection
 from crdtpubsub._crdt.memberset import MemberSet
 from crdtpubsub._protocol.engine.replication.commits import Commits
 from crdtpubsub._protocol.engine.replication.replication import Replication
-from crdtpubsub._protocol.wire import fields
+from crdtpubsub._protocol.wire import decode, fields
+from crdtpubsub._protocol.wire.messages import Echo
 from tests.conftest import NIGHTLY, scaled
 from tests.fuzz import decoder, handler
 from tests.fuzz.__main__ import main
+from tests.protocol.wire.samples import tag
 
 pytestmark = pytest.mark.slow
 
@@ -67,7 +70,7 @@ def test_fuzzing_with_one_seed_is_repeatable() -> None:
 def _plant(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     match bug:
         case "a check that lets a list pass":
-            monkeypatch.setattr(fields, "number", lambda _what, value, maximum: value)
+            monkeypatch.setattr(decode, "_decode_record", _decode_echo_unchecked)
         case "it raises on a gap":
 
             def gap(*_args: object) -> None:
@@ -78,6 +81,13 @@ def _plant(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
             monkeypatch.setattr(Commits, "emit_exits", lambda *_, **__: None)
         case "own births run away":
             monkeypatch.setattr(MemberSet, "skip", _runaway)
+
+
+def _decode_echo_unchecked(packed: msgspec.Raw, checked=decode._decode_record) -> object:
+    match msgspec.msgpack.decode(packed):
+        case [int(kind), nonce] if kind == tag(Echo):
+            return Echo(nonce)
+    return checked(packed)
 
 
 def _runaway(self: MemberSet, beyond: int) -> tuple[int, ...]:

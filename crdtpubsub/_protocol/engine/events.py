@@ -6,8 +6,7 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from crdtpubsub._protocol.wire.introduction import Introduction
-from crdtpubsub._protocol.wire.messages import PipedPush, PipeProbe
+from crdtpubsub._protocol.wire.messages import Introduction, PipedPush, PipeProbe
 
 
 class LinkUp(Struct, frozen=True):

@@ -5,7 +5,7 @@ and one bad record rejects its whole frame. The cost of decoding is in proportio
 
     messages.py   the records, as classes that msgspec encodes and checks by their annotations
     rules.py      their further checks, with `deltas.py`, `batch.py` and `fields.py`
-    header.py     the header
+    header.py     the header; `introduction.py` reads the HELLO of any version
     encode.py, decode.py, assembly.py, pipe_entries.py   frames, chunks and the entries of pipes
     payload.py    users' data, which msgpack packs
     stored.py     the bytes of a `ChannelMap`

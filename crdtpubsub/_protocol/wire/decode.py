@@ -13,7 +13,8 @@ For the usual frame, a single batch, `Decoder.read` takes a shortcut: it returns
 builds no `Frame`.
 
 The memory that a body can claim is in proportion to its size: the decoder follows the annotations
-of the records, which are not recursive, and rejects an array that is longer than the input.
+of the records, which are not recursive, and rejects an array that is longer than the input. It
+checks each record before it decodes the next.
 """
 
 from __future__ import annotations
@@ -52,8 +53,11 @@ in front of them, so that the result decodes as a body and needs no further copy
 _ONE_BATCH: Final = ONE_RECORD + BATCH_PREFIX
 """The first bytes of a body whose only record is a batch."""
 
-_Body = Annotated[tuple[Control | PackedBatch, ...], msgspec.Meta(max_length=RECORDS_MAX)]
-_decode_records: Final = msgspec.msgpack.Decoder[_Body](_Body).decode
+_Body = Annotated[tuple[msgspec.Raw, ...], msgspec.Meta(max_length=RECORDS_MAX)]
+_split_body: Final = msgspec.msgpack.Decoder[_Body](_Body).decode
+_Packed = Control | PackedBatch
+_decode_record: Final = msgspec.msgpack.Decoder[_Packed](_Packed).decode
+_decode_one_batch: Final = msgspec.msgpack.Decoder(tuple[PackedBatch]).decode
 
 Arrival = tuple[Origin, int, int, Columns]
 """A frame of one batch: `(origin, seq_field, published, columns)`. `columns` has its messages, as
@@ -113,8 +117,7 @@ class Decoder:
             origin = self._origins.get(packed_origin) or self._new_origin(packed_origin)
             body = data[HEADER_BYTES:] if size <= _COPIED_BYTES else memoryview(data)[HEADER_BYTES:]
             if body[: len(_ONE_BATCH)] == _ONE_BATCH:  # the shortcut for a single batch
-                (batch,) = _decode_records(body)
-                assert type(batch) is PackedBatch
+                (batch,) = _decode_one_batch(body)
                 if not batch.after:  # an `Arrival` has no place for membership changes
                     return origin, seq_field, published, read_columns(batch)
                 return Frame(header_of(origin, seq_field, published), (read_batch(batch),))
@@ -159,13 +162,13 @@ def _refuse_size(size: int) -> NoReturn:
 def _decode_body(body: bytes | memoryview) -> tuple[Record, ...]:
     records: list[Record] = []
     payloads = 0
-    for record in _decode_records(body):
+    for record in map(_decode_record, _split_body(body)):
         if isinstance(record, PackedBatch):
             payloads += len(record.payloads)
+            if payloads > RECORDS_MAX:
+                refuse(f"more than {RECORDS_MAX} payloads")
             records.append(read_batch(record))
         else:
             check_record(record)
             records.append(record)
-    if payloads > RECORDS_MAX:
-        refuse(f"more than {RECORDS_MAX} payloads")
     return tuple(records)

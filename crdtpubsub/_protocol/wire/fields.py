@@ -27,12 +27,12 @@ def check_name(what: str, text: str) -> None:
         bad(what, text)
 
 
-@lru_cache(maxsize=1024)
 def check_endpoint(endpoint: str) -> None:
     if not endpoint.isprintable() or not 0 < len(endpoint.encode()) <= ENDPOINT_BYTES_MAX:
         bad("endpoint", endpoint)
 
 
+@lru_cache(maxsize=1024)
 def check_node_id(text: str) -> None:
     if not _is_node_id(text):
         bad("node id", text)

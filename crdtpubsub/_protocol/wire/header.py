@@ -23,10 +23,8 @@ from typing import Final
 
 from crdtpubsub._protocol.wire.errors import refuse
 from crdtpubsub._protocol.wire.limits import SENT_CS_MAX
-from crdtpubsub._protocol.wire.messages import Header, Origin
+from crdtpubsub._protocol.wire.messages import WIRE_VERSION, Header, Origin
 from crdtpubsub.names import NodeId
-
-WIRE_VERSION: Final = 2
 
 _MAGIC: Final = b"\xc5p"
 _ORIGIN: Final = Struct(">2sBB8s16s16sI")

@@ -14,14 +14,7 @@ import msgspec
 
 from crdtpubsub._protocol.wire.fields import check_endpoint, check_name
 from crdtpubsub._protocol.wire.header import HEADER_BYTES, read_version_and_sender
-from crdtpubsub.names import NodeId
-
-
-class Introduction(msgspec.Struct, frozen=True):
-    version: int
-    node: NodeId
-    name: str
-    endpoint: str
+from crdtpubsub._protocol.wire.messages import Introduction
 
 
 class _InfoStart(msgspec.Struct, array_like=True):

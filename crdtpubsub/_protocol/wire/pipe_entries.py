@@ -8,8 +8,7 @@ from typing import Final
 import msgspec
 
 from crdtpubsub._protocol.wire.errors import opaque, refuse
-from crdtpubsub._protocol.wire.header import WIRE_VERSION
-from crdtpubsub._protocol.wire.messages import Deltas, PipedPush, PipeProbe
+from crdtpubsub._protocol.wire.messages import WIRE_VERSION, Deltas, PipedPush, PipeProbe
 from crdtpubsub._protocol.wire.rules import check_record
 
 NO_FRAMES: Final = (0, 0)

@@ -105,7 +105,7 @@ class Peer:
         self.visible, self.linked, self.links = True, False, 0
         self.frames: deque[msg.Frame] = deque()
         self.stray: list[msg.Frame] = []  # of broken links
-        self.acks: deque[msg.FrameAck | msg.Resend] = deque()
+        self.acks: deque[msg.FrameAck] = deque()
         self.inbound = Inbound()
         self.assemblies = Assemblies(
             node_id, Decoder(CLUSTER), 64 * MIB, is_admitted=lambda _: True, count=lambda *_: None
@@ -148,7 +148,7 @@ class Peer:
 
     def acknowledge(self) -> None:
         ack = self.acks.popleft()
-        first = ack.published if isinstance(ack, msg.Resend) else None
+        first = ack.resend_from
         self.sender.on_acknowledged(self.endpoint, ack.link, ack.seq, first)
 
     def exchange(self) -> None:
@@ -163,7 +163,7 @@ class Peer:
 
     def probe(self) -> None:
         """Send a probe, which reveals the loss of the last frames."""
-        self.sender.put_urgent(self.endpoint, Encoder().record(msg.ACK_REQUEST))
+        self.sender.put_urgent(self.endpoint, Encoder().record(msg.AckRequest()))
         self.exchange()
 
     def settle(self) -> None:

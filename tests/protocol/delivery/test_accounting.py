@@ -194,7 +194,7 @@ def test_publications_are_acknowledged_when_a_probe_follows() -> None:
     assert acks(node) == [msg.FrameAck(1, 3)]
     node.receive(frame_from(PEER, msg.Probe(1), seq=4, published=1), 100, 0.2)
     assert acks(node) == []  # nothing was owed
-    node.receive(frame_from(PEER, publication(2), msg.Probe(0), seq=5, published=1), 100, 0.2)
+    node.receive(frame_from(PEER, publication(2), msg.AckRequest(), seq=5, published=1), 100, 0.2)
     assert acks(node) == [msg.FrameAck(1, 5)]
 
 
@@ -218,7 +218,7 @@ def test_publication_is_acknowledged_within_a_tenth_of_a_second() -> None:
     node.take()
     node.handle(ev.Tick(), 0.2 + ACK_LATEST_S)
     assert acks(node) == [msg.FrameAck(1, 3)]
-    node.receive(frame_from(PEER, msg.NodeInfos(()), seq=4), 100, 0.31)
+    node.receive(frame_from(PEER, msg.Nodes(), seq=4), 100, 0.31)
     node.take()
     for tenth in range(4, 20):
         node.handle(ev.Tick(), tenth / 10)
@@ -229,8 +229,8 @@ def test_any_next_frame_reveals_missing_publications() -> None:
     node = engine()
     linked(node)
     node.receive(frame_from(PEER, publication(1), seq=2, published=4), 100, 0.2)
-    node.receive(frame_from(PEER, msg.NodeInfos(()), seq=9, published=5), 100, 0.3)
-    node.receive(frame_from(PEER, msg.NodeInfos(()), link=2, seq=1, published=8), 100, 0.4)
+    node.receive(frame_from(PEER, msg.Nodes(), seq=9, published=5), 100, 0.3)
+    node.receive(frame_from(PEER, msg.Nodes(), link=2, seq=1, published=8), 100, 0.4)
     gaps = [
         effect for effect in node.take() if isinstance(effect, ef.Report) and effect.kind == "gap"
     ]
@@ -242,7 +242,7 @@ def test_any_next_frame_reveals_missing_publications() -> None:
 def test_publications_of_an_unknown_node_are_requested_again() -> None:
     node = engine()
     node.receive(frame_from(OTHER, publication(1)), 100, 0.2)
-    assert node.cluster.inbound.ack(OTHER) == msg.Resend(1, 0, 0)
+    assert node.cluster.inbound.ack(OTHER) == msg.FrameAck(1, 0, resend_from=0)
     assert node.take() == []
 
 

@@ -90,7 +90,7 @@ def answer(
 ) -> None:
     """Let `OTHER` answer a pending probe, or the probe that an accusation by `PEER` triggers."""
     node.receive(
-        frame_from(PEER, msg.Accuse(node_id, U32, msg.Opinion.SUSPECT), seq=900 + seq), 100, now
+        frame_from(PEER, msg.Nodes(accused=msg.Accusation(node_id, U32)), seq=900 + seq), 100, now
     )
     probes = [
         e.record
@@ -171,12 +171,12 @@ def test_forged_node_info_is_refused_or_undone_by_its_node() -> None:
     link_both(node)
     genuine = info_of(OTHER, OTHER_ENDPOINT)
     lie = NodeInfo(OTHER, "liar", "tcp://127.0.0.1:66", U32, (DEFAULT_SCOPE,))
-    node.receive(frame_from(OTHER, msg.NodeInfos((lie,)), seq=2), 100, 0.2)
-    node.receive(frame_from(PEER, msg.NodeInfos((lie,)), seq=2), 100, 0.2)
+    node.receive(frame_from(OTHER, msg.Nodes((lie,)), seq=2), 100, 0.2)
+    node.receive(frame_from(PEER, msg.Nodes((lie,)), seq=2), 100, 0.2)
     assert peer(node, OTHER) == genuine
     assert node.counters["fact_refused"] == 1
     small = NodeInfo(OTHER, "liar", OTHER_ENDPOINT, INCARNATION_JUMP_MAX, ())
-    node.receive(frame_from(OTHER, msg.NodeInfos((small,)), seq=3), 100, 0.3)
+    node.receive(frame_from(OTHER, msg.Nodes((small,)), seq=3), 100, 0.3)
     assert peer(node, OTHER) == small, "within a jump nobody can tell"
     assert not node.member_set(DEFAULT_SCOPE).holds(OTHER)
     node.handle(ev.Tick(), 1.0)
@@ -193,9 +193,9 @@ def test_accusation_with_a_far_incarnation_can_be_refuted() -> None:
     node = engine()
     link_both(node)
     for second in range(3):
-        accuse = msg.Accuse(ME, U32, msg.Opinion.DOWN)
+        accuse = msg.Nodes(accused=msg.Accusation(ME, U32))
         node.receive(frame_from(PEER, accuse, accuse, seq=2 + second), 100, 1.0 + 1.1 * second)
-    answers = [facts.infos[0].incarnation for facts in sent_of_kind(node, msg.NodeInfos)]
+    answers = [facts.alive[0].incarnation for facts in sent_of_kind(node, msg.Nodes)]
     assert answers == [1, 2, 3], "one at a time, once a second"
     assert node.counters["refuted"] == 3
 
@@ -342,10 +342,10 @@ def test_remote_stranger_that_advertises_loopback_is_refused() -> None:
     assert node.counters["loopback_refused"] == 9
     link_peer(node, PEER, "tcp://10.0.0.2:1", 1)
     node.receive(
-        frame_from(PEER, msg.NodeInfos((info_of(OTHER, "tcp://127.0.0.1:22"),)), seq=2), 100, 0.3
+        frame_from(PEER, msg.Nodes((info_of(OTHER, "tcp://127.0.0.1:22"),)), seq=2), 100, 0.3
     )
     moved = NodeInfo(PEER, "peer", "tcp://127.0.0.1:22", 1, (DEFAULT_SCOPE,))
-    node.receive(frame_from(PEER, msg.NodeInfos((moved,)), seq=3), 100, 0.3)
+    node.receive(frame_from(PEER, msg.Nodes((moved,)), seq=3), 100, 0.3)
     assert not [e for e in node.take() if isinstance(e, ef.Connect)]
     assert not is_local("tcp://10.0.0.2:1")
     assert not is_local("tcp://node-7.example:1")
@@ -376,11 +376,11 @@ def test_hostile_peer_leaves_room_for_other_unverified_peers() -> None:
     node = engine()
     link_both(node)
     many = tuple(info_of(NodeId(f"{n + 10:032x}"), f"tcp://10.0.0.1:{n + 1}") for n in range(5000))
-    node.receive(frame_from(PEER, msg.NodeInfos(many), seq=2), 100, 0.2)
+    node.receive(frame_from(PEER, msg.Nodes(many), seq=2), 100, 0.2)
     assert len(cluster_of(node).unverified_peers) == 128
     assert len([e for e in node.take() if isinstance(e, ef.Connect)]) == DIALS_MAX
     honest = info_of(NodeId("a" * 32), "tcp://10.0.0.2:1")
-    node.receive(frame_from(OTHER, msg.NodeInfos((honest,)), seq=2), 100, 0.3)
+    node.receive(frame_from(OTHER, msg.Nodes((honest,)), seq=2), 100, 0.3)
     assert ef.Connect(honest.endpoint) in run(node, 0.3, 5.0)
 
 

@@ -71,9 +71,7 @@ class Notation:
         """Yield a line for each record of a frame."""
         message_numbers = count(header.published)
         for record in records:
-            if record == wire.ACK_REQUEST:
-                content = "ACK_REQUEST"
-            elif isinstance(record, wire.Batch):
+            if isinstance(record, wire.Batch):
                 content = self._batch(record, message_numbers)
                 if header.flags & wire.RESENT:
                     content += " RESENT"
@@ -118,7 +116,7 @@ class Notation:
             return ""
         if name == "seen":
             return "yes" if value else "no"
-        if name in ("first", "closed_at", "below", "published") and value is not None:
+        if name in ("first", "closed_at", "below", "resend_from") and value is not None:
             return f"{name}=#{value}"  # the number of a message, where 0 is no default
         if isinstance(value, Enum):
             return value.name

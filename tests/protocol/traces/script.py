@@ -10,7 +10,7 @@ from pathlib import Path
 
 from crdtpubsub._protocol.waits.removal import RemovalCall
 from crdtpubsub._protocol.wire.decode import decode
-from crdtpubsub._protocol.wire.messages import ACK_REQUEST, Ack, Digest, PipedPush, Probe
+from crdtpubsub._protocol.wire.messages import Ack, Digest, PipedPush, Probe
 from crdtpubsub._protocol.wire.pipe_entries import decode_entries
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.sim import Weather
@@ -47,7 +47,7 @@ def is_periodic(record):
     """Return whether idle nodes send this record too."""
     if isinstance(record, Digest):
         return record.rows is None and not record.stamp
-    return isinstance(record, Probe | Ack) and record != ACK_REQUEST
+    return isinstance(record, Probe | Ack)
 
 
 class TracedPipes(SimulatedPipes):

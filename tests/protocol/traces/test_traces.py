@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from crdtpubsub._protocol.wire.encode import Encoder
-from crdtpubsub._protocol.wire.messages import Returns
+from crdtpubsub._protocol.wire.messages import FrameAck
 from tests.protocol.traces.script import TRACES, run_script
 
 HERE = Path(__file__).parent
@@ -32,14 +32,14 @@ def test_changed_record_shows_as_a_readable_diff(monkeypatch):
     encode = Encoder.record
 
     def encode_with_bug(encoder, record):
-        if isinstance(record, Returns):
-            record = replace(record, first=record.first + 1)
+        if isinstance(record, FrameAck) and (returns := record.returns):
+            record = replace(record, returns=replace(returns, first=returns.first + 1))
         return encode(encoder, record)
 
     monkeypatch.setattr(Encoder, "record", encode_with_bug)
     lines = difference(HERE / "returned_job.txt").splitlines()
-    assert "-    10 ms  B -> A  Returns(first=#0 bitmap=0b1)" in lines
-    assert "+    10 ms  B -> A  Returns(first=#1 bitmap=0b1)" in lines
+    assert "-    10 ms  B -> A  FrameAck(returns=(first=#0 bitmap=0b1))" in lines
+    assert "+    10 ms  B -> A  FrameAck(returns=(first=#1 bitmap=0b1))" in lines
 
 
 def test_protocol_page_links_to_each_trace():

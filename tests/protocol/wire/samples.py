@@ -15,8 +15,8 @@ from tests.support.frames import header_bytes
 
 CLUSTER = cluster_tag("test")
 A, B = NodeId("0a" * 16), NodeId("0b" * 16)
-HEADER = Header(CLUSTER, A, B, 7, 2**40, 2**33)
-PROCESS = ProcessInfo("web-1", 4121, "gunicorn", "0.1.0", 1_700_000_000_000)
+HEADER = Header(CLUSTER, A, B, 7, 2**39, 2**33)
+PROCESS = ProcessInfo("web-1", 4121, "gunicorn", "0.10.0", 1_700_000_000_000)
 PRICES = envelope_of(MESSAGE, "default", "prices")
 INVITATION = envelope_of(INVITE, "default", "jobs", "ann", "workers")
 
@@ -24,6 +24,10 @@ INVITATION = envelope_of(INVITE, "default", "jobs", "ann", "workers")
 def encode(frame_: Frame) -> bytes:
     encoder = Encoder()
     return frame(header_bytes(frame_.header), [encoder.record(m) for m in frame_.records])
+
+
+def tag(kind: type) -> int:
+    return kind.__struct_config__.tag
 
 
 def raw(*records: object) -> bytes:

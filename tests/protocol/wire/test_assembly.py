@@ -15,16 +15,16 @@ from crdtpubsub._protocol.wire.decode import Decoder
 from crdtpubsub._protocol.wire.encode import Encoder, chunk, frame
 from crdtpubsub._protocol.wire.header import cluster_tag
 from crdtpubsub._protocol.wire.messages import (
-    RESUMES,
+    Batch,
     Chunk,
     Frame,
     Header,
     Probe,
-    Publication,
     Record,
 )
 from crdtpubsub.errors import WireError
 from crdtpubsub.names import NodeId
+from tests.protocol.wire.samples import PRICES
 from tests.support.frames import header_bytes
 
 CLUSTER = cluster_tag("test")
@@ -53,12 +53,11 @@ class Receiver:
     ) -> tuple[Record, ...]:
         data = frame(header_bytes(Header(CLUSTER, by, to, link, 0)), records)
         taken = self.assemblies.take(self.decoder.decode(data))
-        assert taken is not None
-        return taken.records
+        return () if taken is None else taken.records
 
 
-def said(text: str = "hello " * 10) -> Publication:
-    return Publication("s", "c", text.encode())
+def said(text: str = "hello " * 10) -> Batch:
+    return Batch((PRICES,), (text.encode(),))
 
 
 def cut(message: Record, number: int = 0, *, each: int = 7) -> list[bytes]:
@@ -70,7 +69,7 @@ def cut(message: Record, number: int = 0, *, each: int = 7) -> list[bytes]:
 
 def test_last_frame_of_a_failed_record_counts_as_lost_if_its_sender_resends() -> None:
     receiver, (first, _, *rest, last) = Receiver(), cut(said())
-    header = header_bytes(Header(CLUSTER, HER, ME, 1, 0, flags=RESUMES))
+    header = header_bytes(Header(CLUSTER, HER, ME, 1, 0))
     frames = [receiver.decoder.decode(frame(header, [part])) for part in (first, *rest, last)]
     lost = [receiver.assemblies.take(each) is None for each in frames]
     assert lost == [False] * (len(frames) - 1) + [True]

@@ -6,7 +6,7 @@ from crdtpubsub._protocol.wire import batch
 from crdtpubsub._protocol.wire import messages as msg
 from crdtpubsub._protocol.wire.encode import Encoder, frame
 from crdtpubsub._protocol.wire.envelope import REPLY_ENVELOPE, envelope_of
-from tests.protocol.wire.samples import HEADER, INVITATION, PRICES, raw, refused
+from tests.protocol.wire.samples import HEADER, INVITATION, PRICES, raw, refused, tag
 from tests.support.frames import header_bytes
 
 BAD_ENVELOPES = [
@@ -28,7 +28,8 @@ BAD_ENVELOPES = [
         (2, []),
         (2, [b"", ""]),
         (3, [None]),
-        (3, [None, {"a": 1}]),
+        (3, [{}]),
+        (3, [{}, {"a": 1}]),
         (4, []),
         (4, [1, True]),
         (5, [0, -1]),
@@ -36,7 +37,7 @@ BAD_ENVELOPES = [
     ],
 )
 def test_malformed_column_is_refused(column, value):
-    record = [msg.Kind.BATCH, [REPLY_ENVELOPE.packed], [b"", b""], [], [1, 2], [0, 0], []]
+    record = [tag(batch.PackedBatch), [REPLY_ENVELOPE.packed], [b"", b""], [], [1, 2], [0, 0], []]
     assert not refused(raw(record))
     record[column] = value
     assert refused(raw(record))
@@ -46,7 +47,7 @@ def test_malformed_column_is_refused(column, value):
 @pytest.mark.parametrize("headers", [{}, {"": ""}])
 @pytest.mark.parametrize("count", [1, 4096])
 @pytest.mark.parametrize("to", [REPLY_ENVELOPE, envelope_of(msg.MESSAGE, "s", "c")])
-def test_densest_batches_pass_the_container_budget(to, count, headers):
+def test_densest_batches_are_accepted(to, count, headers):
     numbers = [0] * count if to.kind else ()
     column = [headers] * count if headers else ()
     record = Encoder().record(msg.Batch([to], [b""] * count, column, numbers, numbers))
@@ -66,5 +67,5 @@ def test_cache_of_envelopes_is_bounded(monkeypatch):
 @pytest.mark.parametrize("value", [0, 1, msg.REVOKE, msg.RENEW])
 def test_only_a_revocation_may_lack_a_client(value):
     to = envelope_of(msg.INVITE, "s", "c")
-    record = [msg.Kind.BATCH, [to.packed], [b""], [], [1], [value], []]
+    record = [tag(batch.PackedBatch), [to.packed], [b""], [], [1], [value], []]
     assert bool(refused(raw(record))) == (value != msg.REVOKE)

@@ -5,18 +5,17 @@ from __future__ import annotations
 import sys
 from uuid import uuid4
 
-from crdtpubsub._protocol.wire import fields as module
-from crdtpubsub._protocol.wire.fields import flat_entries, read_entries
+from crdtpubsub._crdt.delta import Delta
+from crdtpubsub._protocol.wire import deltas as module
+from crdtpubsub._protocol.wire.messages import Deltas, Frame
+from tests.protocol.wire.samples import HEADER, A, encode, outcome
 
 
 def read(*clients: str) -> dict[str, dict[str, int]]:
     """As from another node: with strings of its own."""
     said = {"room": {client: seq for seq, client in enumerate(clients, 1)}}
-    own = [
-        str(item.encode(), "utf-8") if isinstance(item, str) else item
-        for item in flat_entries(said)
-    ]
-    return read_entries(own)[0]
+    record = Deltas("s", (Delta(A, (1, len(clients) + 1), said),))
+    return outcome(encode(Frame(HEADER, (record,)))).records[0].deltas[0].entries
 
 
 def test_python_keeps_no_table_of_client_ids() -> None:

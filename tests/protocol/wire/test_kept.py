@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
-import msgpack
 import pytest
 from hypothesis import given
+from msgspec.structs import replace
 
 from crdtpubsub._crdt.delta import Delta
 from crdtpubsub._protocol.wire.decode import BODIES_MAX, Decoder, cached_bodies, decode
@@ -19,11 +18,11 @@ from crdtpubsub._protocol.wire.messages import (
     Echo,
     Frame,
     Header,
-    Kind,
     NodeInfo,
-    NodeInfos,
+    Nodes,
 )
 from crdtpubsub.names import NodeId
+from tests.protocol.wire.samples import raw, refused, tag
 from tests.support.frames import header_bytes
 from tests.support.strategies import frames
 
@@ -61,14 +60,6 @@ def test_invalid_body_is_refused_every_time_and_not_cached() -> None:
         Decoder(cluster_tag("other"), bodies).decode(good)
 
 
-def test_every_decoder_counts_unknown_records() -> None:
-    bodies = cached_bodies()
-    data = frame(header_bytes(HEADER), [msgpack.packb([99]), msgpack.packb([Kind.ECHO, 5])])
-    for decoder in (Decoder(CLUSTER, bodies), Decoder(CLUSTER, bodies)):
-        assert decoder.decode(data).records == (Echo(5),)
-        assert decoder.unknown_records == 1
-
-
 def test_bodies_are_kept_up_to_a_limit() -> None:
     bodies = cached_bodies()
     decoder = Decoder(CLUSTER, bodies)
@@ -85,13 +76,12 @@ def test_bodies_are_kept_up_to_a_limit() -> None:
 def test_node_info_that_only_compares_equal_is_refused(at: int, stranger: Any) -> None:
     """Known node infos are found by their values, and for Python True and 1.0 equal 1."""
     info = NodeInfo(A, "web-1", "tcp://10.0.0.1:5555", 1, ("default",))
-    known = _encode(Frame(HEADER, (NodeInfos((info,)),)))
-    assert decode(known, CLUSTER) == decode(known, CLUSTER) == Frame(HEADER, (NodeInfos((info,)),))
-    told: list[Any] = [bytes.fromhex(A), "web-1", "tcp://10.0.0.1:5555", 1, ["default"]]
+    known = _encode(Frame(HEADER, (Nodes((info,)),)))
+    assert decode(known, CLUSTER) == decode(known, CLUSTER) == Frame(HEADER, (Nodes((info,)),))
+    told: list[Any] = [A, "web-1", "tcp://10.0.0.1:5555", 1, ["default"]]
+    assert not refused(raw([tag(Nodes), [told]]))
     told[at] = stranger
-    record = msgpack.packb([Kind.NODE_INFOS, [[told]]], use_bin_type=True)
-    with pytest.raises(FrameError):
-        decode(frame(header_bytes(HEADER), [record]), CLUSTER)
+    assert refused(raw([tag(Nodes), [told]]))
 
 
 def test_light_classes_compare_and_hash_by_their_fields() -> None:

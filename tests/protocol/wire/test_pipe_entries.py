@@ -16,8 +16,8 @@ PUSH = Deltas("s", (Delta("0a" * 16, (3, 5), {"room": {"ann": 4}}, {4: Extra(0, 
 ENTRY = encode_entry(Encoder().record(PUSH), False, True, 4, (2, 7))
 
 
-def test_format_of_version_1():
-    assert ENTRY[:29].hex() == f"01{len(ENTRY) - 29:04x}0001{4:016x}{2:016x}{7:016x}"
+def test_format():
+    assert ENTRY[:29].hex() == f"02{len(ENTRY) - 29:04x}0001{4:016x}{2:016x}{7:016x}"
     probe = PipeProbe("s", 9, 1)
     entries = decode_entries(ENTRY + encode_entry(Encoder().record(probe)))
     assert entries == [PipedPush(PUSH, False, True, 4, 2, 7), probe]
@@ -25,7 +25,7 @@ def test_format_of_version_1():
 
 def test_cut_entries_and_other_records_are_rejected():
     others = [encode_entry(Encoder().record(x)) for x in (Goodbye(), Deltas("s", ()))]
-    for data in [*others, b"\x02" + ENTRY[1:], *[ENTRY[:end] for end in range(1, len(ENTRY))]]:
+    for data in [*others, b"\x01" + ENTRY[1:], *[ENTRY[:end] for end in range(1, len(ENTRY))]]:
         with pytest.raises(WireError):
             decode_entries(data)
 

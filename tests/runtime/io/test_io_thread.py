@@ -185,7 +185,7 @@ def test_answer_received_during_a_stall_is_read_before_the_clock(
     while here.left():
         here.turn()
     assert [peer.state for peer in here.runtime.core.engine.peers()] == [PeerState.ALIVE]
-    assert not any(isinstance(m, msg.Accuse) for m in here.sent)
+    assert not any(isinstance(m, msg.Nodes) and m.accused for m in here.sent)
 
 
 @pytest.mark.parametrize("kind", ["confirm", "wait_s", "request"])

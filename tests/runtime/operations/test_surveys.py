@@ -150,19 +150,19 @@ async def test_reply_is_charged_for_the_clients_that_it_counts(
 @async_test
 async def test_reply_of_another_kind_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     def answer_twice(engine: Any, asker: Any, request: msg.CopiesRequest) -> msg.Page:
-        engine.cluster.send([asker.node], msg.Copies(request.id, ()))
-        return msg.Page(request.id, (), next_seq=0)  # it must not replace the first answer
+        engine.cluster.send([asker.node], msg.InspectReply(survey.id, msg.Copies(())))
+        return msg.Page((), next_seq=0)  # it must not replace the first answer
 
     monkeypatch.setattr(member_copies, "answer", answer_twice)
     async with nodes(3) as (a, b, _not_asked):
-        request = msg.CopiesRequest(0, "default", "room", ())
+        request = msg.CopiesRequest("default", "room", ())
         survey = surveys.Survey(request, msg.Copies, only=[b.id])
         await collect_replies(a, survey, WAIT_S, resend_s=WAIT_S)
-        assert survey.replies == {b.id: msg.Copies(survey.request.id, ())}
+        assert survey.replies == {b.id: msg.Copies(())}
 
 
 def test_only_peers_are_answered_and_only_within_their_allowance() -> None:
-    node, request = engine(), msg.StatsRequest(1, False, 0)
+    node, request = engine(), msg.Inspect(1, msg.StatsRequest(False, 0))
     linked(node)
     node.receive(frame_from(OTHER, request), 100, 0.2)
     assert not [effect for effect in node.take() if isinstance(effect, ef.Surveyed)]
@@ -196,10 +196,10 @@ def test_delay_of_the_io_thread_is_that_of_its_recent_ticks() -> None:
 @pytest.mark.parametrize(
     "record",
     [
-        msg.StatsReply(1, (("a", 1),) * (STATS_NUMBERS_MAX + 1), (), (), ()),
-        msg.StatsReply(1, (), (), (), (("s", "c", 1, 1),) * (STATS_ROWS_MAX + 1)),
-        msg.StatsReply(1, (), (), (), (("s", "\x1b[2J", 1, 1),)),
-        msg.StatsReply(1, (("a", -1),), (), (), ()),
+        msg.InspectReply(1, msg.StatsReply((("a", 1),) * (STATS_NUMBERS_MAX + 1), (), (), ())),
+        msg.InspectReply(1, msg.StatsReply((), (), (), (("s", "c", 1, 1),) * (STATS_ROWS_MAX + 1))),
+        msg.InspectReply(1, msg.StatsReply((), (), (), (("s", "\x1b[2J", 1, 1),))),
+        msg.InspectReply(1, msg.StatsReply((("a", -1),), (), (), ())),
         msg.Welcome(1, 2, info_of(PEER, "x"), (), msg.ProcessInfo("\x1b[2J", 1, "p", "v", 0)),
         msg.Welcome(1, 2, info_of(PEER, "x"), (), msg.ProcessInfo("h", 1, "p", "v", 2**63)),
     ],

@@ -95,7 +95,7 @@ async def assemblies_dropped(here: Node, there: Node) -> str:
 
 
 async def candidates_refused(here: Node, there: Node) -> str:
-    receive_frame(here, there.id, msg.NodeInfos(tuple(info_of(n) for n in range(5))))
+    receive_frame(here, there.id, msg.Nodes(tuple(info_of(n) for n in range(5))))
     return there.id
 
 

@@ -11,7 +11,7 @@ import pytest
 from crdtpubsub._crdt.delta import Delta
 from crdtpubsub._protocol.wire.decode import Decoder
 from crdtpubsub._protocol.wire.encode import Encoder, frame
-from crdtpubsub._protocol.wire.messages import Deltas, Header, NodeInfo, NodeInfos
+from crdtpubsub._protocol.wire.messages import Deltas, Header, NodeInfo, Nodes
 from crdtpubsub.config import Config
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim import Weather, World
@@ -149,7 +149,7 @@ def test_unreachable_node_named_by_a_peer_is_not_listed() -> None:
     world = World(12, nodes=3, settle=True)
     ghost = NodeId("f" * 32)
     info = NodeInfo(ghost, "ghost", "tcp://10.9.9.9:7400", 1, ("default",))
-    inject(world, 0, world.slots[1].node, NodeInfos((info,)))
+    inject(world, 0, world.slots[1].node, Nodes((info,)))
     world.run_for(30.0)
     for process in world.slots:
         assert ghost not in [peer.node for peer in process.engine.peers()]

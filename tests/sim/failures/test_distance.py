@@ -6,13 +6,13 @@ from random import Random
 import pytest
 
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
-from crdtpubsub._protocol.engine.membership.dial_reports import DialReports
 from crdtpubsub._protocol.engine.membership.discovery import (
     SEED_REDIAL_FROM_AFAR_S,
     SEED_REDIAL_S,
     Discovery,
 )
 from crdtpubsub._protocol.engine.membership.unmet import BRIEF_S
+from crdtpubsub._protocol.engine.membership.view_exchange import ViewExchange
 from crdtpubsub._protocol.engine.replication.ledger import SEAL_S
 from crdtpubsub._protocol.engine.replication.silent_peers import SILENT_S
 from crdtpubsub._protocol.waits.digests import CatchUp
@@ -119,15 +119,15 @@ def test_nodes_that_start_during_each_others_handshakes_leave_no_gap(apart_s, se
 
 def test_only_the_seed_of_a_forming_cluster_reports_its_dials(monkeypatch):
     reporters = set()
-    on_dials = DialReports.on_dials
+    on_view = ViewExchange.on_view
 
-    def record_reporter(self, dials, sender, now):
-        if dials.reply:
+    def record_reporter(self, view, sender, now):
+        if view.awaited:
             reporters.add(sender)
-        on_dials(self, dials, sender, now)
+        on_view(self, view, sender, now)
 
     monkeypatch.setattr(Discovery, "start", partialmethod(Discovery.start, fixed_address=True))
-    monkeypatch.setattr(DialReports, "on_dials", record_reporter)
+    monkeypatch.setattr(ViewExchange, "on_view", record_reporter)
     world = Mesh(1, 1)
     for _ in range(12):
         world.add_node()

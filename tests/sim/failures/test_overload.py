@@ -48,7 +48,7 @@ def test_pause_under_a_shared_cpu_limit_starts_no_storm() -> None:
 
 def plant_the_old_detector(patch: pytest.MonkeyPatch) -> None:
     """Count a node's own pause against its peers, drop late answers, and broadcast suspicions."""
-    move, answered, on_node_infos = Cluster.transition, Detector.answered, Liveness.on_node_infos
+    move, answered, on_nodes = Cluster.transition, Detector.answered, Liveness.on_nodes
 
     def hide_all(self: Liveness, paused_s: float, now: float) -> None:
         for node_id in self._cluster.up() if paused_s > 2.5 else ():
@@ -61,15 +61,16 @@ def plant_the_old_detector(patch: pytest.MonkeyPatch) -> None:
             self.broadcast(opinion_of(peer))
 
     def probe_again(self: Liveness, facts: object, sender: str, now: float) -> None:
-        on_node_infos(self, facts, sender, now)
-        self.check(self._cluster.peers[sender], now)
+        on_nodes(self, facts, sender, now)
+        if facts.alive:
+            self.check(self._cluster.peers[sender], now)
 
     patch.setattr(clock.LocalClock, "now", property(lambda self: self.monotonic))
     patch.setattr(clock.LocalClock, "to_monotonic", lambda self, local: local)
     patch.setattr(clock, "SLOWDOWN_MAX", 1)
     patch.setattr(liveness, "EXTRA_PROBES", 10**9)
     patch.setattr(Liveness, "resumed", hide_all)
-    patch.setattr(Liveness, "on_node_infos", probe_again)
+    patch.setattr(Liveness, "on_nodes", probe_again)
     patch.setattr(Liveness, "_raise_incarnation", lambda self: self._cluster.raise_incarnation())
     patch.setattr(Cluster, "transition", broadcast)
     patch.setattr(Engine, "_heard", lambda *_: None)

@@ -25,7 +25,14 @@ from crdtpubsub._protocol.engine.replication import pushes
 from crdtpubsub._protocol.engine.replication.antientropy import AntiEntropy
 from crdtpubsub._protocol.engine.replication.repairs import Repairs
 from crdtpubsub._protocol.engine.replication.replication import Replication
-from crdtpubsub._protocol.wire.messages import Accuse, Deltas, DigestEntry, Live, NodeInfo, Record
+from crdtpubsub._protocol.wire.messages import (
+    Accusation,
+    Deltas,
+    DigestEntry,
+    Live,
+    NodeInfo,
+    Record,
+)
 from crdtpubsub.config import Config
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.sim import CutMode, World
@@ -203,9 +210,9 @@ def indirect_peers_ignored(patch: pytest.MonkeyPatch) -> None:
 
 
 def accusation_adopted(patch: pytest.MonkeyPatch) -> None:
-    plain = Liveness.on_accuse
+    plain = Liveness._on_accusation
 
-    def on_accuse(self: Liveness, accuse: Accuse, sender: NodeId, now: float) -> None:
+    def on_accuse(self: Liveness, accuse: Accusation, sender: NodeId, now: float) -> None:
         plain(self, accuse, sender, now)
         peer = self._cluster.peers.get(accuse.target)
         if peer is not None:
@@ -213,7 +220,7 @@ def accusation_adopted(patch: pytest.MonkeyPatch) -> None:
             self._cluster.transition(peer, PeerEvent.EXPIRED, now)
             self._cluster.unverified_peers.clear()
 
-    patch.setattr(Liveness, "on_accuse", on_accuse)
+    patch.setattr(Liveness, "_on_accusation", on_accuse)
 
 
 def foreign_process_is_final(patch: pytest.MonkeyPatch) -> None:

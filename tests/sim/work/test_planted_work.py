@@ -196,7 +196,7 @@ def held_message_called_unsent(patch):
 
 
 def acknowledgement_without_returns(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(PendingReturns, "with_returns", lambda _self, _publisher, ack: ack)
+    patch.setattr(PendingReturns, "to", lambda _self, _publisher: None)
     patch.setattr(PendingReturns, "give_up", lambda *_: None)
 
 

@@ -12,8 +12,7 @@ from typing import Final
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.membership.doubts import dial_of
 from crdtpubsub._protocol.engine.membership.handshake import Handshake
-from crdtpubsub._protocol.wire.header import WIRE_VERSION
-from crdtpubsub._protocol.wire.introduction import Introduction
+from crdtpubsub._protocol.wire.messages import WIRE_VERSION, Introduction
 from crdtpubsub._util.bounded import put_bounded
 from crdtpubsub.errors import ConfigError
 from crdtpubsub.names import NodeId

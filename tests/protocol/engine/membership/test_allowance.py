@@ -51,7 +51,7 @@ class Holder:
             incarnation=next(self._incarnations),
             scopes=(*scopes, DEFAULT_SCOPE),
         )
-        self.receive(msg.NodeInfos((info,)))
+        self.receive(msg.Nodes((info,)))
 
     def peer_reopens(self):
         self.peer_opens()
@@ -115,7 +115,7 @@ def test_members_that_leave_after_a_load_leave_no_debt(holder):
 
 def test_peer_that_is_limited_for_its_calls_can_still_load(holder):
     for _ in range(2):
-        holder.receive(msg.CopiesRequest(1, APP, "room", ()))
+        holder.receive(msg.Inspect(1, msg.CopiesRequest(APP, "room", ())))
     assert holder.node.counters["over_budget"] == 1
     assert holder.load() == MEMBERS
 

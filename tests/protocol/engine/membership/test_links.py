@@ -93,7 +93,9 @@ def test_unknown_senders_leave_no_state() -> None:
         node.receive(frame_from(node_id, msg.Goodbye() if number % 2 else publication(1)), 100, 0.2)
     node.receive(frame_from(PEER, publication(1), seq=2), 100, 0.3)
     for node_id in (PEER, OTHER):
-        node.receive(frame_from(node_id, msg.Accuse(OTHER, 0, msg.Opinion.DOWN), seq=3), 100, 0.3)
+        node.receive(
+            frame_from(node_id, msg.Nodes(accused=msg.Accusation(OTHER, 0)), seq=3), 100, 0.3
+        )
     node.handle(ev.Tick(), 0.9)
     assert len(cluster_of(node).inbound) <= 2 * STRANGERS_MAX
     assert cluster_of(node).inbound.ack(PEER) == msg.FrameAck(1, 3), "a peer is not evicted"
@@ -103,7 +105,7 @@ def test_wrong_address_of_a_node_is_dropped_when_it_is_verified() -> None:
     node = engine()
     linked(node)
     node.receive(
-        frame_from(PEER, msg.NodeInfos((info_of(OTHER, "tcp://127.0.0.1:99"),)), seq=2), 100, 0.2
+        frame_from(PEER, msg.Nodes((info_of(OTHER, "tcp://127.0.0.1:99"),)), seq=2), 100, 0.2
     )
     node.take()
     info = info_of(OTHER, "tcp://127.0.0.1:3")
@@ -216,9 +218,7 @@ def test_helper_confirms_the_death_of_a_node_that_died_while_greeting_it() -> No
     linked(node)
     node.receive(frame_from(OTHER, msg.Hello(worker, 9), to=ANYBODY), 100, 0.2)
     node.handle(ev.LinkRefused(worker.endpoint), 0.2)
-    node.receive(
-        frame_from(PEER, msg.NodeInfos((worker,)), msg.ProbeFor(7, OTHER), seq=2), 100, 0.2
-    )
+    node.receive(frame_from(PEER, msg.Nodes((worker,)), msg.ProbeFor(7, OTHER), seq=2), 100, 0.2)
     assert msg.RelayedAck(7, OTHER, None, refused=True) in sent(node)
 
 
@@ -228,9 +228,7 @@ def test_a_refusal_does_not_count_against_the_next_process_at_that_endpoint() ->
     node.handle(ev.SeedsChanged((PEER_ENDPOINT, successor.endpoint)), 0.2)
     node.handle(ev.LinkRefused(successor.endpoint), 0.2)
     node.receive(frame_from(OTHER, msg.Hello(successor, 9), to=ANYBODY), 100, 0.3)
-    node.receive(
-        frame_from(PEER, msg.NodeInfos((successor,)), msg.ProbeFor(7, OTHER), seq=2), 100, 0.3
-    )
+    node.receive(frame_from(PEER, msg.Nodes((successor,)), msg.ProbeFor(7, OTHER), seq=2), 100, 0.3)
     assert msg.RelayedAck(7, OTHER, None, refused=True) not in sent(node)
 
 
@@ -238,7 +236,7 @@ def test_a_node_known_only_by_its_id_is_dialled_once_its_endpoint_is_known() -> 
     node, worker = engine(), info_of(OTHER, "tcp://10.0.0.9:7400")
     linked(node)
     unverified.learn_indirectly(cluster_of(node), None, OTHER, PEER, 0.2)
-    node.receive(frame_from(PEER, msg.NodeInfos((worker,)), seq=2), 100, 0.2)
+    node.receive(frame_from(PEER, msg.Nodes((worker,)), seq=2), 100, 0.2)
     assert ef.Connect(worker.endpoint) in node.take()
 
 
@@ -251,7 +249,7 @@ def test_a_scope_opened_during_the_handshake_is_announced_when_it_ends() -> None
     node.writer(0.1).open_scope("chat")
     node.receive(frame_from(PEER, msg.Welcome(nonce, 9, peer, ()), seq=1), 100, 0.1)
     assert "chat" in node.info.scopes
-    assert ef.Send((PEER_ENDPOINT,), msg.NodeInfos((node.info,))) in node.take()
+    assert ef.Send((PEER_ENDPOINT,), msg.Nodes((node.info,))) in node.take()
 
 
 def test_last_ack_of_a_killed_worker_does_not_undo_its_refusal() -> None:
@@ -282,6 +280,6 @@ def test_last_frame_of_a_killed_worker_does_not_keep_it_listed() -> None:
     node.receive(frame_from(PEER, publication(1), seq=2), 100, 0.2)
     node.handle(ev.LinkRefused(PEER_ENDPOINT), 0.2)
     for seq in range(30):  # the helper lives, and confirms nothing
-        node.receive(frame_from(OTHER, msg.NodeInfos(()), seq=seq), 100, 0.2 + seq / 2)
+        node.receive(frame_from(OTHER, msg.Nodes(), seq=seq), 100, 0.2 + seq / 2)
         run(node, 0.2 + seq / 2, 0.5)
     assert (node.is_visible(PEER), node.is_visible(OTHER)) == (False, True)

@@ -64,8 +64,8 @@ def test_helper_gets_the_endpoint_of_a_killed_peer_without_its_incarnation() -> 
     node = with_two_peers()
     node.handle(ev.LinkDown(OTHER_ENDPOINT), 0.2)
     node.handle(ev.LinkRefused(OTHER_ENDPOINT), 0.2)
-    facts = messages(run(node, 0.2, 0.01), msg.NodeInfos)
-    assert facts == [msg.NodeInfos((replace(OTHER_INFO, incarnation=0),))]
+    facts = messages(run(node, 0.2, 0.01), msg.Nodes)
+    assert [info for news in facts for info in news.alive] == [replace(OTHER_INFO, incarnation=0)]
 
 
 def test_suspects_do_not_starve_the_probes_of_unverified_peers() -> None:
@@ -103,9 +103,9 @@ def test_node_with_a_backlog_refutes_once_a_second_before_it_reads_a_probe() -> 
     first = cluster.me.incarnation
     refutations = []
     for seq, overdue_s in enumerate([0.5, 1.25, 2.0, 2.5], start=2):
-        node.receive(frame_from(PEER, msg.NodeInfos(()), seq=seq), 100, overdue_at + overdue_s)
-        for record in messages(node.take(), msg.NodeInfos):
-            refutations += [(overdue_s, info.incarnation) for info in record.infos]
+        node.receive(frame_from(PEER, msg.Nodes(), seq=seq), 100, overdue_at + overdue_s)
+        for record in messages(node.take(), msg.Nodes):
+            refutations += [(overdue_s, info.incarnation) for info in record.alive]
     assert refutations == [(1.25, first + 1), (2.5, first + 2)]
 
 
@@ -129,7 +129,7 @@ def test_newcomer_is_told_of_a_peer_that_no_welcome_named() -> None:
     linked(node)
     node.receive(frame_from(OTHER, msg.Hello(newcomer, 7), to=ANYBODY, seq=1), 100, 0.2)
     node.receive(frame_from(OTHER, msg.Welcome(nonce, 7, newcomer, ()), seq=2), 100, 0.2)
-    introduction = msg.NodeInfos((info_of(PEER, PEER_ENDPOINT),))
+    introduction = msg.Nodes((info_of(PEER, PEER_ENDPOINT),))
     assert ef.Send((OTHER_ENDPOINT,), introduction, urgent=True) in node.take()
 
 
@@ -138,10 +138,10 @@ def test_lost_frame_ack_is_requested_and_repeated() -> None:
     node = engine()
     linked(node)
     node.handle(ev.Tick((PEER_ENDPOINT,)), 0.1)
-    assert msg.ACK_REQUEST in sent(node)
+    assert msg.AckRequest() in sent(node)
     node.handle(ev.Tick((PEER_ENDPOINT,)), 0.2)
-    assert msg.ACK_REQUEST not in sent(node), "a peer with an unanswered probe gets no more"
-    node.receive(frame_from(PEER, msg.ACK_REQUEST, seq=2), 100, 0.2)
+    assert msg.AckRequest() not in sent(node), "a peer with an unanswered probe gets no more"
+    node.receive(frame_from(PEER, msg.AckRequest(), seq=2), 100, 0.2)
     assert msg.FrameAck(1, 2) in sent(node)
 
 

@@ -94,7 +94,7 @@ def test_it_is_not_asked_about_absent_nodes(node):
     peer.admitted.view = PeerView.STARTING
     peer.process = msg.ProcessInfo("host", 1, "program", "1", started_ms=1)
     absent_dials.ask_a_peer(node.cluster)
-    assert node.take() == [ef.Send((PEER_ENDPOINT,), msg.View(complete=False))]
+    assert node.take() == [ef.Send((PEER_ENDPOINT,), msg.ViewRequest(needs_complete=True))]
 
 
 @pytest.mark.parametrize(

@@ -4,9 +4,8 @@ from random import Random
 
 from crdtpubsub._protocol.engine import events as ev
 from crdtpubsub._protocol.engine.engine import Engine
-from crdtpubsub._protocol.engine.membership.dial_reports import DialReports
 from crdtpubsub._protocol.engine.membership.view_exchange import ViewExchange
-from crdtpubsub._protocol.wire.messages import VIEW_AWAITS_SEEDS, Dials, View
+from crdtpubsub._protocol.wire.messages import VIEW_AWAITS_SEEDS, View, ViewRequest
 from tests.protocol.engine.helpers import (
     ME,
     OTHER,
@@ -26,7 +25,7 @@ def waiting_for_a_seed():
     node.handle(ev.LinkUp(SEED, 1), 0.0)
     linked(node)
     views = ViewExchange(node.cluster)
-    return node, views, DialReports(node.cluster, views)
+    return node, views, views.dial_reports
 
 
 def test_named_node_is_awaited_unless_its_endpoint_leads_here():
@@ -39,8 +38,8 @@ def test_named_node_is_awaited_unless_its_endpoint_leads_here():
 
 def test_starting_node_does_not_call_its_view_complete():
     node, views, _ = waiting_for_a_seed()
-    views.on_view(View(complete=False), PEER, 0.1)
-    assert sent(node) == []
+    views.on_request(ViewRequest(needs_complete=True), PEER)
+    assert sent(node) == [View(complete=False, awaited=(SEED,))]
 
 
 def test_polls_get_rarer_with_age():
@@ -49,27 +48,27 @@ def test_polls_get_rarer_with_age():
     polls = []
     for now in (1.0, 1.05, 1.2, 10.0, 10.5):
         views.poll_if_due(now)
-        polls.append(sent(node).count(Dials(reply=False)))
+        polls.append(sent(node).count(ViewRequest()))
     assert polls == [1, 0, 1, 1, 0]
 
 
 def test_guest_hears_of_an_unanswered_seed_and_once_of_its_end():
-    node, _, reports = waiting_for_a_seed()
+    node, views, reports = waiting_for_a_seed()
     assert reports.flag_for_welcome(OTHER, SEED) == 0
     assert reports.flag_for_welcome(PEER, PEER_ENDPOINT) == VIEW_AWAITS_SEEDS
-    reports.on_linked(node.cluster.peers[PEER])
-    reports.on_doubts_changed()
+    views.on_linked(node.cluster.peers[PEER])
+    views.on_doubts_changed()
     node.cluster.discovery.on_refused(SEED)
-    reports.on_doubts_changed()
-    reports.on_doubts_changed()
+    views.on_doubts_changed()
+    views.on_doubts_changed()
     assert [record.awaited for record in sent(node)] == [(SEED,), ()]
 
 
 def test_reported_seed_is_awaited_unless_this_node_dials_it_too():
-    node, _, reports = waiting_for_a_seed()
+    node, views, _ = waiting_for_a_seed()
     discovery = node.cluster.discovery
     discovery.expect_seeds_of(PEER, handshake_s=0.0)
-    reports.on_dials(Dials(reply=True, awaited=(ELSEWHERE,)), PEER, 0.1)
+    views.on_view(View(awaited=(ELSEWHERE,)), PEER, 0.1)
     assert discovery.peers_behind_seeds() == [PEER]
-    reports.on_dials(Dials(reply=True, awaited=(SEED,)), PEER, 0.1)
+    views.on_view(View(awaited=(SEED,)), PEER, 0.1)
     assert discovery.peers_behind_seeds() == []

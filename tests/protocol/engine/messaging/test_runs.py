@@ -31,7 +31,6 @@ from crdtpubsub._protocol.wire.messages import (
     FrameAck,
     Record,
     Removal,
-    Resend,
 )
 from crdtpubsub._runtime.clients.mailbox import ClientOptions, Mailbox
 from crdtpubsub._runtime.clients.message import Message, Run
@@ -52,9 +51,11 @@ def batch(scope, channel, payloads):
     return Batch((envelope_of(MESSAGE, scope, channel),), payloads)
 
 
-def delivery(*payloads):
+def delivery(*payloads, first_number):
     sent = batch(DEFAULT_SCOPE, "room", payloads)
-    return ef.Deliver(PEER, sent, [(sent.envelopes[0], 0, len(payloads), ("alice",))])
+    return ef.Deliver(
+        PEER, sent, [(sent.envelopes[0], 0, len(payloads), ("alice",))], first_number=first_number
+    )
 
 
 together = st.builds(
@@ -97,7 +98,7 @@ def test_messages_in_one_record_are_counted_one_by_one() -> None:
     runs_taken = [
         effect for effect in effects if isinstance(effect, ef.Deliver) and effect.segments[0][3]
     ]
-    assert runs_taken == [delivery(b"1", b"2", b"3")]
+    assert runs_taken == [delivery(b"1", b"2", b"3", first_number=2)]
     gaps = [effect for effect in effects if isinstance(effect, ef.Report) and effect.kind == "gap"]
     assert gaps == [ef.Report("gap", PEER, 2)]  # the stranger is asked to resend
     assert node.counters["publications_received"] == 5
@@ -116,7 +117,7 @@ def test_messages_that_precede_their_senders_admission_are_not_acknowledged(is_b
         first = batch(DEFAULT_SCOPE, "room", (b"1",))
         frame = frame_from(OTHER, first, seq=3)
     node.receive(frame, 100, 0.3)
-    assert node.cluster.inbound.ack(OTHER) == Resend(1, 3, 0)
+    assert node.cluster.inbound.ack(OTHER) == FrameAck(1, 3, resend_from=0)
 
 
 @given(
@@ -232,7 +233,7 @@ def test_publications_in_order_take_the_fast_path() -> None:
             PEER, batch(DEFAULT_SCOPE, "room", (b"1",)), seq=2 + number, published=number
         )
         run = receive_in_order(node, frame, 100, 0.3)
-        assert run == delivery(b"1")
+        assert run == delivery(b"1", first_number=number)
 
 
 @pytest.mark.parametrize("earlier", ["age", "repeats"])
@@ -254,4 +255,4 @@ def test_frame_that_starts_with_a_long_push_inherits_nothing(earlier: str) -> No
     for part in slices(frame, 10):
         node.receive(part, 0 if part.part else 100, 0.3)
     delivered = [effect for effect in node.take() if isinstance(effect, ef.Deliver)]
-    assert delivered == [delivery(b"1")]
+    assert delivered == [delivery(b"1", first_number=published)]
