@@ -19,9 +19,9 @@ import pytest
 import zmq
 
 from crdtpubsub import Client, Config, Message, Node
-from crdtpubsub._protocol.wire.header import HEADER_BYTES, WIRE_VERSION, cluster_tag
+from crdtpubsub._protocol.wire.header import HEADER_BYTES, cluster_tag
 from crdtpubsub._protocol.wire.limits import FRAME_BYTES_MAX
-from crdtpubsub._protocol.wire.messages import Header
+from crdtpubsub._protocol.wire.messages import WIRE_VERSION, Header
 from crdtpubsub.names import NodeId
 from tests.support.coroutines import async_test
 from tests.support.frames import header_bytes

@@ -8,10 +8,12 @@ from collections import Counter
 from functools import partial
 from pathlib import Path
 
+from crdtpubsub._protocol.waits.digests import CatchUp
 from crdtpubsub._protocol.waits.removal import RemovalCall
 from crdtpubsub._protocol.wire.decode import decode
-from crdtpubsub._protocol.wire.messages import Ack, Digest, PipedPush, Probe
+from crdtpubsub._protocol.wire.messages import WIRE_VERSION, Ack, Digest, PipedPush, Probe
 from crdtpubsub._protocol.wire.pipe_entries import decode_entries
+from crdtpubsub.errors import ConfigError
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.sim import Weather
 from crdtpubsub.sim.pipes import PipedWorld, SimulatedPipes
@@ -77,6 +79,7 @@ class TracedWorld(PipedWorld):
         self.origin_s = 0.0  # the time that the output shows as 0
         self.shows_periodic = False
         self.has_pipes = False
+        self.of_another_version = set()  # the names of such nodes
         self.frames_to_lose = Counter()  # by the names of sender and receiver
         self._output = []
         self._waits = []  # (process, name of the call, whether it is done)
@@ -132,6 +135,8 @@ class TracedWorld(PipedWorld):
             self._log(arrow.join(route), *self.notation.records(frame.header, records))
         if is_lost:
             self.frames_to_lose[route] -= 1
+        elif len(self.of_another_version.intersection(route)) == 1:
+            super().send(link, data[:2] + bytes([WIRE_VERSION + 1]) + data[3:])
         else:
             super().send(link, data)
 
@@ -197,6 +202,11 @@ class Commands:
         for node in nodes:
             self._world.add_node(node)
 
+    def start_another_version(self, node):
+        """Start a node whose frames reach the others with another version, and theirs it."""
+        self._world.of_another_version.add(node)
+        self.start(node)
+
     def open_sharded(self, scope):
         """Open a sharded scope on all nodes. Later commands use it, and the output omits it."""
         self._scope = scope
@@ -232,6 +242,22 @@ class Commands:
     def lose_next_frame(self, sender, receiver):
         """Drop the next frame that the output shows between these nodes."""
         self._world.frames_to_lose[sender, receiver] += 1
+
+    def pause(self, node):
+        self._world.pause(self._process(node).index)
+
+    def met(self, node):
+        process = self._process(node)
+
+        def steps():
+            try:
+                yield from CatchUp(process.dispatcher).met(0, None)
+            except ConfigError:
+                self._world.log_event(process, "met(0) raises ConfigError")
+            else:
+                self._world.log_event(process, "met(0) is done")
+
+        process.call(steps())
 
     def join(self, node, channel, client, group=""):
         self._world.notation.name_mark(channel)
