@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from dataclasses import fields
 from pathlib import Path
 from typing import Final, get_args
 
 from crdtpubsub._protocol.engine.membership.peers import TRANSITIONS, PeerEvent, PeerState
-from crdtpubsub._protocol.wire.messages import Kind, Record
+from crdtpubsub._protocol.wire.batch import PackedBatch
+from crdtpubsub._protocol.wire.messages import Control
 
 DOCS: Final = Path(__file__).resolve().parents[2] / "docs"
 MESSAGE_ROW: Final = re.compile(r"^\| (\d+) \| `(\w+)` \|([^|]*)\|", re.MULTILINE)
@@ -46,11 +46,7 @@ def test_messages_equal_the_code() -> None:
         name: (int(number), tuple(re.findall(r"`(\w+)`", columns)))
         for number, name, columns in MESSAGE_ROW.findall(section("messages"))
     }
-    by_name = {kind.name.replace("_", "").lower(): int(kind) for kind in Kind}
+    kinds = {kind.__name__: kind for kind in get_args(Control)} | {"Batch": PackedBatch}
     assert documented == {
-        message.__name__: (
-            by_name[message.__name__.lower()],
-            tuple(field.name for field in fields(message)),
-        )
-        for message in get_args(Record)
+        name: (kind.__struct_config__.tag, kind.__struct_fields__) for name, kind in kinds.items()
     }
