@@ -38,7 +38,7 @@ from crdtpubsub._protocol.delivery.buffers.batch import entries_of
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.messaging.queue_groups import Grade, RoundRobin
 from crdtpubsub._protocol.wire.decode import Decoder
-from crdtpubsub._protocol.wire.encode import Encoder, frame
+from crdtpubsub._protocol.wire.encode import encode_record, encode_row, frame
 from crdtpubsub._protocol.wire.envelope import envelope_of
 from crdtpubsub._protocol.wire.header import cluster_tag, pack_ends, pack_header
 from crdtpubsub._protocol.wire.messages import MESSAGE, Deltas, Row
@@ -149,18 +149,17 @@ def payload_step(step: Callable[[Any], object], argument: object) -> tuple[float
 
 
 def publication_record() -> tuple[float, int]:
-    encoder = Encoder()
 
     def work() -> None:
         for _ in range(few(20_000)):
-            encoder.row(ROW)
+            encode_row(ROW)
 
     return timed(work, few(20_000))
 
 
 def publication_decode(batch: int) -> tuple[float, int]:
-    encoder, decoder = Encoder(), Decoder(TAG)
-    (entry,) = entries_of(encoder, [ROW] * batch, 0.0)
+    decoder = Decoder(TAG)
+    (entry,) = entries_of([ROW] * batch, 0.0)
     data = frame(HEADER, [entry.record])
     turns = max(1, few(20_000) // batch)
 
@@ -178,20 +177,19 @@ def deltas_of(seqs: int) -> tuple[list[Delta], int]:
 
 
 def delta_encode(seqs: int) -> tuple[float, int]:
-    encoder = Encoder()
     deltas, n = deltas_of(seqs)
 
     def work() -> None:
         for delta in deltas:
-            encoder.record(Deltas(DEFAULT_SCOPE, (delta,)))
+            encode_record(Deltas(DEFAULT_SCOPE, (delta,)))
 
     return timed(work, n)
 
 
 def delta_decode(seqs: int) -> tuple[float, int]:
-    encoder, decoder = Encoder(), Decoder(TAG)
+    decoder = Decoder(TAG)
     deltas, n = deltas_of(seqs)
-    frames = [frame(HEADER, [encoder.record(Deltas(DEFAULT_SCOPE, (delta,)))]) for delta in deltas]
+    frames = [frame(HEADER, [encode_record(Deltas(DEFAULT_SCOPE, (delta,)))]) for delta in deltas]
 
     def work() -> None:
         for data in frames:

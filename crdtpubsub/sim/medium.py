@@ -32,7 +32,6 @@ from typing import Any, Final
 from crdtpubsub._protocol.engine.events import LinkDown, LinkRefused, LinkUp
 from crdtpubsub._protocol.trips import SIMULATED_DIAL_TRIPS
 from crdtpubsub._protocol.wire.decode import cached_bodies
-from crdtpubsub._protocol.wire.encode import Encoder
 from crdtpubsub.sim.cpu import Cpu
 from crdtpubsub.sim.faults import CutMode, Weather
 from crdtpubsub.sim.process import REDIAL_MIN_S, Flight, Observer, Process, SimulatedLink
@@ -72,7 +71,6 @@ class Medium:
         self.trace: list[str] | None = [] if trace else None
         self.steps = 0  # how many scheduled actions have run
         self.bodies = cached_bodies()  # a cache of decoded frame bodies, which all processes share
-        self.encoder = Encoder()  # shared too, because its buffer has a quarter of a megabyte
         # The scheduled actions: a time, a serial number for ties, a function, and its arguments.
         self._heap: list[tuple[float, int, Callable[..., Any], tuple[Any, ...]]] = []
         self._next_serial = 0

@@ -16,7 +16,7 @@ from typing import Final, get_args
 from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
 
-from crdtpubsub._protocol.wire.encode import Encoder, frame
+from crdtpubsub._protocol.wire.encode import encode_record, frame
 from crdtpubsub._protocol.wire.header import HEADER_BYTES, cluster_tag
 from crdtpubsub._protocol.wire.messages import Frame, Record
 from tests.support.frames import header_bytes
@@ -61,8 +61,7 @@ def messages(number: int, many: int = EXAMPLES) -> dict[type[Record], list[Recor
 
 def encode(frame_: Frame) -> bytes:
     """Encode a frame as its sender would."""
-    encoder = Encoder()
-    return frame(header_bytes(frame_.header), [encoder.record(m) for m in frame_.records])
+    return frame(header_bytes(frame_.header), [encode_record(m) for m in frame_.records])
 
 
 @cache
@@ -76,7 +75,7 @@ def seeds(number: int, count: int = EXAMPLES) -> list[bytes]:
         if isinstance(each, Frame)
     ]
     single = [
-        frame(header, [Encoder().record(message)])
+        frame(header, [encode_record(message)])
         for of_kind in messages(number, count).values()
         for message in of_kind
     ]

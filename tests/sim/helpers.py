@@ -6,7 +6,8 @@ from typing import Any, Final
 
 import pytest
 
-from crdtpubsub._protocol.wire.encode import Encoder, frame
+from crdtpubsub._protocol.wire import encode
+from crdtpubsub._protocol.wire.encode import encode_record, frame
 from crdtpubsub._protocol.wire.messages import Header, Record
 from crdtpubsub.config import Config
 from crdtpubsub.names import NodeId
@@ -86,21 +87,21 @@ def inject(
     world: World, to: int, sender: NodeId, record: Record | bytes, seq: int = 10_000
 ) -> None:
     """Let node `to` receive a record as if `sender` had sent it."""
-    data = record if isinstance(record, bytes) else Encoder().record(record)
+    data = record if isinstance(record, bytes) else encode_record(record)
     header = Header(CLUSTER, sender, world.slots[to].node, 1, seq)
     world.slots[to].receive(frame(header_bytes(header), [data]))
 
 
 def sent_messages(monkeypatch: pytest.MonkeyPatch) -> list[Record]:
-    """Return a list that grows with each message that any node encodes."""
+    """Return a list that grows with each record that any node encodes, in its packed form."""
     sent: list[Record] = []
-    plain = Encoder.record
+    pack_fields = encode.pack_fields
 
-    def message(self: Encoder, m: Record) -> bytes:
-        sent.append(m)
-        return plain(self, m)
+    def pack_and_log(record: Record) -> bytes:
+        sent.append(record)
+        return pack_fields(record)
 
-    monkeypatch.setattr(Encoder, "record", message)
+    monkeypatch.setattr(encode, "pack_fields", pack_and_log)
     return sent
 
 

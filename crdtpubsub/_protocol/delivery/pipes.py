@@ -14,6 +14,7 @@ from crdtpubsub._protocol.delivery.buffers.sender import Sender
 from crdtpubsub._protocol.engine import effects as ef
 from crdtpubsub._protocol.engine import events as ev
 from crdtpubsub._protocol.engine.engine import Engine
+from crdtpubsub._protocol.wire.encode import encode_record
 from crdtpubsub._protocol.wire.messages import PipeProbe
 from crdtpubsub._protocol.wire.pipe_entries import (
     NO_FRAMES,
@@ -61,7 +62,7 @@ class PipeCarrier:
             case ef.PushToPipes():
                 self._push(effect)
             case ef.ProbePipe(endpoint, probe):
-                entry = encode_entry(self._sender.encoder.record(probe))
+                entry = encode_entry(encode_record(probe))
                 if self._ends.write_probe(endpoint, entry, probe.nonce):
                     self._send_on_links(ef.Send((endpoint,), probe))
                 else:
@@ -74,7 +75,7 @@ class PipeCarrier:
     def _push(self, push: ef.PushToPipes) -> None:
         sender = self._sender
         sender.seal()
-        record = sender.encoder.record(push.record)
+        record = encode_record(push.record)
         fits = len(record) <= RECORD_BYTES_MAX
         ranges = push.record.deltas[0].ranges
         written: list[str] = []

@@ -1,4 +1,7 @@
-"""Encoding of records, without validation. `__init__.py` describes the format."""
+"""Encoding of records, without validation. `__init__.py` describes the format.
+
+The caller must respect `limits.py`, or peers reject the frame.
+"""
 
 from __future__ import annotations
 
@@ -20,30 +23,25 @@ _U32: Final = 0xCE
 _BIN_32: Final = 0xC6
 
 
-class Encoder:
-    """Encodes records.
+def encode_record(record: Record) -> bytes:
+    """Encode `record`. Any number of frames can share the result."""
+    return pack_fields(packed_batch(record) if type(record) is Batch else record)
 
-    The caller must respect `_protocol/wire/limits.py`, or peers reject the frame.
-    """
 
-    def record(self, record: Record) -> bytes:
-        """Encode `record`. Any number of frames can share the result."""
-        return pack_fields(packed_batch(record) if type(record) is Batch else record)
-
-    def row(self, row: Row) -> bytes:
-        """Encode a `Batch` of one message without the cost of constructing the `Batch`."""
-        envelope, payload, headers, number, value = row
-        is_plain = envelope.kind == MESSAGE  # a plain message has no number and no value
-        return pack_fields(
-            PackedBatch(
-                (envelope.packed,),
-                (payload,),
-                (headers,) if headers else (),
-                () if is_plain else (number,),
-                () if is_plain else (value,),
-                (),  # the column `after`: no membership changes to merge first
-            )
+def encode_row(row: Row) -> bytes:
+    """Encode a `Batch` of one message without the cost of constructing the `Batch`."""
+    envelope, payload, headers, number, value = row
+    is_plain = envelope.kind == MESSAGE  # a plain message has no number and no value
+    return pack_fields(
+        PackedBatch(
+            (envelope.packed,),
+            (payload,),
+            (headers,) if headers else (),
+            () if is_plain else (number,),
+            () if is_plain else (value,),
+            (),  # the column `after`: no membership changes to merge first
         )
+    )
 
 
 def frame(header_bytes: bytes, records: Sequence[bytes]) -> bytes:

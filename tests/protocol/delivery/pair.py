@@ -15,7 +15,7 @@ from crdtpubsub._protocol.engine.messaging.accounting import Inbound
 from crdtpubsub._protocol.wire import messages as msg
 from crdtpubsub._protocol.wire.assembly import Assemblies
 from crdtpubsub._protocol.wire.decode import Decoder
-from crdtpubsub._protocol.wire.encode import Encoder
+from crdtpubsub._protocol.wire.encode import encode_record
 from crdtpubsub._protocol.wire.envelope import envelope_of
 from crdtpubsub.config import Config
 from crdtpubsub.names import NodeId
@@ -44,7 +44,7 @@ class Publisher:
             set_alarm=lambda _at: None,
         )
         self.sender = Sender(
-            self.engine, nullcontext(), CLUSTER, Encoder(), lambda: self.now, unreported_outbound()
+            self.engine, nullcontext(), CLUSTER, lambda: self.now, unreported_outbound()
         )
         self.count = 0
         self.blockers: list[str] = []  # the queues that `publish` was to wait for
@@ -63,7 +63,7 @@ class Publisher:
         self.count += count
         envelope = envelope_of(msg.MESSAGE, "s", "c", max_age_ms=max_age_ms)
         rows: list[msg.Row] = [(envelope, (b"%d" % x).ljust(size), {}, 0, 0) for x in numbers]
-        (entry,) = entries_of(self.sender.encoder, rows, self.now)
+        (entry,) = entries_of(rows, self.now)
         return numbers, entry
 
     def publish(self, *to: Peer, size: int = 0, count: int = 1, max_age_ms: int = 0) -> range:
@@ -163,7 +163,7 @@ class Peer:
 
     def probe(self) -> None:
         """Send a probe, which reveals the loss of the last frames."""
-        self.sender.put_urgent(self.endpoint, Encoder().record(msg.AckRequest()))
+        self.sender.put_urgent(self.endpoint, encode_record(msg.AckRequest()))
         self.exchange()
 
     def settle(self) -> None:

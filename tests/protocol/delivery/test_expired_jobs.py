@@ -8,7 +8,6 @@ from crdtpubsub._protocol.delivery.buffers.batch import entries_of
 from crdtpubsub._protocol.delivery.buffers.entry import QueueEntry
 from crdtpubsub._protocol.delivery.buffers.held import Held
 from crdtpubsub._protocol.engine.effects import Report
-from crdtpubsub._protocol.wire.encode import Encoder
 from crdtpubsub._protocol.wire.envelope import NO_HEADERS, envelope_of
 from crdtpubsub._protocol.wire.messages import CONFIRMED, MESSAGE
 from crdtpubsub.names import NodeId
@@ -30,7 +29,7 @@ def mixed_entries() -> list[QueueEntry]:
         (CONFIRMED, "mails", "ann", "workers"),
     ]
     envelopes = [envelope_of(kind, "default", *to, max_age_ms=100) for kind, *to in receivers]
-    return entries_of(Encoder(), [(to, b"1", NO_HEADERS, 0, 0) for to in envelopes], since=0.0)
+    return entries_of([(to, b"1", NO_HEADERS, 0, 0) for to in envelopes], since=0.0)
 
 
 @pytest.mark.parametrize("buffer", ["outbox", "held"])

@@ -16,7 +16,7 @@ from crdtpubsub._protocol.delivery.buffers.batch import BATCH_BYTES_MAX
 from crdtpubsub._protocol.delivery.buffers.entry import MESSAGES, QueueEntry, publications_in
 from crdtpubsub._protocol.delivery.buffers.outbox import URGENT_BYTES_MAX, URGENT_MAX, Outbox
 from crdtpubsub._protocol.delivery.buffers.window import WINDOW_MIN_BYTES
-from crdtpubsub._protocol.wire.encode import Encoder, chunk
+from crdtpubsub._protocol.wire.encode import chunk, encode_record
 from crdtpubsub._protocol.wire.messages import Age
 from crdtpubsub.names import NodeId
 from tests.protocol.delivery.helpers import gossip, publication, unbound_outbox
@@ -40,7 +40,7 @@ def next_records(box: Outbox, frame_bytes: int, now: float) -> tuple[list[bytes]
 
 
 def age(waited_ms: int) -> bytes:
-    return Encoder().record(Age(waited_ms, 0))
+    return encode_record(Age(waited_ms, 0))
 
 
 class SimulatedLink:

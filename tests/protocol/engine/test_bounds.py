@@ -11,7 +11,7 @@ from crdtpubsub._protocol.engine import events as ev
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.membership.handshake import OWN_ADDRESSES_MAX
 from crdtpubsub._protocol.wire import messages as msg
-from crdtpubsub._protocol.wire.encode import Encoder
+from crdtpubsub._protocol.wire.encode import encode_record
 from crdtpubsub._protocol.wire.limits import FRAME_BYTES_MAX
 from crdtpubsub._protocol.wire.messages import ANYBODY, NodeInfo
 from crdtpubsub.config import Config
@@ -128,7 +128,7 @@ def test_welcome_fits_into_a_frame_for_any_known_nodes() -> None:
     ]
     (welcome,) = welcomes
     assert 0 < len(welcome.known) < 60
-    assert len(Encoder().record(welcome)) < FRAME_BYTES_MAX
+    assert len(encode_record(welcome)) < FRAME_BYTES_MAX
 
 
 def test_owner_at_the_member_limit_gets_no_more() -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from crdtpubsub._protocol.wire.encode import Encoder
+from crdtpubsub._protocol.wire import encode
 from crdtpubsub._protocol.wire.messages import FrameAck
 from tests.protocol.traces.script import TRACES, run_script
 
@@ -29,14 +29,14 @@ def test_trace_is_unchanged(path):
 
 
 def test_changed_record_shows_as_a_readable_diff(monkeypatch):
-    encode = Encoder.record
+    pack_fields = encode.pack_fields
 
-    def encode_with_bug(encoder, record):
+    def encode_with_bug(record):
         if isinstance(record, FrameAck) and (returns := record.returns):
             record = replace(record, returns=replace(returns, first=returns.first + 1))
-        return encode(encoder, record)
+        return pack_fields(record)
 
-    monkeypatch.setattr(Encoder, "record", encode_with_bug)
+    monkeypatch.setattr(encode, "pack_fields", encode_with_bug)
     lines = difference(HERE / "returned_job.txt").splitlines()
     assert "-    10 ms  B -> A  FrameAck(returns=(first=#0 bitmap=0b1))" in lines
     assert "+    10 ms  B -> A  FrameAck(returns=(first=#1 bitmap=0b1))" in lines

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgpack
 
 from crdtpubsub._protocol.wire.decode import decode
-from crdtpubsub._protocol.wire.encode import Encoder, frame
+from crdtpubsub._protocol.wire.encode import encode_record, frame
 from crdtpubsub._protocol.wire.envelope import envelope_of
 from crdtpubsub._protocol.wire.errors import FrameError
 from crdtpubsub._protocol.wire.header import cluster_tag
@@ -22,8 +22,7 @@ INVITATION = envelope_of(INVITE, "default", "jobs", "ann", "workers")
 
 
 def encode(frame_: Frame) -> bytes:
-    encoder = Encoder()
-    return frame(header_bytes(frame_.header), [encoder.record(m) for m in frame_.records])
+    return frame(header_bytes(frame_.header), [encode_record(m) for m in frame_.records])
 
 
 def tag(kind: type) -> int:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from crdtpubsub._protocol.wire import assembly
 from crdtpubsub._protocol.wire.assembly import Assemblies
 from crdtpubsub._protocol.wire.decode import Decoder
-from crdtpubsub._protocol.wire.encode import Encoder, chunk, frame
+from crdtpubsub._protocol.wire.encode import chunk, encode_record, frame
 from crdtpubsub._protocol.wire.header import cluster_tag
 from crdtpubsub._protocol.wire.messages import (
     Batch,
@@ -61,7 +61,7 @@ def said(text: str = "hello " * 10) -> Batch:
 
 
 def cut(message: Record, number: int = 0, *, each: int = 7) -> list[bytes]:
-    record = Encoder().record(message)
+    record = encode_record(message)
     return [
         chunk(number, len(record), at, record[at : at + each]) for at in range(0, len(record), each)
     ]
@@ -84,7 +84,7 @@ def test_records_come_back_whole_and_in_order(lengths: list[int], each: int) -> 
     parts = [part for n, message in enumerate(told) for part in cut(message, n, each=each)]
     for part in parts:
         for by in (HER, HIM):
-            got = receiver.hears(Encoder().record(Probe(1)), part, by=by)
+            got = receiver.hears(encode_record(Probe(1)), part, by=by)
             assert got[0] == Probe(1)
             heard[by] += got[1:]
     assert heard == {HER: told, HIM: told}
@@ -109,7 +109,7 @@ def test_new_link_ends_the_messages_begun_on_the_old_one() -> None:
     receiver = Receiver()
     first, second, *rest = cut(said())
     assert receiver.hears(first) == ()
-    assert receiver.hears(Encoder().record(Probe(1)), link=2) == (Probe(1),)
+    assert receiver.hears(encode_record(Probe(1)), link=2) == (Probe(1),)
     assert (len(receiver.assemblies), receiver.assemblies.bytes) == (0, 0)
     assert receiver.counts == {"assemblies_dropped": 1}
     for part in (second, *rest):
@@ -194,7 +194,7 @@ def test_chunks_for_another_node_are_ignored() -> None:
     assert len(receiver.assemblies) == 0
 
 
-@pytest.mark.parametrize("rubbish", [b"\xc1", b"\x90", Encoder().record(Chunk(1, 9, 0, b"x"))])
+@pytest.mark.parametrize("rubbish", [b"\xc1", b"\x90", encode_record(Chunk(1, 9, 0, b"x"))])
 def test_chunks_of_an_invalid_message_raise_and_leave_nothing(rubbish: bytes) -> None:
     receiver = Receiver()
     with pytest.raises(WireError):

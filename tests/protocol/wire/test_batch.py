@@ -4,7 +4,7 @@ import pytest
 
 from crdtpubsub._protocol.wire import batch
 from crdtpubsub._protocol.wire import messages as msg
-from crdtpubsub._protocol.wire.encode import Encoder, frame
+from crdtpubsub._protocol.wire.encode import encode_record, frame
 from crdtpubsub._protocol.wire.envelope import REPLY_ENVELOPE, envelope_of
 from tests.protocol.wire.samples import HEADER, INVITATION, PRICES, raw, refused, tag
 from tests.support.frames import header_bytes
@@ -50,7 +50,7 @@ def test_malformed_column_is_refused(column, value):
 def test_densest_batches_are_accepted(to, count, headers):
     numbers = [0] * count if to.kind else ()
     column = [headers] * count if headers else ()
-    record = Encoder().record(msg.Batch([to], [b""] * count, column, numbers, numbers))
+    record = encode_record(msg.Batch([to], [b""] * count, column, numbers, numbers))
     records = [record] * min(300_000 // len(record), 65_536 // count)
     assert not refused(frame(header_bytes(HEADER), records))
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from crdtpubsub._crdt.delta import Delta
 from crdtpubsub._protocol.wire.decode import BODIES_MAX, Decoder, cached_bodies, decode
-from crdtpubsub._protocol.wire.encode import Encoder, frame
+from crdtpubsub._protocol.wire.encode import encode_record, frame
 from crdtpubsub._protocol.wire.errors import FrameError
 from crdtpubsub._protocol.wire.header import HEADER_BYTES, cluster_tag
 from crdtpubsub._protocol.wire.messages import (
@@ -32,8 +32,7 @@ HEADER = Header(CLUSTER, A, B, 7, 1)
 
 
 def _encode(said: Frame) -> bytes:
-    encoder = Encoder()
-    return frame(header_bytes(said.header), [encoder.record(m) for m in said.records])
+    return frame(header_bytes(said.header), [encode_record(m) for m in said.records])
 
 
 @pytest.mark.slow

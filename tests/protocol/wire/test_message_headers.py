@@ -3,7 +3,7 @@
 import pytest
 
 from crdtpubsub._protocol.wire.decode import ONE_RECORD, Decoder
-from crdtpubsub._protocol.wire.encode import Encoder
+from crdtpubsub._protocol.wire.encode import encode_record
 from crdtpubsub._protocol.wire.envelope import envelope_of
 from crdtpubsub._protocol.wire.errors import FrameError
 from crdtpubsub._protocol.wire.limits import (
@@ -23,7 +23,7 @@ CLUSTER = bytes(8)  # only the header of a frame names it
 def encoded(headers, payload=b""):
     name = "n" * 255
     envelope = envelope_of(MESSAGE, name, name, name, name, key=bytes(KEY_BYTES_MAX))
-    return ONE_RECORD + Encoder().record(Batch((envelope,), (payload,), (headers,), (), ()))
+    return ONE_RECORD + encode_record(Batch((envelope,), (payload,), (headers,), (), ()))
 
 
 def test_longest_headers_and_payload_fit_into_a_record():

@@ -18,7 +18,7 @@ from crdtpubsub._protocol.engine.membership.peers import PeerState
 from crdtpubsub._protocol.engine.messaging.accounting import numbered
 from crdtpubsub._protocol.wire import messages as msg
 from crdtpubsub._protocol.wire.decode import Decoder
-from crdtpubsub._protocol.wire.encode import Encoder, frame
+from crdtpubsub._protocol.wire.encode import encode_record, frame
 from crdtpubsub._protocol.wire.header import cluster_tag
 from crdtpubsub._runtime.clients.mailbox import ClientOptions, Mailbox
 from crdtpubsub._runtime.io import thread as loop
@@ -81,8 +81,7 @@ class SteppedNode:
         header = msg.Header(TAG, PEER, to or self.runtime.status.id, 1, self._seq, published)
         self._seq += 1
         self._published += sum(map(numbered, messages))
-        encoder = Encoder()
-        return FrameIn(frame(header_bytes(header), list(map(encoder.record, messages))))
+        return FrameIn(frame(header_bytes(header), list(map(encode_record, messages))))
 
     def join(self, channel: str) -> Mailbox:
         """Open a client in `channel`, and return its mailbox."""

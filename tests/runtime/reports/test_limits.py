@@ -19,7 +19,7 @@ from crdtpubsub._protocol.engine.membership.allowance import BURST
 from crdtpubsub._protocol.engine.replication import scopes
 from crdtpubsub._protocol.wire import assembly
 from crdtpubsub._protocol.wire import messages as msg
-from crdtpubsub._protocol.wire.encode import chunk, frame
+from crdtpubsub._protocol.wire.encode import chunk, encode_record, frame
 from crdtpubsub._protocol.wire.header import cluster_tag
 from crdtpubsub._protocol.wire.messages import ANYBODY, Header, NodeInfo
 from crdtpubsub._transport import accept
@@ -143,7 +143,7 @@ outboxes_full = dropped_gossip  # as one outbox may hold 16 MiB, and all togethe
 
 async def dropped_urgent(here: Node, there: Node) -> str:
     core = core_of(here)
-    record = core.sender.encoder.record(msg.Ack(1, engine_of(here).info))
+    record = encode_record(msg.Ack(1, engine_of(here).info))
     with core.lock:
         for _ in range(URGENT_MAX + 1):
             core.sender.put_urgent(there.endpoint, record)

@@ -10,7 +10,7 @@ import pytest
 
 from crdtpubsub._crdt.delta import Delta
 from crdtpubsub._protocol.wire.decode import Decoder
-from crdtpubsub._protocol.wire.encode import Encoder, frame
+from crdtpubsub._protocol.wire.encode import encode_record, frame
 from crdtpubsub._protocol.wire.messages import Deltas, Header, NodeInfo, Nodes
 from crdtpubsub.config import Config
 from crdtpubsub.names import NodeId
@@ -271,7 +271,7 @@ def test_every_sent_message_decodes_to_itself(monkeypatch: pytest.MonkeyPatch) -
     assert {"Hello", "Welcome", "Probe", "Ack", "Deltas", "Digest", "Pull"} <= kinds
     header = header_bytes(Header(CLUSTER, NodeId("a" * 32), NodeId("b" * 32), 1, 0))
     for message in list(said):
-        data = frame(header, [Encoder().record(message)])
+        data = frame(header, [encode_record(message)])
         assert Decoder(CLUSTER).decode(data).records == (message,)
 
 

@@ -32,7 +32,7 @@ from crdtpubsub._protocol.delivery.buffers.entry import (
 from crdtpubsub._protocol.engine.messaging.returns import is_returnable
 from crdtpubsub._protocol.wire.batch import BATCH_PREFIX
 from crdtpubsub._protocol.wire.decode import ONE_RECORD, Decoder
-from crdtpubsub._protocol.wire.encode import Encoder
+from crdtpubsub._protocol.wire.encode import encode_record, encode_row
 from crdtpubsub._protocol.wire.envelope import ANSWER_ENVELOPE, DISCARD_ENVELOPE, NO_HEADERS
 from crdtpubsub._protocol.wire.limits import BATCH_ROWS_MAX
 from crdtpubsub._protocol.wire.messages import (
@@ -113,9 +113,7 @@ class OpenBatch:
     entries: list[tuple[NodeId | None, QueueEntry]] | None = None
     """The result of `encode`. `seal` removes each entry from the end once it has queued it."""
 
-    def encode(
-        self, encoder: Encoder, count: int, since: float
-    ) -> list[tuple[NodeId | None, QueueEntry]]:
+    def encode(self, count: int, since: float) -> list[tuple[NodeId | None, QueueEntry]]:
         """Encode the first `count` items, and the messages for the replay log.
 
         Later items come from publishers without the lock, which handle them when they see `closed`.
@@ -130,14 +128,14 @@ class OpenBatch:
         for nodes, rows in self.by_link(count):
             if not nodes:  # no known node gets these rows; the next loop handles the replay log
                 continue
-            for index, entry in enumerate(entries_of(encoder, rows, since)):
+            for index, entry in enumerate(entries_of(rows, since)):
                 if receivers is not None:
                     entry.serial = serial
                     entry.split_from = receivers, index * BATCH_ROWS_MAX
                 entries += [(node_id, entry) for node_id in nodes]
         for audience, items in groupby(self.for_replay, key=itemgetter(0)):
             rows = [row for _, row in items]
-            for entry in entries_of(encoder, rows, since):
+            for entry in entries_of(rows, since):
                 entries.append((None, Unrouted(entry, audience)))
         entries.reverse()
         return entries
@@ -185,13 +183,13 @@ def headers_bytes(headers: dict[str, str]) -> int:
     return size_bytes
 
 
-def entry_of(encoder: Encoder, row: Row, since: float, after: tuple[Delta, ...] = ()) -> QueueEntry:
+def entry_of(row: Row, since: float, after: tuple[Delta, ...] = ()) -> QueueEntry:
     """Encode one message. `after` has the membership changes that its receiver merges first."""
     envelope, payload, headers, number, _ = row
     if after:
-        record = encoder.record(Batch((envelope,), (payload,), (headers,), after=after))
+        record = encode_record(Batch((envelope,), (payload,), (headers,), after=after))
     else:
-        record = encoder.row(row)
+        record = encode_row(row)
     entry = QueueEntry(record, MESSAGES, since)
     entry.messages = 1
     kind = envelope.kind
@@ -207,10 +205,10 @@ def entry_of(encoder: Encoder, row: Row, since: float, after: tuple[Delta, ...] 
     return entry
 
 
-def entries_of(encoder: Encoder, rows: Sequence[Row], since: float) -> list[QueueEntry]:
+def entries_of(rows: Sequence[Row], since: float) -> list[QueueEntry]:
     """Encode many messages in each record: four times as fast as one record for each."""
     if len(rows) == 1:
-        return [entry_of(encoder, rows[0], since)]
+        return [entry_of(rows[0], since)]
     entries: list[QueueEntry] = []
     for start in range(0, len(rows), BATCH_ROWS_MAX):
         part = rows[start : start + BATCH_ROWS_MAX]
@@ -233,7 +231,7 @@ def entries_of(encoder: Encoder, rows: Sequence[Row], since: float) -> list[Queu
             values = [*map(_VALUE_OF, part)]
         batch = Batch(envelopes, payloads, headers if any(headers) else (), numbers, values)
 
-        entry = QueueEntry(encoder.record(batch), MESSAGES, since)
+        entry = QueueEntry(encode_record(batch), MESSAGES, since)
         entry.messages = count
         if has_one_envelope:
             entry.publications = count if first.kind in PUBLISHED else 0

@@ -36,6 +36,7 @@ from crdtpubsub._protocol.delivery.responses.backlog import is_unacknowledged
 from crdtpubsub._protocol.engine.effects import Answered
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.replication.scopes import ScopeState
+from crdtpubsub._protocol.wire.encode import encode_record
 from crdtpubsub._protocol.wire.messages import Removal
 from crdtpubsub.names import DECLARATION, NodeId
 
@@ -158,7 +159,7 @@ class Removals:
             self._send(scope, owner, ranges, follows_messages=True)
 
     def _send(self, scope: str, owner: NodeId, ranges: Ranges, *, follows_messages: bool) -> None:
-        record = self._queues.encoder.record(Removal(scope, ranges))
+        record = encode_record(Removal(scope, ranges))
         entry = RemovalEntry(record, self._queues.clock(), scope, ranges)
         entry.follows_messages = follows_messages
         self._admission.put_unlimited(owner, entry)

@@ -112,9 +112,9 @@ class Forwarder:
             for envelope, job in zip(envelopes, run, strict=True)
         ]
         if first.after:
-            entry = entry_of(sender.encoder, rows[0], first.since, first.after)
+            entry = entry_of(rows[0], first.since, first.after)
         else:
-            (entry,) = entries_of(sender.encoder, rows, first.since)
+            (entry,) = entries_of(rows, first.since)
         for backlog in sender.outbound.backlogs:
             backlog.on_job_moved(owner, first.since)
         sender.seal()

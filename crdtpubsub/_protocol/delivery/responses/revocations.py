@@ -23,6 +23,7 @@ from crdtpubsub._protocol.delivery.buffers.entry import MESSAGES, QueueEntry
 from crdtpubsub._protocol.delivery.buffers.queues import Queues
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.engine.engine import Engine
+from crdtpubsub._protocol.wire.encode import encode_row
 from crdtpubsub._protocol.wire.envelope import NO_HEADERS, envelope_of
 from crdtpubsub._protocol.wire.messages import INVITE, REVOKE
 from crdtpubsub.names import NodeId
@@ -97,7 +98,7 @@ class Revocations:
         envelope = envelope_of(INVITE, *membership)
         payload = b""
         row = envelope, payload, NO_HEADERS, self._next_number(), REVOKE
-        record = self._queues.encoder.row(row)
+        record = encode_row(row)
         entry = QueueEntry(record, MESSAGES, self._queues.clock(), messages=1)
         entry.publications = 1 if reports_loss else 0  # only a publication is reported as lost
         self._admission.put_unlimited(owner, entry)

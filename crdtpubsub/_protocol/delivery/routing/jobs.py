@@ -258,7 +258,7 @@ class Jobs:
             client, owner = member
             is_local = owner == self._engine.me
             if sender.has_buffer(owner):
-                entry = entry_of(sender.encoder, self.assign(row, group, member), since, after)
+                entry = entry_of(self.assign(row, group, member), since, after)
                 if returned_by:
                     entry = MovedJob(entry, returned_by)
                     for backlog in sender.outbound.backlogs:
@@ -367,7 +367,7 @@ class Jobs:
                     moving.append((row, entry, batch.after))
                 else:
                     rows.append(row)
-            staying[entry] = entries_of(sender.encoder, rows, entry.since)
+            staying[entry] = entries_of(rows, entry.since)
         # Remove the jobs before forwarding them. An interrupt then loses jobs, which `finally`
         # reports, but never duplicates one.
         held.replace(staying)

@@ -350,12 +350,11 @@ class LateRouting:
                 elif eligible or group in audience.promised_groups:  # a worker should have got it
                     stream = self._sender.outbound.stream(node_ids[0])
                     self._sender.outbound.lose(stream, unsent=[stand_in(1, entry.since)])
-        encoder = self._sender.encoder
         for node_id, rows in rows_of.items():
             if batch.after:  # only a record of one message can carry the changes of a token
-                successors = [entry_of(encoder, row, entry.since, batch.after) for row in rows]
+                successors = [entry_of(row, entry.since, batch.after) for row in rows]
             else:
-                successors = entries_of(encoder, rows, entry.since)
+                successors = entries_of(rows, entry.since)
             # If its jobs are returned, they must rank before later ones with the same time.
             for successor in successors if batch.after else successors[:1]:
                 successor.serial = entry.serial

@@ -102,7 +102,7 @@ class ReturnedMessages:
             elif offsets:
                 for offset in reversed(offsets):
                     del rows[offset]
-                staying[entry] = entries_of(self._sender.encoder, rows, entry.since)
+                staying[entry] = entries_of(rows, entry.since)
             if entry in staying and number < stream.sent_max:
                 self._outbound.count_as_acknowledged(stream, entry, staying[entry])
         held.replace(staying)

@@ -16,7 +16,7 @@ from crdtpubsub._protocol.engine import events as ev
 from crdtpubsub._protocol.engine.membership import absent_dials, admission
 from crdtpubsub._protocol.engine.membership.peers import PeerEvent, PeerView
 from crdtpubsub._protocol.wire import messages as msg
-from crdtpubsub._protocol.wire.encode import Encoder
+from crdtpubsub._protocol.wire.encode import encode_record
 from crdtpubsub._protocol.wire.envelope import envelope_of
 from crdtpubsub.names import DEFAULT_SCOPE
 from tests.protocol.delivery.helpers import unreported_outbound
@@ -46,7 +46,7 @@ def node():
 
 @pytest.fixture
 def sender(node):
-    sender = Sender(node, nullcontext(), CLUSTER, Encoder(), lambda: 0.2, unreported_outbound())
+    sender = Sender(node, nullcontext(), CLUSTER, lambda: 0.2, unreported_outbound())
     sender.hold(OTHER)
     return sender
 
@@ -56,7 +56,7 @@ def test_removal_for_it_outlasts_the_hold(node, sender):
     removals.ask_owner(DEFAULT_SCOPE, OTHER, (1, 2))
     sender.give_up(OTHER)
     (kept,) = sender.outbound.stream(OTHER).removals
-    assert kept.record == Encoder().record(msg.Removal(DEFAULT_SCOPE, (1, 2)))
+    assert kept.record == encode_record(msg.Removal(DEFAULT_SCOPE, (1, 2)))
 
 
 def test_invitation_for_it_can_be_revoked(node, sender):
