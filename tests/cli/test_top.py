@@ -307,6 +307,8 @@ def test_terminal_shows_markup_in_names_as_text(monkeypatch, capsys):
     monkeypatch.delenv("NO_COLOR", raising=False)
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     monkeypatch.setattr(sys.stdout, "fileno", lambda: 1)
+    # For an old console of Windows, rich calls the system instead of writing escape sequences.
+    monkeypatch.setattr("rich.console.detect_legacy_windows", lambda: False)
     monkeypatch.setattr(os, "get_terminal_size", lambda _: (200, 24))
     draw(crowded("[/b]:cat:\x1b[5m", "[red]host"), "default")
     drawn = capsys.readouterr().out
