@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from crdtpubsub._crdt.delta import PLAIN, Delta, Extra
+from crdtpubsub._crdt.delta import PLAIN, Delta, Extra, shared_extra
 from crdtpubsub._protocol.wire.errors import bad, refuse
 from crdtpubsub._protocol.wire.fields import check_inside, check_name, check_node_id, check_ranges
 from crdtpubsub._protocol.wire.limits import META_BYTES_MAX, U32_MAX
@@ -76,17 +76,26 @@ def _share_names(entries: dict[str, dict[str, int]]) -> None:
 
 
 def _check_extras(extras: dict[int, Extra], live: set[int]) -> None:
+    """Check the extras, and let equal ones share an object where that is cheap."""
     if not live.issuperset(extras):
         refuse("an extra of a sequence number that is not listed")
-    for extra in extras.values():
-        traits = extra.traits
-        if not 0 <= extra.version <= U32_MAX:
-            bad("version", extra.version)
-        if len(extra.meta) > META_BYTES_MAX:
-            refuse(f"metadata beyond {META_BYTES_MAX} bytes")
-        if extra.group:
-            check_name("queue group", extra.group)
-        if traits.is_pattern and traits.visible:
-            refuse("a pattern that is visible")
-        if extra == PLAIN:  # senders omit it
-            refuse("an extra that says nothing")
+    previous = None
+    for seq, extra in extras.items():
+        if previous is None or extra != previous:  # neighbours in a burst are often equal
+            _check_extra(extra)
+            has_only_traits = not (extra.version or extra.group or extra.meta)
+            previous = shared_extra(extra.traits) if has_only_traits else extra
+        extras[seq] = previous
+
+
+def _check_extra(extra: Extra) -> None:
+    if not 0 <= extra.version <= U32_MAX:
+        bad("version", extra.version)
+    if len(extra.meta) > META_BYTES_MAX:
+        refuse(f"metadata beyond {META_BYTES_MAX} bytes")
+    if extra.group:
+        check_name("queue group", extra.group)
+    if extra.traits.is_pattern and extra.traits.visible:
+        refuse("a pattern that is visible")
+    if extra == PLAIN:  # senders omit it
+        refuse("an extra that says nothing")

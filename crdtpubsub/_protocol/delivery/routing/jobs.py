@@ -123,7 +123,8 @@ class Jobs:
         router = self._scopes[message.scope].router
         sender = self._sender
         excluded = () if message.exclude is None else message.excluded
-        if worker := self._waiting.first_worker(message, group, excluded):
+        may_wait = self._waiting.pools or router.has_prefetch(message.channel, group)  # saves calls
+        if may_wait and (worker := self._waiting.first_worker(message, group, excluded)):
             return self._wait_for_offer(message, group, after, worker)
         first_refusal: Pick | None = None
         self._size_bytes = len(message.payload)
