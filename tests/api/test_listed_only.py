@@ -126,7 +126,7 @@ async def test_thousands_of_idle_clients_take_little_memory(
 
 
 @async_test
-async def test_requests_skip_clients_without_a_queue_after_one_refusal_of_each_node() -> None:
+async def test_requests_skip_clients_without_a_queue() -> None:
     async with nodes(3) as (here, there, far):
         for node in (here, there, far):
             await node.join_many(("room", node.client(max_pending=0)) for _ in range(50))
@@ -141,7 +141,7 @@ async def test_requests_skip_clients_without_a_queue_after_one_refusal_of_each_n
         serving = [asyncio.create_task(serve(worker)) for worker in workers]
         replies = [await here.request("room", "?", timeout=WAIT_S) for _ in range(20)]
         assert {reply.data for reply in replies} == {worker.client.id for worker in workers}
-        assert here.stats().counters["requests"] <= 20 + 3
+        assert here.stats().counters["requests"] == 20
         for worker in workers:
             await worker.close()
         await asyncio.gather(*serving)

@@ -24,9 +24,8 @@ channels = st.sampled_from(CHANNELS)
 clients = st.sampled_from(CLIENTS)
 groups = st.sampled_from(("", "g", "h"))
 metas = st.sampled_from((None, b"", b"1", b"2"))
-traits = st.sampled_from(
-    (USUAL, USUAL, INVISIBLE, PATTERN, Traits(has_queue=False), Traits(has_prefetch=True))
-)
+TRAITS = (USUAL, USUAL, INVISIBLE, PATTERN, Traits(has_queue=False), Traits(has_prefetch=True))
+traits = st.sampled_from(TRAITS)
 
 
 def flatten(seqs: set[int]) -> Ranges:

@@ -11,7 +11,7 @@ from typing import Any
 
 from crdtpubsub._crdt.intervals import Ranges
 from tests.crdt.machine import MembersAgainstTextbook
-from tests.crdt.strategies import CHANNELS, CLIENTS, REPLICAS, flatten
+from tests.crdt.strategies import CHANNELS, CLIENTS, REPLICAS, TRAITS, flatten
 
 WEIGHTS = {
     "join_or_update": 8,
@@ -58,6 +58,7 @@ def walk(make: type[MembersAgainstTextbook], seed: int, steps: int = 60) -> None
                         "client": rng.choice(CLIENTS),
                         "group": rng.choice(("", "g")),
                         "meta": rng.choice((None, b"1", b"2")),
+                        "traits": rng.choice(TRAITS),
                     }
                 case "leave":
                     arguments = {

@@ -1,11 +1,13 @@
-"""Names of members, which a node holds by the hundred thousand."""
+"""Names and extras of members, which a node holds by the hundred thousand."""
 
 from __future__ import annotations
 
 import sys
 from uuid import uuid4
 
-from crdtpubsub._crdt.delta import Delta
+import pytest
+
+from crdtpubsub._crdt.delta import Delta, Extra, Traits
 from crdtpubsub._protocol.wire import deltas as module
 from crdtpubsub._protocol.wire.messages import Deltas, Frame
 from tests.protocol.wire.samples import HEADER, A, encode, outcome
@@ -32,3 +34,38 @@ def test_client_ids_are_shared_between_channels_and_bounded() -> None:
     for at in range(0, 3 * module.CLIENTS_MAX, 100):
         read(*[f"client-{n}" for n in range(at, at + 100)])
         assert len(module._clients) <= module.CLIENTS_MAX + 100
+
+
+def with_extras(*extras: Extra) -> Frame | None:
+    by_seq = dict(enumerate(extras, 1))
+    entries = {"room": {f"client-{seq}": seq for seq in by_seq}}
+    record = Deltas("s", (Delta(A, (1, len(extras) + 1), entries, by_seq),))
+    return outcome(encode(Frame(HEADER, (record,))))
+
+
+def test_equal_extras_share_one_object() -> None:
+    tab = Extra(traits=Traits(has_queue=False))
+    worker = Extra(group="workers")
+    sent = tab, worker, worker, tab
+    received = [*with_extras(*sent).records[0].deltas[0].extras.values()]
+    assert received == [*sent]
+    assert received[0] is received[3]
+    assert received[1] is received[2]
+
+
+@pytest.mark.parametrize(
+    "invalid",
+    [
+        Extra(),
+        Extra(version=-1),
+        Extra(version=2**32),
+        Extra(group="a\nb"),
+        Extra(meta=bytes(4097)),
+        Extra(traits=Traits(visible=True, is_pattern=True)),
+    ],
+    ids=["plain", "negative version", "large version", "group", "metadata", "visible pattern"],
+)
+def test_invalid_extra_is_refused_also_after_valid_ones(invalid: Extra) -> None:
+    valid = Extra(group="workers")
+    assert with_extras(invalid) is None
+    assert with_extras(valid, valid, invalid) is None
