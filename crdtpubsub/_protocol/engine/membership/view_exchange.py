@@ -121,14 +121,13 @@ class ViewExchange:
         if not self._doubts.keeps_log or now < self._poll_at:
             return
         self._poll_at = now + (now - self._discovery.started_at) * POLL_SHARE
-        seeds = self._seeds_to_poll(now)
+        cluster.send(self._seeds_to_poll(now), ViewRequest(needs_complete=True))
         others = set(self._discovery.peers_behind_seeds())
         rows = [x for x in self._doubts.unanswered() if x.key.reason is not Reason.BEHIND_SEED]
         if any(row.evidence is Evidence.NAMED and row.wait is Wait.OVERDUE for row in rows):
             peers = [peer.node for peer in cluster.reachable()]
             others.update(cluster.rng.sample(peers, min(1, len(peers))))  # whom has it hidden?
-        cluster.send(seeds, ViewRequest(needs_complete=True))
-        cluster.send(others.difference(seeds), ViewRequest())
+        cluster.send(others, ViewRequest())
         if any(row.is_absent for row in rows):
             absent_dials.ask_a_peer(cluster)
 
@@ -157,12 +156,13 @@ class ViewExchange:
         cluster = self._cluster
         if request.needs_complete and sender in self._discovery.seeds.starting:
             self._discovery.on_polled_by(sender)
-        if not cluster.check_allowance(sender, cluster.clock.monotonic):
-            return
         peer = cluster.peers[sender]
-        peer.allowance.spend(STATS_COST)
         can_vouch = cluster.is_brokered(peer.endpoint) or not self._doubts.keeps_log
-        self._send_view(peer, complete=request.needs_complete and can_vouch)
+        if request.needs_complete and not can_vouch:
+            return
+        if cluster.check_allowance(sender, cluster.clock.monotonic):
+            peer.allowance.spend(STATS_COST)
+            self._send_view(peer, complete=request.needs_complete)
 
     def _send_view(self, peer: KnownPeer, *, complete: bool = False) -> None:
         cluster = self._cluster

@@ -39,6 +39,8 @@ def test_named_node_is_awaited_unless_its_endpoint_leads_here():
 def test_starting_node_does_not_call_its_view_complete():
     node, views, _ = waiting_for_a_seed()
     views.on_request(ViewRequest(needs_complete=True), PEER)
+    assert sent(node) == []
+    views.on_request(ViewRequest(), PEER)
     assert sent(node) == [View(complete=False, awaited=(SEED,))]
 
 
