@@ -272,7 +272,12 @@ class Channels:
         return found
 
     async def remove(
-        self, topic: str, key: object, *, reason: str | None = None, confirm: float | None = None
+        self,
+        topic: str,
+        key: str | int | UUID,
+        *,
+        reason: str | None = None,
+        confirm: float | None = None,
     ) -> None:
         """Remove a user from a topic, with all connections, on all nodes.
 
@@ -291,21 +296,12 @@ class Channels:
                 and six round trips, and only log.
 
         Raises:
-            ConfigError: `reason` or `confirm` is not valid.
+            ConfigError: `key` is not the id of a user, or `reason` or `confirm` is not valid.
             InvalidNameError: `topic` has control characters, or over 255 bytes with the prefix.
             UnreachableError: with `confirm`: a worker has not confirmed the removal, which is in
                 effect on the others. If that worker recovers, it applies the removal too.
         """
-        removal = Removal(self._channel(topic), text_of(key), reason=_check_reason(reason))
-        # Unlike `disconnect`, this only warns: the text of a user object may be the right key.
-        if not isinstance(key, str | int | UUID) and self._throttle.allows("key"):
-            log.warning(
-                "remove got a key of type %s, and removes only the user with the key %s; pass the "
-                "id that authorize gave to Presence",
-                type(key).__name__,
-                short_repr(removal.key),
-                extra=log_fields("wrong_key_type", self._service.node_name),
-            )
+        removal = Removal(self._channel(topic), check_key(key), reason=_check_reason(reason))
         await self._carry_out(removal, confirm)
 
     async def close_topic(

@@ -31,6 +31,10 @@ PASSED_MIN: Final = {
 """About three quarters of the tests that pass in each directory, without its subdirectories."""
 
 CORRECTED: Final = {
+    "tests/integrations/asgi/test_logout.py::"
+    "test_remove_warns_of_a_user_object_and_still_uses_its_text": (
+        "remove raises for an object that is no id"
+    ),
     "tests/coordination/test_election.py::test_job_runs_only_with_the_quorum_and_starts_again": (
         "it writes a candidate's undocumented metadata, which has gained the grace period"
     ),

@@ -404,27 +404,14 @@ async def test_invalid_arguments_remove_nobody():
         for key in (None, "", True, user):
             with pytest.raises(ConfigError, match="key must be the id of a user"):
                 await sockets.disconnect(key)
+            with pytest.raises(ConfigError, match="key must be the id of a user"):
+                await sockets.remove("room", key)
         for reason in (5, {"why": "spam"}, "x" * 4097):
             with pytest.raises(ConfigError, match="reason must be a str of at most 4,096"):
                 await sockets.close_topic("room", reason)
         assert await is_served(user, sockets)
         await sockets.remove("room", "None", reason="half an emoji: \ud83c")
         assert await user.removed("room") == "half an emoji: ?"
-
-
-@async_test
-async def test_remove_warns_of_a_user_object_and_still_uses_its_text(caplog):
-    class User:
-        def __str__(self):
-            return "ann"
-
-    async with site() as (sockets, _), TestClient(sockets, token="ann") as ann:
-        await ann.join("room")
-        await sockets.remove("room", 7)
-        assert "remove got" not in caplog.text
-        await sockets.remove("room", User())
-        await ann.removed("room")
-    assert "key of type User, and removes only the user with the key 'ann'" in caplog.text
 
 
 @async_test
