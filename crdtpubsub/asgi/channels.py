@@ -124,8 +124,9 @@ class Channels:
                 last connection has left a topic, and see no leave if the user is back by then, on
                 any worker. `on_leave` and `presences` are not delayed.
             origins: the origins of other sites whose pages may connect, such as
-                `["https://example.com"]`; `["*"]` allows all. Pages from this application's host,
-                and clients that send no `Origin`, are always allowed.
+                `["https://example.com"]`; `["*"]` allows all. Clients that send no `Origin` are
+                always allowed. So are pages from the host in the header `Host`, and from its port
+                if it has one, except an `http` page that connects over `wss`.
             prefix: the prefix of the channel names. It keeps browsers out of the other channels of
                 the application.
             node: the node, or a scope of it. None: `Node.shared()`.
@@ -432,11 +433,11 @@ class Channels:
         await connection.run(receive)
 
     def _reason_to_reject(self, scope: Mapping[str, Any], query: Mapping[str, str]) -> str | None:
-        if not self._origins.allow(scope["headers"]):
+        if not self._origins.allow(scope):
             named = [pair for pair in scope["headers"] if pair[0].lower() in {b"origin", b"host"}]
             return (
                 "it is cross-origin; add the origin to origins=, or configure the proxy to "
-                f"forward the Host header; got {short_repr(named)}"
+                f"forward the Host header; got {short_repr(named)} over {scope.get('scheme', 'ws')}"
             )
         if not _is_websocket(scope):
             return f"the path must end with /websocket, got {short_repr(scope['path'])}"

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 from crdtpubsub.errors import ConfigError, short_repr
@@ -12,7 +12,7 @@ PORTS: Final = {"http": 80, "https": 443}
 
 
 class Origins:
-    """The origins that may connect beside that of the host itself."""
+    """The origins that may connect beside that of the site itself."""
 
     def __init__(self, origins: Iterable[str] | None) -> None:
         """Check the argument `origins` of `Channels`."""
@@ -22,11 +22,11 @@ class Origins:
         self._all = "*" in given
         self._named = frozenset([_normal(origin) for origin in given if origin != "*"])
 
-    def allow(self, headers: Iterable[tuple[bytes, bytes]]) -> bool:
-        """Return whether a request with these headers may open a web socket."""
+    def allow(self, scope: Mapping[str, Any]) -> bool:
+        """Return whether the request with this ASGI scope may open a web socket."""
         origins: list[str] = []
         hosts: list[str] = []
-        for name, value in headers:
+        for name, value in scope["headers"]:
             name = name.lower()
             if name == b"origin":
                 origins.append(value.decode("latin-1"))
@@ -39,17 +39,27 @@ class Origins:
         origin = origins[0].lower()
         if origin in self._named or _without_port(origin) in self._named:
             return True
-        if len(hosts) != 1:
-            return False
-        own_host = _host(f"//{hosts[0]}")
-        return own_host is not None and own_host == _host(origin)
+        has_tls = scope.get("scheme") in {"wss", "https"}
+        return len(hosts) == 1 and _is_own(origin, hosts[0], has_tls=has_tls)
 
 
-def _host(url: str) -> str | None:
+def _is_own(origin: str, host: str, *, has_tls: bool) -> bool:
+    """Return whether a page belongs to the site that the header `Host` names.
+
+    A proxy may end TLS, and may omit the port from `Host`. So an `https` page may use a plain
+    connection, and a `Host` without a port matches any port.
+    """
     try:
-        return urlsplit(url).hostname
+        page = urlsplit(origin)
+        site = urlsplit(f"//{host}")
+        page_port = PORTS.get(page.scheme) if page.port is None else page.port
+        site_port = site.port
     except ValueError:
-        return None
+        return False
+    if has_tls and page.scheme == "http":
+        return False
+    is_same_host = site.hostname is not None and site.hostname == page.hostname
+    return is_same_host and site_port in {None, page_port}
 
 
 def _without_port(origin: str) -> str:

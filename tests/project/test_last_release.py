@@ -31,6 +31,9 @@ PASSED_MIN: Final = {
 """About three quarters of the tests that pass in each directory, without its subdirectories."""
 
 CORRECTED: Final = {
+    "tests/integrations/asgi/test_channels.py::test_pages_of_other_hosts_are_refused": (
+        "a page from another port of the host is refused"
+    ),
     "tests/integrations/asgi/test_logout.py::"
     "test_remove_warns_of_a_user_object_and_still_uses_its_text": (
         "remove raises for an object that is no id"

@@ -215,7 +215,7 @@ async def test_pages_of_other_hosts_are_refused() -> None:
     async with workers(1, origins=["https://app.example"]) as (here,):
         for origin in (
             None,
-            "http://127.0.0.1:9",
+            f"http://127.0.0.1:{here.port}",
             "https://app.example",
             "https://APP.example:443",
         ):
@@ -226,6 +226,7 @@ async def test_pages_of_other_hosts_are_refused() -> None:
             "https://app.example.evil",
             "null",
             "http://localhost",
+            "http://127.0.0.1:9",
         ):
             with pytest.raises(InvalidStatus, match="403"):
                 async with here.browser("Ann", origin=origin):
