@@ -5,7 +5,7 @@ Each batch takes the lock once. Other tasks and threads run between batches.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import Final, TypeVar
 
@@ -23,12 +23,12 @@ _PAIRS: Final = "memberships must be pairs such as [(channel, client), ...]"
 
 async def in_batches(
     memberships: Iterable[tuple[str, T]],
-    check: Callable[[Iterable[T]], object],
+    check: Callable[[Sequence[str], Sequence[T]], object],
     do: Callable[[Iterable[tuple[str, T]]], int],
     *,
     batch_size: int,
 ) -> int:
-    """Run `check` on all clients, then `do` on each batch; return the sum of its results.
+    """Run `check` on all batches, then `do` on each; return the sum of its results.
 
     Raises:
         ConfigError: an item is not a pair of channel and client; nothing was done.
@@ -52,7 +52,7 @@ async def in_batches(
         for channel in channels:
             if channel != last_checked:
                 last_checked = check_channel(channel)
-        check(clients)
+        check(channels, clients)
         batches.append((channels, clients))
     done = 0
     for number, (channels, clients) in enumerate(batches):

@@ -18,7 +18,7 @@ state of its loop. `loops.track` creates and registers it, and passes it to each
 from __future__ import annotations
 
 import warnings
-from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import repeat
@@ -156,7 +156,7 @@ class Client:
             channel: 1 to 255 bytes of UTF-8 without control characters.
             meta: metadata that all nodes can read as `Member.meta`, up to 4 KiB packed.
             queue: the name of a queue group, in which each message goes to one member.
-            visible: if False, other nodes do not see this member.
+            visible: if False, this member is not listed. A second join must pass the same value.
             wait: "all", or the number of peers that must know the new member before this returns.
             timeout: seconds to wait for these peers; None waits forever.
 
@@ -740,6 +740,15 @@ def check_all_own(joining: Joining, clients: Iterable[Client]) -> None:
     for x in clients:
         if x.__class__ is not Client or x._joining is not joining or x._mailbox.closed:  # noqa: SLF001
             inbox_of(x, joining)
+
+
+def check_can_join(joining: Joining, channels: Iterable[str], clients: Sequence[Client]) -> None:
+    """Check a batch of `join_many`, in which each client joins the channel at its position."""
+    check_all_own(joining, clients)
+    pairs = zip(channels, clients, strict=True)
+    repeated = [(channel, x) for channel, x in pairs if channel in x._mailbox.channels]  # noqa: SLF001
+    if repeated:
+        joining.runtime.memberships.check_repeated_joins(inboxes_of(repeated))
 
 
 def inboxes_of(memberships: Iterable[tuple[str, Client]]) -> list[tuple[str, Inbox]]:

@@ -34,7 +34,7 @@ from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.responses.requests import PendingRequest
 from crdtpubsub._protocol.waits.remote_join import RemoteJoin
 from crdtpubsub._protocol.wire.failure import read_failure
-from crdtpubsub._protocol.wire.messages import FAILED
+from crdtpubsub._protocol.wire.messages import FAILED, OTHER_VISIBILITY
 from crdtpubsub._runtime.clients.message import Message
 from crdtpubsub._runtime.operations.publisher import next_ring_of
 from crdtpubsub._runtime.operations.requests import Outcome
@@ -290,6 +290,11 @@ class Requester:
                 return
             case Outcome.REFUSED_NOBODY:
                 raise ClosedError(f"{who} is not an open client of this scope; nothing was changed")
+            case Outcome.REFUSED_FULL if pending.refusals == OTHER_VISIBILITY:
+                raise ConfigError(
+                    f"{who} has joined {pending.message.channel!r} with another value of visible=, "
+                    "or has it as a pattern; leave the channel first"
+                )
             case Outcome.REFUSED_FULL:
                 raise QueueFullError(
                     f"{who}: its node accepts no more members now; nothing was changed"

@@ -27,7 +27,14 @@ from crdtpubsub._api.addressing import addressed, key_bytes
 from crdtpubsub._api.bulk import in_batches
 from crdtpubsub._api.channel_watch import ChannelReader, ChannelWatch
 from crdtpubsub._api.channels import add_lasting_channel, delete_channel
-from crdtpubsub._api.client import Client, Subscription, check_all_own, inbox_of, inboxes_of
+from crdtpubsub._api.client import (
+    Client,
+    Subscription,
+    check_all_own,
+    check_can_join,
+    inbox_of,
+    inboxes_of,
+)
 from crdtpubsub._api.grace import GraceReader
 from crdtpubsub._api.joining import Joining, JoinOptions
 from crdtpubsub._api.patterns import read_patterns, warn_of_wildcards
@@ -187,7 +194,7 @@ class ScopeBase:
                 when the work is done: for work that must complete, retry with `request`.
             visible: if False, the client receives the messages of the channel, but it is not
                 listed in `members`, `count` and `watch`, gets no `request` for the channel, and has
-                no metadata. To change this, leave the channel first.
+                no metadata. A second join must pass the same value: to change it, leave first.
             wait: "all" waits until all live peers know the new member, about one round trip; a
                 number waits until that many peers do. None returns immediately.
             timeout: seconds to wait for these peers; None waits forever. For a remote client it
@@ -195,8 +202,8 @@ class ScopeBase:
 
         Raises:
             InvalidNameError, PayloadError, PayloadTooLargeError: nothing was changed.
-            ConfigError: `client` is not a client, or one of another node; or another argument is
-                not valid.
+            ConfigError: `client` is not a client, or one of another node; it is a member already,
+                with another value of `visible`; or another argument is not valid.
             NotSeenError: the client is a member, but not all of the peers in `wait` have confirmed
                 that they know.
             ClosedError: the client or the node is closed.
@@ -263,7 +270,8 @@ class ScopeBase:
 
         Raises:
             InvalidNameError, PayloadError, PayloadTooLargeError: as for `join`.
-            ConfigError: an item is not a pair, or its client is not a client of this node.
+            ConfigError: an item is not a pair, its client is not a client of this node, or it has
+                joined that channel with `visible=False`.
             ClosedError: a client is closed, or the node was closed meanwhile.
 
         All pairs are checked before the first client joins: after an error nothing was changed. If
@@ -280,7 +288,7 @@ class ScopeBase:
                 joining.scope, inboxes_of(batch), options.group, options.meta
             )
 
-        check = partial(check_all_own, joining)
+        check = partial(check_can_join, joining)
         batch_size = runtime.config.transfer_births  # the memberships in one packet
         return await in_batches(memberships, check, join, batch_size=batch_size)
 
@@ -1206,7 +1214,9 @@ def _owner_and_id(name: str, member: Member | Address) -> tuple[NodeId, str]:
     return member.node, member.client if isinstance(member, Address) else member.id
 
 
-def _check_members(joining: Joining, members: Iterable[Client | Member | Address]) -> None:
+def _check_members(
+    joining: Joining, _channels: Iterable[str], members: Iterable[Client | Member | Address]
+) -> None:
     clients: list[Client] = []
     for member in members:
         if isinstance(member, Client):

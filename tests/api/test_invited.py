@@ -127,14 +127,3 @@ async def test_concurrent_invitations_join_once_each() -> None:
         await asyncio.gather(*(here.join(room, member) for room in rooms for _ in range(2)))
         assert [here.count(room) for room in rooms] == [1] * 100
         assert len(ann.channels) == 101
-
-
-@async_test
-async def test_a_second_join_keeps_the_visibility_and_returns() -> None:
-    async with nodes(2) as (here, there):
-        ann, member = await ann_of(there, here)
-        await here.join("lobby", member, visible=False, timeout=WAIT_S)
-        assert here.members("lobby") == (member,)
-        await ann.join("hall", visible=False, wait="all", timeout=WAIT_S)
-        await here.join("hall", member, meta="shown", timeout=WAIT_S)
-        assert (here.members("hall"), ann.meta("hall")) == ((), None)

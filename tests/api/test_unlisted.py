@@ -48,21 +48,59 @@ async def test_invisible_member_gets_messages_but_is_not_listed() -> None:
 
 
 @async_test
-async def test_visibility_of_a_member_is_fixed_until_it_leaves() -> None:
+async def test_invisible_member_has_no_metadata() -> None:
     async with nodes(1) as (node,):
         client = node.client("c")
         await client.join("room", visible=False)
-        await client.join("room", meta={"name": "c"})
-        assert not node.members("room")
         assert client.meta("room") is None
         with pytest.raises(ConfigError):
             await client.update("room", meta="x")
         with pytest.raises(ConfigError, match="with visible=False"):
             await client.update("room", meta={"x": 1}, merge=True)
+
+
+@pytest.mark.parametrize("sharded", [False, True])
+@pytest.mark.parametrize("visible", [False, True])
+@pytest.mark.parametrize("form", ["client", "local address", "remote address"])
+@async_test
+async def test_second_join_with_other_visibility_raises(
+    form: str, visible: bool, sharded: bool
+) -> None:
+    async with nodes(2) as both:
+        here, there = [node.scope("s", sharded=sharded) for node in both]
+        await there.met(timeout=WAIT_S)
+        client = (await here.subscribe("room", id="c", visible=visible)).client
+        scope = there if form == "remote address" else here
+        who = client if form == "client" else client.address
+        await scope.join("room", who, visible=visible, timeout=WAIT_S)
+        with pytest.raises(ConfigError, match=r"visible=.*leave the channel first"):
+            await scope.join("room", who, visible=not visible, queue="workers", timeout=WAIT_S)
+        assert [x.group for x in here.local_members("room")] == ([""] if visible else [])
         await client.leave("room")
-        await client.join("room", meta="shown")
+        await scope.join("room", who, visible=not visible, timeout=WAIT_S)
+        assert len(here.local_members("room")) == (0 if visible else 1)
+        await client.close()
+
+
+@async_test
+async def test_join_many_of_an_invisible_member_raises_before_any_join() -> None:
+    async with nodes(1) as (node,):
+        client = node.client()
         await client.join("room", visible=False)
-        assert [member.meta for member in node.members("room")] == ["shown"]
+        channels = [*map(str, range(2 * node.config.transfer_births)), "room"]
+        with pytest.raises(ConfigError, match="joined 'room' with visible=False"):
+            await node.join_many((channel, client) for channel in channels)
+        assert client.channels == ("room",)
+
+
+@pytest.mark.parametrize("visible", [False, True])
+@async_test
+async def test_remote_join_of_a_channel_named_like_the_clients_pattern_raises(
+    visible: bool,
+) -> None:
+    async with nodes(2) as (here, there), here.subscribe(pattern="a.*") as messages:
+        with pytest.raises(ConfigError, match="has it as a pattern"):
+            await there.join("a.*", messages.client.address, visible=visible, timeout=WAIT_S)
 
 
 @async_test

@@ -41,6 +41,12 @@ CORRECTED: Final = {
     "tests/coordination/test_election.py::test_job_runs_only_with_the_quorum_and_starts_again": (
         "it writes a candidate's undocumented metadata, which has gained the grace period"
     ),
+    "tests/api/test_unlisted.py::test_visibility_of_a_member_is_fixed_until_it_leaves": (
+        "a second join with another `visible=` now raises"
+    ),
+    "tests/api/test_invited.py::test_a_second_join_keeps_the_visibility_and_returns": (
+        "a second join with another `visible=` now raises"
+    ),
 }
 """The tests that must fail, because a result was changed on purpose, and the reason for each."""
 

@@ -116,15 +116,13 @@ async def test_only_an_unread_subscription_is_logged_when_it_is_dropped(caplog):
 
 
 @async_test
-async def test_metadata_for_an_unlisted_member_names_the_cause(caplog):
+async def test_metadata_for_an_unlisted_member_names_the_cause():
     async with Node() as node, node.client("c") as client:
         await client.join("room", visible=False)
         with pytest.raises(ConfigError, match="joined 'room' with visible=False"):
             await client.update("room", meta=1)
         with pytest.raises(ConfigError, match="not a member of 'hall'"):
             await client.update("hall", meta=1)
-        await client.join("room", meta=1)
-    assert len(logged(caplog, "meta_ignored")) == 1
 
 
 @async_test

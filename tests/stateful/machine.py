@@ -344,10 +344,14 @@ class Machine(RuleBasedStateMachine):
             wait = sum([place.scope == caller.scope for place in self.model.sharded]) - 1 or None
         options = {"meta": meta, "queue": group, "visible": not hidden, "wait": wait}
         options["timeout"] = None if wait is None else WAIT_S
-        if form == "client" and caller == client.place:
-            await self.cluster.readers[client].client.join(channel, **options)
-        else:
-            await scope.join(channel, self.handle(client, form, caller, "b.1"), **options)
+        is_refused = client.has_other_visibility(channel, not hidden)
+        with raises_if(is_refused, ConfigError):
+            if form == "client" and caller == client.place:
+                await self.cluster.readers[client].client.join(channel, **options)
+            else:
+                await scope.join(channel, self.handle(client, form, caller, "b.1"), **options)
+        if is_refused:
+            return
         self.model.join(client, channel, meta, group, not hidden)
         if wait is None or client.replace:  # `wait` covers the join, not the removals
             self.cluster.unsynced[client.place] = None  # the client's node made the change
@@ -361,6 +365,10 @@ class Machine(RuleBasedStateMachine):
         here = [each for each in here if group_for(each, group) == group]
         pairs = [(name, each) for each in here for name in names]
         real = ((name, self.cluster.readers[each].client) for name, each in pairs)
+        if any(each.has_other_visibility(name, True) for name, each in pairs):
+            with pytest.raises(ConfigError):
+                await scope.join_many(real, meta=meta, queue=group)
+            return
         new = sum([self.model.join(each, name, meta, group, True) for name, each in pairs])
         assert await scope.join_many(real, meta=meta, queue=group) == new
 

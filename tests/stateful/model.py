@@ -81,6 +81,9 @@ class Client:
                 self.close()
         return False
 
+    def has_other_visibility(self, channel: str, visible: bool) -> bool:
+        return channel in self.channels and self.channels[channel].visible != visible
+
     def leave(self, name: str) -> bool:
         """Leave a channel or a pattern at the client's own request, without an `Exit`."""
         found = name in self.names
@@ -161,7 +164,7 @@ class Model:
         """Return whether the membership is new. A second join changes only what it names."""
         old = client.channels.get(channel)
         known = old or Membership(visible=visible)
-        if meta is None or not known.visible:
+        if meta is None:
             meta = known.meta
         client.channels[channel] = Membership(meta, group or known.group, known.visible)
         for other in self._replaced_by(client):

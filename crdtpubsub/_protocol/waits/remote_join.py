@@ -151,6 +151,6 @@ class RemoteJoin:
         extra = self._engine.member_set(self._to.scope).attributes(self._owner, seq)
         if self._group and self._group != extra.group:
             return False
-        if not extra.traits.visible:  # a second join gives an unlisted member no metadata
-            return True
+        if extra.traits.visible != self._visible:  # the owner has ended this older membership
+            return False
         return self._meta is None or self._meta == extra.meta

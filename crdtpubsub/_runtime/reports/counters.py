@@ -440,10 +440,6 @@ _PRECAUTIONS: Final = {
     "noted_subscription_dropped": (
         "Subscriptions that were garbage-collected before their first read."
     ),
-    "noted_meta_ignored": (
-        "Joins whose metadata was ignored, because the client had already joined with "
-        "`visible=False`."
-    ),
     "noted_postponed_call_failed": (
         "Calls from a signal handler or a finalizer that had to run later, and then failed."
     ),

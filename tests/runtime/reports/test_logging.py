@@ -166,19 +166,17 @@ async def test_warnings_carry_their_kind_and_node_as_fields(caplog) -> None:
         for n in range(2):
             await a.publish("room", n)
         assert ann.dropped == 1
-        bob = b.client("bob")
-        await bob.join("hall", visible=False)
-        await bob.join("hall", meta=1)
+        with pytest.warns(ResourceWarning):
+            await b.subscribe("hall", wait=False)
     await until(lambda: len(caplog.records) == 2)
     fields = {(record.crdtpubsub_kind, record.crdtpubsub_node) for record in caplog.records}
-    assert fields == {("slow_consumer", a.name), ("meta_ignored", b.name)}
+    assert fields == {("slow_consumer", a.name), ("subscription_dropped", b.name)}
 
 
 @async_test
 async def test_node_field_is_escaped_like_the_message(caplog) -> None:
     async with Node(name="é\u202e\u2028") as node:
-        bob = node.client("bob")
-        await bob.join("hall", visible=False)
-        await bob.join("hall", meta=1)
+        with pytest.warns(ResourceWarning):
+            await node.subscribe("hall", wait=False)
     await until(lambda: caplog.records)
     assert {record.crdtpubsub_node for record in caplog.records} == {r"é\u202e\u2028"}

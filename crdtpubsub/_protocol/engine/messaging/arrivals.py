@@ -83,13 +83,13 @@ class Arrivals:
             value = batch.values[0]
             if value == REVOKE:
                 changed = self._invitations.revoke(first)
-                refused = 0
+                refusal = 0
             else:
                 meta = batch.payloads[0] if value == JOIN_WITH_META else None
-                changed, refused = self._invitations.accept(
+                changed, refusal = self._invitations.accept(
                     first, meta, sender, now, renews=value == RENEW, visible=value != JOIN_INVISIBLE
                 )
-            cluster.out.append(Invited(sender, batch.numbers[0], changed, refused))
+            cluster.out.append(Invited(sender, batch.numbers[0], changed, refusal))
         else:
             age = cluster.inbound.ages.get(sender)  # a record before the batch, if it has waited
             waited_ms = 0 if age is None else age.waited_ms

@@ -12,10 +12,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from crdtpubsub._crdt.delta import USUAL
 from crdtpubsub._crdt.intervals import from_seqs
 from crdtpubsub._protocol.engine.replication.replication import LocalClients
 from crdtpubsub._protocol.engine.replication.writer import LocalWriter
-from crdtpubsub._protocol.wire.messages import Envelope
+from crdtpubsub._protocol.wire.messages import AT_LIMIT, OTHER_VISIBILITY, Envelope
 from crdtpubsub.names import NodeId
 
 INVITE_COST: Final = 20
@@ -40,9 +41,9 @@ class Invitations:
         renews: bool,
         visible: bool,
     ) -> tuple[int, int]:
-        """Join a client. Return how many clients joined, and how many were refused at a limit.
+        """Join a client. Return how many clients joined, and the reason for a refusal.
 
-        The result is (1, 0) for a join, (0, 1) at a limit, and (0, 0) if there is no such client.
+        The result is (1, 0) for a join, (0, 0) if there is no such client, and else (0, reason).
         `meta=None` keeps the metadata of an existing member. With `renews`, an existing membership
         is replaced by a new one, so that a removal which is still in flight does not end it.
         """
@@ -56,16 +57,20 @@ class Invitations:
             cluster.count("invites_nobody")
             return 0, 0
         if not cluster.check_allowance(sender, now):
-            return 0, 1
+            return 0, AT_LIMIT
         cluster.peers[sender].allowance.spend(INVITE_COST)
         members = state.members
+        if invite.client in members.clients(members.me, invite.channel):
+            current = members.unlisted(members.me, invite.channel).get(invite.client, USUAL)
+            if current.is_pattern or current.visible != visible:
+                return 0, OTHER_VISIBILITY
         if members.size(members.me) >= cluster.config.owner_members_max:
             about = (
                 f"node {sender} asked client {invite.client!r} to join {invite.channel!r}, but "
                 "this node has as many members as Config.owner_members_max allows"
             )
             cluster.report("invites_full", about, subject=sender)
-            return 0, 1
+            return 0, AT_LIMIT
         if renews:
             writer.renew(invite.scope, invite.channel, invite.client)
         traits = replace(self._clients.traits_of(invite.client), visible=visible)
