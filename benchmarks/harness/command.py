@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -38,12 +39,20 @@ class Parser(argparse.ArgumentParser):
 def run_command(main: Callable[[], int | None]) -> NoReturn:
     """Run a benchmark and exit. One that fails or is interrupted shows its results so far."""
     module = sys.modules[main.__module__]
+    _forget_settings()
     try:
         with PROGRESS.shown():
             sys.exit(main())
     finally:
         if TABLE_LINES:
             print_table(module, TABLE_LINES)
+
+
+def _forget_settings() -> None:
+    """Keep the nodes of a benchmark, and of its children, out of the user's own cluster."""
+    for name in [name for name in os.environ if name.startswith("CRDTPUBSUB_")]:
+        if name != "CRDTPUBSUB_RUNTIME_DIR":
+            del os.environ[name]
 
 
 def print_table(module: ModuleType, lines: Lines) -> None:

@@ -25,7 +25,7 @@ from typing import Any, Final, Generic, Literal, Self, TypeVar, Unpack
 
 from crdtpubsub._api.channel_watch import ChannelChange
 from crdtpubsub._api.client import Client, Subscription
-from crdtpubsub._api.environment import NodeOptions, make_from_environment
+from crdtpubsub._api.environment import FROM_ENV, NodeOptions, make_from_environment
 from crdtpubsub._api.hooks.notebook import forget_earlier_run
 from crdtpubsub._api.iterators import StepIterator
 from crdtpubsub._api.node import Node
@@ -41,7 +41,7 @@ from crdtpubsub._runtime.reports.notices import Notice
 from crdtpubsub._util.concurrency.threads import run
 from crdtpubsub.codec import Codec
 from crdtpubsub.config import Config
-from crdtpubsub.names import UNNAMED_CLUSTER, NodeId
+from crdtpubsub.names import NodeId
 
 C = TypeVar("C", bound=type)
 T = TypeVar("T")
@@ -757,8 +757,8 @@ def _unwrap_pairs(
 class SyncNode(SyncScopeBase):
     """A node of the cluster in this process, for blocking code: `with SyncNode() as node:`.
 
-    `SyncNode()` ignores environment variables, `SyncNode.from_env()` reads them, and
-    `SyncNode.shared()` reads them and returns one started node per process.
+    `SyncNode()` creates a node, and `SyncNode.shared()` returns one started node per process. Both
+    read the `CRDTPUBSUB_*` environment variables.
 
     It has the methods of `Node`, without `await`. All methods can be called from many threads at
     once. The node runs in its own thread. A call in the thread of an event loop blocks that loop:
@@ -782,18 +782,18 @@ class SyncNode(SyncScopeBase):
 
     def __init__(  # noqa: PLR0913  (options, each with a default)
         self,
-        bind: str | None = None,
+        bind: str | None = FROM_ENV,
         *,
-        seeds: Sequence[str] = (),
-        advertise: str | None = None,
-        name: str | None = None,
-        cluster: str = UNNAMED_CLUSTER,
-        secret: str | Sequence[str] | None = None,
+        seeds: Sequence[str] = FROM_ENV,
+        advertise: str | None = FROM_ENV,
+        name: str | None = FROM_ENV,
+        cluster: str = FROM_ENV,
+        secret: str | Sequence[str] | None = FROM_ENV,
         insecure: bool = False,
         config: Config | None = None,
         codec: Codec | None = None,
-        broker: str | None = None,
-        state_dir: str | os.PathLike[str] | None = None,
+        broker: str | None = FROM_ENV,
+        state_dir: str | os.PathLike[str] | None = FROM_ENV,
     ) -> None:
         """Configure a node; `start` or `with` starts it. The arguments are those of `Node`.
 

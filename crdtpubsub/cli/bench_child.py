@@ -15,6 +15,7 @@ from threading import Thread
 from typing import Any, Final
 
 from crdtpubsub import Config, Node
+from crdtpubsub._api.environment import forget_settings
 from crdtpubsub._util.system import monotonic
 
 CHANNEL: Final = "bench"
@@ -74,6 +75,7 @@ def _end_with_stdin() -> None:
 
 
 def _main() -> None:
+    forget_settings()
     Thread(target=_end_with_stdin, daemon=True).start()
     options: dict[str, Any] = json.loads(sys.argv[1])
     asyncio.run(_send(**options) if "endpoint" in options else _receive(**options))

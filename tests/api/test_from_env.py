@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from crdtpubsub import BindError, Config, ConfigError, InvalidNameError, Node, SyncNode
+from crdtpubsub.testing import private_cluster
 from tests.api.helpers import ENV_SECRET
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, until
@@ -211,48 +212,64 @@ async def test_successor_on_the_seed_port_reaches_the_other_workers(bind: str) -
             assert (await news.get(timeout=WAIT_S)).data == "first"
 
 
+def names_met(node: SyncNode) -> list[str]:
+    return [peer.name for peer in node.met(timeout=WAIT_S)]
+
+
+@pytest.mark.net
+@pytest.mark.parametrize("bind", [{}, {"bind": "tcp://127.0.0.1:*"}], ids=["plain", "bound"])
+@async_test
+async def test_constructor_reads_the_cluster_and_the_secret(bind, monkeypatch):
+    async with Node(**bind, name="shop", cluster="shop", secret=ENV_SECRET) as shop:
+        seeds = {"seeds": [shop.endpoint]} if bind else {}
+        for name, text in {"CLUSTER": "shop", "SECRET": ENV_SECRET, "NAME": "web"}.items():
+            monkeypatch.setenv(f"CRDTPUBSUB_{name}", text)
+        async with Node(**seeds) as node:
+            assert node.name == "web"
+            assert [peer.name for peer in await node.met(timeout=WAIT_S)] == ["shop"]
+
+
+@pytest.mark.net
+def test_constructor_reads_the_addresses_and_the_state_directory(monkeypatch, tmp_path):
+    with SyncNode("tcp://127.0.0.1:*", name="seed") as seed:
+        monkeypatch.setenv("CRDTPUBSUB_SEEDS", seed.endpoint)
+        monkeypatch.setenv("CRDTPUBSUB_STATE_DIR", str(tmp_path / "state"))
+        with SyncNode() as node:
+            assert names_met(node) == ["seed"]
+            assert (tmp_path / "state").is_dir()
+
+
+@pytest.mark.net
+def test_argument_of_the_constructor_wins_even_if_it_is_none(monkeypatch):
+    with SyncNode(name="open", cluster="default") as other:
+        for name in ("CLUSTER", "SECRET", "SECRET_FILE", "NAME", "STATE_DIR"):
+            monkeypatch.setenv(f"CRDTPUBSUB_{name}", "${NOT_SET}")
+        with SyncNode(cluster="default", secret=None, name=None, state_dir=None) as node:
+            assert names_met(node) == [other.name]
+
+
 @pytest.mark.parametrize("kind", [Node, SyncNode])
+@pytest.mark.parametrize("variable", ["BIND", "SEEDS", "ADVERTISE", "BROKER"])
 @pytest.mark.parametrize(
-    ("variable", "text", "argument"),
-    [
-        ("BIND", "tcp://127.0.0.1:*", {"bind": "tcp://127.0.0.1:*"}),
-        ("SEEDS", "tcp://127.0.0.1:1", {"seeds": ["tcp://127.0.0.1:1"]}),
-        ("ADVERTISE", "tcp://127.0.0.1:*", {"advertise": "tcp://127.0.0.1:*"}),
-        ("NAME", "web", {"name": "other"}),
-        ("CLUSTER", "shop", {"cluster": "other"}),
-        ("SECRET", ENV_SECRET, {"secret": ENV_SECRET}),
-    ],
+    "address", [{"bind": "tcp://127.0.0.1:*"}, {"seeds": []}, {"broker": None}], ids=str
 )
-def test_constructor_warns_once_of_a_variable_that_it_ignores(
-    kind: type[Node | SyncNode],
-    variable: str,
-    text: str,
-    argument: dict[str, Any],
-    monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    monkeypatch.setenv(f"CRDTPUBSUB_{variable}", text)
-    kind(**argument)
-    kind.from_env()
-    kind.from_env(bind=None, seeds=(), advertise=None, name=None, cluster="default", secret=None)
-    assert caplog.messages == []
-    kind()
-    (record,) = caplog.records
-    assert (record.name, record.levelname) == ("crdtpubsub", "WARNING")
-    assert f"ignores CRDTPUBSUB_{variable}, and " in record.message
-    assert "from_env()" in record.message
-    assert text not in record.message
+def test_constructor_with_an_address_reads_no_address_variable(
+    kind, variable, address, monkeypatch
+):
+    monkeypatch.setenv(f"CRDTPUBSUB_{variable}", "nonsense")
+    with pytest.raises(ConfigError, match=f"CRDTPUBSUB_{variable}"):
+        kind()
+    assert kind(**address, name="made").name == "made"
 
 
-def test_constructor_is_quiet_about_variables_that_change_nothing(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    for name, text in {"BIND": "", "CLUSTER": "default", "RUNTIME_DIR": "/run/shop"}.items():
-        monkeypatch.setenv(f"CRDTPUBSUB_{name}", text)
-    Node()
-    assert caplog.messages == []
-    monkeypatch.setenv("CRDTPUBSUB_SECRET_FILE", "key")
-    monkeypatch.setenv("CRDTPUBSUB_SEEDS", "tcp://127.0.0.1:1")
-    Node()
-    (message,) = caplog.messages
-    assert "ignores CRDTPUBSUB_SEEDS, CRDTPUBSUB_SECRET_FILE, and " in message
+@pytest.mark.net
+def test_node_with_addresses_from_before_a_private_cluster_does_not_start(monkeypatch):
+    with SyncNode("tcp://127.0.0.1:*") as production:
+        monkeypatch.setenv("CRDTPUBSUB_SEEDS", production.endpoint)
+        made_at_import = SyncNode()
+        with private_cluster():
+            with pytest.raises(ConfigError, match="before private_cluster began"):
+                made_at_import.start()
+            with SyncNode() as made_in_the_test:
+                assert not made_in_the_test.met(0, timeout=WAIT_S)
+        assert not production.peers()

@@ -27,6 +27,10 @@ ALONE: Final = re.compile(r"crdtpubsub: no other node has answered .*\n")
 """A command prints this whenever the test is slow to start the second node."""
 
 GONE_WITHIN_S: Final = 10.0
+UNUSABLE_SETTINGS: Final = {
+    f"CRDTPUBSUB_{name}": "${NOT_SET}" for name in ("SECRET", "CLUSTER", "NAME", "STATE_DIR")
+}
+"""Variables with which no node starts, to show that a command does not read them."""
 
 
 def _environment(world: str, env: dict[str, str]) -> dict[str, str]:

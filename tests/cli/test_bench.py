@@ -12,7 +12,7 @@ import pytest
 from crdtpubsub._util import system
 from crdtpubsub.cli import bench_child
 from crdtpubsub.cli.__main__ import main
-from tests.cli.helpers import run_process, running, wait_gone
+from tests.cli.helpers import UNUSABLE_SETTINGS, run_process, running, wait_gone
 from tests.support.coroutines import async_test
 from tests.support.nodes import wait_until
 from tests.support.systems import needs_linux, short_directory
@@ -37,7 +37,7 @@ def test_every_message_is_counted(capsys: pytest.CaptureFixture[str]) -> None:
 @net
 def test_cli_bench_prints_one_line() -> None:
     with short_directory() as world:
-        done = run_process(world, "bench", "--messages", "500")
+        done = run_process(world, "bench", "--messages", "500", **UNUSABLE_SETTINGS)
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.startswith("500 messages of 128 B from one process to another: ")
     assert done.stdout.endswith(", 0 lost\n")

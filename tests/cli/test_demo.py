@@ -22,7 +22,7 @@ from crdtpubsub import Node
 from crdtpubsub.cli.__main__ import main
 from crdtpubsub.cli.demo import narrator as demo_narrator
 from crdtpubsub.cli.demo import process
-from tests.cli.helpers import GONE_WITHIN_S, wait_gone
+from tests.cli.helpers import GONE_WITHIN_S, UNUSABLE_SETTINGS, wait_gone
 from tests.cluster.cluster import ROOT, assert_fast
 from tests.support.coroutines import async_test
 from tests.support.ports import free_port
@@ -76,7 +76,7 @@ def demo_after(step: str) -> Iterator[tuple[subprocess.Popen[str], list[int]]]:
 
 @net
 def test_demo_passes_every_step() -> None:
-    code, records, stderr = run_demo(STRICT)
+    code, records, stderr = run_demo(STRICT, **UNUSABLE_SETTINGS)
     *steps, summary = records
     assert (code, stderr) == (0, ""), f"{steps[-1]}\n{stderr}"
     assert [record["step"] for record in records] == STEPS

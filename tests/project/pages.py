@@ -56,7 +56,7 @@ def save_programs(page: str, directory: Path) -> None:
 
 
 def several_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Set the variables of docs/deployment.md. A program that ignores them meets no other."""
+    """Set the variables of docs/deployment.md."""
     port = free_port(16)
     monkeypatch.setenv("CRDTPUBSUB_BIND", f"tcp://127.0.0.1:{port}-{port + 15}")
     monkeypatch.setenv("CRDTPUBSUB_SEEDS", f"tcp://127.0.0.1:{port}")

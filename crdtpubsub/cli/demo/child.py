@@ -28,6 +28,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final
 
 from crdtpubsub import Client, Config, CrdtPubSubError, Exit, Message, Node
+from crdtpubsub._api.environment import forget_settings
 from crdtpubsub._util import system
 from crdtpubsub._util.system import monotonic
 
@@ -149,6 +150,7 @@ async def _answer(child: Child, line: bytes) -> None:
 
 async def _main() -> None:
     asyncio.get_running_loop().slow_callback_duration = 60.0  # or `-X dev` warns if it is busy
+    forget_settings()
     child = Child(json.loads(sys.argv[1]))
     try:
         # A thread reads stdin, because no event loop on Windows can wait for an inherited pipe.
