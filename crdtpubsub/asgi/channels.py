@@ -77,7 +77,9 @@ class Channels:
     ```
     async def authorize(join):
         user = await user_of(join.scope)
-        return Presence(user.id, {"name": user.name}) if user else None
+        if user is None or join.topic not in user.topics:
+            return None
+        return Presence(user.id, {"name": user.name})
 
     sockets = Channels(authorize, relay=["message"])
     app = FastAPI(lifespan=node_lifespan)

@@ -47,7 +47,7 @@ from crdtpubsub.asgi.limits import Bucket
 from crdtpubsub.asgi.monitor import SocketMonitor
 from crdtpubsub.asgi.outbox import CLOSE_S, BrowserOutbox, Send
 from crdtpubsub.asgi.payloads import as_received, without_objects
-from crdtpubsub.asgi.removals import REMOVALS, spared_by_own_removals
+from crdtpubsub.asgi.removals import LOGIN, REMOVALS, spared_by_own_removals
 from crdtpubsub.asgi.replies import HandlerCall, handling, wait_for_replies
 from crdtpubsub.asgi.rooms import Rooms
 from crdtpubsub.asgi.service import BrowserService
@@ -479,7 +479,11 @@ class Connection:
         distinct = tuple(dict.fromkeys([*current, *self._keys]))
         self._keys = distinct[: self._service.limits.topics_max]
         self._rooms = rooms
-        rooms.record(self, self._keys)
+        rooms.record(self, {*self._keys, *self._login_keys()})
+
+    def _login_keys(self) -> list[str]:
+        """Return the key by which a logout finds this socket, if it has one."""
+        return [self._scope[LOGIN]] if LOGIN in self._scope else []
 
     def _schedule_expiry(self) -> None:
         """Disconnect when the first credentials of the current sessions expire.
@@ -534,7 +538,7 @@ class Connection:
                     socket=self,
                 )
                 await session.join()
-                if not attempt.is_stale(presence.key):
+                if not any(attempt.is_stale(key) for key in (presence.key, *self._login_keys())):
                     return session
                 session.end()
         raise PushError("access keeps changing")

@@ -13,6 +13,10 @@ A join that is under way cannot escape a removal. A worker becomes an invisible 
 `REMOVALS`, and waits until the other nodes know that, before it runs `authorize`. It stays while it
 has browsers. So either `authorize` begins after the removal and sees the application's ban, or the
 worker receives the `Removal`, before any message that is published later.
+
+A *login* is one browser's session with the site. Django's `get_user` writes its id into the ASGI
+scope, and the socket is then listed under that id as under a user's key. So a logout is the
+`Removal` that disconnects this key.
 """
 
 from __future__ import annotations
@@ -52,6 +56,9 @@ from crdtpubsub.asgi.people import key_of
 REMOVALS: Final = "crdtpubsub.asgi.removals"
 """The channel of the messages, each a `Removal` as a list."""
 
+LOGIN: Final = "crdtpubsub.login"
+"""The entry of an ASGI scope that has the id of its login."""
+
 CONFIRM_S: Final = 2.0
 """Without `confirm=`, the longest wait for a worker that does not answer, beyond round trips."""
 
@@ -84,7 +91,7 @@ class Removal(NamedTuple):
     key: str | None  # None: all users
     spared: object = None  # the member id of the join whose `authorize` sent this; it is exempt
     reason: str | None = None
-    prefix: str = ""
+    prefix: str | None = ""  # None: any prefix and any scope, for a logout
 
     def covers(self, key: str) -> bool:
         """Return whether this user is affected."""
@@ -105,7 +112,7 @@ def read(message: Message) -> Removal | None:
     except PayloadError:
         return None
     match data:
-        case [str() | None, str() | None, _, str() | None, str()]:
+        case [str() | None, str() | None, _, str() | None, str() | None]:
             return Removal(*data)
     return None
 

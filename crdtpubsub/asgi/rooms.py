@@ -32,7 +32,17 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final, Protocol
 
-from crdtpubsub import Change, ClosedError, CrdtPubSubError, Exit, Message, Node, Scope, Snapshot
+from crdtpubsub import (
+    Change,
+    Client,
+    ClosedError,
+    CrdtPubSubError,
+    Exit,
+    Message,
+    Node,
+    Scope,
+    Snapshot,
+)
 from crdtpubsub._api.for_integrations import (
     GAP_CAUSES,
     Throttle,
@@ -218,14 +228,16 @@ class Rooms:
         self._watch_key = identity_of if grace_s else None
         self._ended = ended
         self._rooms: dict[str, Room] = {}
-        self._client = open_client(
+        self._client: Client = open_client(
             node,
             outlives_drain=True,  # or open sockets would miss their messages and their logouts
             max_pending=QUEUE_BYTES // 128,  # one message for each 128 bytes, as by default
             max_pending_bytes=QUEUE_BYTES,
             overflow="close",
-            on_gap=self._rejoin,
+            on_gap=lambda: self._rejoin(self._client),
         )
+        # The process that handles a logout does not know the scope, and publishes outside it.
+        self._logouts = None if node is node.node else self._open_logouts()
         self._open = True
         self._exited: deque[Listener] = deque()  # each awaits a marker of `close_after_backlog`
         self._reader = tasks.spawn(self._read())
@@ -235,6 +247,24 @@ class Rooms:
         """Join the channel `REMOVALS`, in which each `Removal` is published."""
         with suppress(ClosedError):  # `_read` gets the same error
             await join_and_wait(self._client, REMOVALS, visible=False, needs_answers=True)
+            if self._logouts is not None:
+                await join_and_wait(self._logouts, REMOVALS, visible=False, needs_answers=True)
+
+    def _open_logouts(self) -> Client:
+        client: Client = open_client(
+            self.node.node, outlives_drain=True, on_gap=lambda: self._rejoin(client)
+        )
+        self.tasks.spawn(self._read_logouts(client))
+        return client
+
+    async def _read_logouts(self, client: Client) -> None:
+        """Apply the logouts among the removals outside the scope, until the client is closed."""
+        async for item in client:
+            if isinstance(item, Exit):  # as in `_read`
+                if self._open:
+                    self._reader.cancel()
+            elif (removal := removals.read(item)) is not None and removal.prefix is None:
+                self._apply(removal)
 
     @contextmanager
     def attempt(self, topic: str, socket: Socket) -> Iterator[Attempt]:
@@ -262,7 +292,7 @@ class Rooms:
             self._admissions.remove(removal.channel, removal)
             if (room := self._rooms.get(removal.channel)) is not None:
                 room.expel(removal)
-        elif removal.key is not None and removal.prefix == self._prefix:  # from `disconnect`
+        elif removal.key is not None and removal.prefix in {self._prefix, None}:  # a disconnect
             self._admissions.disconnect(removal.key, removal)
 
     async def close_after_backlog(self, session: Listener) -> None:
@@ -338,9 +368,9 @@ class Rooms:
             self._counters["browser_rejoins_closed"] += len(room.users())
             room.end(frames.ERROR)
 
-    def _rejoin(self) -> None:
+    def _rejoin(self, client: Client) -> None:
         """Send `phx_error` in the topics of a gap: browsers join again, and pages can reload."""
-        gap = gap_of(self._client)
+        gap = gap_of(client)
         cause = gap.cause
         if gap.channels is None or REMOVALS in gap.channels:  # a `Removal` can name any topic
             rooms = [*self._rooms.values()]
@@ -422,3 +452,5 @@ class Rooms:
         finally:
             self._end()
             await self._client.close()
+            if self._logouts is not None:
+                await self._logouts.close()

@@ -1,12 +1,20 @@
-"""The Django application, which only provides a management command."""
+"""The Django application, which handles logouts and provides a management command."""
 
 from __future__ import annotations
 
 from django.apps import AppConfig
+from django.contrib.auth.signals import user_logged_in, user_logged_out
+
+from crdtpubsub.django import logouts
 
 
 class CrdtPubSubConfig(AppConfig):  # type: ignore[misc,unused-ignore]
-    """Gives the application a better label than `django`."""
+    """The entry `crdtpubsub.django` of `INSTALLED_APPS`."""
 
     name = "crdtpubsub.django"
     label = "crdtpubsub"
+
+    def ready(self) -> None:
+        """See Django."""
+        user_logged_in.connect(logouts.on_login)
+        user_logged_out.connect(logouts.on_logout)

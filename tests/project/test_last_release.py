@@ -31,6 +31,9 @@ PASSED_MIN: Final = {
 """About three quarters of the tests that pass in each directory, without its subdirectories."""
 
 CORRECTED: Final = {
+    "tests/integrations/asgi/test_guide.py::test_the_application_for_django": (
+        "get_user requires the installed app"
+    ),
     "tests/integrations/asgi/test_channels.py::test_pages_of_other_hosts_are_refused": (
         "a page from another port of the host is refused"
     ),

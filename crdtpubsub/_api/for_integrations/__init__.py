@@ -70,6 +70,7 @@ from crdtpubsub._api.for_integrations.undelivered import (
     Reach,
     causes_of_isolation,
     gap_warning,
+    is_cut_off,
     is_open_on_a_peer,
     losses_of,
 )

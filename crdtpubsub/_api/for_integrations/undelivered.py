@@ -63,6 +63,17 @@ def is_open_on_a_peer(scope: ScopeBase) -> bool:
     )
 
 
+def is_cut_off(scope: ScopeBase) -> bool:
+    """Return whether the node lacks its broker, or has seeds and has reached no node.
+
+    A node that only discovers its own host is not cut off: it would find any other that runs.
+    """
+    runtime = runtime_of(scope)
+    if runtime.broker is not None:
+        return bool(runtime.lookups.broker_problem())
+    return runtime.addresses.seeds.local is None and not runtime.lookups.has_peers()
+
+
 def causes_of_isolation(scope: ScopeBase, setting: str = "") -> str:
     """Return sentences on why this process may not reach another one that is running.
 

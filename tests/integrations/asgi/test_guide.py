@@ -41,6 +41,7 @@ LONG_AGO_S: Final = 400 * 86_400
 SETTINGS: Final = """
 SECRET_KEY = "secret"
 INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "django.contrib.sessions"]
+INSTALLED_APPS += ["crdtpubsub.django"]
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
 ALLOWED_HOSTS = ["*"]
 ROOT_URLCONF = "settings"
@@ -62,6 +63,14 @@ def login(**settings):
         return client.cookies["sessionid"].value
 
 print(login(), login(SESSION_COOKIE_AGE=-1), login(SECRET_KEY="of another site"))
+"""
+LOGOUT: Final = """
+import sys, django
+django.setup()
+from django.test import Client
+client = Client()
+client.cookies.load(sys.argv[1])
+client.logout()
 """
 BURST: Final = """
 from {module} import {name} as recipe, sockets
@@ -233,6 +242,12 @@ async def test_the_application_for_django(here: Path) -> None:
             script = await asyncio.create_subprocess_exec(sys.executable, "notify.py")
             assert await script.wait() == 0
             assert await ann.event("message") == {"text": "Your order has left."}
+            await ann.join("user:1")
+            assert await ann.push("user:2", "phx_join") == ("error", {"reason": "unauthorized"})
+            view = await asyncio.create_subprocess_exec(sys.executable, "-c", LOGOUT, cookie)
+            assert await view.wait() == 0
+            await asyncio.wait_for(ann.line.wait_closed(), 30)
+            assert ann.line.close_code == 3000
 
 
 @pytest.mark.slow

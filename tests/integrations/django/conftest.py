@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from pathlib import Path
 from time import monotonic
+from typing import Any
 
 import pytest
 
 pytest.importorskip("channels", reason="channels is not installed: pip install -e '.[dev]'")
 
 
+import django
 from django.conf import settings
+from django.core.management import call_command
+from django.db import connections
 from django.test import override_settings
 
 from crdtpubsub._runtime.clients import message as message_module
@@ -35,6 +40,16 @@ def backend(request, monkeypatch):
         layer["CONFIG"] = {"capacity": 100, "expiry": 60}
     with override_settings(CHANNEL_LAYERS={"default": layer}):
         yield request.param
+
+
+@pytest.fixture
+def ann(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    """A user in a new database."""
+    django.setup()
+    monkeypatch.setitem(connections.settings["default"], "NAME", str(tmp_path / "users.sqlite3"))
+    call_command("migrate", verbosity=0)
+    yield django.contrib.auth.get_user_model().objects.create_user("ann")
+    connections.close_all()
 
 
 @pytest.fixture

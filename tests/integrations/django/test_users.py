@@ -5,27 +5,14 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import django
 import pytest
-from django.core.management import call_command
-from django.db import connections
 from django.test import Client, override_settings
 
+from crdtpubsub import ConfigError
 from crdtpubsub.django import get_user
-
-
-@pytest.fixture
-def ann(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    """A user in a new database."""
-    django.setup()
-    monkeypatch.setitem(connections.settings["default"], "NAME", str(tmp_path / "users.sqlite3"))
-    call_command("migrate", verbosity=0)
-    yield django.contrib.auth.get_user_model().objects.create_user("ann")
-    connections.close_all()
 
 
 def user_of(cookie: str) -> str:
@@ -51,6 +38,12 @@ def test_session_of_a_view_identifies_the_user(ann: Any) -> None:
     assert user_of(session) == "ann", "nothing was changed for the browser"
     browser.logout()
     assert user_of(session) == nobody
+
+
+def test_app_must_be_installed() -> None:
+    django.setup()
+    with override_settings(INSTALLED_APPS=[]), pytest.raises(ConfigError, match="INSTALLED_APPS"):
+        user_of("")
 
 
 @pytest.mark.slow

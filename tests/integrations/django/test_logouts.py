@@ -1,0 +1,167 @@
+"""Django's `logout` disconnects the pages of that session."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from asgiref.sync import sync_to_async
+from django.contrib import auth
+from django.db import connections, transaction
+from django.http import HttpRequest
+from django.test import Client
+
+from crdtpubsub import ClosedError, Node
+from crdtpubsub.asgi import Channels, Join, Presence, PushError, TestClient
+from crdtpubsub.django import get_user
+from tests.support.coroutines import async_test
+from tests.support.ports import free_port
+
+
+async def authorize(join: Join) -> Presence | None:
+    user = await get_user(join.scope)
+    return Presence(user.get_username()) if user.is_authenticated else None
+
+
+async def in_view(function: Callable[..., Any], *arguments: object) -> Any:
+    """Call a function in a thread with its own connection to the database."""
+
+    def call() -> Any:
+        try:
+            return function(*arguments)
+        finally:
+            connections.close_all()
+
+    return await asyncio.to_thread(call)
+
+
+def log_in(user: Any) -> Any:
+    """Return a request of a new browser that has logged in."""
+    browser = Client()
+    browser.force_login(user)
+    request = HttpRequest()
+    request.session = browser.session
+    return request
+
+
+def page_of(request: Any, sockets: Channels) -> TestClient:
+    return TestClient(sockets, headers={"cookie": f"sessionid={request.session.session_key}"})
+
+
+async def assert_served(page: TestClient, sockets: Channels) -> None:
+    await sockets.publish("room", {"text": "for members"})
+    assert await page.receive("room") == {"text": "for members"}
+
+
+async def assert_disconnected(page: TestClient, sockets: Channels) -> None:
+    with pytest.raises(ClosedError, match="code 3000"):
+        await assert_served(page, sockets)
+
+
+@pytest.mark.parametrize("scope", [None, "plain", "sharded"])
+@async_test
+async def test_logout_disconnects_only_that_session_on_another_worker(ann, scope, caplog) -> None:
+    laptop = await in_view(log_in, ann)
+    phone = await in_view(log_in, ann)
+    async with Node.from_env() as worker:
+        node = worker if scope is None else worker.scope(scope, sharded=scope == "sharded")
+        sockets = Channels(authorize, node=node, prefix="shop:")
+        late_tab = page_of(laptop, sockets)
+        async with page_of(laptop, sockets) as tab, page_of(phone, sockets) as other, late_tab:
+            await tab.join("room")
+            await other.join("room")
+            await in_view(auth.logout, laptop)
+            await assert_disconnected(tab, sockets)
+            assert await other.receive("room") == {"text": "for members"}
+            with pytest.raises(PushError, match="unauthorized"):
+                await late_tab.join("room")
+    assert "may stay connected" not in caplog.text
+
+
+@pytest.mark.skipif(not hasattr(auth, "alogout"), reason="alogout needs Django 5")
+@async_test
+async def test_alogout_disconnects(ann) -> None:
+    request = await in_view(log_in, ann)
+    sockets = Channels(authorize)
+    async with page_of(request, sockets) as page:
+        await page.join("room")
+        await auth.alogout(request)
+        await assert_disconnected(page, sockets)
+    await sync_to_async(connections.close_all)()
+
+
+@pytest.mark.parametrize("history", ["new key", "older than the app"])
+@async_test
+async def test_logout_finds_the_page_whatever_the_history_of_the_session(ann, history) -> None:
+    request = await in_view(log_in, ann)
+    if history == "older than the app":
+        await in_view(request.session.pop, "_crdtpubsub_login")
+        await in_view(request.session.save)
+    sockets = Channels(authorize)
+    async with page_of(request, sockets) as page:
+        await page.join("room")
+        if history == "new key":  # as after a change of the password
+            await in_view(request.session.cycle_key)
+        await in_view(auth.logout, request)
+        await assert_disconnected(page, sockets)
+
+
+@async_test
+async def test_page_is_disconnected_only_once_it_cannot_rejoin(ann) -> None:
+    request = await in_view(log_in, ann)
+    sockets = Channels(authorize)
+    loop = asyncio.get_running_loop()
+
+    def log_out_in_transaction() -> None:
+        with transaction.atomic():
+            auth.logout(request)
+            asyncio.run_coroutine_threadsafe(assert_served(page, sockets), loop).result()
+
+    async with page_of(request, sockets) as page:
+        await page.join("room")
+        await in_view(log_out_in_transaction)
+        await assert_disconnected(page, sockets)
+
+
+@async_test
+async def test_logout_during_a_join_rejects_it(ann) -> None:
+    request = await in_view(log_in, ann)
+
+    async def authorize_and_log_out(join: Join) -> Presence | None:
+        presence = await authorize(join)
+        await asyncio.get_running_loop().run_in_executor(None, log_out)  # outside this context
+        return presence
+
+    def log_out() -> None:
+        auth.logout(request)
+        connections.close_all()
+
+    async with page_of(request, Channels(authorize_and_log_out)) as page:
+        with pytest.raises(PushError, match="unauthorized"):
+            await page.join("room")
+
+
+@pytest.mark.parametrize(
+    ("variable", "value"),
+    [("BROKER", "redis://127.0.0.1:{}"), ("SEEDS", "tcp://127.0.0.1:{}"), ("BIND", "nonsense")],
+)
+def test_unreachable_cluster_is_logged_and_the_logout_succeeds(
+    ann, variable, value, monkeypatch, caplog
+) -> None:
+    monkeypatch.setenv(f"CRDTPUBSUB_{variable}", value.format(free_port()))
+    monkeypatch.setenv("CRDTPUBSUB_CLUSTER", "shop")
+    request = log_in(ann)
+    key = request.session.session_key
+    auth.logout(request)
+    assert not request.session.exists(key)
+    assert "pages may stay connected after a logout" in caplog.text
+    assert key not in caplog.text
+
+
+@pytest.mark.parametrize("request_of_signal", [None, HttpRequest()])
+def test_signals_without_a_session_are_ignored(ann, request_of_signal) -> None:
+    for signal in (auth.user_logged_in, auth.user_logged_out):
+        results = signal.send_robust(type(ann), request=request_of_signal, user=ann)
+        assert {result for _, result in results} == {None}
