@@ -164,7 +164,7 @@ def test_doctor_reports_each_address_of_a_name(
         SyncNode(own, secret=SECRET),
         SyncNode(good, secret=SECRET),
         SyncNode(wrong, secret=SECRET + " of others"),
-        SyncNode(plain),
+        SyncNode(plain, secret=None),
     ):
         for timeout_s in (2, 8, 32):
             assert main(["doctor", "--json", "--timeout", str(timeout_s)]) == 1
