@@ -11,6 +11,7 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
+from hashlib import sha256
 from importlib import import_module
 from itertools import count
 from pathlib import Path
@@ -170,7 +171,7 @@ async def work(pipe: Pipe, rank: int, setting: Setting) -> None:
         del os.environ[name]
     os.environ["CRDTPUBSUB_RUNTIME_DIR"] = str(setting.directory)
     if setting.case.secret:
-        os.environ["CRDTPUBSUB_SECRET"] = setting.directory.name * 4
+        os.environ["CRDTPUBSUB_SECRET"] = sha256(bytes(setting.directory)).hexdigest()
     if setting.tree is not None:
         _import_tree(setting.tree)
     gc.freeze()  # or the first full collection would copy every inherited page

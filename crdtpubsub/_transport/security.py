@@ -24,6 +24,7 @@ turn, and admits the holders of any.
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
@@ -244,6 +245,15 @@ class _Keys:
         self.client_raw = z85.decode(self.client_public)  # the form that the ZAP handler gets
 
 
+_PLACEHOLDER: Final = re.compile(
+    r"""
+    \$\{[A-Z_]+\}  # anywhere in the secret
+    | \A(\$\{.*\} | \$\(.*\) | \$[A-Z_]+ | %\w+% | \{\{.*\}\})\Z  # of a shell, cmd or a template
+    """,
+    re.VERBOSE,
+)
+
+
 def check_secrets(secrets: str | Sequence[str], source: str = "secret=") -> tuple[str, ...]:
     """Validate and deduplicate `secrets`. Errors name `source` and never show a secret."""
     unchecked: object = secrets
@@ -273,6 +283,8 @@ def check_secrets(secrets: str | Sequence[str], source: str = "secret=") -> tupl
                 f"{label} must not begin or end with whitespace; strip a value that is read from a "
                 "file"
             )
+        if _PLACEHOLDER.search(secret):
+            raise ConfigError(f"{label} contains a placeholder that was not expanded")
         if any("\ud800" <= character <= "\udfff" for character in secret):
             raise ConfigError(f"{label} must not contain a lone surrogate")
         checked[secret] = None

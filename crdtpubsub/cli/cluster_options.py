@@ -67,9 +67,9 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     group.add_argument(
         "--secret-file", type=Path, metavar="PATH",
-        help="a file with the secret of the cluster. Lines that begin with # are comments. During "
-        "a secret rotation, put each secret on its own line. To pass the secret without a file, "
-        "set CRDTPUBSUB_SECRET",
+        help="a file with the cluster's key from `crdtpubsub keygen`. A # starts a comment. During "
+        "a secret rotation, put each key on its own line. To pass the key without a file, set "
+        "CRDTPUBSUB_SECRET",
     )  # fmt: skip
     group.add_argument(
         "--name",

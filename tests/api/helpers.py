@@ -28,7 +28,7 @@ from tests.support.nodes import WAIT_S, nodes, until, wait_until
 SECRET: Final = "tr0ub4dor&3 is not a good one"
 OTHER: Final = "correct horse battery staple"
 
-ENV_SECRET: Final = "s" * 32
+ENV_SECRET: Final = "5e" * 32
 
 MANY: Final = 2000
 BITE: Final = 3

@@ -25,7 +25,7 @@ from tests.support.ports import free_port
         ("ADVERTISE", "here", "the port is missing"),
         ("NAME", "a\tb", "control characters"),
         ("CLUSTER", "x" * 256, "1 to 255 bytes"),
-        ("SECRET", "short", "at least 16"),
+        ("SECRET", "short", "64 hexadecimal digits"),
     ],
 )
 def test_invalid_variable_is_named(
@@ -154,7 +154,7 @@ def test_nodes_from_the_environment_connect(monkeypatch: pytest.MonkeyPatch) -> 
     @async_test
     async def scenario() -> None:
         monkeypatch.setenv("CRDTPUBSUB_BIND", "tcp://127.0.0.1:*")
-        monkeypatch.setenv("CRDTPUBSUB_SECRET", f"{ENV_SECRET}, {'t' * 32}")
+        monkeypatch.setenv("CRDTPUBSUB_SECRET", f"{ENV_SECRET}, {'7a' * 32}")
         monkeypatch.setenv("CRDTPUBSUB_NAME", "first")
         async with Node.from_env() as first:
             assert first.name == "first"

@@ -110,7 +110,7 @@ class Hosts:
     async def _start(self, host: str, module: tuple[str, ...], port: object, seeds: str) -> Program:
         ip = self._arena.ip
         env = {key: value for key, value in os.environ.items() if not key.startswith("CRDTPUBSUB_")}
-        env["CRDTPUBSUB_SECRET"] = "the-secret-of-three-distant-hosts"
+        env["CRDTPUBSUB_SECRET"] = "5e" * 32
         if self._transport == "mesh":
             env["CRDTPUBSUB_BIND"] = f"tcp://{ip(host)}:{port}"
             env["CRDTPUBSUB_SEEDS"] = ",".join(f"tcp://{ip(seed)}:{PORT}" for seed in seeds)

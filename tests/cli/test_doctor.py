@@ -28,7 +28,8 @@ from tests.support.ports import free_port
 from tests.support.systems import needs_linux, short_directory, suspends
 
 pytestmark = pytest.mark.net
-SECRET = "a secret for the tests of the doctor"
+SECRET = "d0" * 32
+OTHER_SECRET = "07" * 32
 
 OTHER_VERSION = """
 import asyncio, sys
@@ -163,7 +164,7 @@ def test_doctor_reports_each_address_of_a_name(
     with (
         SyncNode(own, secret=SECRET),
         SyncNode(good, secret=SECRET),
-        SyncNode(wrong, secret=SECRET + " of others"),
+        SyncNode(wrong, secret=OTHER_SECRET),
         SyncNode(plain, secret=None),
     ):
         for timeout_s in (2, 8, 32):
@@ -349,7 +350,7 @@ def test_secrets(
 ) -> None:
     with node(bind=BIND, secret=SECRET) as secret, node(bind=BIND) as plain:
         assert "uses a secret" in findings_of(secret, "--timeout", "0.2")["secret"]
-        monkeypatch.setenv("CRDTPUBSUB_SECRET", SECRET + " of others")
+        monkeypatch.setenv("CRDTPUBSUB_SECRET", OTHER_SECRET)
         assert "uses no secret" in findings_of(plain, "--timeout", "0.2")["secret"]
         assert "the secrets differ" in wait_for_finding("secret", secret)["secret"]
 
@@ -359,7 +360,7 @@ def test_doctor_reports_a_node_that_dials_it_with_a_wrong_secret(
 ) -> None:
     doctor = f"tcp://127.0.0.1:{free_port()}"
     monkeypatch.setenv("CRDTPUBSUB_SECRET", SECRET)
-    with SyncNode(BIND, seeds=[doctor], secret=SECRET + " of others"):
+    with SyncNode(BIND, seeds=[doctor], secret=OTHER_SECRET):
         assert wait_for_finding("secret_of_others", "--bind", doctor)
 
 

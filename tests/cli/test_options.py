@@ -161,7 +161,7 @@ def test_cli_beside_a_service_does_not_take_its_address(
     world: str, options: tuple[str, ...]
 ) -> None:
     """In the container of a service the variables hold its port, address and name."""
-    secret = "a secret of some length"
+    secret = "5e" * 32
     with SyncNode("tcp://0.0.0.0:*", advertise=TCP, name="web-0", secret=secret) as node:
         events = node.events()
         env = {

@@ -24,7 +24,7 @@ from tests.support.nodes import wait_until
 from tests.support.systems import needs_unix, short_directory
 
 net = pytest.mark.net
-SECRET = "a secret for the tests of the command line"
+SECRET = "c1" * 32
 
 
 @pytest.fixture
@@ -396,7 +396,7 @@ def test_cli_reads_lists_of_secrets_and_seeds_like_a_node(
     """`old,new` is two secrets, so that the commands work during a rotation."""
     with SyncNode("tcp://127.0.0.1:*", name="old", secret=SECRET) as node:
         env = {
-            "CRDTPUBSUB_SECRET": f"{SECRET}, another one that comes next",
+            "CRDTPUBSUB_SECRET": f"{SECRET}, {'c2' * 32}",
             "CRDTPUBSUB_SEEDS": f"tcp://127.0.0.1:1, {node.endpoint}",
         }
         (peer,) = records(run(world, "peers", "--json", "--timeout", "20", stdin=b"", **env))

@@ -60,7 +60,7 @@ def several_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
     port = free_port(16)
     monkeypatch.setenv("CRDTPUBSUB_BIND", f"tcp://127.0.0.1:{port}-{port + 15}")
     monkeypatch.setenv("CRDTPUBSUB_SEEDS", f"tcp://127.0.0.1:{port}")
-    monkeypatch.setenv("CRDTPUBSUB_SECRET", "a secret of the recipes in the docs")
+    monkeypatch.setenv("CRDTPUBSUB_SECRET", "5e" * 32)
     monkeypatch.setenv("CRDTPUBSUB_CLUSTER", "shop")
 
 

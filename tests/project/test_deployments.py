@@ -36,7 +36,7 @@ from tests.support.nodes import until
 yaml = pytest.importorskip("yaml", reason="pyyaml is not installed: pip install -e '.[dev]'")
 
 EXAMPLES: Final = ROOT / "examples"
-SECRET: Final = "long-enough-to-be-a-secret"
+SECRET: Final = "5e" * 32
 WAIT_S: Final = 60.0
 
 

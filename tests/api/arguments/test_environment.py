@@ -154,15 +154,11 @@ def test_secret_from_a_file(read: Any, tmp_path: Path) -> None:
     path.write_text(f"# of production\n{ENV_SECRET}\n")
     assert read(SECRET_FILE=f"{path}\n") == ({"secret": (ENV_SECRET,)}, [])
     assert read(SECRET_FILE=str(path), SECRET="") == ({"secret": (ENV_SECRET,)}, [])
-    given, (words,) = read(SECRET_FILE=str(path), SECRET="t" * 32)
-    assert given == {"secret": ("t" * 32,)}
+    given, (words,) = read(SECRET_FILE=str(path), SECRET="7a" * 32)
+    assert given == {"secret": ("7a" * 32,)}
     assert words == "CRDTPUBSUB_SECRET_FILE is ignored, since CRDTPUBSUB_SECRET is set"
     with pytest.raises(ConfigError, match=r"^CRDTPUBSUB_SECRET_FILE .*nowhere cannot be read"):
         read(SECRET_FILE=str(tmp_path / "nowhere"))
-    assert read(SECRET="/" + "s" * 300) == (
-        {"secret": ("/" + "s" * 300,)},
-        [],
-    )  # too long a name
     with pytest.raises(ConfigError, match="to read the file, set CRDTPUBSUB_SECRET_FILE"):
         read(SECRET=str(path))
 
@@ -170,7 +166,7 @@ def test_secret_from_a_file(read: Any, tmp_path: Path) -> None:
 def test_empty_secret_or_seeds_are_reported(read: Any) -> None:
     assert read(SECRET="") == ({}, ["CRDTPUBSUB_SECRET is empty: this node uses no secret"])
     assert read(SEEDS=" ") == ({}, ["CRDTPUBSUB_SEEDS contains no endpoint"])
-    with pytest.raises(ConfigError, match=r"^CRDTPUBSUB_SECRET is empty"):
+    with pytest.raises(ConfigError, match=r"^CRDTPUBSUB_SECRET contains no key"):
         read(SECRET="\n")
 
 

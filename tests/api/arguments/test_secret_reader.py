@@ -10,7 +10,8 @@ from typing import Final
 import pytest
 
 from crdtpubsub import ConfigError, Node
-from crdtpubsub._api.secret_reader import read_secret_file, read_secret_variable
+from crdtpubsub._api.secret_reader import read_keys, read_secret_file
+from crdtpubsub._transport.security import check_secrets
 from tests.support.coroutines import async_test
 from tests.support.nodes import until
 from tests.support.systems import WINDOWS, needs_unix
@@ -18,7 +19,8 @@ from tests.support.systems import WINDOWS, needs_unix
 KEY: Final = "3f" * 32
 
 
-OTHER: Final = "correct horse battery staple"
+OTHER: Final = "4e" * 32
+PASSPHRASE: Final = "correct horse battery staple"
 
 
 BOM: Final = "\ufeff"
@@ -31,97 +33,110 @@ def saved(tmp_path: Path, text: str | bytes) -> Path:
 
 
 @pytest.mark.parametrize(
-    ("text", "secrets"),
+    ("text", "keys"),
     [
-        (f"{KEY}\n", [KEY]),
         (KEY, [KEY]),
+        (KEY.upper(), [KEY.upper()]),
         (f"\r\n  {KEY}  \r\n", [KEY]),
         (f"{KEY}\u00a0\n", [KEY]),
-        (f"{OTHER}\n{KEY}\n", [OTHER, KEY]),
-        ("a, comma is a part of a passphrase\n", ["a, comma is a part of a passphrase"]),
-        (f"# the secret of the cluster\n{KEY}\n", [KEY]),
-        (f"// the secret of the cluster\n; made by keygen in May\n{KEY}\n", [KEY]),
-        (f"DEBUG=1\nSECRET_KEY={'4e' * 32}\nCRDTPUBSUB_SECRET={KEY}\n", [KEY]),
-        (f'DEBUG=1\nCRDTPUBSUB_SECRET="{OTHER}" # of production\n', [OTHER]),
-        (f"production-{KEY}\n", [f"production-{KEY}"]),
-        (f"{BOM}# the secret of the cluster\n{KEY}\n# {OTHER}\n", [KEY]),
-        ((BOM + KEY + "\r\n").encode("utf-16-le"), [KEY]),
-        ((BOM + KEY + "\r\n").encode("utf-16-be"), [KEY]),
-        ((KEY + "\r\n").encode("utf-16-le"), [KEY]),
-        ((KEY + "\r\n").encode("utf-16-be"), [KEY]),
-        (f"{BOM}{KEY}\r\n", [KEY]),
         (f"{KEY}\u200b\n", [KEY]),
-        (f'"{KEY}"\n', [KEY]),
+        (f"{BOM}{KEY}\r\n", [KEY]),
+        (f"{BOM}# the secret of the cluster\n{KEY}\n# {OTHER}\n", [KEY]),
+        (f"{KEY} # of production, since May\n", [KEY]),
+        (f"{KEY}\t#of production\n", [KEY]),
+        (f'"{KEY}" # of production\n', [KEY]),
         (f"'{KEY}'\n", [KEY]),
         (f"“{KEY}”\n", [KEY]),
         (f'{KEY}\n"{KEY}"\n', [KEY]),
         (f'export CRDTPUBSUB_SECRET="{KEY}"\n', [KEY]),
-        (f"CRDTPUBSUB_CLUSTER=production\nCRDTPUBSUB_SECRET={KEY}\n", [KEY]),
+        (f"{OTHER}\n{KEY}\n", [OTHER, KEY]),
+        (f"{OTHER}\r{KEY}\r", [OTHER, KEY]),
+        (f"{KEY}, {OTHER}", [KEY, OTHER]),
+        (f'"{KEY},{OTHER}"', [KEY, OTHER]),
+        (f'"{KEY}","{OTHER}"', [KEY, OTHER]),
         (f"{KEY}\nCRDTPUBSUB_SECRET={OTHER}\n", [KEY, OTHER]),
         (f"CRDTPUBSUB_SECRET={KEY},{OTHER}\n", [KEY, OTHER]),
-        (f"{KEY} # of production\n", [KEY]),
-        (f"{OTHER}\t#of production\n", [OTHER]),
-        (f'"{OTHER} # 2"\n', [f"{OTHER} # 2"]),
-        ("a#hash-is-a-part-of-a-password\n", ["a#hash-is-a-part-of-a-password"]),
-        ("c2VjcmV0IG9mIG9wZW5zc2w=\n", ["c2VjcmV0IG9mIG9wZW5zc2w="]),
     ],
 )
-def test_secret_file_is_read(text: str | bytes, secrets: list[str], tmp_path: Path) -> None:
-    assert read_secret_file(saved(tmp_path, text), "--secret-file") == tuple(secrets)
+def test_keys_are_read(text: str, keys: list[str], tmp_path: Path) -> None:
+    assert read_keys(text, "CRDTPUBSUB_SECRET") == tuple(keys)
+    assert read_secret_file(saved(tmp_path, text), "--secret-file") == tuple(keys)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "cp1252"])
+def test_file_is_read_in_the_encodings_of_windows(encoding: str, tmp_path: Path) -> None:
+    text = f"# Schl\u00fcssel\r\n{KEY}\r\n"
+    assert read_secret_file(saved(tmp_path, text.encode(encoding)), "--secret-file") == (KEY,)
+
+
+PLACEHOLDERS: Final = (
+    "${CLUSTER_SECRET}", "${cluster_secret:-none}", "production-${SECRET}", "$(crdtpubsub keygen)",
+    "$THE_CLUSTER_SECRET", "%CLUSTER_SECRET%", "{{ vault_cluster_secret }}",
+)  # fmt: skip
 
 
 @pytest.mark.parametrize(
-    ("text", "cause"),
+    "text",
     [
-        ("${CRDTPUBSUB_SECRET}", "not expanded"),
-        ("CRDTPUBSUB_SECRET=${THE_KEY_OF_THE_CLUSTER}", "not expanded"),
-        ("CRDTPUBSUB_SECRET=", "name of a setting"),
-        ('CRDTPUBSUB_CLUSTER=production\nCRDTPUBSUB_SECRET=""', "contains no secret"),
-        ('{"secret": null}', "JSON"),
-        (f'{{"secret": "{KEY}"}}', "JSON"),
-        (f'["{KEY}", "{OTHER}"]', "JSON"),
-        (f'{{\n  "secret": "{OTHER}"\n}}\n', "name of a setting"),
-        (f"cluster: production-eu\nsecret: {OTHER}", "name of a setting"),
-        (f'$env:CRDTPUBSUB_SECRET = "{OTHER}"', "name of a setting"),
-        (f'"{KEY}', "stray text"),
-        (f"{KEY}\\n", "stray text"),
-        (f"API_KEY={'4e' * 32}\nCLUSTER_KEY={KEY}", "stray text"),
-        (OTHER.replace(" ", "\u200b"), "invisible"),
-        ('"fourteen chars"', "at least 16 characters, got 14"),
+        *PLACEHOLDERS,
+        PASSPHRASE,
+        "secrets/cluster.key",
+        "/run/secrets/not-mounted",
+        "op://prod/shop/cluster-secret",
+        "DJANGO_SETTINGS_MODULE=shop.settings",
+        "CRDTPUBSUB_SECRET=${THE_KEY_OF_THE_CLUSTER}",
+        f"SECRET_KEY={KEY}",
+        f'{{"secret": "{KEY}"}}',
+        f"secret: {KEY}",
+        f'"{KEY}',
+        f"{KEY}\\n",
+        f"{KEY}#1",
+        f"{KEY} {OTHER}",
+        f"{KEY},{PASSPHRASE}",
+        KEY[1:],
+        KEY + "0",
+        f"{KEY[:32]}\u200b{KEY[32:]}",
     ],
 )
-def test_mistake_is_named_and_the_secret_is_not(text: str, cause: str, tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=cause) as of_file:
-        read_secret_file(saved(tmp_path, text), "--secret-file")
-    with pytest.raises(ConfigError, match=cause) as of_variable:
-        read_secret_variable(text, "CRDTPUBSUB_SECRET")
-    for error in (of_file.value, of_variable.value):
-        assert KEY[:8] not in str(error)
-        assert "horse" not in str(error)
+@pytest.mark.parametrize("first_line", ["# a comment", OTHER])
+def test_other_text_is_rejected_and_not_shown(first_line: str, text: str, tmp_path: Path) -> None:
+    path = saved(tmp_path, f"{first_line}\n{text}\n")
+    rule = (
+        "must contain only keys of 64 hexadecimal digits, and has other text in line 2; "
+        "`crdtpubsub keygen` prints a key"
+    )
+    with pytest.raises(ConfigError) as of_file:
+        read_secret_file(path, "--secret-file")
+    assert str(of_file.value) == f"--secret-file {path} {rule}"
+    with pytest.raises(ConfigError) as of_variable:
+        read_keys(f"{first_line}\n{text}", "CRDTPUBSUB_SECRET")
+    assert str(of_variable.value) == f"CRDTPUBSUB_SECRET {rule}"
 
 
-@pytest.mark.parametrize(
-    "text", ["#put the real key here", "// put the real key here", "# put the real\r\n# key here"]
-)
-def test_comment_in_a_variable_is_no_secret(text: str) -> None:
-    with pytest.raises(ConfigError, match="only comments"):
-        read_secret_variable(text, "CRDTPUBSUB_SECRET")
+@pytest.mark.parametrize("placeholder", PLACEHOLDERS)
+def test_placeholder_in_code_is_rejected(placeholder: str) -> None:
+    for secret in (placeholder, [KEY, placeholder]):
+        with pytest.raises(ConfigError, match=r"^secret=.* placeholder that was not expanded$"):
+            Node(secret=secret)
+
+
+@pytest.mark.parametrize("secret", [PASSPHRASE, "#a,b $(c) 100% ${d} {{e}}", "/run/secrets/shop"])
+def test_any_other_secret_in_code_is_accepted(secret: str) -> None:
+    assert check_secrets(secret) == (secret,)
 
 
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("", "is empty"),
-        ("\r\n \n", "is empty"),
-        ("# nothing but a remark about it\n", "only comments"),
-        ("short\n", "at least 16 characters, got 5"),
-        (f"{KEY}\nshort\n", "number 2, must have at least 16"),
-        (b"\xff\xfd\x00" * 20, "UTF-8"),
-        (f"{KEY}\nSchl\u00fcssel des Clusters".encode("latin-1"), "in line 2; save it as UTF-8"),
-        (f"{KEY},{'4e' * 32}\n", "stray text"),
+        ("", "contains no key"),
+        ("\r\n \n", "contains no key"),
+        ("#put the real key here\n", "contains no key"),
+        ('CRDTPUBSUB_SECRET=""', "contains no key"),
+        (b"\xff\xfd\x00" * 20, "other text in line 1"),
         ("x" * 70_000, "longer than"),
-        ("\n".join(f"{OTHER} {n}" for n in range(9)), "1 to 8"),
+        ("\n".join(str(n) * 64 for n in range(9)), "1 to 8"),
     ],
+    ids=range(7),
 )
 def test_file_without_a_secret_is_refused_by_name(
     text: str | bytes, expected: str, tmp_path: Path
@@ -134,12 +149,11 @@ def test_file_without_a_secret_is_refused_by_name(
     assert caught.value.__context__ is None  # an error of Python's would hold what was read
 
 
-@pytest.mark.parametrize("secret", [KEY, OTHER + " and more", "q/" * 20, "x" * 300])
+@pytest.mark.parametrize("secret", [KEY, PASSPHRASE + " and more", "q/" * 20, "x" * 300])
 def test_secret_in_the_place_of_its_file_is_not_shown(secret: str) -> None:
     with pytest.raises(ConfigError, match="path of a file") as caught:
         read_secret_file(secret, "--secret-file")
     assert secret not in str(caught.value)
-    assert read_secret_variable(f"/{secret}", "CRDTPUBSUB_SECRET") == (f"/{secret}",)
 
 
 def test_unreadable_path_is_named(tmp_path: Path) -> None:
@@ -161,26 +175,6 @@ def test_pipe_is_read_as_a_file_is(tmp_path: Path) -> None:
     writer.start()
     assert read_secret_file(path, "--secret-file") == (KEY,)
     writer.join()
-
-
-@pytest.mark.parametrize(
-    ("text", "secrets"),
-    [
-        (f" {KEY}\r", (KEY,)),
-        (f"{KEY}, {OTHER}", (KEY, OTHER)),
-        ("#a-password-of-a-generator", ("#a-password-of-a-generator",)),
-        (f"#a-password-of-a-generator, {KEY}", ("#a-password-of-a-generator", KEY)),
-        (f'"{KEY}"', (KEY,)),
-        (f'"{KEY},{OTHER}"', (KEY, OTHER)),
-        (f'"{KEY}","{OTHER}"', (KEY, OTHER)),
-        (f"{KEY}\n{OTHER}\n", (KEY, OTHER)),
-        (f"# the secret of the cluster\n{KEY}\n", (KEY,)),
-        (f"{OTHER} # of production", (OTHER,)),
-        (f"CRDTPUBSUB_SECRET={KEY},{OTHER}", (KEY, OTHER)),
-    ],
-)
-def test_secret_variable_is_read(text: str, secrets: tuple[str, ...]) -> None:
-    assert read_secret_variable(text, "CRDTPUBSUB_SECRET") == secrets
 
 
 @pytest.mark.net

@@ -22,7 +22,7 @@ from tests.support.systems import needs_unix
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(300)]
 
-OLD, NEW = "the old secret of this cluster", "the new secret of this cluster"
+OLD, NEW = "01" * 32, "02" * 32
 
 SCRIPT: Final = """
 from crdtpubsub import SyncNode

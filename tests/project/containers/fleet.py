@@ -13,7 +13,7 @@ MARKS = [pytest.mark.nightly, pytest.mark.outside, pytest.mark.net, pytest.mark.
 EXAMPLES = ROOT / "examples"
 REGISTRY = "localhost:5000"
 IMAGE = f"{REGISTRY}/fleet"
-SECRET = "long-enough-to-be-a-secret"
+SECRET = "5e" * 32
 WAIT_S = 180
 
 # Each check starts a process, which takes CPU time from the platform.

@@ -47,7 +47,7 @@ class Shop:
                 "PYTHONPATH": str(ROOT),
                 "CRDTPUBSUB_BIND": f"tcp://{arena.ip(host)}:7400",
                 "CRDTPUBSUB_SEEDS": ",".join(f"tcp://{arena.ip(name)}:7400" for name in WORKERS),
-                "CRDTPUBSUB_SECRET": "the secret of the shop in this test",
+                "CRDTPUBSUB_SECRET": "5e" * 32,
             },
             stdout=asyncio.subprocess.PIPE,
         )

@@ -91,8 +91,8 @@ def test_command_that_is_alone_fails(broker, world):
 @pytest.mark.nightly
 @pytest.mark.parametrize(("ours", "theirs"), [("a", "b"), ("", "b"), ("a", "")])
 def test_doctor_finds_another_secret(broker, world, ours, theirs):
-    env = {"CRDTPUBSUB_SECRET": 32 * ours} if ours else {}
-    with SyncNode(broker=broker.url, secret=32 * theirs or None):
+    env = {"CRDTPUBSUB_SECRET": 64 * ours} if ours else {}
+    with SyncNode(broker=broker.url, secret=64 * theirs or None):
         diagnose(world, {"broker", "secret"}, "--broker", broker.url, **env)
 
 
