@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from django.apps import AppConfig
 from django.contrib.auth.signals import user_logged_in, user_logged_out
 
+from crdtpubsub._api.for_integrations import create_channel_layers
 from crdtpubsub.django import logouts
 
 
@@ -18,3 +21,6 @@ class CrdtPubSubConfig(AppConfig):  # type: ignore[misc,unused-ignore]
         """See Django."""
         user_logged_in.connect(logouts.on_login)
         user_logged_out.connect(logouts.on_logout)
+        # A layer removes a rejected password from the settings, before any report can show it.
+        with suppress(Exception):  # the layer's first use raises the error again
+            create_channel_layers()

@@ -34,6 +34,7 @@ from crdtpubsub._util.requirements import require_version
 from crdtpubsub.django.addressing import SUFFIX_DIGITS, scope_name
 from crdtpubsub.django.inbox import ChannelInbox
 from crdtpubsub.django.local import LocalLayer, close_dropped, drop
+from crdtpubsub.django.passwords import reject_password_in_settings
 from crdtpubsub.django.ports import shared_node
 
 require_version("crdtpubsub.django.ChannelLayer", "channels", "4.0")
@@ -50,8 +51,8 @@ _NODE_OPTIONS: Final = (
 )
 _OTHER_KEYS: Final = ", ".join(["node", "secret_key", *_NODE_OPTIONS])
 _HINTS: Final = {
-    "hosts": "one host needs no server; for several hosts, set seeds and secret, or set broker to "
-    "the URL of your Redis",
+    "hosts": "one host needs no server; for several hosts, set seeds and secret, or set the "
+    "environment variable CRDTPUBSUB_BROKER to the URL of your Redis",
     "symmetric_encryption_keys": "set secret, which encrypts all connections",
 }
 """Advice for settings of `channels_redis` that have no meaning here."""
@@ -115,8 +116,10 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
 
         Raises:
             ConfigError: `node` is not valid, or is combined with `node_options`.
-            InvalidChannelLayerError: another argument is unknown or not valid.
+            InvalidChannelLayerError: another argument is unknown or not valid; or `broker` in
+                `CHANNEL_LAYERS` contains a password, which Django's error reports would show.
         """
+        reject_password_in_settings(node_options)
         for name in node_options:
             if name not in _NODE_OPTIONS:
                 known = f"valid keys are prefix, expiry, capacity, channel_capacity, {_OTHER_KEYS}"

@@ -9,6 +9,7 @@ from crdtpubsub._api.for_integrations import MAX_PENDING_BYTES
 from crdtpubsub.django.addressing import GROUP
 from crdtpubsub.django.channel_layer import ChannelLayer
 from crdtpubsub.django.local import LocalLayer
+from crdtpubsub.django.passwords import reject_password_in_settings
 
 
 class _LocalPubSubLayer(LocalLayer):
@@ -45,4 +46,5 @@ class PubSubChannelLayer(ChannelLayer):
                 16 MiB.
             config: the other arguments of `ChannelLayer`.
         """
+        reject_password_in_settings(config)  # the debug page shows this frame too
         super().__init__(expiry=expiry, capacity=capacity, **config)

@@ -74,6 +74,7 @@ from crdtpubsub._api.for_integrations.undelivered import (
     is_open_on_a_peer,
     losses_of,
 )
+from crdtpubsub._api.hooks.django import create_channel_layers
 from crdtpubsub._api.hooks.lifecycle import install_uvicorn_hook, report_losses_at_exit
 from crdtpubsub._api.node import LOOPBACK, shared_nodes
 from crdtpubsub._api.sharded import ShardedScope
@@ -104,3 +105,4 @@ from crdtpubsub._runtime.reports.counters import MEANINGS
 from crdtpubsub._runtime.reports.gaps import GAP_CAUSES
 from crdtpubsub._runtime.reports.logs import child_log, log_fields
 from crdtpubsub._runtime.reports.throttle import Throttle
+from crdtpubsub._transport.broker.urls import read_broker

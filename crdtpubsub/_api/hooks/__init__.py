@@ -1,1 +1,1 @@
-"""Hooks into the process of a node: its exit and forks, uWSGI, RQ and notebooks."""
+"""Hooks into the process of a node: its exit and forks, Django, uWSGI, RQ and notebooks."""

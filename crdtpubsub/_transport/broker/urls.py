@@ -98,6 +98,13 @@ class BrokerUrl:
     sentinel_answers: dict[Server, SentinelAnswer] = field(default_factory=dict)
     size_resets: int = 0  # connections in a row that NATS ended at their first large message
 
+    @property
+    def has_password(self) -> bool:
+        """Whether the URL itself contains a password or a token."""
+        has_token = self.kind == "nats" and self.username and "password_file" not in self.options
+        in_options = self.options.keys() & {"sentinel_password", "ssl_password"}
+        return bool(self.password or has_token or in_options)
+
     def redact(self, text: str) -> str:
         """Remove the passwords from the error of a client library, which may quote a command."""
         for secret in (self.password or self.username, self.options.get("sentinel_password")):
