@@ -141,4 +141,4 @@ def from_env(argument: str) -> Any:
     """Return an argument from the environment, read as `Node.from_env` reads it."""
     variables = (f"CRDTPUBSUB_{argument.upper()}", f"CRDTPUBSUB_{argument.upper()}_FILE")
     environ = {name: text for name, text in os.environ.items() if name in variables}
-    return read_environment(environ, lambda _words: None).get(argument)
+    return read_environment(environ).get(argument)

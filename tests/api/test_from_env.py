@@ -84,14 +84,17 @@ def test_taken_port_suggests_a_range_for_the_setting_that_was_used(
         assert advice(SyncNode.shared).endswith("use * as the port of CRDTPUBSUB_ADVERTISE")
 
 
-def test_warning_names_the_line_that_reads_the_environment(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setenv("CRDTPUBSUB_SEED", "tcp://127.0.0.1:7400")
-    for kind in (Node, SyncNode):
-        with pytest.warns(UserWarning, match="use CRDTPUBSUB_SEEDS") as caught:
-            kind.from_env()
-        assert caught[0].filename == __file__
+@pytest.mark.parametrize(
+    "make", [Node, SyncNode, Node.from_env, SyncNode.from_env, SyncNode.shared]
+)
+@pytest.mark.parametrize(
+    ("variable", "text"),
+    [("SEED", "tcp://127.0.0.1:1"), ("SECRET", ""), ("SEEDS", ""), ("CLUSTER", "shop-${STAGE}")],
+)
+def test_no_node_is_created_with_a_mistaken_variable(make, variable, text, monkeypatch):
+    monkeypatch.setenv(f"CRDTPUBSUB_{variable}", text)
+    with pytest.raises(ConfigError, match=f"^CRDTPUBSUB_{variable} "):
+        make()
 
 
 @pytest.mark.slow

@@ -91,7 +91,8 @@ def test_cli_refuses_invalid_numbers(
 @pytest.mark.parametrize(
     ("variable", "value"),
     [("BIND", "7400"), ("ADVERTISE", "here"), ("NAME", "a\nb"), ("CLUSTER", "x" * 256),
-     ("SEEDS", "nonsense"), ("SECRET", "short")],
+     ("SEEDS", "nonsense"), ("SECRET", "short"), ("SEEDS", ""), ("BROKER", ""), ("SECRET", ""),
+     ("CLUSTER", ""), ("CLUSTR", "shop")],
 )  # fmt: skip
 def test_error_names_an_invalid_environment_variable(world: str, variable: str, value: str) -> None:
     done = run(world, "peers", "--timeout", "0.2", stdin=b"", **{f"CRDTPUBSUB_{variable}": value})

@@ -44,7 +44,7 @@ def text(request, home):
 
 
 def from_variable(name, text):
-    return read_environment({f"CRDTPUBSUB_{name}": text}, pytest.fail)
+    return read_environment({f"CRDTPUBSUB_{name}": text})
 
 
 def broker_option(option, text):

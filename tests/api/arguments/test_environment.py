@@ -21,18 +21,17 @@ from tests.support.systems import needs_unix
 
 
 @pytest.fixture
-def read(monkeypatch: pytest.MonkeyPatch) -> Callable[..., tuple[dict[str, Any], list[str]]]:
-    """The arguments that variables give, and the warnings."""
+def read(monkeypatch: pytest.MonkeyPatch) -> Callable[..., dict[str, Any]]:
+    """The arguments that variables give."""
     for name in os.environ:
         if name.startswith("CRDTPUBSUB_"):
             monkeypatch.delenv(name)
 
-    def read(**variables: str) -> tuple[dict[str, Any], list[str]]:
+    def read(**variables: str) -> dict[str, Any]:
         for name, text in variables.items():
             monkeypatch.setenv(f"CRDTPUBSUB_{name}", text)
-        words: list[str] = []
         try:
-            return make_from_environment(lambda **given: given, {}, words.append), words
+            return make_from_environment(dict, {})
         finally:
             for name in variables:
                 monkeypatch.delenv(f"CRDTPUBSUB_{name}")
@@ -53,7 +52,7 @@ def test_quotes_and_spaces_around_a_variable_are_removed(around: str, read: Any)
         "NAME": "web-2",
         "CLUSTER": "prod",
     }
-    given, words = read(**{name: around.format(text) for name, text in values.items()})
+    given = read(**{name: around.format(text) for name, text in values.items()})
     assert given == {
         "bind": "tcp://127.0.0.1:*",
         "seeds": ("tcp://web-1:7400",),
@@ -61,12 +60,11 @@ def test_quotes_and_spaces_around_a_variable_are_removed(around: str, read: Any)
         "name": "web-2",
         "cluster": "prod",
     }
-    assert words == []
 
 
 def test_comment_after_a_cluster_name_is_removed(read: Any) -> None:
-    assert read(CLUSTER='"prod" # of the shop') == ({"cluster": "prod"}, [])
-    assert read(CLUSTER="a b#1") == ({"cluster": "a b#1"}, [])
+    assert read(CLUSTER='"prod" # of the shop') == {"cluster": "prod"}
+    assert read(CLUSTER="a b#1") == {"cluster": "a b#1"}
 
 
 @pytest.mark.parametrize("placeholder", ["${APP}", "${APP:-shop}", "$(APP)"])
@@ -94,13 +92,6 @@ def test_overridden_variable_is_not_read(read, monkeypatch):
     assert make_from_environment(dict, {"cluster": "shop"}) == {"cluster": "shop"}
 
 
-def test_warning_points_at_the_caller(read, monkeypatch):
-    monkeypatch.setenv("CRDTPUBSUB_CLUSTR", "shop")
-    with pytest.warns(UserWarning, match="not a setting") as caught:
-        Node.from_env()
-    assert [warning.filename for warning in caught] == [__file__]
-
-
 @pytest.mark.parametrize(
     "name", ["BIND", "ADVERTISE", "SEEDS", "BROKER", "STATE_DIR", "SECRET_FILE"]
 )
@@ -113,31 +104,74 @@ def test_literal_variable_that_cannot_work_is_only_an_error(name, read, monkeypa
 
 def test_dollar_sign_in_a_password_is_not_reported(read):
     url = "redis://:pa$SWORD%ABC%2F@localhost"
-    assert read(BROKER=url) == ({"broker": url}, [])
+    assert read(BROKER=url) == {"broker": url}
 
 
-@pytest.mark.parametrize("name", ["CLUSTER", "NAME", "BIND", "SEEDS", "STATE_DIR", "SECRET_FILE"])
-def test_empty_variable_counts_as_unset(name, read):
-    assert read(**{name: ""}) == ({}, [])
+@pytest.mark.parametrize("name", ["shop-$STAGE", "shop-%STAGE%", "shop-{{ stage }}"])
+def test_template_in_a_cluster_name_is_rejected(name, read):
+    with pytest.raises(ConfigError, match=r"^CRDTPUBSUB_CLUSTER: .* not expanded"):
+        read(CLUSTER=name)
 
 
-def test_unknown_variable_is_reported_with_the_right_one(read: Any) -> None:
-    for name, meant in {
-        "SEED": "SEEDS", "PEERS": "SEEDS", "ADVERTISED": "ADVERTISE", "NODE_NAME": "NAME",
-        "SECRETFILE": "SECRET_FILE", "PASSWORD": "SECRET", "PORT": "BIND",
-    }.items():  # fmt: skip
-        assert read(**{name: "1"}) == (
-            {},
-            [f"CRDTPUBSUB_{name} is not a setting, and is ignored: use CRDTPUBSUB_{meant}"],
-        )
-    assert "insecure=True" in read(INSECURE="1")[1][0]
-    assert "the settings are CRDTPUBSUB_BIND, CRDTPUBSUB_SEEDS" in read(XYZ="1")[1][0]
+EMPTY: Final = ("", " ", '""', "\r\n")
+
+
+@pytest.mark.parametrize("empty", EMPTY)
+@pytest.mark.parametrize("name", ["NAME", "BIND", "ADVERTISE", "STATE_DIR"])
+def test_empty_variable_counts_as_unset(name, empty, read):
+    assert read(**{name: empty}) == {}
+
+
+@pytest.mark.parametrize("empty", EMPTY)
+@pytest.mark.parametrize("name", ["CLUSTER", "SECRET", "SECRET_FILE", "BROKER", "SEEDS"])
+def test_empty_variable_is_rejected(name, empty, read):
+    with pytest.raises(ConfigError, match=f"^CRDTPUBSUB_{name} is empty"):
+        read(**{name: empty}, NAME="web")
+
+
+def test_empty_variable_is_accepted_if_another_replaces_it(read, monkeypatch):
+    assert read(SECRET_FILE="", SECRET=ENV_SECRET) == {"secret": (ENV_SECRET,)}
+    assert read(SEEDS="", BROKER="redis://localhost") == {"broker": "redis://localhost"}
+    assert read(BROKER="", SEEDS="tcp://a:1") == {"seeds": ("tcp://a:1",)}
+    assert read(BROKER="", SEEDS="", BIND="tcp://127.0.0.1:1") == {"bind": "tcp://127.0.0.1:1"}
+    monkeypatch.setenv("CRDTPUBSUB_BROKER", "")
+    assert make_from_environment(dict, {"seeds": ["tcp://a:1"]}) == {"seeds": ["tcp://a:1"]}
+
+
+@pytest.mark.parametrize(
+    ("name", "meant"),
+    {
+        "SEED": "SEEDS", "SEED_NODES": "SEEDS", "PEERS": "SEEDS", "ADVERTISED": "ADVERTISE",
+        "NODE_NAME": "NAME", "SECRETFILE": "SECRET_FILE", "SECERT": "SECRET", "KEY": "SECRET",
+        "SHARED_SECRET": "SECRET", "PASSWORD": "SECRET", "PORT": "BIND", "CLUSTR": "CLUSTER",
+        "CLUSTER_NAME": "CLUSTER", "BROKER_URL": "BROKER", "REDIS_URL": "BROKER",
+        "STATEDIR": "STATE_DIR", "RUNTIMEDIR": "RUNTIME_DIR",
+    }.items(),
+)  # fmt: skip
+def test_misspelled_variable_is_rejected_with_the_right_one(name, meant, read):
+    with pytest.raises(ConfigError) as caught:
+        read(**{name: "1"})
+    advice = f"use CRDTPUBSUB_{meant}, or unset it"
+    assert str(caught.value) == f"CRDTPUBSUB_{name} is not a setting; {advice}"
 
 
 @needs_unix("variables in lower case")
-def test_variable_in_lower_case_is_reported(read):
-    warning = "CRDTPUBSUB_seeds is not a setting, and is ignored: use CRDTPUBSUB_SEEDS"
-    assert read(seeds="1") == ({}, [warning])
+@pytest.mark.parametrize("variable", ["CRDTPUBSUB_seeds", "crdtpubsub_seeds"])
+def test_variable_in_lower_case_is_rejected(variable, read, monkeypatch):
+    monkeypatch.setenv(variable, "1")
+    with pytest.raises(ConfigError, match=f"^{variable} is not a setting; use CRDTPUBSUB_SEEDS"):
+        read()
+
+
+@pytest.mark.parametrize("name", ["XYZ", "VERSION", "USER", "WORKERS", "IMAGE_NAME", "LOG_LEVEL"])
+def test_other_variable_is_ignored(name, read):
+    assert read(**{name: "1"}) == {}
+
+
+def test_program_can_have_related_variables_of_its_own(read, monkeypatch):
+    assert read(BROKER_PASSWORD="x", BROKER="redis://localhost") == {"broker": "redis://localhost"}
+    monkeypatch.setenv("CRDTPUBSUB_SECRET_KEY", ENV_SECRET)
+    assert make_from_environment(dict, {"secret": ENV_SECRET}) == {"secret": ENV_SECRET}
 
 
 def test_variables_of_kubernetes_services_are_ignored(read: Any) -> None:
@@ -146,28 +180,20 @@ def test_variables_of_kubernetes_services_are_ignored(read: Any) -> None:
         "PORT": "tcp://10.0.0.1:7400", "PORT_7400_TCP": "tcp://10.0.0.1:7400",
         "PORT_7400_TCP_ADDR": "10.0.0.1", "SEEDS_SERVICE_HOST": "10.0.0.2",
     }  # fmt: skip
-    assert read(**links) == ({}, [])
+    assert read(**links) == {}
 
 
 def test_secret_from_a_file(read: Any, tmp_path: Path) -> None:
     path = tmp_path / "key"
     path.write_text(f"# of production\n{ENV_SECRET}\n")
-    assert read(SECRET_FILE=f"{path}\n") == ({"secret": (ENV_SECRET,)}, [])
-    assert read(SECRET_FILE=str(path), SECRET="") == ({"secret": (ENV_SECRET,)}, [])
-    given, (words,) = read(SECRET_FILE=str(path), SECRET="7a" * 32)
-    assert given == {"secret": ("7a" * 32,)}
-    assert words == "CRDTPUBSUB_SECRET_FILE is ignored, since CRDTPUBSUB_SECRET is set"
+    assert read(SECRET_FILE=f"{path}\n") == {"secret": (ENV_SECRET,)}
+    assert read(SECRET_FILE=str(path), SECRET="") == {"secret": (ENV_SECRET,)}
+    with pytest.raises(ConfigError, match="are both set"):
+        read(SECRET_FILE=str(path), SECRET="7a" * 32)
     with pytest.raises(ConfigError, match=r"^CRDTPUBSUB_SECRET_FILE .*nowhere cannot be read"):
         read(SECRET_FILE=str(tmp_path / "nowhere"))
     with pytest.raises(ConfigError, match="to read the file, set CRDTPUBSUB_SECRET_FILE"):
         read(SECRET=str(path))
-
-
-def test_empty_secret_or_seeds_are_reported(read: Any) -> None:
-    assert read(SECRET="") == ({}, ["CRDTPUBSUB_SECRET is empty: this node uses no secret"])
-    assert read(SEEDS=" ") == ({}, ["CRDTPUBSUB_SEEDS contains no endpoint"])
-    with pytest.raises(ConfigError, match=r"^CRDTPUBSUB_SECRET contains no key"):
-        read(SECRET="\n")
 
 
 @pytest.mark.net
@@ -184,5 +210,5 @@ def test_first_port_is_left_to_new_workers_of_a_narrow_range(ports: int, covered
 
 @pytest.mark.parametrize("text", ["[tcp://a:1, tcp://b:2]", "['tcp://a:1', 'tcp://b:2']"])
 def test_seeds_may_be_a_list_in_brackets(text: str) -> None:
-    given = read_environment({"CRDTPUBSUB_SEEDS": text}, pytest.fail)
+    given = read_environment({"CRDTPUBSUB_SEEDS": text})
     assert given == {"seeds": ("tcp://a:1", "tcp://b:2")}

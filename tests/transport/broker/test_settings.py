@@ -174,9 +174,9 @@ async def test_nats_account_with_a_small_payload_is_refused(login):
             assert "max_payload of this account" in said
 
 
-def test_empty_variable_warns(monkeypatch):
+def test_empty_variable_is_rejected(monkeypatch):
     monkeypatch.setenv("CRDTPUBSUB_BROKER", '""')
-    with pytest.warns(UserWarning, match="CRDTPUBSUB_BROKER is empty"):
+    with pytest.raises(ConfigError, match="CRDTPUBSUB_BROKER is empty"):
         Node.from_env()
 
 
