@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
 __all__ = [
     "BindError",
@@ -28,15 +28,24 @@ __all__ = [
 ]
 
 
-def hide_broker_urls(text: str) -> str:
-    """Cut each URL of a broker in `text` down to its scheme: `redis://...`.
+_LOGIN_CHARS_MAX: Final = 4096
+"""Enough for a token in the place of a password."""
 
-    An error shows the value of an invalid argument. If a user passes such a URL as the wrong
-    argument, the error would show its password.
+
+def hide_credentials(text: str) -> str:
+    """Replace the logins of URLs, all of a broker's URL, and keys by `...`.
+
+    An error shows the value of an invalid argument, which may have been meant for another one.
     """
-    # The scheme, any credentials up to the last `@`, and the rest up to a closing quote or a space.
-    url = r"""(?i)\b(rediss?|valkeys?|nats|tls)://(.*@)?\S*?(?=['"]?(\s|$))"""
-    return re.sub(url, r"\1://...", text)
+    # A password may contain any character, so a login extends to the last `@` of the text.
+    before_host, _, host = text.rpartition("@")
+    if login := re.search(r"(?<!ipc)://", before_host):
+        text = f"{before_host[: login.end()]}...@{host}"
+    up_to_closing_quote = r"""\S*?(?=['"]?(\s|$))"""
+    broker = r"(?i)\b((rediss?|valkeys?)(\+\w+)?|nats|tls|unix)://"
+    text = re.sub(broker + up_to_closing_quote, r"\1://...", text)
+    text = re.sub(r"(?i)(password=).*", r"\1...", text)
+    return re.sub(r"[0-9A-Fa-f]{64,}", "...", text)
 
 
 def short_repr(value: object, max_chars: int = 80) -> str:
@@ -45,7 +54,8 @@ def short_repr(value: object, max_chars: int = 80) -> str:
     A `repr` may be the user's own, and raise; Python itself refuses to write down long integers.
     """
     try:
-        return hide_broker_urls(f"{value!r:.{max_chars}}")
+        # Cut afterwards, or the `@` that shows where a login ends could be missing.
+        return hide_credentials(f"{value!r:.{max_chars + _LOGIN_CHARS_MAX}}")[:max_chars]
     except Exception:  # noqa: BLE001  (whatever it is)
         return f"<{type(value).__name__} object>"
 

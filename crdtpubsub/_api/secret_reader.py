@@ -14,7 +14,7 @@ from typing import Final
 from crdtpubsub._transport.security import check_secrets
 from crdtpubsub._util.settings import read_credentials_path
 from crdtpubsub._util.text import encoding_of, trim, unquote
-from crdtpubsub.errors import ConfigError
+from crdtpubsub.errors import ConfigError, hide_credentials
 
 Secrets = tuple[str, ...]
 
@@ -47,7 +47,7 @@ def read_secret_file(path: Path | str, option: str) -> Secrets:
         if _MAYBE_SECRET.fullmatch(path):
             path = "must be the path of a file; its value, which may be the secret itself,"
         why = getattr(error, "strerror", None) or error
-        raise ConfigError(f"{option} {path} cannot be read: {why}") from None
+        raise ConfigError(f"{option} {hide_credentials(path)} cannot be read: {why}") from None
     source = f"{option} {path}"
     if len(data) > FILE_BYTES_MAX:
         raise ConfigError(f"{source} is longer than {FILE_BYTES_MAX:,} bytes")

@@ -88,6 +88,8 @@ def split_seeds(text: str) -> list[str]:
     text = re.sub(r"(?s)\A\[(.*://.*)\]\Z", r"\1", text)  # the brackets of a YAML or Python list
     text = re.sub(r"(?m)(^|\s)#.*", "", text)  # comments, as in YAML
     parts = [unquote(part) for part in re.split(r"[\s,;]+", text)]
+    if any("@" in part and not part.startswith("ipc://") for part in parts):
+        return [text]  # invalid; an error about one part could show the start of a password
     return [part for part in parts if part not in ("", "-")]  # `-` begins an item in YAML
 
 

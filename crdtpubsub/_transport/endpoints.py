@@ -23,7 +23,7 @@ from crdtpubsub._util import system
 from crdtpubsub._util.concurrency.native import socket
 from crdtpubsub._util.settings import expand_home
 from crdtpubsub._util.text import unquote
-from crdtpubsub.errors import ConfigError, short_repr
+from crdtpubsub.errors import ConfigError, hide_credentials, short_repr
 
 _LOOPBACK_NAMES: Final = frozenset(
     {
@@ -123,6 +123,7 @@ class _AllowedForms(msgspec.Struct, frozen=True):
         if self.any_port:
             forms.insert(1, "tcp://host:*")
         allowed = f"{', '.join(forms[:-1])} or {forms[-1]}"
+        why = hide_credentials(why)  # it may quote a part of the text
         message = f"{self.argument} must be {allowed}, got {short_repr(self.text)}: {why}"
         raise PortError(message, why) if port and self.listen else ConfigError(message)
 

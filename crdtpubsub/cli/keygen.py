@@ -5,9 +5,14 @@ from __future__ import annotations
 import argparse
 import json
 import secrets
+import sys
+from contextlib import suppress
+from io import UnsupportedOperation
 from typing import Final
 
+from crdtpubsub._util import system
 from crdtpubsub.cli.options import Subparsers, verb_parser
+from crdtpubsub.cli.output import notify
 
 SECRET_BYTES: Final = 32
 
@@ -18,8 +23,9 @@ def add_parser(subparsers: Subparsers) -> None:
         "keygen",
         summary="print a new secret for Node(secret=...)",
         description="Print 256 random bits as 64 hexadecimal digits. Give the same secret to every "
-        "node of a cluster. Every process that has the secret is fully trusted.",
-        examples="keygen > key   # then: chmod 600 key",
+        "node of a cluster. Every process that has the secret is fully trusted. If the output is a "
+        "file, it gets mode 600, except on Windows.",
+        examples="keygen > key",
     )
     parser.add_argument(
         "--json", action="store_true", help="print a JSON object with the field `secret`"
@@ -29,6 +35,12 @@ def add_parser(subparsers: Subparsers) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Print a secret in hexadecimal digits, which no shell, file or URL has to quote."""
+    try:
+        with suppress(UnsupportedOperation):  # stdout has no descriptor, as in a notebook
+            system.restrict_to_owner(sys.stdout.fileno())
+    except OSError as error:
+        notify(f"keygen: cannot make the output file private: {error.strerror}; use another file")
+        return 1
     secret = secrets.token_hex(SECRET_BYTES)
     print(json.dumps({"secret": secret}) if args.json else secret)
     return 0

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from copy import copy
 from typing import Final, NoReturn, TypeAlias
 
-from crdtpubsub.errors import InvalidNameError, hide_broker_urls, short_repr
+from crdtpubsub.errors import InvalidNameError, hide_credentials, short_repr
 from crdtpubsub.names import check_label
 
 Subparsers: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"  # noqa: SLF001
@@ -27,7 +27,7 @@ def wrap_help(text: str, indent: int = 0) -> str:
 
 
 class Parser(argparse.ArgumentParser):
-    """A parser that keeps the lines of its examples, and hides broker passwords in its errors."""
+    """A parser that keeps the lines of its examples, and hides passwords and keys in its errors."""
 
     def format_help(self) -> str:
         """Wrap the description, and show the examples unchanged."""
@@ -38,7 +38,7 @@ class Parser(argparse.ArgumentParser):
         return argparse.ArgumentParser.format_help(wrapped)
 
     def error(self, message: str) -> NoReturn:
-        super().error(hide_broker_urls(message))
+        super().error(hide_credentials(message))
 
 
 def verb_parser(

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import json
 import logging
+import os
+import re
+import stat
 import threading
 import traceback
+from contextlib import redirect_stdout
 
 import pytest
 
@@ -17,6 +21,7 @@ from tests.api.helpers import OTHER, SECRET
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of, runtime_of
 from tests.support.nodes import until
+from tests.support.systems import needs_unix
 
 
 def test_key_derivation_is_stable() -> None:
@@ -29,6 +34,27 @@ def test_key_derivation_is_stable() -> None:
 def test_each_secret_counts_once() -> None:
     assert CurveSecurity([SECRET, OTHER, SECRET]).keys == 2
     assert CurveSecurity((SECRET,)).keys == 1
+
+
+@needs_unix("file modes")
+@pytest.mark.parametrize("options", [[], ["--json"]])
+def test_keygen_makes_its_output_file_private(options, tmp_path):
+    path = tmp_path / "key"
+    with path.open("w") as file, redirect_stdout(file):
+        path.chmod(0o644)
+        assert main(["keygen", *options]) == 0
+    assert re.search("[0-9a-f]{64}", path.read_text())
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+
+
+@needs_unix("named pipes")
+def test_keygen_leaves_the_mode_of_a_pipe(tmp_path):
+    path = tmp_path / "pipe"
+    os.mkfifo(path)
+    path.chmod(0o644)
+    with os.fdopen(os.open(path, os.O_RDWR), "w") as pipe, redirect_stdout(pipe):
+        assert main(["keygen"]) == 0
+    assert stat.S_IMODE(path.stat().st_mode) == 0o644
 
 
 def test_keygen_prints_a_valid_secret(capsys: pytest.CaptureFixture[str]) -> None:

@@ -146,6 +146,10 @@ def open_private(path: Path) -> int:
     return win32.open_private(str(path))
 
 
+def restrict_to_owner(_fd: int) -> None:
+    """Do nothing: a file has no mode, and inherits the access list of its directory."""
+
+
 def make_private_directory(directory: Path) -> None:
     from crdtpubsub._util.system import win32
 
