@@ -57,7 +57,10 @@ class Election:
     others join. This is not a distributed lock: during a network partition each side may have a
     leader (split brain). `quorum` sets how many candidates a leader must see.
 
-    A new candidate first waits to discover the others: up to 2 s for its first peer if its node
+    On a node with seeds, a candidate leads only once that node has reached another node, or itself
+    through a seed. Meanwhile, a warning names the seeds.
+
+    A new candidate then waits to discover the others: up to 2 s for its first peer if its node
     listens on TCP, and for unresponsive nodes until 4 s after its discovery last made progress.
 
     The block can be entered once. At its end, running jobs are cancelled, and the next candidate

@@ -30,6 +30,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from crdtpubsub._protocol.engine.events import EndpointChanged, SeedsChanged
+from crdtpubsub._protocol.engine.membership.peers import is_same_host
 from crdtpubsub._runtime.core import Core
 from crdtpubsub._runtime.io.own_address import OwnAddress
 from crdtpubsub._runtime.io.pipes import NodePipes
@@ -129,6 +130,7 @@ class Addresses:
         self._next_check_at = 0.0  # for `_check_for_missing_sockets`
         self._hung_lookups = 0  # the DNS lookups that were already added to `lookups_hung`
         self._reported_unresolved: set[str] = set()
+        self._has_reached_cluster = not seeds  # guarded by the node's lock
 
     @property
     def is_fixed(self) -> bool:
@@ -318,6 +320,7 @@ class Addresses:
                 self._scanner.start()
             self._replace_lost_address(core)
             self._cover_first_port(core)
+            self.unreached_seeds(core)  # records the contact, which may end before a caller asks
         elif self.seeds.names is None or not self.seeds.names.is_due(now):
             return  # no lookup has finished or must start, so the seeds are unchanged
         self._poll_seeds(core, now)
@@ -405,6 +408,31 @@ class Addresses:
                 self._own.endpoint,
                 before,
             )
+
+    def unreached_seeds(self, core: Core) -> tuple[str, ...]:
+        """Return the seeds, until this node has reached a node, or itself through a seed.
+
+        Any thread may call this.
+        """
+
+        def check() -> None:
+            self._has_reached_cluster |= self._is_in_contact(core)
+
+        if not self._has_reached_cluster:
+            core.mutate(check)
+        return () if self._has_reached_cluster else self.seeds.given
+
+    def _is_in_contact(self, core: Core) -> bool:
+        cluster = core.engine.cluster
+        if cluster.discovery.seeds.own:
+            return True
+        if not self._seeded_ports():
+            return cluster.growth.admissions > 0
+        # The workers of a host find each other without a seed, which says nothing of other hosts.
+        if any(not is_same_host(x.endpoint, cluster.me.endpoint) for x in cluster.peers.values()):
+            return True
+        seeds = [endpoint for found in self.seeds.by_seed().values() for endpoint in found]
+        return any(cluster.at(seed) or seed in cluster.links.aliases for seed in seeds)
 
     def _seeded_ports(self) -> range:
         """Return this node's range of ports if a seed names the first, and else no ports.
