@@ -12,6 +12,7 @@ from typing import Final
 
 from crdtpubsub import LIMITS, Config, metrics
 from crdtpubsub._protocol.engine.lasting import store as lasting
+from crdtpubsub._protocol.engine.lasting.rows import REMEMBERED_MAX
 from crdtpubsub._protocol.wire import limits
 from crdtpubsub._runtime.clients.watchers import CHANGES_MAX, ROWS_MAX
 from crdtpubsub._runtime.reports.counters import TOPICS
@@ -193,9 +194,17 @@ def limits_page() -> Iterator[str]:
                 "[lasting channels](../guide/membership.md#lasting-channels) in a scope",
                 (
                     f"{lasting.CHANNELS_MAX:,}, from {lasting.CREATORS_MAX:,} processes. A process "
-                    "counts until `forget_after_s` after its last one was deleted or added again"
+                    "counts until its last one is deleted or added again"
                 ),
                 "`QueueFullError`, except for an existing channel",
+            ),
+            (
+                "remembered deletions of lasting channels in a scope",
+                (
+                    f"those of the {REMEMBERED_MAX:,} processes whose channels were most recently "
+                    "deleted or added again"
+                ),
+                "the oldest are [forgotten](rare-failures.md#lasting-channels)",
             ),
         ],
         "Queues": [

@@ -62,7 +62,7 @@ def _pieces_with_costs(records: Iterable[Record], seqs_max: int) -> Iterator[tup
             continue
         parts = [part for delta in record.deltas for part in delta.slices(seqs_max)]
         for part in parts[:-1]:
-            piece = Deltas(record.scope, (part,))
+            piece = Deltas(record.scope, (part,), deletion=record.deletion)
             yield piece, _merge_cost(piece)
         last_piece = replace(record, deltas=(parts[-1],))  # keeps the record's other fields
         yield last_piece, _merge_cost(last_piece)

@@ -391,9 +391,6 @@ _WARNINGS: Final = {
     ),
     "lasting_unconfirmed": "Times that a peer did not confirm the change of a lasting channel.",
     "lasting_lost": "Scopes that closed with the last copy of their lasting channels.",
-    "lasting_restored": (
-        "Times that this node passed on lasting channels that may have been deleted in its absence."
-    ),
     "lasting_full": "Changes of lasting channels that were dropped, far beyond their limits.",
     "removal_overtakes": (
         "Removals sent before the member's node had acknowledged earlier messages, which the "

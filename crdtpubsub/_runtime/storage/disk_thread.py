@@ -38,8 +38,8 @@ otherwise compete with that caller for the file."""
 
 RETRY_S: Final = 1.0
 
-NOTE_S: Final = 60.0
-"""How often a scope's running time is saved without a change. A killed process loses that much."""
+CHECK_S: Final = 60.0
+"""How often an idle scope checks whether its file was deleted, or replaced by a backup."""
 
 CLOSE_MAX_S: Final = 4.0
 """How long a closing node waits for its last write."""
@@ -110,7 +110,7 @@ class DiskThread:
         """Requires the lock."""
         core = self._core
         scope = lasting.store.scope
-        stored = StoredScope(self._database, self._cluster, scope, core.config.forget_after_s)
+        stored = StoredScope(self._database, self._cluster, scope)
         self._replicas.append(ScopeReplica(lasting, loads, unsaved, stored))
         core.wakeups.to_wake.add(core.lasting_bell)
 
@@ -205,7 +205,6 @@ class DiskThread:
     def _schedule(self) -> float:
         """Set when each scope is due, and return the earliest of these times. Requires the lock."""
         now = monotonic()
-        note_s = min(NOTE_S, self._core.config.forget_after_s / 4)
         for replica in self._replicas:
             due_at = inf
             if replica.is_awaited or replica.loads.is_due:
@@ -217,7 +216,7 @@ class DiskThread:
             elif replica.unsaved:
                 due_at = now + BATCH_S
             elif replica.lasting.store.has_creators:
-                due_at = replica.stored.noted_at + note_s
+                due_at = now + CHECK_S
             replica.due_at = min(replica.due_at, due_at)
         return min([replica.due_at for replica in self._replicas], default=inf)
 
@@ -259,9 +258,7 @@ class DiskThread:
         core = self._core
         if not core.mutate(replica.loads.begin) or self._is_ending or replica.lasting.is_closed:
             return
-        loaded = replica.stored.load()
-        lasting = replica.lasting
-        steps = lasting.merge_stored(loaded.deltas, loaded.ran_s, core.config.slice_births)
+        steps = replica.lasting.merge_stored(replica.stored.load(), core.config.slice_births)
 
         def step() -> bool:
             core.engine.cluster.clock.monotonic = monotonic()

@@ -3,23 +3,24 @@
 The rule: the file is one more replica. A write appends deltas, and the state is the merge of all
 rows. So no process overwrites what another has saved, and compaction needs only these rows.
 
-An empty creator is the record of its deletions. It is forgotten by the scope's *running time*, a
-clock in the file that advances only while some process has the scope open.
+A creator without channels is the record of its deletions. The file forgets it by the same rule as a
+node does.
 """
 
 from __future__ import annotations
 
 import secrets
-import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from crdtpubsub._crdt.delta import Delta
 from crdtpubsub._crdt.intervals import count
 from crdtpubsub._crdt.memberset import MemberSet
+from crdtpubsub._protocol.engine.lasting.rows import NO_DELETION, OLDEST_DELETION, remembered
 from crdtpubsub._protocol.engine.lasting.unsaved import StoredDelta
+from crdtpubsub._protocol.wire.limits import SEQ_MAX
 from crdtpubsub._protocol.wire.stored import check_deltas, decode_deltas, encode_deltas
 from crdtpubsub._runtime.storage.database import DAMAGED, Database
-from crdtpubsub._util.system import monotonic
 from crdtpubsub.names import NodeId
 
 if TYPE_CHECKING:
@@ -32,13 +33,6 @@ DELETION_BYTES: Final = 300
 SLACK_BYTES: Final = 32 * 1024
 """A scope is compacted when it has doubled, and grown by this much. So the average write costs the
 same however many channels exist."""
-
-FIRST_NOTE_S: Final = 15.0
-"""A process that has saved nothing advances the running time only after this long, so that its
-start changes no file. It exceeds the longest wait for the peers' channels."""
-
-CLOCK_STEP_MAX_MS: Final = 2000
-"""A wall clock that is further behind the last write says nothing about the age of the rows."""
 
 _INTEGER_MAX: Final = 2**61  # SQLite's integers have 64 bits, and two of these are added
 
@@ -55,21 +49,14 @@ _FIND_WRONG_TYPE: Final = """
 
 class _ScopeRow(NamedTuple):
     id: int  # random, so that it shows whether the file was replaced
-    ran_ms: int
-    noted_at_ms: int  # the wall time at which `ran_ms` was last advanced
+    writes: int  # the column `ran_ms`; it falls if a backup is restored
     bytes: int
     compacted_bytes: int
 
 
 class _DeltaRow(NamedTuple):
-    created_at_ms: int  # wall time
-    forget_at_ms: int | None  # running time; None if its writer knew channels of the creator
+    last_deletion: int | None  # the column `forget_at_ms`
     data: bytes
-
-
-class Loaded(NamedTuple):
-    deltas: list[StoredDelta]  # one for each creator
-    ran_s: float  # the running time; 0 if nothing has run for `forget_after_s`
 
 
 def check_file(database: Database) -> None:
@@ -91,39 +78,22 @@ def check_file(database: Database) -> None:
 class StoredScope:
     """All methods block on the disk, and raise `StorageError`."""
 
-    def __init__(
-        self,
-        database: Database,
-        cluster: str,
-        name: str,
-        forget_after_s: float,
-        *,
-        clock: Callable[[], float] = monotonic,
-        wall_clock: Callable[[], float] = time.time,
-    ) -> None:
+    def __init__(self, database: Database, cluster: str, name: str) -> None:
         self.needs_compaction = False
-        self.noted_at = clock()  # when this process last advanced the running time
         self._database = database
         self._key = cluster, name
-        self._forget_after_ms = _milliseconds(forget_after_s)
-        self._clock = clock
-        self._wall_clock = wall_clock
         self._last_seen: _ScopeRow | None = None
         self._last_loaded: _ScopeRow | None = None
-        self._has_written = False
-
-    def _now_ms(self) -> int:
-        return int(1000 * self._wall_clock())
 
     def _find(self, connection: Connection) -> _ScopeRow | None:
-        query = f"SELECT {', '.join(_ScopeRow._fields)} FROM scopes WHERE cluster = ? AND name = ?"  # noqa: S608
+        query = "SELECT id, ran_ms, bytes, compacted_bytes FROM scopes WHERE cluster=? AND name=?"
         row = connection.execute(query, self._key).fetchone()
         return None if row is None else _ScopeRow(*row)
 
     # ---------------------------------------------------------------- reading
 
-    def load(self) -> Loaded:
-        """Return the stored channels, or nothing if the rows are as at the last load."""
+    def load(self) -> list[StoredDelta]:
+        """Return a delta for each creator, or nothing if the rows are as at the last load."""
 
         def read(connection: Connection) -> tuple[_ScopeRow | None, dict[int, _DeltaRow]]:
             scope = self._find(connection)
@@ -133,116 +103,76 @@ class StoredScope:
 
         scope, rows = self._database.run(read)
         if scope is None:
-            return Loaded([], 0.0)
+            return []
+        deltas = self._merge(rows.values())
+        self._last_loaded = scope
+        self._last_seen = self._last_seen or scope
+        self.needs_compaction = _has_doubled(scope.bytes, scope.compacted_bytes)
+        return deltas
+
+    def _merge(self, rows: Iterable[_DeltaRow]) -> list[StoredDelta]:
+        """Return the state without the forgotten creators."""
+        parts: dict[NodeId, list[Delta]] = {}
+        last_deletions: dict[NodeId, int] = {}
         with self._database.decoding():
-            deltas, is_current = self._merge(rows.values(), scope)
-            self._last_loaded = scope
-            self._last_seen = self._last_seen or scope
-            has_doubled = _has_doubled(scope.bytes, scope.compacted_bytes)
-            self.needs_compaction = has_doubled or not is_current
-            has_run_lately = self._now_ms() - scope.noted_at_ms < self._forget_after_ms
-            return Loaded(deltas, scope.ran_ms / 1000 if has_run_lately else 0.0)
-
-    def _merge(self, rows: Iterable[_DeltaRow], scope: _ScopeRow) -> tuple[list[StoredDelta], bool]:
-        """Return the state without the forgotten creators, and whether the rows' times all hold."""
-        merged = MemberSet(NodeId(""), limited=False)
-        created_at_ms: dict[NodeId, int] = {}
-        forget_at_ms: dict[NodeId, int | None] = {}
-        for row in rows:
-            for delta in decode_deltas(row.data):
-                creator = delta.owner
-                merged.add_owner(creator)
-                earliest_ms = created_at_ms.get(creator, row.created_at_ms)
-                created_at_ms[creator] = min(earliest_ms, row.created_at_ms)
-                if merged.merge(delta).touched:
-                    forget_at_ms[creator] = row.forget_at_ms
-        ran_ms = scope.ran_ms
-        deltas = []
-        is_current = True
-        for delta in merged.snapshot():
-            kept_s = None
+            for row in rows:
+                number = min(row.last_deletion or NO_DELETION, SEQ_MAX)
+                for delta in decode_deltas(row.data):
+                    creator = delta.owner
+                    parts.setdefault(creator, []).append(delta)
+                    last_deletions[creator] = max(last_deletions.get(creator, NO_DELETION), number)
+        deltas = [_merged(parts[creator]) for creator in sorted(parts)]
+        for delta in deltas:
             if not delta.entries:
-                at_ms = forget_at_ms[delta.owner]
-                if at_ms is None:  # no single writer knew all of its deletions
-                    is_current = False
-                    at_ms = ran_ms + self._forget_after_ms
-                if at_ms <= ran_ms:
-                    is_current = False
-                    continue
-                kept_s = (at_ms - ran_ms) / 1000
-            age_s = self._age_ms(created_at_ms[delta.owner], scope) / 1000
-            deltas.append(StoredDelta(delta, age_s, kept_s))
-        return deltas, is_current
-
-    def _age_ms(self, created_at_ms: int, scope: _ScopeRow) -> int:
-        """If the clock is behind, the age is unknown. It is then high enough for `Absence`."""
-        now_ms = self._now_ms()
-        is_clock_behind = now_ms < max(created_at_ms, scope.noted_at_ms) - CLOCK_STEP_MAX_MS
-        least_ms = self._forget_after_ms if is_clock_behind else 0
-        return max(now_ms - created_at_ms, least_ms)
+                last_deletions[delta.owner] = max(last_deletions[delta.owner], OLDEST_DELETION)
+        kept = remembered(last_deletions)
+        return [
+            StoredDelta(delta, last_deletions[delta.owner] if delta.owner in kept else NO_DELETION)
+            for delta in deltas
+            if delta.entries or delta.owner in kept
+        ]
 
     # ---------------------------------------------------------------- writing
 
     def save(self, deltas: Sequence[StoredDelta]) -> bool:
-        """Append deltas, and advance the running time. Return False if earlier rows are gone.
+        """Append deltas. Return False if earlier rows are gone.
 
         That happens if somebody has deleted the file, or restored a backup.
         """
-        began_at = self._clock()
-        may_skip = not deltas and self._is_starting(began_at)
-        if may_skip and self._has_earlier_rows(self._database.run(self._find)):
+        if not deltas and self._has_earlier_rows(seen := self._database.run(self._find)):
+            self._last_seen = seen
             return True
+        rows = _encode(deltas)
+        grown_bytes = _size_bytes(rows) + _deleted_bytes(deltas)
 
         def write(connection: Connection) -> tuple[_ScopeRow, _ScopeRow]:
-            now_ms = self._now_ms()
-            scope = found = self._find(connection) or self._create(connection, now_ms)
-            # Other processes may have counted a part of this one's time already.
-            since_noted_ms = max(now_ms - scope.noted_at_ms, 0)
-            ran_ms = scope.ran_ms + min(since_noted_ms, _milliseconds(began_at - self.noted_at))
-            scope = scope._replace(ran_ms=ran_ms, noted_at_ms=now_ms)
-            rows = self._encode(deltas, ran_ms)
-            _insert(connection, scope, [(None, row) for row in rows])
-            grown_bytes = _size_bytes(rows) + _deleted_bytes(deltas)
-            scope = scope._replace(bytes=min(scope.bytes + grown_bytes, _INTEGER_MAX))
+            found = self._find(connection) or self._create(connection)
+            _insert(connection, found, [(None, row) for row in rows])
+            scope = found._replace(
+                writes=min(found.writes + 1, _INTEGER_MAX),
+                bytes=min(found.bytes + grown_bytes, _INTEGER_MAX),
+            )
             _update(connection, scope)
             return found, scope
 
         found, scope = self._database.run(write)
-        self.noted_at = began_at
         self.needs_compaction |= _has_doubled(scope.bytes, scope.compacted_bytes)
-        self._has_written = True
         has_earlier_rows = self._last_seen is None or self._has_earlier_rows(found)
         self._last_seen = scope
         return has_earlier_rows
-
-    def _is_starting(self, now: float) -> bool:
-        # With a short `forget_after_s`, the first periodic save is due after a quarter of it.
-        first_note_s = min(FIRST_NOTE_S, self._forget_after_ms / 1000 / 8)
-        return not self._has_written and now < self.noted_at + first_note_s
 
     def _has_earlier_rows(self, found: _ScopeRow | None) -> bool:
         """Return whether the file still has the rows that this process has last seen there."""
         last = self._last_seen
         if found is None or last is None:
             return False
-        return found.id == last.id and found.ran_ms >= last.ran_ms
+        return found.id == last.id and found.writes >= last.writes
 
-    def _create(self, connection: Connection, now_ms: int) -> _ScopeRow:
-        scope = _ScopeRow(secrets.randbits(63), 0, now_ms, 0, 0)
-        values = (scope.id, *self._key, *scope[1:])
-        connection.execute("INSERT INTO scopes VALUES (?, ?, ?, ?, ?, ?, ?)", values)
+    def _create(self, connection: Connection) -> _ScopeRow:
+        scope = _ScopeRow(secrets.randbits(63), writes=0, bytes=0, compacted_bytes=0)
+        values = (scope.id, *self._key)
+        connection.execute("INSERT INTO scopes VALUES (?, ?, ?, 0, 0, 0, 0)", values)
         return scope
-
-    def _encode(self, deltas: Iterable[StoredDelta], ran_ms: int) -> list[_DeltaRow]:
-        now_ms = self._now_ms()
-        return [
-            _DeltaRow(
-                created_at_ms=now_ms - _milliseconds(age_s),
-                forget_at_ms=None if kept_s is None else ran_ms + _milliseconds(kept_s),
-                data=encode_deltas([delta]),
-            )
-            for delta, age_s, kept_s in deltas
-        ]
 
     def compact(self) -> None:
         """Replace the rows by their merge, which has one row for each creator.
@@ -262,9 +192,7 @@ class StoredScope:
         old_scope, old_rows = self._database.run(read)
         if old_scope is None:
             return
-        with self._database.decoding():
-            deltas, _ = self._merge(old_rows.values(), old_scope)
-        merged = self._encode(deltas, old_scope.ran_ms)
+        merged = _encode(self._merge(old_rows.values()))
 
         def replace(connection: Connection) -> None:
             scope = self._find(connection)
@@ -281,8 +209,24 @@ class StoredScope:
         self._database.run(replace)
 
 
+def _merged(parts: Sequence[Delta]) -> Delta:
+    """Merge the deltas of one creator."""
+    if len(parts) == 1:
+        return parts[0]
+    members = MemberSet(NodeId(""), limited=False)
+    members.add_owner(parts[0].owner)
+    for part in parts:
+        members.merge(part)
+    (whole,) = members.snapshot()
+    return whole
+
+
+def _encode(deltas: Iterable[StoredDelta]) -> list[_DeltaRow]:
+    return [_DeltaRow(number or None, encode_deltas([delta])) for delta, number in deltas]
+
+
 def _rows_of(connection: Connection, scope: _ScopeRow) -> dict[int, _DeltaRow]:
-    query = "SELECT id, created_at_ms, forget_at_ms, data FROM deltas WHERE scope = ? ORDER BY id"
+    query = "SELECT id, forget_at_ms, data FROM deltas WHERE scope = ? ORDER BY id"
     return {row_id: _DeltaRow(*row) for row_id, *row in connection.execute(query, (scope.id,))}
 
 
@@ -291,7 +235,7 @@ def _insert(
 ) -> None:
     """Insert rows with their ids. None appends."""
     values = [(row_id, scope.id, *row) for row_id, row in rows]
-    connection.executemany("INSERT INTO deltas VALUES (?, ?, ?, ?, ?)", values)
+    connection.executemany("INSERT INTO deltas VALUES (?, ?, 0, ?, ?)", values)
 
 
 def _size_bytes(rows: Iterable[_DeltaRow]) -> int:
@@ -310,20 +254,15 @@ def _has_same_rows(scope: _ScopeRow, earlier: _ScopeRow | None) -> bool:
 
 def _update(connection: Connection, scope: _ScopeRow) -> None:
     connection.execute(
-        "UPDATE scopes SET ran_ms = ?, noted_at_ms = ?, bytes = ?, compacted_bytes = ? "
-        "WHERE id = ?",
+        "UPDATE scopes SET ran_ms = ?, bytes = ?, compacted_bytes = ? WHERE id = ?",
         (*scope[1:], scope.id),
     )
 
 
 def _deleted_bytes(deltas: Iterable[StoredDelta]) -> int:
-    deletions = [count(delta.ranges) - len([*delta.seqs()]) for delta, _, _ in deltas]
+    deletions = [count(delta.ranges) - len([*delta.seqs()]) for delta, _ in deltas]
     return DELETION_BYTES * sum(deletions)
 
 
 def _has_doubled(size_bytes: int, compacted_bytes: int) -> bool:
     return size_bytes > 2 * compacted_bytes + SLACK_BYTES
-
-
-def _milliseconds(seconds: float) -> int:
-    return round(min(max(1000 * seconds, 0), _INTEGER_MAX))

@@ -13,31 +13,31 @@ from tests.support.nodes import WAIT_S
 CREATOR = f"{1:032x}"
 
 
-def stored_scope(directory, scope="default", **clocks):
-    return StoredScope(Database(directory), "default", scope, 1200, **clocks)
+def stored_scope(directory, scope="default"):
+    return StoredScope(Database(directory), "default", scope)
 
 
 def added(seq, channel):
-    return StoredDelta(Delta(CREATOR, (seq, seq + 1), {channel: {str(seq): seq}}), 0, None)
+    return StoredDelta(Delta(CREATOR, (seq, seq + 1), {channel: {str(seq): seq}}), 0)
 
 
 def deleted(seq):
-    return StoredDelta(Delta(CREATOR, (seq, seq + 1), {}), 0, None)
+    return StoredDelta(Delta(CREATOR, (seq, seq + 1), {}), seq)
 
 
 def checked_channels(directory, scope="default"):
     """Return the channels with which a node would start."""
     check_file(Database(directory))
-    deltas = stored_scope(directory, scope).load().deltas
-    return sorted(channel for delta, _, _ in deltas for channel in delta.entries)
+    deltas = stored_scope(directory, scope).load()
+    return sorted(channel for delta, _ in deltas for channel in delta.entries)
 
 
 LOOPBACK = "tcp://127.0.0.1:*"
 
 
 def on_disk(directory, scope="default"):
-    deltas = StoredScope(Database(directory), "default", scope, 60).load().deltas
-    return sorted(channel for delta, _, _ in deltas for channel in delta.entries)
+    deltas = StoredScope(Database(directory), "default", scope).load()
+    return sorted(channel for delta, _ in deltas for channel in delta.entries)
 
 
 def save(directory, *channels, scope=None, **options):

@@ -7,9 +7,8 @@ import threading
 import pytest
 
 from crdtpubsub import SyncNode
-from crdtpubsub._runtime.storage import disk_thread
 from crdtpubsub._runtime.storage.database import FILE_NAME
-from crdtpubsub._runtime.storage.stored_scope import FIRST_NOTE_S, StoredScope
+from crdtpubsub._runtime.storage.stored_scope import StoredScope
 from tests.runtime.storage.helpers import added, on_disk, stored_scope
 from tests.support.nodes import WAIT_S
 from tests.support.waiting import wait_until
@@ -75,29 +74,6 @@ def test_what_a_peer_sends_before_the_load_is_written_only_if_it_is_new(
             opened.met(1, timeout=WAIT_S)
     assert ((own / FILE_NAME).stat().st_mtime != 86400) == is_written
     assert on_disk(own, "games") == at_peer
-
-
-@pytest.mark.parametrize(
-    ("saves_change", "runs_s", "counted_s"),
-    [(False, FIRST_NOTE_S - 1, 0), (False, FIRST_NOTE_S, FIRST_NOTE_S), (True, 1, 1)],
-)
-def test_only_a_short_process_without_changes_adds_no_running_time(
-    saves_change, runs_s, counted_s, tmp_path
-):
-    now = 1.8e9
-    clocks = dict.fromkeys(("clock", "wall_clock"), lambda: now)
-    stored_scope(tmp_path, **clocks).save([added(1, "chess")])
-    process = stored_scope(tmp_path, **clocks)
-    process.load()
-    assert process.save([added(2, "go")] if saves_change else [])
-    now += runs_s
-    assert process.save([])
-    assert stored_scope(tmp_path, **clocks).load().ran_s == counted_s
-
-
-def test_periodic_save_is_never_skipped():
-    """The disk thread would repeat it without a pause."""
-    assert FIRST_NOTE_S < disk_thread.NOTE_S
 
 
 def test_process_that_has_saved_nothing_notices_a_deleted_file(tmp_path):

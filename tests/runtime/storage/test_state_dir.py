@@ -13,7 +13,7 @@ from contextlib import closing
 
 import pytest
 
-from crdtpubsub import Config, ConfigError, Node, StorageError, SyncNode
+from crdtpubsub import ConfigError, Node, StorageError, SyncNode
 from crdtpubsub._runtime.storage import database, disk_thread
 from crdtpubsub._runtime.storage.database import FILE_NAME, Database
 from crdtpubsub.testing import private_cluster
@@ -194,27 +194,22 @@ def test_file_that_was_deleted_is_written_again_whole(tmp_path):
         assert on_disk(tmp_path / "state") == ["chess", "go"]
 
 
-@pytest.mark.slow
 @async_test
-async def test_stale_copy_restores_a_deleted_channel_with_a_warning(tmp_path, caplog):
-    config = Config(forget_after_s=20.0, suspicion_mult=1.0, suspicion_max_mult=2.0)
-    save(tmp_path / "stale", "chess", config=config)
-    save(tmp_path / "fresh", "go", config=config)
-    with closing(sqlite3.connect(tmp_path / "stale" / FILE_NAME)) as connection, connection:
-        connection.execute("UPDATE deltas SET created_at_ms = created_at_ms - 3600000")
-        connection.execute("UPDATE scopes SET noted_at_ms = noted_at_ms - 3600000")
-    with closing(sqlite3.connect(tmp_path / "fresh" / FILE_NAME)) as connection, connection:
-        connection.execute("UPDATE deltas SET created_at_ms = created_at_ms - 1800000")
-        connection.execute("UPDATE scopes SET ran_ms = 3600000")
+async def test_stale_copy_restores_no_deleted_channel(tmp_path, caplog):
+    save(tmp_path / "fresh", "chess", "go")
+    shutil.copytree(tmp_path / "fresh", tmp_path / "stale")
+    save(tmp_path / "stale", "poker")
+    async with Node(LOOPBACK, state_dir=tmp_path / "fresh") as node:
+        await node.del_channel("chess")
+        await node.add_channel("go", outlives_node=True)
     async with (
-        Node(LOOPBACK, name="fresh", state_dir=tmp_path / "fresh", config=config) as fresh,
-        Node(seeds=[fresh.endpoint], name="stale", state_dir=tmp_path / "stale", config=config),
+        Node(LOOPBACK, state_dir=tmp_path / "fresh") as fresh,
+        Node(seeds=[fresh.endpoint], state_dir=tmp_path / "stale"),
     ):
         await until(
-            lambda: on_disk(tmp_path / "stale") == list(fresh.channels()) == ["chess", "go"]
+            lambda: on_disk(tmp_path / "stale") == list(fresh.channels()) == ["go", "poker"]
         )
-    (warning,) = caplog.messages
-    assert warning.startswith("stale: lasting_restored: fresh lacks 1 lasting channel")
+    assert caplog.messages == []
 
 
 # ---------------------------------------------------------------- files that cannot be used

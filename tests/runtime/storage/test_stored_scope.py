@@ -10,14 +10,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from crdtpubsub import Config, QueueFullError
+from crdtpubsub import QueueFullError
 from crdtpubsub._protocol.engine.engine import Engine
+from crdtpubsub._protocol.engine.lasting import rows as rows_module
 from crdtpubsub._protocol.engine.lasting import store as store_module
 from crdtpubsub._runtime.storage.database import FILE_NAME, Database
 from crdtpubsub._runtime.storage.stored_scope import SLACK_BYTES, StoredScope, check_file
 from crdtpubsub.names import NodeId
 
-FORGET_AFTER_S = Config().forget_after_s
 GOLDEN = Path(__file__).with_name("golden") / "version-1.sqlite3"
 
 
@@ -44,11 +44,9 @@ class Process:
         self.engine.replication.keep_lasting("", lambda *_: None)
         self.lasting = self.engine.replication.scopes["default"].lasting
         self.store = self.lasting.store
-        clocks = dict.fromkeys(("clock", "wall_clock"), lambda: site.now)
-        self.stored = StoredScope(site.database, cluster, "default", FORGET_AFTER_S, **clocks)
+        self.stored = StoredScope(site.database, cluster, "default")
         if loads:
-            loaded = self.stored.load()
-            list(self.lasting.merge_stored(loaded.deltas, loaded.ran_s, 3))
+            list(self.lasting.merge_stored(self.stored.load(), 3))
             self.compact_if_due()
 
     def compact_if_due(self):
@@ -78,11 +76,13 @@ class Process:
     def run_for(self, seconds):
         self.site.now += seconds
         self.save()
-        self.store.forget_expired()
+        self.store.release_emptied()
 
     def learn_from(self, other):
         for delta in other.store.members.snapshot():
             self.store.merge(delta)
+        for row in other.store.rows:
+            self.store.merge_row(row)
 
     @property
     def channels(self):
@@ -90,7 +90,7 @@ class Process:
 
     @property
     def creators(self):
-        return len(self.store.rows())
+        return len(self.store.rows)
 
 
 @pytest.fixture
@@ -132,62 +132,47 @@ def test_change_of_one_channel_needs_no_write_for_another(site):
     assert [process.store.unsaved.write_needed_for(x) for x in ("chess", "go")] == [1, 0]
 
 
-def test_failed_write_is_repeated_and_keeps_its_creator_from_being_forgotten(site):
+def test_failed_write_is_repeated_although_its_creator_is_forgotten(site, monkeypatch):
+    monkeypatch.setattr(rows_module, "REMEMBERED_MAX", 1)
     Process(site).add("chess")
     process = Process(site)
     process.lasting.delete("chess")
     process.store.begin_write()  # this one fails
-    site.now += 2 * FORGET_AFTER_S
-    process.engine.writer(site.now)
-    process.store.forget_expired()
+    process.lasting.add("go")
+    process.lasting.delete("go")
+    process.store.release_emptied()
+    assert process.creators == 1
     process.save()
     assert Process(site).channels == []
 
 
-def test_only_running_time_counts_towards_forgetting_a_deletion(site):
-    first = Process(site)
-    first.add("chess")
-    first.delete("chess")
-    for _ in range(4):
-        site.now += 100 * FORGET_AFTER_S  # nothing runs
-        together = [Process(site) for _ in range(3)]
-        assert [process.creators for process in together] == [1, 1, 1]
-        site.now += FORGET_AFTER_S / 4
-        for process in together:
-            process.save()
-    assert Process(site).creators == site.rows() == 0
-
-
-def test_creator_keeps_the_time_that_a_peer_has_left_to_it(site, tmp_path):
-    elsewhere = Process(Site(tmp_path / "other", seed=3))
-    elsewhere.add("chess")
-    elsewhere.delete("chess")
-    elsewhere.run_for(FORGET_AFTER_S - 60)
+def test_deletion_outlasts_any_running_time(site, tmp_path):
+    Process(site).add("chess")
+    stale = Process(site)
     process = Process(site)
-    process.store.merge_row(*elsewhere.store.rows())
+    process.delete("chess")
+    process.run_for(10 * 365 * 86400)
+    process.stored.compact()
+    for later in (process, Process(site)):
+        later.learn_from(stale)
+        assert later.channels == []
+
+
+def test_number_of_a_deletion_is_saved_although_nothing_else_changes(site):
+    process = Process(site)
+    process.add("chess", "go")
+    process.delete("chess")
+    (row,) = process.store.rows
+    process.store.merge_row(row._replace(last_deletion=70))
     process.save()
-    (row,) = Process(site).store.rows()
-    assert (row.kept_ms, row.age_ms) == (60_000, 1000 * (FORGET_AFTER_S - 60))
-
-
-@pytest.mark.parametrize(
-    ("clock_step_s", "age_s"),
-    [(0, 60), (-1, 59), (-30, FORGET_AFTER_S), (-3600, FORGET_AFTER_S), (3600, 3660)],
-)
-def test_creator_counts_as_old_if_the_clock_is_behind_the_file(site, clock_step_s, age_s):
-    process = Process(site)
-    process.add("chess")
-    process.run_for(60)
-    site.now += clock_step_s
-    (row,) = Process(site).store.rows()
-    assert row.age_ms == 1000 * age_s
+    assert [*Process(site).store.rows] == [row._replace(last_deletion=70)]
 
 
 def test_write_has_one_small_row_however_many_channels_exist(site):
     process = Process(site)
     process.add(*[f"room-{number}" for number in range(5000)])
     process.lasting.add("one more")
-    ((delta, _, _),) = process.store.begin_write()
+    ((delta, _),) = process.store.begin_write()
     assert delta.entries.keys() == {"one more"}
 
 
@@ -249,21 +234,47 @@ def test_file_equals_the_merge_of_all_that_was_saved(tmp_path_factory, steps):
         else:
             getattr(process, action)(channel)
         model.learn_from(process)
-    assert Process(site).store.members.snapshot() == model.store.members.snapshot()
+    assert set(Process(site).store.rows) == set(model.store.rows)
+    assert Process(site).channels == model.channels
 
 
-@pytest.mark.parametrize(
-    "restarts",
-    [pytest.param(100, marks=pytest.mark.slow), pytest.param(5000, marks=pytest.mark.nightly)],
-)
-@pytest.mark.timeout(900)
-def test_restarts_that_add_the_same_rooms_leave_few_creators(site, restarts):
-    for _ in range(restarts):
-        process = Process(site)
-        process.add("chess", "go")
-        process.run_for(FORGET_AFTER_S / 10)
-        assert process.creators <= 12
-    assert site.rows() < 40
+def restart_beside(holder, *channels):
+    """A new process adds channels again. It learns only their creators, which takes less time."""
+    process = Process(holder.site, loads=False)
+    process.store.rows.on_deletion(holder.store.rows.highest_deletion)
+    members = holder.store.members
+    for creator in holder.store.rows.with_channels:
+        process.store.merge(members.delta(creator, members.seen(creator)))
+    for channel in channels:
+        process.lasting.add(channel)
+    for delta in process.store.members.snapshot():
+        holder.store.merge(delta, process.store.rows.last_deletion(delta.owner))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_deletion_outlasts_10_000_restarts_and_then_the_state_stops_growing(site):
+    def restart(times):
+        for _ in range(times // 100):
+            for _ in range(100):
+                restart_beside(holder, "chess", "go")
+            holder.run_for(3600)
+
+    Process(site).add("closed")
+    away = Process(site)
+    holder = Process(site)
+    holder.delete("closed")
+    restart(10_000)
+    for process in (holder, Process(site)):
+        process.learn_from(away)
+        assert process.channels == ["chess", "go"]
+        process.store.check_room("new")
+
+    restart(500)
+    holder.stored.compact()
+    assert holder.creators == site.rows() == rows_module.REMEMBERED_MAX + 1
+    assert len(holder.store.members.owners()) == 2
+    assert Process(site).store.root() == holder.store.root()
 
 
 @pytest.mark.parametrize(
@@ -288,14 +299,13 @@ def test_limit_of_creators_is_no_dead_end(site, limit, restarts, monkeypatch):
             assert "add the existing lasting channels again" in str(error)  # noqa: PT017
             process.add(*process.channels)
             process.add(f"room-{number}")
-        process.run_for(FORGET_AFTER_S)
     assert refusals == [limit]
     assert len(Process(site).channels) == restarts
-    assert process.creators == restarts - limit
+    assert len(process.store.rows.with_channels) == restarts - limit
 
 
 def write_golden(directory):
-    """The golden file of version 1 was made by this function. Never replace it."""
+    """The golden file of version 1 was made by this function, in 0.9.0. Never replace it."""
     site = Site(directory, seed=1)
     first = Process(site)
     first.add("chess", "go", "café ♟")
@@ -312,20 +322,19 @@ def write_golden(directory):
 def test_golden_file_opens_whole(site):
     shutil.copy(GOLDEN, site.database.path.with_name(FILE_NAME))
     check_file(site.database)
-    site.now += 90
     process = Process(site)
     assert process.channels == ["café ♟", "chess"]
-    times = sorted((row.entry.count, row.age_ms, row.kept_ms) for row in process.store.rows())
-    assert times == [(0, 30_000, 1_200_000), (1, 30_000, 0), (1, 90_000, 0)]
+    counts = sorted((entry.count, number) for entry, number in process.store.rows)
+    assert counts == [(0, 1_260_000), (1, 0), (1, 0)]
     assert Process(site, "shop").channels == ["checkout"]
 
 
-def test_this_release_writes_the_rows_of_the_golden_file(tmp_path):
+def test_this_release_writes_the_deltas_of_the_golden_file(tmp_path):
     def contents(path):
         with closing(sqlite3.connect(f"file:{path}?immutable=1", uri=True)) as connection:
             tables = connection.execute("SELECT name FROM sqlite_master ORDER BY name").fetchall()
-            deltas = "SELECT created_at_ms, forget_at_ms, data FROM deltas ORDER BY id"
-            scopes = "SELECT cluster, name, ran_ms, noted_at_ms FROM scopes ORDER BY cluster"
+            deltas = "SELECT data FROM deltas ORDER BY id"
+            scopes = "SELECT cluster, name FROM scopes ORDER BY cluster"
             return tables, connection.execute(deltas).fetchall(), [*connection.execute(scopes)]
 
     write_golden(tmp_path)

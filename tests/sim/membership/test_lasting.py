@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import pytest
+from msgspec import msgpack
 
 from crdtpubsub import QueueFullError
 from crdtpubsub._crdt.delta import Delta
-from crdtpubsub._protocol.engine.lasting import store
+from crdtpubsub._protocol.engine.lasting import rows, store
 from crdtpubsub._protocol.engine.lasting.repairs import LastingRepairs
-from crdtpubsub._protocol.engine.lasting.store import LastingStore
 from crdtpubsub._protocol.waits.changes import all_changes_seen
 from crdtpubsub._protocol.waits.digests import CatchUp, Convergence
-from crdtpubsub._protocol.wire.messages import Creators
+from crdtpubsub._protocol.wire.messages import Ask, Creators
 from crdtpubsub.sim import CutMode, World
 from tests.sim.helpers import QUICK, first_seeds, roomy, sent_messages
 from tests.sim.worlds.lasting import LastingHistory, add, delete, finish, lasting
@@ -26,7 +26,7 @@ def warnings(world, i):
 
 
 def is_about_lasting(record):
-    return getattr(record, "lasting", 0) or getattr(record, "scope", "").startswith("lasting:")
+    return getattr(record, "scope", "").startswith("lasting:")
 
 
 def run_script(world, *calls):
@@ -48,8 +48,7 @@ def test_more_random_clusters_agree_with_the_model(seed):
 
 
 def forget_deletions_at_once(patch):
-    plain = LastingStore._on_changed
-    patch.setattr(LastingStore, "_on_changed", lambda self, creator, *_: plain(self, creator, 0.0))
+    patch.setattr(rows, "REMEMBERED_MAX", 0)
 
 
 def delete_what_a_peer_lacks(patch):
@@ -57,7 +56,7 @@ def delete_what_a_peer_lacks(patch):
 
     def on_rows(self, peer, reply):
         known = {row.entry.owner for row in reply.rows}
-        for entry, *_ in self._store.rows():
+        for entry, _ in [*self._store.rows]:
             if entry.owner not in known:
                 self._store.merge(Delta(entry.owner, entry.ranges, {}))
         plain(self, peer, reply)
@@ -109,29 +108,27 @@ def test_repair_of_a_repeated_add_never_unlists_the_channel(seed):
         assert world.now < 60
 
 
-def test_scripts_leave_no_state_and_no_traffic_although_nodes_are_replaced(monkeypatch):
+def test_scripts_leave_only_rows_and_no_traffic_although_nodes_are_replaced(monkeypatch):
+    monkeypatch.setattr(rows, "REMEMBERED_MAX", 6)
     world = World(1, 3, config=QUICK, settle=True)
     for n in range(10):
         run_script(world, (add, f"room-{n}"), (delete, f"room-{n}"))
-    deleted_at = world.now
     for i in range(3):
         world.restart(i)
         world.run_for(4)
-    assert [len(lasting(world, i).store.rows()) for i in range(3)] == [10] * 3
-    world.run_for(deleted_at + QUICK.forget_after_s + 2 - world.now)
     for i in range(3):
-        members = lasting(world, i).store.members
-        assert [*members.owners()] == [members.me]
+        kept = lasting(world, i).store
+        assert sorted(row.last_deletion for row in kept.rows) == [5, 6, 7, 8, 9, 10]
+        assert [*kept.members.owners()] == [kept.members.me]
     sent = sent_messages(monkeypatch)
-    run_script(world, (delete, "room-0"))
     world.run_for(10)
     assert sent
     assert not any(map(is_about_lasting, sent))
 
 
 @pytest.mark.parametrize("absence", ["pause", "partition", "partition of two"])
-@pytest.mark.parametrize("is_long", [False, True])
-def test_only_a_long_absence_restores_a_channel_and_it_warns(absence, is_long):
+@pytest.mark.parametrize("absent_s", [5, 5 * QUICK.forget_after_s])
+def test_no_absence_restores_a_channel(absence, absent_s):
     world = World(1, 4, config=QUICK, settle=True)
     run_script(world, (add, "room"))
     if absence == "pause":
@@ -140,23 +137,90 @@ def test_only_a_long_absence_restores_a_channel_and_it_warns(absence, is_long):
         world.partition([3] if absence == "partition" else [2, 3], mode=CutMode.BREAK)
     world.run_for(5)
     delete(world, 0, "room")
-    world.run_for(40 if is_long else 5)
+    world.run_for(absent_s)
     world.resume(3)
     world.heal()
     world.run_for(40)
-    assert lists(world) == {("room",) if is_long else ()}
-    assert ("lasting_restored" in warnings(world, 2) + warnings(world, 3)) == is_long
+    assert lists(world) == {()}
 
 
-def test_running_creator_keeps_its_deletion_beyond_forget_after_s():
+@pytest.mark.parametrize(("later", "expected"), [(2, ()), (3, ("room",))])
+def test_deletion_is_forgotten_exactly_at_the_count(later, expected, monkeypatch):
+    monkeypatch.setattr(rows, "REMEMBERED_MAX", 3)
+    world = World(1, 3, config=QUICK, settle=True)
+    run_script(world, (add, "room"))
+    world.partition([2], mode=CutMode.BREAK)
+    world.run_for(5)
+    delete(world, 0, "room")
+    for _ in range(later):
+        add(world, 1, "other")
+        delete(world, 0, "other")
+        world.restart(1)
+        world.run_for(5)
+    world.heal()
+    world.run_for(40)
+    assert lists(world) == {expected}
+
+
+def test_running_creator_keeps_its_deletion_beyond_the_count(monkeypatch):
+    monkeypatch.setattr(rows, "REMEMBERED_MAX", 1)
     world = World(1, 3, config=QUICK, settle=True)
     add(world, 0, "room")
     world.partition([2], mode=CutMode.BREAK)
     delete(world, 1, "room")
+    add(world, 1, "other")
+    delete(world, 1, "other")
     world.run_for(60)
+    assert len(lasting(world, 0).store.rows) == 1
     world.heal()
     world.run_for(60)
     assert lists(world) == {()}
+
+
+@pytest.mark.parametrize("seed", first_seeds(12, quick=2))
+def test_random_clusters_that_forget_deletions_converge(seed, monkeypatch):
+    """A forgotten deletion may be undone, so this only requires that all nodes agree."""
+    monkeypatch.setattr(rows, "REMEMBERED_MAX", 1 + seed % 4)
+    history = LastingHistory(seed)
+    for _ in range(4):
+        history.churn()
+        history.world.heal()
+        history.converge(history.nodes)
+        history.world.run_for(10)
+        assert len({frozenset(lasting(history.world, i).store.rows) for i in history.nodes}) == 1
+        assert len(lists(history.world)) == 1
+
+
+@pytest.mark.slow
+def test_records_stay_small_with_all_deletions_that_are_remembered(monkeypatch):
+    def largest_bytes():
+        sizes = [len(msgpack.encode(x)) for x in sent if is_about_lasting(x)]
+        sent.clear()
+        return max(sizes)
+
+    world = World(1, 1, settle=True)
+    for n in range(1, rows.REMEMBERED_MAX + 1):
+        lasting(world, 0).store.merge(Delta(f"{n:032x}", (1, 3), {}), n)
+    sent = sent_messages(monkeypatch)
+    new = world.add_node()
+    for process in world.running():
+        roomy(process)
+    finish(world, new, CatchUp(world.slots[new].dispatcher).met(1, None))
+    assert len(lasting(world, new).store.rows) == rows.REMEMBERED_MAX
+    assert largest_bytes() < 500_000
+
+    add(world, 0, "room")
+    lasting(world, 0).store.delete("room")  # without a push
+    finish(world, new, Convergence(world.slots[new].dispatcher).converged(None))
+    assert world.channels(new) == ()
+    assert largest_bytes() < 5_000
+
+    replication = world.slots[new].engine.replication
+    world.slots[new].feed(lambda _: replication.ask_about_lasting("default"))
+    world.run_for(1)
+    assert not world.slots[new].feed(lambda _: replication.ask_about_lasting("default"))
+    assert sum(isinstance(x, Ask) for x in sent if is_about_lasting(x)) == 1
+    assert largest_bytes() < 50_000
 
 
 def test_new_node_gets_old_channels_without_a_warning():
@@ -245,13 +309,23 @@ def test_met_covers_a_deletion_of_a_peer_that_lacks_more_deletions():
     finish(world, 1, met())
 
 
-def test_deletion_holds_although_the_peer_is_about_to_forget_it():
+def test_deletion_holds_although_it_is_forgotten_at_once(monkeypatch):
+    monkeypatch.setattr(rows, "REMEMBERED_MAX", 1)
     world = World(1, 2, settle=True)
     add(world, 0, "room")
     lasting(world, 0).store.delete("room")
-    (row,) = lasting(world, 0).store.rows()
-    lasting(world, 1).store.merge_row(row._replace(kept_ms=0))
+    (row,) = lasting(world, 0).store.rows
+    lasting(world, 1).store.merge(Delta("1" * 32, (1, 2), {}), 70)
+    lasting(world, 1).store.merge_row(row)
     assert world.channels(1) == ()
+
+
+def test_new_node_numbers_its_deletion_above_those_that_it_has_yet_to_fetch():
+    world = World(1, 2, settle=True)
+    lasting(world, 0).store.rows.on_deletion(70)
+    add(world, 0, "room")
+    delete(world, 1, "room")
+    assert [row.last_deletion for row in lasting(world, 0).store.rows] == [71]
 
 
 def test_inadmissible_delta_does_not_prevent_convergence():
@@ -286,7 +360,7 @@ def test_new_node_that_closes_without_waiting_does_not_warn_of_what_it_has_fetch
     assert warnings(world, job) == []
 
 
-def test_node_does_not_keep_sending_its_rows_to_a_peer_that_is_fetching_them(monkeypatch):
+def test_node_does_not_keep_requesting_the_rows_of_a_peer_that_is_fetching_them(monkeypatch):
     world = World(1, 1, settle=True)
     for n in range(200):
         lasting(world, 0).store.merge(Delta(f"{n + 1:032x}", (1, 2), {f"room-{n}": {"1": 1}}))
@@ -301,4 +375,4 @@ def test_node_does_not_keep_sending_its_rows_to_a_peer_that_is_fetching_them(mon
             world.slots[new].feed(lambda _, peers=peers: repairs.request_digests("default", peers))
         world.run_for(0.001)
         assert world.now < 60
-    assert not [x for x in sent if isinstance(x, Creators) and x.rows and not x.reply]
+    assert not [x for x in sent if isinstance(x, Creators) and any(x.sums)]

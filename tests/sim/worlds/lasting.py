@@ -55,12 +55,15 @@ class LastingHistory:
 
     def run(self) -> None:
         for _ in range(3):
-            survivor = self.dice.choice(self.nodes)
-            for _ in range(20):
-                self._step(survivor)
-                self.world.run_for(self.dice.choice((0.0, 0.002, 0.1, 3.0)))
+            self.churn()
             self._check()
             self._replace_all_behind_a_partition()
+
+    def churn(self) -> None:
+        survivor = self.dice.choice(self.nodes)
+        for _ in range(20):
+            self._step(survivor)
+            self.world.run_for(self.dice.choice((0.0, 0.002, 0.1, 3.0)))
 
     def _step(self, survivor: int) -> None:
         i = self.dice.choice(self.nodes)
@@ -92,7 +95,7 @@ class LastingHistory:
         ((seq, _),) = pairs(call.writes[0].written)
         self.added[call.writes[0].owner, seq] = channel
 
-    def _converge(self, nodes: Iterable[int]) -> None:
+    def converge(self, nodes: Iterable[int]) -> None:
         stores = [lasting(self.world, i).store for i in nodes]
         self.world.run_until(
             lambda: len({store.root() for store in stores}) == 1, within=200, what="equal roots"
@@ -104,7 +107,7 @@ class LastingHistory:
         for _ in range(4):
             self._write(self.dice.choice(others), is_add=False)
         for i in others:
-            self._converge(others)
+            self.converge(others)
             self.world.restart(i)
         self._check()
         self.world.restart(stale)
@@ -112,7 +115,7 @@ class LastingHistory:
 
     def _check(self) -> None:
         self.world.heal()
-        self._converge(self.nodes)
+        self.converge(self.nodes)
         for channel in CHANNELS:
             dots = {dot for dot, name in self.added.items() if name == channel}
             if channel in self.doubtful:  # the model adopts whichever changes have survived

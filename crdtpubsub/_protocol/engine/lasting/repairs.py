@@ -2,7 +2,7 @@
 
 It fetches from one peer at a time, because all others usually have the same root:
 
-    CREATORS         the two nodes exchange their rows
+    CREATORS         fetches the peer's rows, from the buckets that differ
     PULL             fetches the adds that this node has not seen
     SEGMENT_HASHES   finds the deletions that it has not seen, which the peer lists in LIVE
     PULL of nothing  is answered after the last LIVE
@@ -167,7 +167,9 @@ class LastingRepairs:
                 self._fetch = _Fetch(peer, queued, self._cluster.clock.monotonic)
                 self._fetch_id += 1
                 del self._queue[peer]
-                self._cluster.send([peer], store.creators(self._fetch_id, reply=False))
+                sums = store.rows.sums()
+                request = Creators(store.wire_scope, self._fetch_id, sums, rows=(), reply=False)
+                self._cluster.send([peer], request)
 
     def _finish(self, peer: NodeId, repaired: _Difference) -> None:
         if repaired.stamp > self._caught_up.get(peer, -1):
@@ -184,11 +186,10 @@ class LastingRepairs:
         entries = [row.entry for row in reply.rows if row.entry.count]
         for batch in _batches([entry for entry in entries if self._lacks_adds(entry)]):
             for entry in batch:
-                self._pull(peer, entry.owner, difference(entry.ranges, members.seen(entry.owner)))
+                self._pull(peer, entry.owner, difference(entry.ranges, store.seen(entry.owner)))
             yield lambda: not gossip.pulling
         for row in reply.rows:
             store.merge_row(row)
-        store.adopt_open_time(reply.open_ms / 1000)
         for batch in _batches([entry for entry in entries if self._differs(entry)]):
             for entry in batch:
                 if common := intersection(entry.ranges, members.seen(entry.owner)):
@@ -202,10 +203,12 @@ class LastingRepairs:
             self._cluster.send([peer], pull)
 
     def _lacks_adds(self, theirs: DigestEntry) -> bool:
-        return bool(difference(theirs.ranges, self._store.members.seen(theirs.owner)))
+        return bool(difference(theirs.ranges, self._store.seen(theirs.owner)))
 
     def _differs(self, theirs: DigestEntry) -> bool:
-        return self._store.members.sum_within(theirs.owner, theirs.ranges) != theirs.sum
+        members = self._store.members
+        is_held = members.holds(theirs.owner)  # otherwise there is no channel to delete here
+        return is_held and members.sum_within(theirs.owner, theirs.ranges) != theirs.sum
 
     def _has_deletions_of(self, entries: list[DigestEntry]) -> bool:
         """Return whether each of these rows is equal here, or has fewer live adds here.

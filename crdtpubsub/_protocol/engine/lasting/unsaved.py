@@ -20,8 +20,7 @@ class StoredDelta(NamedTuple):
     """Adds and deletions of one creator, on their way to or from the directory."""
 
     delta: Delta
-    age_s: float  # since the creator's first add
-    kept_s: float | None  # until it is forgotten; None if it has channels
+    last_deletion: int  # its number; see `rows.py`
 
 
 class _Changes(Struct):
