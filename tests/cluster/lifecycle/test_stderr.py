@@ -44,7 +44,7 @@ def start(stderr: Path) -> Iterator[Start]:
     """Return a function that starts Python. Its keywords are `CRDTPUBSUB_*` variables."""
 
     def run(*arguments: str, **settings: str) -> subprocess.Popen[str]:
-        variables = {f"CRDTPUBSUB_{name.upper()}": text for name, text in settings.items()}
+        variables = {f"CRDTPUBSUB_{name.upper()}": text for name, text in settings.items() if text}
         process = subprocess.Popen(
             [*python(), *arguments], cwd=ROOT, env=os.environ | variables, text=True,
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=file,
