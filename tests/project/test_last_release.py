@@ -16,6 +16,7 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
+from tests.api.helpers import ENV_SECRET
 from tests.project.public_tests import keep_public_tests
 from tests.support.releases import ROOT, extract, unpack_release
 
@@ -30,7 +31,23 @@ PASSED_MIN: Final = {
 }
 """About three quarters of the tests that pass in each directory, without its subdirectories."""
 
+FROM_ENV: Final = "tests/api/test_from_env.py::test_"
+ONCE_IGNORED: Final = (
+    "BIND-tcp://127.0.0.1:*", "SEEDS-tcp://127.0.0.1:1", "ADVERTISE-tcp://127.0.0.1:*", "NAME-web",
+    "CLUSTER-shop", f"SECRET-{ENV_SECRET}",
+)  # fmt: skip
+
 CORRECTED: Final = {
+    f"{FROM_ENV}invalid_variable_is_named[SECRET-short-at least 16]": "a variable holds only keys",
+    f"{FROM_ENV}nodes_from_the_environment_connect": "a variable holds only keys",
+    f"{FROM_ENV}warning_names_the_line_that_reads_the_environment": "a misspelled variable raises",
+    f"{FROM_ENV}constructor_is_quiet_about_variables_that_change_nothing": "it reads them now",
+    **{
+        f"{FROM_ENV}constructor_warns_once_of_a_variable_that_it_ignores"
+        f"[{variable}-argument{number}-{kind}]": "it reads them now"
+        for number, variable in enumerate(ONCE_IGNORED)
+        for kind in ("Node", "SyncNode")
+    },
     "tests/integrations/asgi/test_guide.py::test_the_application_for_django": (
         "get_user requires the installed app"
     ),
