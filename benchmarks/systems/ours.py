@@ -27,8 +27,9 @@ class Ours(Driver):
     async def open(self) -> str:
         # Created here, so that formation includes deriving the keys from a secret.
         # A fixed port makes it a possible seed, whose peers log their first seconds of messages.
+        # Without a secret, the links are plain, as those of the other systems are.
         bind, seeds = f"tcp://127.0.0.1:{self.where.port or '*'}", list(self.where.seeds)
-        self._node = Node(bind, seeds=seeds, secret=self.SECRET, config=PATIENT)
+        self._node = Node(bind, seeds=seeds, secret=self.SECRET, insecure=True, config=PATIENT)
         await self._node.start()
         return self._node.endpoint
 

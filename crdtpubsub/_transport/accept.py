@@ -36,6 +36,7 @@ from crdtpubsub._transport.link import (
     ABORTED,
     DISCONNECTED,
     FAILED,
+    Credential,
     monitor_events,
     open_monitor,
     why_inbound,
@@ -74,9 +75,9 @@ class Acceptor:
         *,
         files_max: int,
         open_max: int,
-        secret: bool,
+        credential: Credential,
     ) -> None:
-        """`files_max` is the process's limit of open files. `secret`: whether the node has one."""
+        """`files_max` is the process's limit of open files."""
         self._inbound = inbound
         self._selector = selector
         self._stats = stats
@@ -85,7 +86,7 @@ class Acceptor:
         self._files_max = files_max
         self._files_low_crowded = min(max(FILES_LOW, files_max // 16), FILES_LOW_CROWDED)
         self._open_max = open_max
-        self._secret = secret
+        self._credential = credential
         self._open: set[int] = set()  # descriptors of accepted connections; ZeroMQ owns them
         self._addresses: list[object] = []  # the ports and abstract names that were bound
         self._newest_listener_fd = 0
@@ -179,7 +180,7 @@ class Acceptor:
                 self._stats["strangers_broke_off"] += 1
             else:  # FAILED
                 self._stats["strangers_refused"] += 1
-                why = why_inbound(value, secret=self._secret)
+                why = why_inbound(value, self._credential)
         if why is not None:
             out.append(HandshakeFailed(None, f"rejected an incoming connection: {why}"))
 

@@ -40,6 +40,11 @@ def path_of(endpoint: str) -> str | None:
     return path if is_file else None
 
 
+def is_socket_file(endpoint: str) -> bool:
+    """Return whether file permissions decide who can connect. That includes `ipc://*`."""
+    return endpoint.startswith("ipc://") and not endpoint.startswith("ipc://@")
+
+
 def check_path(endpoint: str, path: str) -> None:
     """Check that `path` is not another program's: ZeroMQ deletes any file where it binds.
 

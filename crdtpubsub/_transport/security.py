@@ -1,9 +1,10 @@
 """Decides which connections are admitted.
 
-Without a secret, a node admits any peer that speaks version 3 of ZMTP, ZeroMQ's protocol. With a
-secret, it admits only holders of that secret, through CURVE, ZeroMQ's public-key handshake:
+A listener without a secret admits any peer that speaks version 3 of ZMTP, ZeroMQ's protocol. With a
+secret, or the key of `user_key.py` in its place, it admits only holders of that secret, through
+CURVE, ZeroMQ's public-key handshake:
 
-    secret --scrypt--> 64 bytes = the server's secret key | the client's secret key
+    secret --hash--> 64 bytes = the server's secret key | the client's secret key
 
 Any holder of the secret can compute both pairs, so there is nothing else to hand out. A node
 listens with the server pair, dials with the client pair, and expects the server pair at the far
@@ -15,7 +16,8 @@ socket that asks. If the handler does not answer, the connection is not admitted
 
 A dialling socket must never ask the handler. If the peer hangs up, and the answer arrives while
 that socket begins its next handshake, libzmq 4.3.5 aborts the process. With CURVE, only the
-listening side asks. Without it both sides would, so a node without a secret has no handler.
+listening side asks. Without it both sides would, so a listener without a secret has no handler,
+and a node that has one dials a socket file without a domain.
 
 A node may have several secrets, for key rotation. It listens with the first, dials with each in
 turn, and admits the holders of any.
@@ -81,11 +83,16 @@ class NullSecurity:
 
     keys: Final = 0
 
+    def __init__(self, *, has_handler: bool = False) -> None:
+        """`has_handler`: the context has a `ZapHandler`, which a dialling socket must not ask."""
+        self._has_handler = has_handler
+
     def prepare_inbound(self, socket: zmq.Socket[bytes]) -> None:
         socket.setsockopt(zmq.ZAP_DOMAIN, DOMAIN)
 
     def prepare_outbound(self, socket: zmq.Socket[bytes], key: int) -> None:  # noqa: ARG002
-        socket.setsockopt(zmq.ZAP_DOMAIN, DOMAIN)
+        if not self._has_handler:
+            socket.setsockopt(zmq.ZAP_DOMAIN, DOMAIN)
 
 
 class ZapHandler:
@@ -165,11 +172,12 @@ class CurveSecurity:
 
     __slots__ = ("_admitted", "_keys")
 
-    def __init__(self, secrets: str | Sequence[str]) -> None:
+    def __init__(self, secrets: str | Sequence[str], *, is_random: bool = False) -> None:
         """Derive the keys; about 50 ms for each secret.
 
         Args:
             secrets: listen with the first, dial with each in turn, admit holders of any.
+            is_random: this library has drawn the secret, so the derivation may be fast.
 
         Raises:
             ConfigError: no secret can be used as given, or this libzmq has no CURVE. The message
@@ -181,7 +189,7 @@ class CurveSecurity:
                 f"{spelled('secret')} needs a libzmq with CURVE, and this one was built without "
                 "it; install a pyzmq wheel, which has it"
             )
-        self._keys = tuple(_Keys(secret) for secret in checked)
+        self._keys = tuple(_Keys(_derive(secret, is_random=is_random)) for secret in checked)
         self._admitted = frozenset(keys.client_raw for keys in self._keys)
 
     def __repr__(self) -> str:
@@ -230,14 +238,7 @@ class _Keys:
 
     __slots__ = ("client_public", "client_raw", "client_secret", "server_public", "server_secret")
 
-    def __init__(self, secret: str) -> None:
-        encoded = secret.encode()
-        try:
-            derived = hashlib.scrypt(encoded, salt=SALT, n=SCRYPT_N, r=8, p=1, dklen=2 * KEY_BYTES)
-        except (AttributeError, ValueError, MemoryError) as error:
-            raise ConfigError(
-                f"{spelled('secret')} needs OpenSSL's scrypt, which failed: {error}"
-            ) from None
+    def __init__(self, derived: bytes) -> None:
         self.server_secret = z85.encode(derived[:KEY_BYTES])
         self.server_public = zmq.curve_public(self.server_secret)
         self.client_secret = z85.encode(derived[KEY_BYTES:])
@@ -252,6 +253,18 @@ _PLACEHOLDER: Final = re.compile(
     """,
     re.VERBOSE,
 )
+
+
+def _derive(secret: str, *, is_random: bool) -> bytes:
+    encoded = secret.encode()
+    if is_random:  # 256 bits cannot be guessed, so a slow hash would add nothing
+        return hashlib.blake2b(SALT, key=encoded, digest_size=2 * KEY_BYTES).digest()
+    try:
+        return hashlib.scrypt(encoded, salt=SALT, n=SCRYPT_N, r=8, p=1, dklen=2 * KEY_BYTES)
+    except (AttributeError, ValueError, MemoryError) as error:
+        raise ConfigError(
+            f"{spelled('secret')} needs OpenSSL's scrypt, which failed: {error}"
+        ) from None
 
 
 def check_secrets(secrets: str | Sequence[str], source: str = "secret=") -> tuple[str, ...]:

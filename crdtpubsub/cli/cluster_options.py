@@ -79,7 +79,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument(
         "--insecure",
         action="store_true",
-        help="allow --bind on a non-loopback address without a secret",
+        help="use no secret and no key: every program that can connect may join",
     )
     group.add_argument(
         "--timeout", type=number(0, of="of seconds "), metavar="S",

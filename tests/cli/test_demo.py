@@ -165,7 +165,7 @@ def test_ctrl_c_exits_quickly_and_silently(step: str) -> None:
 @net
 @async_test
 async def test_demo_does_not_join_a_node_that_has_taken_the_port_of_its_seed(monkeypatch):
-    async with Node("tcp://127.0.0.1:*") as stranger:
+    async with Node("tcp://127.0.0.1:*", insecure=True) as stranger:
         ports = chain([int(stranger.endpoint.rpartition(":")[2])], iter(free_port, None))
         monkeypatch.setattr(process, "_free_port", partial(next, ports))
         cluster = process.DemoCluster()

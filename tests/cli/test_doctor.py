@@ -231,7 +231,7 @@ def test_closed_port_of_another_host_or_of_a_whole_seed_stays_wrong(
 def test_own_address_with_a_misconfigured_node_stays_wrong(port_of_pod, findings_of):
     with (
         node(bind=f"tcp://{OTHER}:{port_of_pod}"),
-        node(bind=f"tcp://{OWN}:{port_of_pod}", secret=SECRET),
+        node(bind=f"tcp://{OWN}:{port_of_pod}", insecure=True),
     ):
         said = findings_of("--timeout", "0.2")
     assert "secret" in said
@@ -348,8 +348,10 @@ def test_another_version(wait_for_finding: Any) -> None:
 def test_secrets(
     world: str, findings_of: Any, wait_for_finding: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with node(bind=BIND, secret=SECRET) as secret, node(bind=BIND) as plain:
-        assert "uses a secret" in findings_of(secret, "--timeout", "0.2")["secret"]
+    with node(bind=BIND, secret=SECRET) as secret, node(bind=BIND, insecure=True) as plain:
+        assert "uses a secret" in wait_for_finding("secret", secret)["secret"]
+        assert "uses a secret" in findings_of(secret, "--insecure", "--timeout", "0.2")["secret"]
+        assert "pass --insecure" in findings_of(plain, "--timeout", "0.2")["secret"]
         monkeypatch.setenv("CRDTPUBSUB_SECRET", OTHER_SECRET)
         assert "uses no secret" in findings_of(plain, "--timeout", "0.2")["secret"]
         assert "the secrets differ" in wait_for_finding("secret", secret)["secret"]

@@ -142,7 +142,9 @@ class Process:
         """Where the node listens, and how others reach it."""
         self.proxy.target_port = self.port
         await self.proxy.listen()
-        return {"bind": f"tcp://127.0.0.1:{self.port}", "advertise": self.endpoint}
+        bind = f"tcp://127.0.0.1:{self.port}"
+        # The proxies read the node ids, so the links must not be encrypted.
+        return {"bind": bind, "advertise": self.endpoint, "insecure": True}
 
     def moves(self) -> None:
         """Give the process new addresses at its next start."""

@@ -101,6 +101,7 @@ class Cluster:
             "blocking" if blocking else "asyncio",
             f"tcp://127.0.0.1:{proxy.target_port}",
             advertise=proxy.endpoint,
+            insecure=True,  # the proxies read the node ids
             seeds=[other.endpoint for other in self._proxies.values() if other is not proxy],
             name=f"n{number}",
             config=CONFIG,

@@ -14,6 +14,7 @@ from crdtpubsub._transport.link import (
     EAGER_S,
     LATE_S,
     WAIT_S,
+    Credential,
     DialledSocket,
     EarlyDials,
     Retries,
@@ -81,11 +82,11 @@ def test_forgotten_endpoint_is_not_dialled() -> None:
 
 
 def test_single_disconnect_is_no_wrong_secret() -> None:
-    assert why_outbound(ABORTED, CUT_SHORT, 0, secret=True) is None
-    assert why_outbound(ABORTED, CUT_SHORT, 1, secret=True) is None
-    assert "the secret differs" in str(why_outbound(ABORTED, CUT_SHORT, 2, secret=True))
+    assert why_outbound(ABORTED, CUT_SHORT, 0, Credential.SECRET) is None
+    assert why_outbound(ABORTED, CUT_SHORT, 1, Credential.SECRET) is None
+    assert "the secret differs" in str(why_outbound(ABORTED, CUT_SHORT, 2, Credential.SECRET))
     auth = int(zmq.EVENT_HANDSHAKE_FAILED_AUTH)
-    assert "the secret differs" in str(why_outbound(auth, 400, 1, secret=True))
+    assert "the secret differs" in str(why_outbound(auth, 400, 1, Credential.SECRET))
 
 
 def test_handshake_that_either_side_may_have_timed_out_is_no_rejection() -> None:

@@ -41,7 +41,7 @@ from crdtpubsub._transport import CurveSecurity
 from crdtpubsub._transport.base import Transport
 from crdtpubsub._transport.discovery.applications import OtherApplications, this_environment
 from crdtpubsub._transport.discovery.names import resolve
-from crdtpubsub._transport.discovery.seeds import Neighbours, Seeds, default_secret, rendezvous
+from crdtpubsub._transport.discovery.seeds import Neighbours, Seeds, rendezvous
 from crdtpubsub._transport.endpoints import (
     PortError,
     each_port,
@@ -52,13 +52,14 @@ from crdtpubsub._transport.endpoints import (
     read_endpoint,
     with_port_of,
 )
-from crdtpubsub._transport.ipc import path_of
+from crdtpubsub._transport.ipc import is_socket_file, path_of
 from crdtpubsub._transport.options import is_interface, is_port_taken
 from crdtpubsub._transport.refusal import address_of
+from crdtpubsub._transport.user_key import UserKey
 from crdtpubsub._transport.zmq import ZmqTransport
 from crdtpubsub._util.concurrency.native import sleep, thread
 from crdtpubsub._util.spelling import spelled
-from crdtpubsub._util.system import HAS_PIPES, monotonic
+from crdtpubsub._util.system import HAS_IPC, HAS_PIPES, monotonic
 from crdtpubsub.config import Config
 from crdtpubsub.errors import BindError, ClosedError, ConfigError
 from crdtpubsub.names import UNNAMED_CLUSTER, VIA, is_name
@@ -122,7 +123,7 @@ class Addresses:
         self._environment = this_environment() if cluster == UNNAMED_CLUSTER else ""
         self._applications = OtherApplications() if cluster is UNNAMED_CLUSTER else None
         self.rotates_keys = False  # the node has several secrets
-        self._uses_key = False  # the secret is the key from `default_secret`
+        self._key_file: Path | None = None  # of the user key, if the start has needed it
         self._interval_s = config.discovery_interval_s
         self._seeds = [_absolute(seed) for seed in seeds]
         self.seeds = Seeds(self._seeds)
@@ -142,18 +143,25 @@ class Addresses:
         self._environment = ""
         self._applications = None
 
-    def choose_security(self, given: CurveSecurity | None) -> CurveSecurity | None:
-        """Return the security of the direct connections. Without a secret, it is usually None.
+    def create_transport(self, secret: CurveSecurity | None, *, insecure: bool) -> ZmqTransport:
+        """Return the transport of the direct connections, with the secret or else the user key.
 
-        On a system without `ipc://`, the nodes of a host connect over TCP. They then use a key of
-        this user as their secret.
+        Raises:
+            ConfigError: the node needs the user key, which cannot be read or created.
         """
-        if given is not None:
-            self.rotates_keys = given.keys > 1
-            return given
-        secret = default_secret(self._cluster, self._seeds, local=self._bind is None)
-        self._uses_key = secret is not None
-        return None if secret is None else CurveSecurity(secret)
+        if secret is not None:
+            self.rotates_keys = secret.keys > 1
+            return ZmqTransport(security=secret)
+        has_file = HAS_IPC if self._bind is None else is_socket_file(self._bind)
+        is_found_by_port = self._bind is None and not has_file  # local discovery of Windows
+        if insecure and not is_found_by_port:
+            return ZmqTransport()
+        user_key = UserKey()
+        if has_file and all(map(is_socket_file, self._seeds)):
+            return ZmqTransport(user_key=user_key)
+        security = user_key.security  # a key that cannot be stored fails the start
+        self._key_file = user_key.path
+        return ZmqTransport(security=None if has_file else security, user_key=user_key)
 
     def open(self, core: Core, closing: Callable[[], bool]) -> str:
         """Start listening, and return the endpoint to advertise.
@@ -286,7 +294,7 @@ class Addresses:
         return with_port if is_name(with_port) else name
 
     def _listen_locally(self, transport: Transport) -> str:
-        local = self.seeds.local = rendezvous(self._cluster, uses_key=self._uses_key)
+        local = self.seeds.local = rendezvous(self._cluster, key=self._key_file)
         for attempt in range(BIND_ATTEMPTS):
             try:
                 local.prepare()

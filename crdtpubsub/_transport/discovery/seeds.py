@@ -13,7 +13,8 @@ The first two are *given* by the user. The node's start-up code sets `Seeds.loca
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from crdtpubsub._transport.discovery.local import LocalEntry
@@ -26,27 +27,9 @@ from crdtpubsub.names import is_host
 _NAMED: Final = re.compile(r"(?:dns|tcp)://([0-9A-Za-z._-]+):([0-9]{1,5})", re.ASCII)
 
 
-def rendezvous(cluster: str, *, uses_key: bool = False) -> LocalEntry | LoopbackRendezvous:
+def rendezvous(cluster: str, *, key: Path | None = None) -> LocalEntry | LoopbackRendezvous:
     """Return a new entry in this user's directory, of the kind that the system supports."""
-    return LocalEntry(cluster) if system.HAS_IPC else LoopbackRendezvous(cluster, uses_key=uses_key)
-
-
-def default_secret(cluster: str, seeds: Collection[str], *, local: bool) -> str | None:
-    """Return the secret of a node that was given none: this user's key, where nodes need one.
-
-    Windows has no `ipc://`, so local nodes listen on loopback ports, to which every user can
-    connect. They therefore share a secret, the *key*, in a file that only their user can read. A
-    node needs it if it uses `local` discovery, or if all its `seeds` are nodes that use the key.
-    Raise `ConfigError` if the key cannot be used.
-    """
-    if system.HAS_IPC:
-        return None
-    directory = LoopbackRendezvous(cluster)
-    if local:
-        return directory.key()
-    if seeds and {*seeds} <= directory.key_users():
-        return directory.key()
-    return None
+    return LocalEntry(cluster) if system.HAS_IPC else LoopbackRendezvous(cluster, key=key)
 
 
 def is_dns(text: object) -> bool:

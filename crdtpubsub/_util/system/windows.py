@@ -150,6 +150,15 @@ def restrict_to_owner(_fd: int) -> None:
     """Do nothing: a file has no mode, and inherits the access list of its directory."""
 
 
+def read_private(path: Path) -> bytes:
+    with os.fdopen(open_private(path), "rb") as file:
+        return file.read()
+
+
+def state_home() -> str:
+    return os.environ.get(RUNTIME_VARIABLE) or os.path.expanduser("~/AppData/Local")  # noqa: PTH111
+
+
 def make_private_directory(directory: Path) -> None:
     from crdtpubsub._util.system import win32
 

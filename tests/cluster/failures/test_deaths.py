@@ -110,7 +110,7 @@ async def test_killed_workers_free_their_files() -> None:
     async with Cluster() as cluster:
         (first,) = await cluster.start_all("first")
         poor = await start_with_few_files(cluster, "poor", first)
-        with workers(bind="tcp://127.0.0.1:*", seeds=[poor.endpoint]) as start:
+        with workers(bind="tcp://127.0.0.1:*", seeds=[poor.endpoint], insecure=True) as start:
             for _ in range(15):
                 pid = await asyncio.to_thread(start)
                 await poor.ask("wait_for", channel="room", count=1, timeout=WAIT_S)

@@ -105,7 +105,9 @@ def test_application_exception_is_the_only_error_output() -> None:
 async def test_members_of_a_process_that_exits_disappear_at_once() -> None:
     async with Cluster() as cluster:
         (a,) = await cluster.start_all("a", config=NO_SUSPICION)
-        text = NEVER_CLOSES.replace('"forgotten"', f'"forgotten", seeds=["{a.endpoint}"]')
+        text = NEVER_CLOSES.replace(
+            '"forgotten"', f'"forgotten", seeds=["{a.endpoint}"], insecure=True'
+        )
         with script(text.format(wait="await asyncio.to_thread(input)")) as process:
             await a.ask("wait_for", channel="room", count=1, timeout=WAIT_S)
             assert process.stdin is not None

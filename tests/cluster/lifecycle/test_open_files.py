@@ -314,7 +314,7 @@ os.setresuid(*[40_000 + os.getpid() % 20_000] * 3)  # the limit counts what a us
 limit = 1 + int(sys.argv[1])
 resource.setrlimit(resource.RLIMIT_NPROC, (limit, limit))
 try:
-    with SyncNode("tcp://127.0.0.1:*", secret=sys.argv[2] or None):
+    with SyncNode("tcp://127.0.0.1:*", secret=sys.argv[2] or None, insecure=True):
         print("started")
 except (ConfigError, RuntimeError) as error:
     assert "thread" in str(error), error

@@ -37,7 +37,7 @@ import asyncio, os, signal, sys, threading
 from crdtpubsub import Node
 
 async def main():
-    async with Node(name="leaver", seeds=["{seed}"]) as node:
+    async with Node(name="leaver", seeds=["{seed}"], insecure=True) as node:
         stop = asyncio.Event()
         {handler}
         await node.client("c").join("room")

@@ -41,6 +41,7 @@ async def mixed_scopes(network: ProxyNetwork, full: str = "third") -> AsyncItera
             node = Node(
                 f"tcp://127.0.0.1:{proxy.target_port}",
                 advertise=proxy.endpoint,
+                insecure=True,  # the proxies read the node ids
                 seeds=[other.endpoint for other in proxies if other is not proxy],
                 name=proxy.name,
                 config=CONFIG,

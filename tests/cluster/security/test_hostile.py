@@ -116,7 +116,7 @@ class _Bystanders:
 
 async def _under(attack: Callable[[Node], None]) -> dict[str, int]:
     """Attack the first of two nodes; the counters of that node afterwards."""
-    async with nodes(2) as (here, there):
+    async with nodes(2, insecure=True) as (here, there):
         reader = here.client("reader")
         await here.join("room", reader)
         await there.wait_for("room", 1, timeout=10)
@@ -195,7 +195,7 @@ async def test_malformed_frames_are_counted_and_do_not_disturb_peers(name: str) 
 
 @async_test
 async def test_frame_with_an_unknown_record_is_dropped_and_counted() -> None:
-    async with nodes(1) as [node]:
+    async with nodes(1, insecure=True) as [node]:
         assert node.stats().counters["frames_malformed"] == 0
         header = Header(cluster_tag("default"), STRANGER, node.id, 1, 0)
         with _dealer(node) as dealer:
@@ -269,9 +269,12 @@ async def test_nodes_recover_from_flipped_bits(monkeypatch: pytest.MonkeyPatch) 
     async with (
         serving(carry) as port,
         Node(
-            f"tcp://127.0.0.1:{target}", advertise=f"tcp://127.0.0.1:{port}", config=config
+            f"tcp://127.0.0.1:{target}",
+            advertise=f"tcp://127.0.0.1:{port}",
+            config=config,
+            insecure=True,
         ) as here,
-        Node(seeds=[f"tcp://127.0.0.1:{port}"], config=config) as there,
+        Node(seeds=[f"tcp://127.0.0.1:{port}"], config=config, insecure=True) as there,
     ):
 
         def linked() -> bool:

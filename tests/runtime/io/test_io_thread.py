@@ -60,7 +60,7 @@ class SteppedNode:
             cluster="",
             config=Config(),
         )
-        with patch("crdtpubsub._runtime.runtime.ZmqTransport", return_value=self):
+        with patch("crdtpubsub._runtime.io.addresses.ZmqTransport", return_value=self):
             self.loop = self.runtime._open()
         self._seq = self._published = 0
         self.info = msg.NodeInfo(PEER, "her", PEER_ENDPOINT, 0, (DEFAULT_SCOPE,))

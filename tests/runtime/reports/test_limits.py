@@ -262,7 +262,7 @@ REACHES: Final[dict[str, Reach]] = {limit: globals()[limit] for limit in LIMITS}
 def test_reached_limit_is_counted_and_reported(limit: str) -> None:
     @async_test
     async def scenario() -> None:
-        async with nodes(2, config=SMALL) as [here, there]:
+        async with nodes(2, config=SMALL, insecure=True) as [here, there]:
             events = here.events()
             whom = await REACHES[limit](here, there)
             counted = 0

@@ -79,7 +79,7 @@ def test_malformed_frame_logs_are_throttled(caplog: pytest.LogCaptureFixture) ->
 
     @async_test
     async def flood() -> None:
-        async with Node("tcp://127.0.0.1:*") as node:
+        async with Node("tcp://127.0.0.1:*", insecure=True) as node:
             with zmq.Context() as context, context.socket(zmq.DEALER) as stranger:
                 stranger.linger = 0
                 stranger.connect(node.endpoint)

@@ -33,7 +33,8 @@ PROGRAM: Final = f"""
 import ctypes, json, os, subprocess, sys
 from crdtpubsub import ConfigError, SyncNode
 
-with SyncNode("ipc://@imports") as a, SyncNode(seeds=[a.endpoint], bind="ipc://@too") as b:
+a = SyncNode("ipc://@imports", insecure=True)
+with a, SyncNode("ipc://@too", seeds=["ipc://@imports"], insecure=True) as b:
     b.met(timeout=60)  # the mounts and the other user may hide the modules
 subprocess.run(["sh", "-ec", sys.argv[1]], check=True)
 os.setuid({UID})

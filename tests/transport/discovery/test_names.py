@@ -199,7 +199,7 @@ async def test_replicas_meet_soon_after_their_name_appears(table: Table) -> None
 async def test_call_of_a_script_waits_for_a_lookup_that_failed(
     call: str, bind: str, table: Table
 ) -> None:
-    async with Node(LOOPBACK) as seed, seed.subscribe("news") as news:
+    async with Node(LOOPBACK, insecure=True) as seed, seed.subscribe("news") as news:
         seeds = [f"dns://fleet:{seed.endpoint.rpartition(':')[2]}"]
         async with Node(bind, seeds=seeds, insecure=True) as script:
             await until(lambda: script.stats().counters.get("noted_unresolved"))

@@ -1,7 +1,8 @@
-"""The key that keeps other users from nodes without configuration, where there is no `ipc://`."""
+"""The user key keeps other users from the nodes that have no secret."""
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 from concurrent.futures import ThreadPoolExecutor
@@ -10,25 +11,146 @@ from threading import Barrier
 
 import pytest
 
-from crdtpubsub import ConfigError
-from crdtpubsub._transport.discovery import loopback
+from crdtpubsub import ConfigError, SyncNode
+from crdtpubsub._transport import user_key
 from crdtpubsub._transport.discovery.local import RUNTIME_DIR
-from crdtpubsub._transport.discovery.loopback import LoopbackRendezvous
+from crdtpubsub._transport.user_key import UserKey
 from crdtpubsub._util import system
+from tests.support.internals import runtime_of
+from tests.support.nodes import WAIT_S, wait_until
+from tests.support.systems import WINDOWS, needs_linux, needs_unix
+
+STATE_VARIABLE = "LOCALAPPDATA" if WINDOWS else "XDG_STATE_HOME"
+LOOPBACK = "tcp://127.0.0.1:*"
+ABSTRACT = pytest.param("ipc://@{unique}", marks=needs_linux("abstract sockets"))
+SOCKET_FILE = pytest.param("ipc://{directory}/{unique}", marks=needs_unix("ipc://"))
+
+
+@pytest.fixture(autouse=True)
+def _no_key_yet(_world_of_its_own: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(STATE_VARIABLE, str(tmp_path))
 
 
 def key() -> str:
-    return LoopbackRendezvous("default").key()
+    return UserKey().read()
 
 
-def test_key_is_random_and_the_same_for_all_clusters_of_a_directory(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def endpoint(form: str | None) -> str | None:
+    directory = os.environ[system.RUNTIME_VARIABLE]
+    return form and form.format(directory=directory, unique=os.urandom(6).hex())
+
+
+def assert_messages_pass(a: SyncNode, b: SyncNode) -> None:
+    for sender, receiver in ((a, b), (b, a)):
+        with receiver.subscribe(receiver.id) as messages:
+            sender.wait_for(receiver.id, timeout=WAIT_S)
+            sender.publish(receiver.id, "hello")
+            assert messages.get(timeout=WAIT_S).data == "hello"
+
+
+def failed_handshakes(node: SyncNode) -> int:
+    return node.stats().counters["transport_handshakes_failed"]
+
+
+@pytest.mark.net
+@pytest.mark.parametrize("first", [None, LOOPBACK, ABSTRACT, SOCKET_FILE])
+@pytest.mark.parametrize("second", [None, ABSTRACT, SOCKET_FILE])
+def test_nodes_of_one_user_connect(first: str | None, second: str | None) -> None:
+    with SyncNode(endpoint(first)) as a, SyncNode(endpoint(second), seeds=[a.endpoint]) as b:
+        assert_messages_pass(a, b)
+
+
+@pytest.mark.net
+@pytest.mark.parametrize("bind", [LOOPBACK, "tcp://localhost:*", ABSTRACT])
+@pytest.mark.parametrize("insecure", [False, True], ids=["another key", "no key"])
+@pytest.mark.parametrize("stranger_is_seed", [False, True])
+def test_node_without_this_key_is_neither_admitted_nor_joined(
+    bind: str, insecure: bool, stranger_is_seed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    with SyncNode(endpoint(bind), insecure=insecure and stranger_is_seed) as seed:
+        monkeypatch.setenv(STATE_VARIABLE, os.environ[system.RUNTIME_VARIABLE] + "/other")
+        Path(os.environ[STATE_VARIABLE]).mkdir()
+        with SyncNode(seeds=[seed.endpoint], insecure=insecure and not stranger_is_seed) as new:
+            wait_until(lambda: failed_handshakes(new) >= 2)
+            assert seed.peers() == new.peers() == ()
+
+
+@pytest.mark.net
+def test_plain_node_does_not_dial_a_port_without_the_key() -> None:
+    with SyncNode() as plain, SyncNode(seeds=[plain.endpoint], insecure=True) as stranger:
+        dialler = stranger if WINDOWS else plain
+        wait_until(lambda: failed_handshakes(dialler) >= 2)
+        assert stranger.peers() == ()
+
+
+@pytest.mark.net
+@needs_linux("pipes between nodes")
+def test_plain_nodes_need_no_key_and_keep_their_pipes_beside_a_loopback_node() -> None:
+    with SyncNode() as a, SyncNode() as b:
+        assert_messages_pass(a, b)
+        assert not UserKey().path.parent.exists()
+        with SyncNode(seeds=[a.endpoint]) as c:
+            assert_messages_pass(b, c)
+            piped = runtime_of(a).addresses.pipes.exchange.of_peers
+            wait_until(lambda: b.endpoint in piped)
+
+
+@pytest.mark.net
+def test_key_needs_no_scrypt(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(hashlib, "scrypt")
+    with SyncNode(LOOPBACK) as a, SyncNode(seeds=[a.endpoint]) as b:
+        assert_messages_pass(a, b)
+
+
+@pytest.mark.net
+def test_key_that_cannot_be_stored_fails_only_the_nodes_that_need_it(tmp_path: Path) -> None:
+    (tmp_path / "crdtpubsub").write_text("a file in place of the directory")
+    with pytest.raises(ConfigError, match=r"cannot be used.*set CRDTPUBSUB_SECRET"):
+        SyncNode(LOOPBACK).start()
+    for options in ({"insecure": True}, {"secret": "5" * 64}):
+        with SyncNode(LOOPBACK, **options) as a, SyncNode(seeds=[a.endpoint], **options) as b:
+            assert_messages_pass(a, b)
+
+
+def test_key_is_random_and_stays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     first = key()
     assert re.fullmatch("[0-9a-f]{64}", first)
-    assert LoopbackRendezvous("shop").key() == first
-    monkeypatch.setenv(RUNTIME_DIR, str(tmp_path))
-    assert key() == (tmp_path / "crdtpubsub" / "key").read_text() != first
+    assert key() == (tmp_path / "crdtpubsub" / "key").read_text() == first
+    (tmp_path / "other").mkdir()
+    monkeypatch.setenv(STATE_VARIABLE, str(tmp_path / "other"))
+    assert key() != first
+
+
+@needs_unix("XDG directories")
+def test_key_is_in_the_home_directory_whatever_the_runtime_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv(STATE_VARIABLE)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv(RUNTIME_DIR, str(tmp_path / "run"))
+    path = tmp_path / ".local/state/crdtpubsub/key"
+    assert UserKey().path == path
+    assert key() == path.read_text()
+    assert path.stat().st_mode & 0o777 == 0o600
+
+
+@needs_unix("XDG directories")
+def test_home_of_another_user_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    import pwd  # noqa: PLC0415
+
+    monkeypatch.delenv(STATE_VARIABLE)
+    monkeypatch.setenv("HOME", str(tmp_path) if os.geteuid() == 0 else "/")
+    if os.geteuid() == 0:
+        os.chown(tmp_path, 1, 1)
+    assert UserKey().path.is_relative_to(Path(pwd.getpwuid(os.geteuid()).pw_dir, ".local"))
+
+
+@needs_unix("modes")
+def test_key_that_others_can_read_is_rejected() -> None:
+    key()
+    UserKey().path.chmod(0o644)
+    with pytest.raises(ConfigError, match="other users have access; run `chmod 600"):
+        key()
 
 
 def test_first_nodes_that_start_together_agree_on_the_key(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -50,11 +172,13 @@ def test_first_nodes_that_start_together_agree_on_the_key(monkeypatch: pytest.Mo
     assert len(keys) == len(drawn) == 1
 
 
-def test_key_that_stays_locked_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    key()
-    monkeypatch.setattr(loopback, "LOCK_WAIT_S", 0.02)
-    with (LoopbackRendezvous("default").base / "key").open("r+b") as held:
+def test_only_an_unfinished_key_needs_the_lock(monkeypatch: pytest.MonkeyPatch) -> None:
+    first = key()
+    monkeypatch.setattr(user_key, "LOCK_WAIT_S", 0.02)
+    with UserKey().path.open("r+b") as held:
         system.lock_file(held.fileno())
+        assert key() == first
+        held.truncate(0)
         with pytest.raises(ConfigError, match="another process keeps it locked"):
             key()
 
@@ -62,16 +186,14 @@ def test_key_that_stays_locked_is_an_error(monkeypatch: pytest.MonkeyPatch) -> N
 @pytest.mark.parametrize("content", [b"abc", bytes(64), b"a" * 65], ids=["short", "zeros", "long"])
 def test_damaged_key_is_neither_used_nor_replaced(content: bytes) -> None:
     key()
-    path = LoopbackRendezvous("default").base / "key"
+    path = UserKey().path
     path.write_bytes(content)
     with pytest.raises(ConfigError, match="damaged, and must be deleted"):
         key()
     assert path.read_bytes() == content
 
 
-def test_no_key_is_put_into_a_directory_that_others_can_read(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_no_key_is_put_into_a_directory_that_others_can_read(tmp_path: Path) -> None:
     base = tmp_path / "crdtpubsub"
     if os.name == "nt":
         from tests.util.system.open_acl import make_open  # noqa: PLC0415
@@ -80,13 +202,6 @@ def test_no_key_is_put_into_a_directory_that_others_can_read(
     else:
         base.mkdir()
         base.chmod(0o755)
-    monkeypatch.setenv(RUNTIME_DIR, str(tmp_path))
-    with pytest.raises(ConfigError, match=f"other users have access.*set {RUNTIME_DIR}"):
+    with pytest.raises(ConfigError, match=r"other users have access.*set CRDTPUBSUB_SECRET"):
         key()
     assert list(base.iterdir()) == []
-
-
-def test_missing_directory_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(RUNTIME_DIR, str(tmp_path / "missing"))
-    with pytest.raises(ConfigError, match=f"missing.*cannot be used.*set {RUNTIME_DIR}"):
-        key()

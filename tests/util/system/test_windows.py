@@ -20,6 +20,7 @@ from crdtpubsub import ConfigError, Node, SyncNode
 from crdtpubsub._api.secret_reader import FILE_BYTES_MAX
 from crdtpubsub._transport.discovery.local import RUNTIME_DIR
 from crdtpubsub._transport.discovery.seeds import rendezvous
+from crdtpubsub._transport.user_key import UserKey
 from crdtpubsub._util import system
 from crdtpubsub._util.system import win32
 from tests.cli.helpers import run
@@ -76,8 +77,7 @@ def test_process_without_the_key_cannot_join(secret: str, tmp_path: Path) -> Non
 
             wait_until(lambda: rejected() >= 4)
             assert (node.peers(), node.count("room")) == ((), 0)
-        key = (rendezvous("default").base / "key").read_text()
-        with worker(script, STRANGER, str(tmp_path), node.endpoint, key):
+        with worker(script, STRANGER, os.environ[system.RUNTIME_VARIABLE], node.endpoint, ""):
             node.wait_for("room", timeout=WAIT_S)
 
 
@@ -148,10 +148,10 @@ def test_key_cannot_be_deleted_while_a_node_uses_it() -> None:
     assert entries() == []
 
 
-def test_key_can_be_read_as_a_secret_file_while_a_starting_node_locks_it() -> None:
+def test_key_can_be_read_while_a_starting_node_locks_it() -> None:
     """Windows refuses to read locked bytes. Wine only refuses to lock them again."""
     local = rendezvous("default")
-    key = local.key().encode()
+    key = UserKey().read().encode()
     with (local.base / "key").open("r+b") as held, (local.base / "key").open("rb") as file:
         system.lock_file(held.fileno())
         msvcrt.locking(file.fileno(), msvcrt.LK_NBLCK, 2 * FILE_BYTES_MAX)
@@ -160,15 +160,18 @@ def test_key_can_be_read_as_a_secret_file_while_a_starting_node_locks_it() -> No
             system.lock_file(file.fileno())
 
 
-def test_only_local_discovery_needs_a_profile_directory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_the_user_key_needs_a_profile_directory(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("LOCALAPPDATA", "USERPROFILE", "HOMEPATH"):
         monkeypatch.delenv(name, raising=False)
     with pytest.raises(RuntimeError):
         Path.home()
-    with SyncNode("tcp://127.0.0.1:*") as a, SyncNode(seeds=[a.endpoint]) as b:
+    with (
+        SyncNode("tcp://127.0.0.1:*", insecure=True) as a,
+        SyncNode(seeds=[a.endpoint], insecure=True) as b,
+    ):
         b.met(timeout=WAIT_S)
         assert [peer.endpoint for peer in b.peers()] == [a.endpoint]
-    with pytest.raises(ConfigError, match=f"cannot be used.*set {RUNTIME_DIR}"):
+    with pytest.raises(ConfigError, match=r"cannot be used.*set CRDTPUBSUB_SECRET"):
         SyncNode().start()
 
 

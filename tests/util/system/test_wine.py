@@ -31,7 +31,7 @@ WINDOWS_NODE: Final = f"""
 import sys
 from crdtpubsub import SyncNode
 
-with SyncNode(seeds=[sys.argv[1]], secret=sys.argv[2] or None) as node:
+with SyncNode(seeds=[sys.argv[1]], secret=sys.argv[2] or None, insecure=True) as node:
     with node.subscribe("windows", meta=sys.platform) as messages:
         node.wait_for("linux", timeout={WAIT_S})
         while True:
@@ -70,7 +70,7 @@ def test_portable_tests_pass_on_windows(wine: Wine, part: str) -> None:
 @pytest.mark.parametrize("secret", ["", "the secret of two systems"], ids=["plain", "secret"])
 def test_windows_node_in_a_cluster_with_a_linux_node(wine: Wine, secret: str) -> None:
     with (
-        SyncNode("tcp://127.0.0.1:*", secret=secret or None) as node,
+        SyncNode("tcp://127.0.0.1:*", secret=secret or None, insecure=True) as node,
         node.subscribe("linux", max_pending=COUNT) as echoes,
     ):
         with wine.python("-c", WINDOWS_NODE, node.endpoint, secret):
