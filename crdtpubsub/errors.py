@@ -189,6 +189,9 @@ class NotSeenError(CrdtPubSubError, TimeoutError):
     `publish(after=..., confirm=...)`. A join, removal or update has been applied and keeps
     propagating; `publish` has sent nothing. Call `synced` to wait again.
 
+    These calls and `subscribe` also raise it, without waiting for a timeout, if a peer accepts no
+    more members of the node (`Config.owner_members_max`). The subscription is then closed.
+
     Attributes:
         missing: node id -> (name, reason), of live peers or of this node itself. The id is empty
             if fewer peers are alive than `wait` asks for, and an endpoint if that has not answered

@@ -562,6 +562,8 @@ class ScopeBase:
 
         Raises:
             ConfigError: there is no channel and no pattern, or an argument is not valid.
+            NotSeenError: a peer accepts no more members of this node (`Config.owner_members_max`).
+                The subscription is closed.
             PayloadError, PayloadTooLargeError: `meta` cannot be sent; nothing was changed.
             InvalidNameError, ClosedError, ForkedError: nothing was changed.
         """

@@ -40,6 +40,7 @@ from crdtpubsub import (
     Exit,
     Message,
     Node,
+    NotSeenError,
     Scope,
     Snapshot,
 )
@@ -327,8 +328,7 @@ class Rooms:
                 room.task = self.tasks.spawn(self._watch_room(room))
             room.holders += 1
             try:
-                if not room.opened.done():
-                    await asyncio.shield(room.opened)
+                await asyncio.shield(room.opened)
             except BaseException:
                 self.leave(room)
                 raise
@@ -412,6 +412,8 @@ class Rooms:
                     room.opened.set_result(None)
         except ClosedError:
             pass  # `_read` gets the same error
+        except NotSeenError as refusal:  # at a peer's limit of members; the other rooms stay open
+            room.opened.set_exception(refusal)
         except Exception:
             self._end()  # or the joins that wait for this room would never return
             self._reader.cancel()

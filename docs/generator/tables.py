@@ -254,7 +254,7 @@ def limits_page() -> Iterator[str]:
             (
                 "members of one node in a scope",
                 f"{default.owner_members_max:,} (`Config.owner_members_max`)",
-                "the other nodes omit the excess members from their member lists",
+                "the other nodes omit the excess members, and waits for them raise `NotSeenError`",
             ),
             (
                 "connections",

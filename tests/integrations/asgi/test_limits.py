@@ -12,10 +12,11 @@ from typing import Any
 
 import pytest
 
-from crdtpubsub.asgi import Push, PushError, connection, frames, inbox
-from tests.integrations.asgi.direct import Raw, site
+from crdtpubsub import Config
+from crdtpubsub.asgi import Channels, Push, PushError, connection, frames, inbox
+from tests.integrations.asgi.direct import Raw, by_token, site
 from tests.support.coroutines import async_test
-from tests.support.nodes import until
+from tests.support.nodes import WAIT_S, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -331,3 +332,18 @@ async def test_a_burst_above_the_queue_does_not_close_a_browser_that_reads() -> 
         for n in range(600):
             await sockets.publish("room", {"n": n})
         assert [(await ann.receive("room"))["n"] for _ in range(600)] == list(range(600))
+
+
+@async_test
+async def test_new_topic_past_a_peers_member_limit_fails_and_spares_the_others(caplog) -> None:
+    config = Config(owner_members_max=3, pipe_peers_max=0)
+    async with nodes(2, config=config) as (node, _):
+        sockets = Channels(authorize=by_token, relay=["message"], node=node)
+        async with Raw(sockets, "ann") as ann:
+            await ann.join("room")  # three members: for removals, for the room, and Ann
+            await node.synced(timeout=WAIT_S)
+            with pytest.raises(PushError):
+                await ann.join("hall")
+            await ann.push("room", "message", {"n": 1})
+            await until(lambda: ann.events("message"))
+    assert "owner_members_max" in caplog.text

@@ -1,0 +1,60 @@
+"""Past a peer's `owner_members_max`, the calls that wait for that peer raise instead of hanging."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+
+from crdtpubsub import Client, Config, Node, NotSeenError
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S, nodes
+
+pytestmark = pytest.mark.net
+
+LIMIT = 3
+
+CALLS = {
+    "subscribe": lambda node: node.subscribe("late"),
+    "subscribe beside a refused member": lambda node: node.subscribe("excess"),
+    "subscribe to a pattern": lambda node: node.subscribe(pattern="late.*"),
+    "join for all": lambda node: node.client().join("late", wait="all"),
+    "join for one": lambda node: node.client().join("late", wait=1),
+    "synced": lambda node: node.synced(),
+}
+
+
+@asynccontextmanager
+async def past_the_limit() -> AsyncIterator[tuple[Node, Node, Client]]:
+    """Yield a node, a peer that lacks its member of `excess`, and the client of all its members."""
+    config = Config(owner_members_max=LIMIT, pipe_peers_max=0)
+    async with nodes(2, config=config) as (node, peer):
+        client = node.client(max_pending=0)
+        for number in range(LIMIT):
+            await client.join(str(number), wait="all", timeout=WAIT_S)
+        await client.join("excess")
+        yield node, peer, client
+
+
+@pytest.mark.parametrize("call", CALLS)
+@async_test
+async def test_call_past_the_limit_raises_each_time_and_names_the_setting(call: str) -> None:
+    async with past_the_limit() as (node, peer, _), asyncio.timeout(WAIT_S):
+        for _attempt in range(2):
+            with pytest.raises(NotSeenError, match="owner_members_max") as raised:
+                await CALLS[call](node)
+            assert [*raised.value.missing] == [peer.id]
+
+
+@async_test
+async def test_refused_subscription_is_closed_and_works_once_there_is_room() -> None:
+    async with past_the_limit() as (node, peer, client), asyncio.timeout(WAIT_S):
+        with pytest.raises(NotSeenError):
+            await node.subscribe("late", id="ann")
+        assert node.members("late") == ()
+        await client.close()
+        async with node.subscribe("late", id="ann") as messages:
+            await peer.publish("late", "hello")
+            assert (await messages.get()).data == "hello"
