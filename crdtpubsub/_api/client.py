@@ -36,10 +36,9 @@ from crdtpubsub._protocol.wire.payload import unpack
 from crdtpubsub._runtime.clients.inbox import Inbox
 from crdtpubsub._runtime.clients.loops import ReadLoop
 from crdtpubsub._runtime.clients.message import Exit, Message
-from crdtpubsub._runtime.operations.forgotten_await import TrafficAtSubscribe
 from crdtpubsub._runtime.operations.memberships import JoinRow, Round
 from crdtpubsub._runtime.runtime import Runtime
-from crdtpubsub._util.concurrency.conditions import yield_gil
+from crdtpubsub._util.concurrency.conditions import yield_gil, yield_to_threads
 from crdtpubsub._util.concurrency.signals import wait_for_ring
 from crdtpubsub._util.concurrency.threads import in_blocking_call
 from crdtpubsub._util.system import monotonic
@@ -52,7 +51,7 @@ if TYPE_CHECKING:
 _HANDLER_BATCH_MAX: Final = 1024
 
 _NO_HOOKS: Final = None
-"""A client reads without `ReadHooks`: it needs no join first, and returns exits as items."""
+"""A client reads without `ReadHooks`: it returns exits as items."""
 
 _Step = Callable[[], Coroutine[Any, Any, Any]]
 """The `__anext__` of an iterator: each call reads one item."""
@@ -426,8 +425,8 @@ class _ArmedFinalizer(_Finalizer):
 class Subscription:
     """An iterator over the messages of some channels. Created by `Node.subscribe`.
 
-    `async with node.subscribe("room") as messages:` joins the channel on entry, and closes the
-    subscription on exit. `messages = await node.subscribe("room")` joins immediately; call `close`
+    It is a member of its channels from the call of `subscribe` on. `await` and `async with` also
+    wait until the other nodes know that. `async with` closes it on exit; otherwise call `close`
     yourself. A subscription that is garbage-collected is closed, with a `ResourceWarning`. A
     reference to a failed or cancelled task keeps that task's subscriptions open.
 
@@ -464,87 +463,76 @@ class Subscription:
         client._finalizer = _ArmedFinalizer(client._scope, runtime, mailbox)  # noqa: SLF001
         self.exits: list[Exit] = []
         """One `Exit` for each membership that was ended by someone else."""
-        self._channels = channels
-        self._packed_meta = packed_meta
-        self._traits = USUAL if visible else INVISIBLE
-        self._queue = queue
-        self._patterns = patterns
-        self._wait = wait
+        self._names = (*channels, *patterns)
         # Each batch of joins may have a round, which ends when the peers have acknowledged it.
         self._rounds: tuple[Round, ...] = ()
-        self._joined = self._was_read = False
+        self._was_awaited = self._was_read = False
         self._exits_noted = 0  # how many of the mailbox's `exits_total` were added to `exits`
-        # A subscription that nobody awaits joins only at its first read, and misses the messages
-        # until then. To warn of that, note the node's message counts now. The join sets None.
-        self._traffic: TrafficAtSubscribe | None = runtime.clients.traffic_at_subscribe()
+        # With `replace=True`, a join removes the members with this client's id on other nodes. A
+        # node that has just started may not know them yet.
+        self._to_replace = (
+            channels if mailbox.replaces and runtime.is_learning(mailbox.scope) else ()
+        )
+        traits = USUAL if visible else INVISIBLE
+        rows: list[JoinRow] = [*zip(channels, repeat(packed_meta), repeat(traits))]
+        rows += zip(patterns, repeat(None), repeat(PATTERN))
+        try:
+            self._join(rows, queue or "", wait=wait)
+        except BaseException:  # such as an interrupt: leave all and free the id
+            client._shut()  # noqa: SLF001
+            raise
 
     def __repr__(self) -> str:
-        names = (*self._channels, *self._patterns)
-        return f"Subscription({', '.join(map(repr, names))} by {self.client!r})"
+        return f"Subscription({', '.join(map(repr, self._names))} by {self.client!r})"
 
-    async def _begin_reading(self) -> None:
-        """Join, if the program has not awaited the subscription."""
-        self._was_read = True
-        if (finalizer := self.client._finalizer) is not None:  # noqa: SLF001
-            finalizer.was_read = True
-        if (traffic := self._traffic) is not None and not self._mailbox.closed:
-            traffic.warn_if_changed((*self._channels, *self._patterns))
-        await self._join()
+    def _join(self, rows: list[JoinRow], group: str, *, wait: bool) -> None:
+        """Join in batches. With `wait`, also start the rounds that `await` waits for."""
+        memberships = self._runtime.memberships
+        mailbox = self._mailbox
+        batch_size = self._runtime.config.transfer_births
+        for start in range(0, len(rows), batch_size):
+            if start:
+                yield_to_threads()
+            batch = rows[start : start + batch_size]
+            if not wait:
+                for name, meta, traits in batch:
+                    memberships.join(name, mailbox, group, meta, traits)
+            # `listed=False` waits only until the peers send these channels' messages to this node,
+            # and not until they list this client. If they do so already for another local client,
+            # the call returns no round.
+            elif awaited := memberships.subscribe(mailbox, batch, group, listed=False):
+                self._rounds += (awaited,)
 
-    async def _join(self, *, wait: bool = False) -> Self:
-        """Join the channels at the first call. With `wait`, also wait until the peers know that.
-
-        `await` and `async with` pass `wait`. A read does not: a cancellation during that wait would
-        close the subscription, and a cancelled read must leave it open.
-        """
-        first = not self._joined
+    async def _wait_for_peers(self) -> Self:
+        """Wait until the peers know the joins. If that fails, close a subscription that is unused."""
+        runtime = self._runtime
+        mailbox = self._mailbox
+        is_unused = not (self._was_awaited or self._was_read)
         try:
-            if first:
-                self._joined = True
-                self._traffic = None
-                await self._join_in_batches()
-            if wait:
-                for awaited in self._rounds:
-                    await wait_for_round(self._runtime, awaited, self._mailbox)
+            self._was_awaited = True
+            if is_unused and mailbox.closed:
+                check_open(mailbox)  # raises `ClosedError`
+            if is_unused and self._to_replace:
+                await wait_for_members(runtime, mailbox.scope, runtime.config.publish_wait_max_s)
+                runtime.memberships.replace_others(mailbox, self._to_replace)
+            for awaited in self._rounds:
+                await wait_for_round(runtime, awaited, mailbox)
         except BaseException:  # such as a cancellation: leave all and free the id
-            if first:
+            if is_unused:
                 await self.close()
             raise
         return self
 
-    async def _join_in_batches(self) -> None:
-        runtime = self._runtime
-        mailbox = self._mailbox
-        group = self._queue or ""
-        if mailbox.closed:
-            check_open(mailbox)  # raises `ClosedError`
-        rows: list[JoinRow] = []
-        if self._channels:
-            rows += zip(self._channels, repeat(self._packed_meta), repeat(self._traits))
-            # With `replace=True`, a join removes the members with this client's id on other nodes.
-            # A node that has just started must first learn those members.
-            if mailbox.replaces:
-                await wait_for_members(runtime, mailbox.scope, runtime.config.publish_wait_max_s)
-        rows += zip(self._patterns, repeat(None), repeat(PATTERN))
-        batch_size = runtime.config.transfer_births
-        for start in range(0, len(rows), batch_size):
-            if start:
-                await yield_gil()
-            batch = rows[start : start + batch_size]
-            if not self._wait:
-                for name, meta, traits in batch:
-                    runtime.memberships.join(name, mailbox, group, meta, traits)
-            # `listed=False` waits only until the peers send these channels' messages to this node,
-            # and not until they list this client. If they do so already for another local client,
-            # the call returns no round.
-            elif awaited := runtime.memberships.subscribe(mailbox, batch, group, listed=False):
-                self._rounds += (awaited,)
+    def _note_first_read(self) -> None:
+        self._was_read = True
+        if (finalizer := self.client._finalizer) is not None:  # noqa: SLF001
+            finalizer.was_read = True
 
     def __await__(self) -> Generator[object, None, Self]:
-        return self._join(wait=True).__await__()
+        return self._wait_for_peers().__await__()
 
     async def __aenter__(self) -> Self:
-        return await self._join(wait=True)
+        return await self._wait_for_peers()
 
     async def __aexit__(
         self,
@@ -556,8 +544,6 @@ class Subscription:
 
     async def get(self, *, timeout: float | None = None) -> Message:
         """Return the next message. Exits are added to `exits`.
-
-        If the subscription has not joined its channels yet, it does so first.
 
         Args:
             timeout: seconds to wait; None waits forever.
@@ -572,7 +558,7 @@ class Subscription:
         if timeout is not None:
             check_timeout(timeout)
         if not self._was_read:
-            await self._begin_reading()
+            self._note_first_read()
         until = None if timeout is None else monotonic() + timeout
         while True:
             left_s = None if until is None else max(0.0, until - monotonic())
@@ -588,8 +574,7 @@ class Subscription:
     async def get_many(self, at_most: int = 1024, *, timeout: float | None = None) -> list[Message]:
         """Return all queued messages in order, at least one. Exits are added to `exits`.
 
-        This is much faster than repeated `get` calls. If the subscription has not joined its
-        channels yet, it does so first.
+        This is much faster than repeated `get` calls.
 
         Args:
             at_most: the maximum number of messages to return, at least 1.
@@ -608,7 +593,7 @@ class Subscription:
             check_many(at_most, timeout)
         self._runtime.status.check_process()
         if not self._was_read:
-            await self._begin_reading()
+            self._note_first_read()
         mailbox = self._mailbox
         while not (messages := self._take_messages(at_most)):
             # `wait_and_take` handles every case. The wait after it is a shortcut for a task.
@@ -623,9 +608,8 @@ class Subscription:
         """Call `handler` with batches of messages, in order, until the subscription ends.
 
         This is the cheapest way to read many subscriptions in one event loop, which then calls the
-        handlers directly and wakes no task. If the subscription has not joined its channels yet, it
-        does so first. The call returns when the subscription is closed, or someone else ended its
-        last membership. Exits are added to `exits`.
+        handlers directly and wakes no task. The call returns when the subscription is closed, or
+        someone else ended its last membership. Exits are added to `exits`.
 
         Args:
             handler: a regular function. It is called with a list of 1 to 1,024 messages, in the
@@ -642,7 +626,7 @@ class Subscription:
         A cancelled `handle` loses nothing: messages that `handler` did not get can still be read.
         """
         check_handler(handler)
-        await self._begin_reading()
+        self._note_first_read()
         await handle_batches(self._runtime, self._mailbox, self._take_messages, handler)
 
     def _take_messages(self, at_most: int = _HANDLER_BATCH_MAX) -> list[Message]:
@@ -689,15 +673,14 @@ class Subscription:
 
     def _make_read_function(self) -> Callable[[ReadLoop], Coroutine[Any, Any, Any]]:
         """Return a function that reads one message, given the state of a `for` loop."""
-        hooks = ReadHooks(self._begin_reading, self._record_exit, self._give_back)
+        hooks = ReadHooks(self._note_first_read, self._record_exit, self._give_back)
         return partial(next_item, self._runtime.status, self.client, hooks)
 
     async def __anext__(self) -> Message:
         """Return the next message.
 
-        If the subscription has not joined its channels yet, it does so first. Stop when all
-        messages are read and the subscription is closed, or someone else ended its last membership.
-        A cancelled call loses nothing, and the iteration can go on.
+        Stop when all messages are read and the subscription is closed, or someone else ended its
+        last membership. A cancelled call loses nothing, and the iteration can go on.
         """
         read = self._make_read_function()
         message: Message = await read(ReadLoop(self._mailbox))

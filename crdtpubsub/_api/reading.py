@@ -19,7 +19,7 @@ with `wait_for_ring`. A *blocking call* of `SyncNode` has no event loop, and blo
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple, TypeVar
 
 from crdtpubsub._runtime.clients.inbox import Inbox
@@ -43,9 +43,9 @@ with a backlog would notice no signal, timeout or cancellation."""
 
 
 class ReadHooks(NamedTuple):
-    """What a subscription adds to a read: a join before it, and a handler for exits."""
+    """What a subscription adds to a read: a note of the first, and a handler for exits."""
 
-    join: Callable[[], Awaitable[object]]
+    on_first_read: Callable[[], None]
     on_exit: Callable[[Exit], None]
     give_back: Callable[[list[Message | Exit]], None]
     """Requeues an exit if `on_exit` was interrupted before it had recorded that exit."""
@@ -99,7 +99,7 @@ async def next_item(
     if loop.reader is None:  # the first step of the iteration
         loop.reader = Caller()
         if hooks is not None:
-            await hooks.join()
+            hooks.on_first_read()
         loop.yield_at = monotonic() + YIELD_INTERVAL_S
     elif monotonic() >= loop.yield_at:
         # With a prefetch, a job of this node arrives within the wait, which then does not suspend.

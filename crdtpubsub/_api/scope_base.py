@@ -519,17 +519,17 @@ class ScopeBase:
     ) -> Subscription:
         """Create a client that joins `channels`, and return an iterator over their messages.
 
-        `async with node.subscribe("room") as messages: async for message in messages: ...` joins on
-        entry and closes the client on exit. `messages = await node.subscribe("room")` joins
-        immediately; call `close` yourself.
+        `async with node.subscribe("room") as messages: async for message in messages: ...` closes
+        the client on exit. After `messages = await node.subscribe("room")`, call `close` yourself.
 
-        From then on, every message that any node publishes arrives. For that, the call waits one
-        round trip, unless the peers already send these channels to this node. A peer that hangs
-        delays it once: by half a second, or on a new node by up to the peer timeout (4 s). A busy
-        peer delays it by up to `Config.resume_s`. `on_gap` reports what a peer that did not answer
-        may have published meanwhile. A call that cannot wait, such as a signal handler that has
-        interrupted this node, returns at once, and gets `on_gap` too. If cancelled while it waits,
-        the subscription is closed.
+        The call itself joins the channels. Once `messages` is set in one of these two ways, every
+        message that any node publishes arrives. For that, the call waits one round trip, unless the
+        peers already send these channels to this node. A peer that hangs delays it once: by half a
+        second, or on a new node by up to the peer timeout (4 s). A busy peer delays it by up to
+        `Config.resume_s`. `on_gap` reports what a peer that did not answer may have published
+        meanwhile. A call that cannot wait, such as a signal handler that has interrupted this node,
+        returns at once, and gets `on_gap` too. If cancelled while it waits, the subscription is
+        closed. No other task runs during the joins: for thousands of channels, use `join_many`.
 
         Args:
             channels: the channels to join, at least one unless there is a `pattern`. A `*` in a

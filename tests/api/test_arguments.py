@@ -246,6 +246,11 @@ async def test_name_instead_of_a_client_or_member_is_refused() -> None:
         assert not node.channels()
 
 
+async def handle_with(node: Node, handler: Any) -> None:
+    async with node.subscribe("room") as messages:
+        await messages.handle(handler)
+
+
 WRONG_TYPES: list[tuple[str, Callable[[Any], Any], str]] = [
     ("confirm", lambda node: node.publish("room", 1, confirm="5"), "number of seconds"),
     ("confirm, none", lambda node: node.publish("room", 1, confirm=0), "number of seconds"),
@@ -263,8 +268,8 @@ WRONG_TYPES: list[tuple[str, Callable[[Any], Any], str]] = [
     ("get", lambda node: node.client("g").get(timeout="x"), "number of seconds"),
     ("get_many", lambda node: node.client("m").get_many(0), "at least 1"),
     ("get_many, timeout", lambda node: node.client("n").get_many(timeout="x"), "number of seconds"),
-    ("handle", lambda node: node.subscribe("room").handle(None), "must be a function"),
-    ("handle, async", lambda node: node.subscribe("room").handle(node.join), "must be a function"),
+    ("handle", lambda node: handle_with(node, None), "must be a function"),
+    ("handle, async", lambda node: handle_with(node, node.join), "must be a function"),
     ("join", lambda node: node.client("j").join("room", timeout="x"), "number of seconds"),
     ("max_pending", lambda node: node.client(max_pending="5"), "an integer"),
     ("prefix", lambda node: node.channels(None), "must be a str"),

@@ -254,8 +254,9 @@ async def test_subscription_as_a_context() -> None:
         assert node.members("room") == ()
         await messages.close()
         unused = node.subscribe("room")
-        assert node.members("room") == ()
+        assert node.count("room") == 1
         await unused.close()
+        assert node.members("room") == ()
 
 
 @async_test

@@ -61,6 +61,12 @@ CORRECTED: Final = {
     "tests/coordination/test_election.py::test_job_runs_only_with_the_quorum_and_starts_again": (
         "it writes a candidate's undocumented metadata, which has gained the grace period"
     ),
+    "tests/api/test_messages.py::test_subscription_as_a_context": (
+        "`subscribe` now joins at the call"
+    ),
+    "tests/api/test_arguments.py::test_arguments_of_the_wrong_type_are_refused": (
+        "it drops subscriptions that have now joined at the call, and so cause a `ResourceWarning`"
+    ),
     "tests/api/test_unlisted.py::test_visibility_of_a_member_is_fixed_until_it_leaves": (
         "a second join with another `visible=` now raises"
     ),

@@ -228,9 +228,9 @@ async def test_collected_subscription_that_was_closed_gives_no_warning() -> None
     async with Node() as node:
         with warnings.catch_warnings():
             warnings.simplefilter("error")
-            for end in ("closed", "removed", "never joined"):
+            for end in ("closed", "removed", "never awaited"):
                 messages = node.subscribe("room")
-                if end != "never joined":
+                if end != "never awaited":
                     await messages
                 if end == "removed":
                     await node.del_channel("room")
@@ -239,8 +239,6 @@ async def test_collected_subscription_that_was_closed_gives_no_warning() -> None
                     await messages.close()
                 del messages
                 gc.collect()
-        node.subscribe("room")  # a member of nothing
-        gc.collect()
         left = await node.subscribe("room")
     del left
     gc.collect()

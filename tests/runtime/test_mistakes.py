@@ -1,8 +1,6 @@
-"""Ordinary mistakes are named: a forgotten `await`, a dropped subscription, a misspelt setting."""
+"""Ordinary mistakes are harmless or named: a dropped subscription, a misspelt setting."""
 
-import asyncio
 import inspect
-from contextlib import suppress
 from datetime import UTC, datetime
 from enum import Enum
 from importlib.metadata import version
@@ -13,24 +11,9 @@ import crdtpubsub
 from crdtpubsub import Address, ConfigError, Node, PayloadError, SyncNode
 from crdtpubsub._api.environment import NodeOptions
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of
-from tests.support.nodes import WAIT_S, nodes
+from tests.support.nodes import WAIT_S, nodes, until
 
 pytestmark = pytest.mark.net
-
-READS = {
-    "get": lambda messages: messages.get(),
-    "get_many": lambda messages: messages.get_many(),
-    "anext": anext,
-    "handle": lambda messages: messages.handle(print),
-}
-
-
-async def begin_reading(messages, read="get"):
-    reading = asyncio.ensure_future(READS[read](messages))
-    await messages.client.node.wait_for("room", timeout=WAIT_S)
-    reading.cancel()
-    await messages.close()
 
 
 def logged(caplog, kind):
@@ -38,67 +21,27 @@ def logged(caplog, kind):
     return [text for text in caplog.messages if f": {kind}: " in text]
 
 
-@pytest.mark.parametrize("read", READS)
 @async_test
-async def test_forgotten_await_is_logged_once_after_a_publication(read, caplog):
-    async with Node() as node:
-        for _ in range(2):
-            messages = node.subscribe("room")
-            await node.publish("room", "missed")
-            await begin_reading(messages, read)
-    (text,) = logged(caplog, "forgotten_await")
-    assert "'room'" in text
-    assert "await node.subscribe" in text
-
-
-@async_test
-async def test_forgotten_await_is_logged_after_a_batched_publication(caplog):
-    async with nodes(2) as (here, there), there.subscribe("room", visible=False):
-        while True:
-            for _ in range(10):
-                here.publish_nowait("room", "opens the batch")
-            messages, before = here.subscribe("room"), core_of(here).counters["publications"]
-            here.publish_nowait("room", "missed")
-            if core_of(here).counters["publications"] == before:
-                break
-            await messages.close()
-        await begin_reading(messages)
-    assert len(logged(caplog, "forgotten_await")) == 1
+async def test_subscription_without_await_gets_the_messages_before_its_first_read():
+    async with nodes(2) as (here, there):
+        rooms = [f"room {n}" for n in range(here.config.transfer_births + 1)]
+        messages = here.subscribe(*rooms, pattern="hall.*")
+        await here.publish(rooms[-1], "local")
+        await there.wait_for(rooms[-1], timeout=WAIT_S)
+        await here.synced(timeout=WAIT_S)
+        await there.publish("hall.1", "remote", confirm=WAIT_S)
+        assert [message.data for message in await messages.get_many()] == ["local", "remote"]
+        await messages.close()
 
 
 @async_test
-async def test_forgotten_await_is_logged_after_a_received_message(caplog):
-    async with nodes(2) as (here, there), here.subscribe("other") as other:
+async def test_subscription_that_is_dropped_without_await_leaves_its_channels():
+    async with nodes(2) as (here, there):
         messages = here.subscribe("room")
-        reading = asyncio.ensure_future(other.get(timeout=WAIT_S))
-        await asyncio.gather(reading, there.publish("other", "hello"))
-        await begin_reading(messages)
-    assert len(logged(caplog, "forgotten_await")) == 1
-
-
-@async_test
-async def test_correct_uses_are_silent_on_a_node_that_keeps_receiving(caplog):
-    async with Node() as node:
-
-        def subscribe():
-            messages = node.subscribe("room")
-            core_of(node).counters["publications_received"] += 1  # as the I/O thread may just then
-            return messages
-
-        with suppress(TimeoutError):
-            async with asyncio.timeout(0):
-                async for _ in (at_once := subscribe()):
-                    pass
-        gathered = [subscribe(), subscribe()]
-        await asyncio.gather(*[x.get(timeout=0) for x in gathered], return_exceptions=True)
-        later = subscribe()
-        await node.publish("room", "before the block")
-        async with later:
-            await node.publish("room", "in the block")
-            assert (await later.get()).data == "in the block"
-        for messages in (at_once, *gathered):
-            await messages.close()
-    assert logged(caplog, "forgotten_await") == []
+        await there.wait_for("room", timeout=WAIT_S)
+        with pytest.warns(ResourceWarning):
+            del messages
+        await until(lambda: here.count("room") == there.count("room") == 0)
 
 
 @async_test

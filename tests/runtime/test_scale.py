@@ -151,7 +151,6 @@ async def test_mass_removals_yield_to_other_tasks() -> None:
         assert not node.count("room")
         assert [client.pending for client in clients] == [1] * MANY
         subscription = node.subscribe(*[f"room-{n}" for n in range(MANY)])
-        assert await turns(subscription.__aenter__()) >= MANY // 10 - 1
         assert len(node.channels()) == MANY
         assert await turns(subscription.close()) >= MANY // 10 - 1
         assert not node.channels()

@@ -430,10 +430,6 @@ _PRECAUTIONS: Final = {
         "Whether this node has found an application from another virtual environment in the "
         "default cluster: 1 or 0."
     ),
-    "noted_forgotten_await": (
-        "Subscriptions that joined late and may have missed messages, because `subscribe` was not "
-        "awaited."
-    ),
     "noted_subscription_dropped": (
         "Subscriptions that were garbage-collected before their first read."
     ),

@@ -137,7 +137,8 @@ async def test_wait_can_be_declined_or_cancelled_and_ends_with_scope_and_node():
             cancelled, of_node, of_scope = [
                 asyncio.ensure_future(x.subscribe("b")) for x in (node, node, scope)
             ]
-            await until(lambda: node.count("b") + scope.count("b") == 3)
+            await asyncio.sleep(0)  # the tasks begin to wait
+            assert node.count("b") + scope.count("b") == 3
             cancelled.cancel()
             await asyncio.wait([cancelled])
             assert node.count("b") == 1
