@@ -143,7 +143,7 @@ async def replica(pipe: Pipe, index: int, nodes: int, seeds: list[str]) -> None:
         pipe.send(node.endpoint)
         clients = [node.client(name) for name in members_of(index, 0)]
         for client in clients:
-            await client.join(CHANNEL)
+            await client.join(CHANNEL, wait=False)
         await linked(node, nodes - 1)
         await listed(node, CHANNEL, right(0), RECEIVE_S)
         pipe.send("ready")
@@ -156,7 +156,7 @@ async def replica(pipe: Pipe, index: int, nodes: int, seeds: list[str]) -> None:
             clients.append(node.client(members_of(index, changes)[-1]))
             expected = right(changes)
             await asyncio.sleep(order - monotonic())
-            await clients[-1].join(CHANNEL)
+            await clients[-1].join(CHANNEL, wait=False)
             await clients.pop(0).leave(CHANNEL)
             await listed(node, CHANNEL, expected, RECEIVE_S)
             pipe.send(monotonic())

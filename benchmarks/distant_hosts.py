@@ -66,7 +66,7 @@ async def time_calls(near: Node, far: Node, stopwatch: Stopwatch) -> None:
         user = far.client()
         room = f"room.{far.id}"
         with stopwatch.timing("join"):
-            await user.join(room)
+            await user.join(room, wait=False)
             await near.wait_for(room, timeout=RECEIVE_S)
 
 

@@ -79,7 +79,7 @@ async def _do(node: Node, what: str, number: Any) -> None:
     elif what == "join":
         client = node.client(f"writer-{number}")
         for n in range(WRITES):
-            await client.join(f"new-{number}-{n:04}")
+            await client.join(f"new-{number}-{n:04}", wait=False)
     elif what == "publish":
         for n in range(WRITES):
             await node.publish("all", n)
@@ -128,15 +128,16 @@ async def _churn(node: Node, per_s: int, changes: int) -> None:
         left_s = start + n / per_s - monotonic()
         if left_s > 0:
             await asyncio.sleep(left_s)
-        await (client.leave if n % 2 else client.join)(f"churned-{n // 2 % 100:02}")
+        channel = f"churned-{n // 2 % 100:02}"
+        await (client.leave(channel) if n % 2 else client.join(channel, wait=False))
 
 
 async def _change(node: Node, number: int) -> None:
     """Add `number` memberships; the last one is in a channel that signals completion."""
     client = node.client(f"changer-{monotonic()}")
     for n in range(number - 1):
-        await client.join(f"change-{number}-{n:06}")
-    await client.join(f"changed-{number}")
+        await client.join(f"change-{number}-{n:06}", wait=False)
+    await client.join(f"changed-{number}", wait=False)
 
 
 def _channel(number: int) -> str:

@@ -3,7 +3,7 @@
 Setup     A holds 1,000,000 memberships (1,000 clients in each of 1,000 channels) before B starts
           with A as its seed; A wrote them straight into its set, since a million calls of `join`
           take a minute and are not the question (`joins_bulk` asks it). B joins a channel of its
-          own every 2 ms from its event loop.
+          own every 2 ms from its event loop, with `wait=False`.
 Measures  On B: the duration of `await join()` while A's memberships arrive; how late the event loop
           woke (stall); the duration of one iteration of the I/O thread, including waits for the GIL
           (io_turn) and as CPU time (io_turn_cpu); bootstrap, from `start()` until B has all of A's
@@ -68,7 +68,7 @@ class TimedJoiner:
         self._due = max(self._due + EVERY_S, monotonic())
         await asyncio.sleep(self._due - monotonic())
         start = monotonic()
-        await self._client.join(f"mine-{self._joined:06}")
+        await self._client.join(f"mine-{self._joined:06}", wait=False)
         self.took_s.append(monotonic() - start)
         self.late_s.append(start - self._due)
         self._joined += 1

@@ -3,6 +3,7 @@
 Setup     Two processes take turns: A joins, B sees it and joins, A sees that and pauses for
           `--pace-ms`, then A leaves, and so on. A pause of 12 ms exceeds `push_interval_s` (5 ms),
           so each write happens in a quiet cluster. Pauses of 4 and 1 ms show the interval's effect.
+          Joins use `wait=False`.
 Measures  One way: from just before the call until a coroutine of the other process, woken by the
           change, has read the new count. Both processes share the monotonic clock.
 Excludes  Processes, links; the first rounds (a tenth, warm-up).

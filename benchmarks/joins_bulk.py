@@ -3,6 +3,7 @@
 Setup     Two processes. `1 x 100,000`: all clients in one channel. `10,000 x 10`: each client in
           one of 10,000 channels. `same ids`: the same ten clients in each of them. `memberships`
           joins one by one, `join-many` in one call, and `arrivals` also creates each client.
+          All use `wait=False`.
 Measures  From before the first join until every channel is full on the peer. `bytes_each`: growth
           of the peer's resident set, or with --tracemalloc what Python allocated (slower: its times
           mean nothing). `pause_ms`: the longest time that a task beside `join_many` had to wait.

@@ -2,6 +2,7 @@
 
 Setup     One process. The set, the codec and the engine by themselves; then a `Node` alone. Two
           nodes compare a pattern for each user with a channel for each, while new users arrive.
+          The timed calls of `Node.join` use `wait=False`.
 Measures  Each step in a loop, garbage collector on, `--repeat` times: CPU time of the thread for
           the pure steps, and of the process (I/O thread included) for `Node`. The best repeat
           counts, since anything above it is noise from other processes.
@@ -292,12 +293,12 @@ async def client_steps(node: Node, found: Found) -> list[Client]:
         await tab.close()
     with step(found, "Node.join, alone", n):
         for client in clients:
-            await node.join("crowd", client)
+            await node.join("crowd", client, wait=False)
     watch = node.watch("other")
     await anext(watch)
     with step(found, "Node.join, another channel is watched", n):
         for client in clients:
-            await node.join("second crowd", client)
+            await node.join("second crowd", client, wait=False)
     watch.close()
     return clients
 
@@ -312,7 +313,7 @@ async def member_steps(node: Node, clients: list[Client], found: Found) -> None:
                 node.members(f"of-{size}")
     with step(found, "Node.members of 1000, after a join", 20):
         for client in clients[few(1000) : few(1000) + 20]:
-            await node.join("of-1000", client)
+            await node.join("of-1000", client, wait=False)
             node.members("of-1000")
     with step(found, f"Node.stats beside {len(clients)} clients", 20):
         for _ in range(20):
@@ -431,7 +432,7 @@ async def client_bytes() -> dict[str, int]:
             clients = [node.client(name, max_pending=max_pending) for name in names]
             found[name] = tracemalloc.get_traced_memory()[0] // n
             for client in clients:
-                await node.join("crowd", client)
+                await node.join("crowd", client, wait=False)
             found[f"{name}, joined"] = tracemalloc.get_traced_memory()[0] // n
             tracemalloc.stop()
     return found

@@ -182,7 +182,7 @@ class Backend(BroadcastBackend):
             if channel is None:  # unsubscribed meanwhile
                 continue
             if isinstance(item, Exit):  # the member was removed, but its subscribers remain
-                await self._client.join(item.channel)
+                await self._client.join(item.channel, wait=False)
             else:
                 return Event(channel, item.data)
         raise ConnectionError("the node of this process was closed")

@@ -46,7 +46,9 @@ class Site:
 
     async def occupy(self, room: str) -> None:
         """Add the owner's member."""
-        await self.new_user().join(room, meta={"key": room, "meta": {}})  # as a browser has
+        await self.new_user().join(
+            room, meta={"key": room, "meta": {}}, wait=False
+        )  # as a browser has
 
     async def observe(self, room: str) -> None:
         """Open the watcher's side of a room."""
@@ -148,7 +150,7 @@ class PatternSite(Site):
     async def occupy(self, room: str) -> None:
         subscription = await self.scope.subscribe(pattern=f"{room}.*", wait=False).__aenter__()
         self.users.append(subscription.client)
-        await subscription.client.join(room)
+        await subscription.client.join(room, wait=False)
 
     def calls(self) -> dict[str, Call]:
         return {
@@ -165,7 +167,7 @@ class QueueSite(Site):
     """The member of each room is in a queue group."""
 
     async def occupy(self, room: str) -> None:
-        await self.new_user().join(room, queue="workers")
+        await self.new_user().join(room, queue="workers", wait=False)
 
     def calls(self) -> dict[str, Call]:
         return {

@@ -1,4 +1,4 @@
-"""crdtpubsub, through its public names."""
+"""crdtpubsub, through its public names. Joins use `wait=False`: a peer measures their arrival."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ class Ours(Driver):
             self._clients[name] = self._node.client(name)
 
     async def join(self, channel: str, name: str) -> None:
-        await self._clients[name].join(channel)
+        await self._clients[name].join(channel, wait=False)
 
     async def leave(self, channel: str, name: str) -> None:
         await self._clients[name].leave(channel)
@@ -96,17 +96,17 @@ class Ours(Driver):
     async def join_all(self, rows: Sequence[tuple[str, str]]) -> None:
         clients, join = self._clients, self._node.join
         for channel, name in rows:
-            await join(channel, clients[name])
+            await join(channel, clients[name], wait=False)
 
     async def arrive_all(self, rows: Sequence[tuple[str, str]]) -> None:
         node, clients = self._node, self._clients
         for channel, name in rows:
             client = clients[name] = node.client(name)
-            await client.join(channel)
+            await client.join(channel, wait=False)
 
     def prepare_batch(self, rows: Sequence[tuple[str, str]]) -> Callable[[], Awaitable[object]]:
         pairs = [(channel, self._clients[name]) for channel, name in rows]
-        return partial(self._node.join_many, pairs)
+        return partial(self._node.join_many, pairs, wait=False)
 
     def count(self, channel: str) -> int:
         return self._node.count(channel)

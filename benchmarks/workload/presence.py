@@ -1,7 +1,7 @@
 """Presence: users enter and leave 1,000 rooms, and another process watches each room.
 
 Redis has a hash for each room, and publishes each change. NATS has a JetStream key-value bucket in
-memory. Neither removes the users of a crashed process.
+memory. Neither removes the users of a crashed process. Our users join with `wait=False`.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ async def _ours(worker: Worker, prefix: str) -> Enter:
 
     async def enter(room: str, user: str, meta: object) -> Any:
         client = node.client(user)
-        await client.join(room, meta=meta)
+        await client.join(room, meta=meta, wait=False)
         return client.close
 
     spawn(watch())

@@ -143,7 +143,7 @@ class Client:
         meta: object = None,
         queue: str | None = None,
         visible: bool = True,
-        wait: Literal["all"] | int | None = None,
+        wait: Literal["all"] | bool | int | None = True,
         timeout: float | None = None,
     ) -> None:
         """Join `channel` as a member, and receive its messages.
@@ -156,7 +156,8 @@ class Client:
             meta: metadata that all nodes can read as `Member.meta`, up to 4 KiB packed.
             queue: the name of a queue group, in which each message goes to one member.
             visible: if False, this member is not listed. A second join must pass the same value.
-            wait: "all", or the number of peers that must know the new member before this returns.
+            wait: True waits as `subscribe` does, so that no later message is missed. False does not
+                wait. "all" or a number waits until all or that many peers list the new member.
             timeout: seconds to wait for these peers; None waits forever.
 
         If cancelled, the client may or may not be a member.
@@ -504,7 +505,7 @@ class Subscription:
                 self._rounds += (awaited,)
 
     async def _wait_for_peers(self) -> Self:
-        """Wait until the peers know the joins. If that fails, close a subscription that is unused."""
+        """Wait until the peers know the joins. If that fails, close an unused subscription."""
         runtime = self._runtime
         mailbox = self._mailbox
         is_unused = not (self._was_awaited or self._was_read)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import Final, Literal, NamedTuple
 
-from crdtpubsub._api.suspending import run_steps, wait_for_members
+from crdtpubsub._api.suspending import run_steps, wait_for_members, wait_for_round
 from crdtpubsub._api.validation import check_flag, check_timeout, check_wait
 from crdtpubsub._crdt.delta import INVISIBLE, USUAL, Traits
 from crdtpubsub._protocol.waits.changes import join_seen
@@ -26,11 +26,12 @@ class JoinOptions(NamedTuple):
     meta: bytes | None = None  # packed
     group: str = ""
     traits: Traits = USUAL  # or `INVISIBLE`
-    wait: Literal["all"] | int | None = None
+    wait: Literal["all"] | bool | int | None = True
     timeout: float | None = None
 
 
 _NO_OPTIONS: Final = JoinOptions()
+_NO_WAIT: Final = JoinOptions(wait=False)
 
 
 class Joining:
@@ -45,12 +46,15 @@ class Joining:
         meta: object,
         queue: str | None,
         visible: bool,
-        wait: Literal["all"] | int | None,
+        wait: Literal["all"] | bool | int | None,
         timeout: float | None,
     ) -> JoinOptions:
         """Check the arguments of `join`, and pack its metadata."""
-        if meta is None and queue is None and visible is True and wait is None and timeout is None:
-            return _NO_OPTIONS  # nearly always
+        if meta is None and queue is None and visible is True and timeout is None:  # nearly always
+            if wait is True:
+                return _NO_OPTIONS
+            if wait is False:
+                return _NO_WAIT
         packed = self.membership_meta(meta, visible=visible)
         check_wait(wait)
         group = "" if queue is None else check_group(queue)
@@ -58,16 +62,26 @@ class Joining:
         return JoinOptions(packed, group, USUAL if visible else INVISIBLE, wait, timeout)
 
     def join(self, channel: str, mailbox: Inbox, options: JoinOptions) -> Awaitable[None] | None:
-        """Add a client of this node. Return what the caller has to await: usually nothing."""
+        """Add a client of this node. Return what the caller has to await, if anything."""
         if mailbox.closed:  # a shortcut: an open client saves the call
             check_open(mailbox)
         check_channel(channel)
         if mailbox.replaces:  # the client was created with `replace=True`
             return self._join_in_place_of_others(channel, mailbox, options)
-        self.runtime.memberships.join(channel, mailbox, options.group, options.meta, options.traits)
-        if options.wait is None:
+        return self._add(channel, mailbox, options)
+
+    def _add(self, channel: str, mailbox: Inbox, options: JoinOptions) -> Awaitable[None] | None:
+        runtime = self.runtime
+        if options.wait is True and mailbox.traits.has_queue:  # as `subscribe` does
+            rows = [(channel, options.meta, options.traits)]
+            awaited = runtime.memberships.subscribe(mailbox, rows, options.group, listed=False)
+            if awaited is None:
+                return None
+            return wait_for_round(runtime, awaited, mailbox, options.timeout)
+        runtime.memberships.join(channel, mailbox, options.group, options.meta, options.traits)
+        if options.wait is True or not options.wait:
             return None
-        return self.wait_until_seen(channel, self.runtime.status.id, mailbox.client, options)
+        return self.wait_until_seen(channel, runtime.status.id, mailbox.client, options)
 
     async def _join_in_place_of_others(
         self, channel: str, mailbox: Inbox, options: JoinOptions
@@ -80,8 +94,8 @@ class Joining:
         limit_s = runtime.config.publish_wait_max_s if options.timeout is None else options.timeout
         await wait_for_members(runtime, self.scope, limit_s)
         check_open(mailbox)
-        runtime.memberships.join(channel, mailbox, options.group, options.meta, options.traits)
-        await self.wait_until_seen(channel, runtime.status.id, mailbox.client, options)
+        if (waiting := self._add(channel, mailbox, options)) is not None:
+            await waiting
 
     async def wait_until_seen(
         self, channel: str, owner: NodeId, client: str, options: JoinOptions
@@ -90,7 +104,9 @@ class Joining:
         runtime = self.runtime
         wait = options.wait
         timeout = options.timeout
-        if wait is None:
+        if not wait:
+            return
+        if wait is True and runtime.lookups.lacks_queue(self.scope, channel, owner, client):
             return
         token = runtime.consistency.membership_token(self.scope, channel, owner, client)
         await run_steps(runtime, join_seen(runtime.dispatcher, token, wait, timeout))

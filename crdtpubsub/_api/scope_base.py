@@ -40,7 +40,7 @@ from crdtpubsub._api.joining import Joining, JoinOptions
 from crdtpubsub._api.patterns import read_patterns, warn_of_wildcards
 from crdtpubsub._api.presence import no_peers_hint, wait_until_converged, wait_until_met
 from crdtpubsub._api.sending import APPEND_COST_BYTES, BURST_BYTES, Sending
-from crdtpubsub._api.suspending import remove, run_steps, run_steps_within
+from crdtpubsub._api.suspending import remove, run_steps, run_steps_within, wait_for_round
 from crdtpubsub._api.types import Address, Member, Peer, Stats, check_recipient, stats_of
 from crdtpubsub._api.validation import (
     check_flag,
@@ -62,6 +62,7 @@ from crdtpubsub._protocol.waits.changes import all_changes_seen, seen_by_all
 from crdtpubsub._protocol.waits.members import members_unless_silent
 from crdtpubsub._protocol.wire.envelope import NO_HEADERS
 from crdtpubsub._protocol.wire.payload import check_headers
+from crdtpubsub._runtime.clients.inbox import Inbox
 from crdtpubsub._runtime.clients.mailbox import MAX_PENDING_BYTES, ClientOptions, Overflow
 from crdtpubsub._runtime.clients.message import Message
 from crdtpubsub._runtime.clients.watchers import CHANGES_MAX, ROWS_MAX, ChannelFeed, WatchFeed
@@ -171,14 +172,15 @@ class ScopeBase:
         meta: object = None,
         queue: str | None = None,
         visible: bool = True,
-        wait: Literal["all"] | int | None = None,
+        wait: Literal["all"] | bool | int | None = True,
         timeout: float | None = None,
     ) -> None:
         """Add a client to `channel` as a member. The client can be on this node or on another.
 
-        This node shows the new member when the call returns, and the others about a millisecond
-        later. If the client is a member already, `meta` replaces its metadata and `queue` its queue
-        group, and nothing else changes.
+        Once the call has returned, the client gets every message that any node publishes to the
+        channel: it waits for the peers as `subscribe` does. This node then shows the new member,
+        and the others about a millisecond later. If the client is a member already, `meta` replaces
+        its metadata and `queue` its queue group, and nothing else changes.
 
         A client of another node is given as a `Member` of any channel or as a `Client.address`. Its
         node performs the join, which takes about one round trip.
@@ -195,8 +197,10 @@ class ScopeBase:
             visible: if False, the client receives the messages of the channel, but it is not
                 listed in `members`, `count` and `watch`, gets no `request` for the channel, and has
                 no metadata. A second join must pass the same value: to change it, leave first.
-            wait: "all" waits until all live peers know the new member, about one round trip; a
-                number waits until that many peers do. None returns immediately.
+            wait: True waits as `subscribe` does, unless the client has `max_pending=0`. False or
+                None does not wait, and the client misses what the peers publish in the next
+                milliseconds. "all" waits until all live peers list the new member, and skips none
+                that hangs; a number waits until that many peers do.
             timeout: seconds to wait for these peers; None waits forever. For a remote client it
                 also limits the wait for that client's node; None then means 10 s.
 
@@ -204,8 +208,8 @@ class ScopeBase:
             InvalidNameError, PayloadError, PayloadTooLargeError: nothing was changed.
             ConfigError: `client` is not a client, or one of another node; it is a member already,
                 with another value of `visible`; or another argument is not valid.
-            NotSeenError: the client is a member, but not all of the peers in `wait` have confirmed
-                that they know.
+            NotSeenError: the client is a member, but the peers in `wait` have not confirmed that
+                in time, or one accepts no more members of its node.
             ClosedError: the client or the node is closed.
             UnreachableError: the node of the remote client has no link to this one, and nothing was
                 changed; or it did not answer, and the client may have joined.
@@ -214,23 +218,22 @@ class ScopeBase:
         If cancelled, the client may or may not be a member.
         """
         joining = self._joining
+        runtime = self._runtime
         if isinstance(client, Client):  # the usual case
             mailbox = inbox_of(client, joining)  # the client's queue
             options = joining.options(meta, queue, visible, wait, timeout)
-            if (waiting := joining.join(channel, mailbox, options)) is not None:
-                await waiting
-            return
-        owner, client_id = _owner_and_id("client", client)
-        options = joining.options(meta, queue, visible, wait, timeout)
-        check_channel(channel)
-        runtime = self._runtime
-        if owner == runtime.status.id:  # the member or address names a client of this node
-            mailbox = runtime.clients.mailbox_by_id(self._scope_name, client_id)
-            runtime.memberships.join(channel, mailbox, options.group, options.meta, options.traits)
         else:
-            left_s = await self._invite(Member(channel, client_id, owner), options)
-            options = options._replace(timeout=left_s)
-        await joining.wait_until_seen(channel, owner, client_id, options)
+            owner, client_id = _owner_and_id("client", client)
+            options = joining.options(meta, queue, visible, wait, timeout)
+            check_channel(channel)
+            if owner != runtime.status.id:
+                left_s = await self._invite(Member(channel, client_id, owner), options)
+                options = options._replace(timeout=left_s)
+                await joining.wait_until_seen(channel, owner, client_id, options)
+                return
+            mailbox = runtime.clients.mailbox_by_id(self._scope_name, client_id)
+        if (waiting := joining.join(channel, mailbox, options)) is not None:
+            await waiting
 
     async def _invite(self, member: Member, options: JoinOptions) -> float | None:
         """Have another node add its client to a channel, and return what is left of the timeout."""
@@ -250,19 +253,21 @@ class ScopeBase:
         *,
         meta: object = None,
         queue: str | None = None,
+        wait: bool = True,
     ) -> int:
-        """Add many members in batches, about three times as fast as separate `join` calls.
+        """Add many members in batches, several times as fast as separate `join` calls.
 
         `await node.join_many(("room", client) for client in clients)` joins them in order, a few
         hundred at a time. `watch` yields one change per batch, and other tasks and threads run in
-        between. This node shows all new members when the call returns; use `synced` to wait for the
-        others.
+        between. At the end, the call waits once for the peers, as `join` does.
 
         Args:
             memberships: an iterable of pairs `(channel, client)`. The clients must be on this node.
                 A client that is closed meanwhile is skipped.
             meta: metadata for all of them, as for `join`.
             queue: a queue group for all of them, as for `join`.
+            wait: if False, do not wait for the peers, and miss what they publish in the next
+                milliseconds.
 
         Returns:
             The number of new memberships. Clients that are members already, or are listed twice,
@@ -273,24 +278,33 @@ class ScopeBase:
             ConfigError: an item is not a pair, its client is not a client of this node, or it has
                 joined that channel with `visible=False`.
             ClosedError: a client is closed, or the node was closed meanwhile.
+            NotSeenError: all are members, but a peer accepts no more members of this node.
 
-        All pairs are checked before the first client joins: after an error nothing was changed. If
-        cancelled, the first clients are members, and the others are not: call it again, or use
-        `leave_many`.
+        All pairs are checked before the first client joins: if one is invalid, nothing was changed.
+        If cancelled, the first clients are members, and the others may not be: call it again, or
+        use `leave_many`.
         """
         runtime = self._runtime
         joining = self._joining
-        options = joining.options(meta, queue, visible=True, wait=None, timeout=None)
+        check_flag("wait", wait)
+        options = joining.options(meta, queue, visible=True, wait=wait, timeout=None)
         runtime.status.check()
+        receiver: Inbox | None = None  # any of the clients that have a queue
 
         def join(batch: Iterable[tuple[str, Client]]) -> int:
-            return runtime.memberships.join_many(
-                joining.scope, inboxes_of(batch), options.group, options.meta
-            )
+            nonlocal receiver
+            rows = inboxes_of(batch)
+            if wait and receiver is None:
+                receiver = next((inbox for _, inbox in rows if inbox.traits.has_queue), None)
+            return runtime.memberships.join_many(joining.scope, rows, options.group, options.meta)
 
         check = partial(check_can_join, joining)
         batch_size = runtime.config.transfer_births  # the memberships in one packet
-        return await in_batches(memberships, check, join, batch_size=batch_size)
+        joined = await in_batches(memberships, check, join, batch_size=batch_size)
+        if receiver is not None:
+            awaited = runtime.consistency.round_of_all_joins(joining.scope, receiver.client)
+            await wait_for_round(runtime, awaited, receiver)
+        return joined
 
     async def leave(self, channel: str, member: Client | Member | Address) -> bool:
         """End the membership of a client in `channel`. The client can be on any node.

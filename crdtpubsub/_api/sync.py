@@ -166,7 +166,7 @@ class SyncClient:
         meta: object = None,
         queue: str | None = None,
         visible: bool = True,
-        wait: Literal["all"] | int | None = None,
+        wait: Literal["all"] | bool | int | None = True,
         timeout: float | None = None,
     ) -> None:
         """Blocking version of `Client.join`."""
@@ -449,7 +449,7 @@ class SyncScopeBase:
         meta: object = None,
         queue: str | None = None,
         visible: bool = True,
-        wait: Literal["all"] | int | None = None,
+        wait: Literal["all"] | bool | int | None = True,
         timeout: float | None = None,
     ) -> None:
         """Blocking version of `Node.join`."""
@@ -470,9 +470,11 @@ class SyncScopeBase:
         *,
         meta: object = None,
         queue: str | None = None,
+        wait: bool = True,
     ) -> int:
         """Blocking version of `Node.join_many`."""
-        return run(self._base.join_many(_unwrap_pairs(memberships), meta=meta, queue=queue))
+        pairs = _unwrap_pairs(memberships)
+        return run(self._base.join_many(pairs, meta=meta, queue=queue, wait=wait))
 
     def leave(self, channel: str, member: SyncClient | Member | Address) -> bool:
         """Blocking version of `Node.leave`."""

@@ -211,11 +211,11 @@ def check_interval(interval: float, name: str = "interval") -> None:
 
 def check_wait(wait: object) -> None:
     """Raise `ConfigError` unless `wait` is valid for `join`."""
-    if wait is None or wait == "all":
+    if wait is None or isinstance(wait, bool) or wait == "all":
         return
-    if wait is True or not is_whole(wait):  # True is an int, but no number of peers
+    if not is_whole(wait):
         raise ConfigError(
-            f"wait must be 'all', a positive number of peers or None, got {short_repr(wait)}"
+            f"wait must be True, False, 'all' or a positive number of peers, got {short_repr(wait)}"
         )
 
 

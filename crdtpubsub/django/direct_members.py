@@ -57,7 +57,11 @@ class DirectMembers:
             self.retired -= to_join
             with suppress(ClosedError):  # the inbox was closed meanwhile
                 for group in sorted(to_join):
-                    run(inbox.client.join(GROUP_OF_DIRECT + group, meta=[self._channel, True]))
+                    run(
+                        inbox.client.join(
+                            GROUP_OF_DIRECT + group, meta=[self._channel, True], wait=False
+                        )
+                    )
 
     def retire(self, inbox: ChannelInbox, listed_groups: set[str]) -> None:
         """Retire the members in groups that are no longer listed; all, if the channel is shared."""

@@ -126,7 +126,7 @@ class Inboxes:
             return []
         groups = [name.removeprefix(GROUP_OF_LAPSED) for name in lapsed.channels]
         for group in groups:
-            run(client.join(GROUP + group))
+            run(client.join(GROUP + group, wait=False))
         run(lapsed.close())
         return groups
 

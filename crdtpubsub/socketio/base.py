@@ -137,7 +137,9 @@ class NodeState:
             item = await anext(self.inbox, None)
             if not isinstance(item, Exit):
                 return item
-            await self.inbox.join(EMITS)  # a node has removed the inbox from the channel
+            await self.inbox.join(
+                EMITS, wait=False
+            )  # a node has removed the inbox from the channel
 
 
 class Base(IndexedManager):

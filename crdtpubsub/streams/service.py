@@ -159,7 +159,9 @@ class StreamService:
     async def _join_keepers(self) -> None:
         if not self.scope.node.draining:
             with suppress(ClosedError):  # the drain has just begun
-                await self._client.join(directory.KEEPERS, meta=host_of(self.scope.node.endpoint))
+                await self._client.join(
+                    directory.KEEPERS, meta=host_of(self.scope.node.endpoint), wait=False
+                )
 
     def _stop(self) -> None:
         """Make the thread hand over all logs and end. The node calls this when it drains."""

@@ -310,7 +310,7 @@ async def test_converged_names_an_owner_with_too_many_members() -> None:
         clients = [there.client(f"c{n}") for n in range(3)]
         for client in clients[:2]:
             await client.join("room", wait="all", timeout=WAIT_S)
-        await clients[2].join("room")
+        await clients[2].join("room", wait=False)
         with pytest.raises(
             TimeoutError, match=r"not converged with n1 .* no more members of n1: .*max=2"
         ):

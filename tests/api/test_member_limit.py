@@ -20,6 +20,9 @@ CALLS = {
     "subscribe": lambda node: node.subscribe("late"),
     "subscribe beside a refused member": lambda node: node.subscribe("excess"),
     "subscribe to a pattern": lambda node: node.subscribe(pattern="late.*"),
+    "join": lambda node: node.client().join("late"),
+    "join with a timeout": lambda node: node.client().join("late", timeout=3600),
+    "join_many": lambda node: node.join_many([("late", node.client())]),
     "join for all": lambda node: node.client().join("late", wait="all"),
     "join for one": lambda node: node.client().join("late", wait=1),
     "synced": lambda node: node.synced(),
@@ -34,7 +37,7 @@ async def past_the_limit() -> AsyncIterator[tuple[Node, Node, Client]]:
         client = node.client(max_pending=0)
         for number in range(LIMIT):
             await client.join(str(number), wait="all", timeout=WAIT_S)
-        await client.join("excess")
+        await client.join("excess", wait=False)
         yield node, peer, client
 
 

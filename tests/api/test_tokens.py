@@ -31,8 +31,8 @@ async def test_join_with_wait_is_visible_everywhere_on_return() -> None:
         join = partial(some.join, "hall", wait=4, timeout=0.05)
         await until_raises(NotSeenError, r"1 more .*fewer peers are alive", join)
         assert all_of_them[0].count("hall") == 1  # it is a member all the same
-        for wrong in (0, -1, True, "some"):
-            with pytest.raises(ConfigError, match="wait must be 'all'"):
+        for wrong in (0, -1, 1.0, "some"):
+            with pytest.raises(ConfigError, match="wait must be True, False, 'all'"):
                 await some.join("lobby", wait=wrong)  # type: ignore[arg-type]
         assert all_of_them[0].count("lobby") == 0
 

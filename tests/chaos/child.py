@@ -67,7 +67,7 @@ class Watched(Child):
     async def crowd(self, channel: str, count: int) -> None:
         """Join `count` clients."""
         for number in range(count):
-            await self.node.client(f"m{number}").join(channel)
+            await self.node.client(f"m{number}").join(channel, wait=False)
             if number % 500 == 0:
                 await asyncio.sleep(0)
 
@@ -80,7 +80,7 @@ class Watched(Child):
         client, longest_s, ends_s = self.node.client("prober"), 0.0, time.monotonic() + seconds
         while time.monotonic() < ends_s:
             began_s = time.process_time()
-            await client.join("elsewhere")
+            await client.join("elsewhere", wait=False)
             await client.leave("elsewhere")
             longest_s = max(longest_s, time.process_time() - began_s)
             await asyncio.sleep(0.002)

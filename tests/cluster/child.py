@@ -64,7 +64,7 @@ class Child:
     async def join(
         self, channel: str, client: str, meta: object = None, queue: str | None = None
     ) -> None:
-        await self.client(client).join(channel, meta=meta, queue=queue)
+        await self.client(client).join(channel, meta=meta, queue=queue, wait=False)
 
     async def join_deaf(self, channel: str, client: str) -> None:
         """Add a member that never reads."""
@@ -204,7 +204,7 @@ class Child:
         return [answer.data, answer.sender]
 
     async def invite(self, channel: str, client: str, owner: str) -> None:
-        await self.node.join(channel, Member(channel, client, NodeId(owner)))
+        await self.node.join(channel, Member(channel, client, NodeId(owner)), wait=False)
 
     async def calls_back(self, channel: str, client: str) -> None:
         """Add a member that sends to each address that it receives."""
@@ -327,7 +327,7 @@ class Child:
     async def take(self, step: Step, handles: list[Client]) -> None:
         client = handles[step.client]
         if step.joins:
-            await client.join(step.channel)
+            await client.join(step.channel, wait=False)
         else:
             assert await client.leave(step.channel)
 

@@ -70,6 +70,12 @@ CORRECTED: Final = {
     "tests/api/test_unlisted.py::test_visibility_of_a_member_is_fixed_until_it_leaves": (
         "a second join with another `visible=` now raises"
     ),
+    "tests/api/test_tokens.py::test_join_with_wait_is_visible_everywhere_on_return": (
+        "`wait=True` is now valid, and the default"
+    ),
+    "tests/api/test_arguments.py::test_converged_names_an_owner_with_too_many_members": (
+        "a join now waits for its peers, and raises if one is at its limit of members"
+    ),
     "tests/api/test_invited.py::test_a_second_join_keeps_the_visibility_and_returns": (
         "a second join with another `visible=` now raises"
     ),

@@ -77,12 +77,12 @@ async def test_interrupt_anywhere_in_a_join() -> None:
         await node.wait_for("room", 1, timeout=WAIT_S)
 
         async def at(place: int) -> bool:
-            join = stage.mine.join("room", meta=place)
+            join = stage.mine.join("room", meta=place, wait=False)
             broken = breaks(place, join)
             check(node)
             assert await stage.members() in ({"theirs"}, {"theirs", "mine"})
             await stage.agree()
-            await stage.mine.join("room", meta=-place)
+            await stage.mine.join("room", meta=-place, wait=False)
             assert [m.meta for m in node.members("room") if m.id == "mine"] == [-place]
             await stage.mine.leave("room")
             return broken
@@ -98,10 +98,10 @@ async def test_interrupt_anywhere_in_a_plain_join() -> None:
         waits = asyncio.create_task(other.wait_for("room", 1, timeout=WAIT_S))
         at, broken = 0, True
         while broken:
-            broken = breaks(at, stage.mine.join("room"))
+            broken = breaks(at, stage.mine.join("room", wait=False))
             check(node)
             assert await stage.members() in (set(), {"mine"})
-            await stage.mine.join("room")
+            await stage.mine.join("room", wait=False)
             assert await stage.members() == {"mine"}
             if not broken:
                 await stage.agree()
@@ -119,7 +119,7 @@ async def test_interrupt_anywhere_in_a_leave() -> None:
         await stage.theirs.join("room")
 
         async def at(place: int) -> bool:
-            await stage.mine.join("room")
+            await stage.mine.join("room", wait=False)
             leave = stage.mine.leave("room")
             broken = breaks(place, leave)
             check(node)
@@ -136,7 +136,7 @@ async def test_interrupt_anywhere_in_a_removal_reports_it_once() -> None:
         stage = Stage(node, other)
 
         async def at(place: int) -> bool:
-            await stage.mine.join("room")
+            await stage.mine.join("room", wait=False)
             leave = node.leave("room", Member("room", "mine", node.id))
             broken = breaks(place, leave)
             check(node)
@@ -613,7 +613,7 @@ def test_timeout_error_of_a_signal_handler_is_not_taken_for_our_own(call: str) -
         }
         with core_of(other).lock:
             node.publish("room", "unacknowledged")
-            node.client().join("unseen")
+            node.client().join("unseen", wait=False)
             striker.start()
             try:
                 with pytest.raises(TimeoutError) as raised:

@@ -94,8 +94,8 @@ async def test_join_wakes_only_the_waiters_of_its_channel(
         await asyncio.sleep(0)
         asked.clear()
         for n in range(FEW):
-            await here.client().join(f"room-{n}")
-            await there.client().join(f"room-{n}")
+            await here.client().join(f"room-{n}", wait=False)
+            await there.client().join(f"room-{n}", wait=False)
         async with asyncio.timeout(WAIT_S):
             assert {len(members) for members in await asyncio.gather(*waiting)} == {2}
         assert len(asked) <= 10 * FEW
@@ -243,7 +243,7 @@ async def test_removing_watchers_takes_linear_time(kind: str) -> None:
             return watches
 
         def join(channel: str) -> int:
-            return steps(lambda: at_once(client.join(channel)))
+            return steps(lambda: at_once(client.join(channel, wait=False)))
 
         costs: list[int] = []
         for count in (FEW, MANY):

@@ -118,7 +118,7 @@ def test_nothing_of_a_secret_is_shown_or_kept(caplog: pytest.LogCaptureFixture) 
             await until(lambda: d.stats().counters.get("noted_handshake_failed", 0) >= 2)
             for node in (a, b, c, d):
                 client = node.client("x")
-                await client.join("room")
+                await client.join("room", wait=False)
                 shown.extend(map(repr, (node, client, node.stats(), node.peers())))
                 shown.extend(map(repr, node.members("room")))
                 shown.extend(map(repr, vars(node).values()))

@@ -70,12 +70,12 @@ class Consistency:
 
         self._core.write(command, lambda: None)
 
-    def round_of_all_joins(self, scope: str) -> Round | None:
+    def round_of_all_joins(self, scope: str, exact_client: str | None = None) -> Round | None:
         """Return the round in which peers acknowledge all joins so far; None if they have."""
 
         def command(writer: LocalWriter) -> Round | None:
             last_seq = writer.scopes[scope].members.next_seq - 1
-            return writer.join_acks.request(scope, last_seq)
+            return writer.join_acks.request(scope, last_seq, exact_client=exact_client)
 
         return self._core.write(command, lambda: None)
 

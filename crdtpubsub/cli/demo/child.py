@@ -63,7 +63,7 @@ class Child:
         if client not in self._clients:
             mailbox = self._clients[client] = self._node.client(client)
             self._tasks.append(asyncio.create_task(self._read(mailbox)))
-        await self._clients[client].join(channel)
+        await self._clients[client].join(channel, wait=False)
 
     async def add_channel(self, channel: str) -> None:
         await self._node.add_channel(channel)

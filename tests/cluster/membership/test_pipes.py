@@ -134,7 +134,7 @@ async def test_leave_waits_for_all_slices_of_an_earlier_frame(monkeypatch):
         with frozen(b):
             monkeypatch.setattr(engine, "receive", receive_and_look)
             fallbacks = counted(a, "pipe_fallbacks")
-            await a.join_many([(f"{n:0150}", ann) for n in range(60)])
+            await a.join_many([(f"{n:0150}", ann) for n in range(60)], wait=False)
             await until(lambda: counted(a, "pipe_fallbacks") > fallbacks)
             await until(lambda: not core_of(a).sender.has_unsent)
             writes = counted(a, "pipe_writes")

@@ -283,7 +283,7 @@ async def test_nodes_recover_from_flipped_bits(monkeypatch: pytest.MonkeyPatch) 
         await until(linked)
         corrupt[0] = True
         for number in range(300):
-            await there.join(f"room{number % 7}", there.client(f"c{number}"))
+            await there.join(f"room{number % 7}", there.client(f"c{number}"), wait=False)
             await asyncio.sleep(0.005)
         corrupt[0] = False
         await until(linked, timeout=60)

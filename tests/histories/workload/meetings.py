@@ -33,7 +33,7 @@ async def open_guests(actor):
             on_gap=lambda number=number: actor.record(records.GapSignalled(number)),
         )
         pairs = [(channel, guest) for channel in channels]
-        await actor.style.result(actor.scope_of(channels[0]).join_many(pairs))
+        await actor.style.result(actor.scope_of(channels[0]).join_many(pairs, wait=False))
         actor.record(records.Subscribed(number, since, channels, is_guest=True))
         actor.readers.append(actor.spawn(_read(actor, number, guest)))
 
@@ -74,7 +74,7 @@ async def _invite(actor, rng, channel, node_ids):
         await actor.call(
             "invite",
             2 * INVITE_TIMEOUT_S,  # a sharded scope first fetches the members
-            lambda _, guest=guest: scope.join(channel, guest, timeout=INVITE_TIMEOUT_S),
+            lambda _, guest=guest: scope.join(channel, guest, timeout=INVITE_TIMEOUT_S, wait=False),
             target=channel,
             node_ids=[node_id],
         )

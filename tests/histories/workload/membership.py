@@ -18,7 +18,7 @@ async def change_users(actor):
     while actor.is_working:
         user, meta = rng.choice(users), next(actor.numbers)
         if not user.channels:
-            await result(user.join(ONLINE, meta=meta))
+            await result(user.join(ONLINE, meta=meta, wait=False))
         elif rng.random() < 0.5:
             await result(user.update(ONLINE, meta=meta))
         else:

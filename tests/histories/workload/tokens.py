@@ -30,7 +30,7 @@ async def change_duty(actor, sender, channel, old):
     new = actor.scope_of(channel).client(f"duty.{next(actor.numbers)}", max_pending=0)
     if old:
         await result(old.close())
-    await result(new.join(channel))
+    await result(new.join(channel, wait=False))
     left = [str(old.address)] if old else []
     await publish_changes(actor, sender, channel, since, joined=[str(new.address)], left=left)
     return new

@@ -29,7 +29,9 @@ async def test_removal_undoes_a_join_that_a_paused_node_has_yet_to_carry_out(
             await here.wait_for(channel, 1, timeout=WAIT_S)
         async with stalled(all_nodes[1]):
             timeout = 0.1 if gives_up else WAIT_S
-            joining = asyncio.create_task(here.join("room", ann.address, timeout=timeout))
+            joining = asyncio.create_task(
+                here.join("room", ann.address, timeout=timeout, wait=False)
+            )
             await asyncio.wait([joining], timeout=None if gives_up else 0.1)
             removing = asyncio.create_task(
                 here.leave("room", ann.address) if removal == "leave" else here.del_channel("room")

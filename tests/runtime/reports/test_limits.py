@@ -188,7 +188,7 @@ async def owner_full(here: Node, there: Node) -> str:
     clients = [there.client(f"c{n}") for n in range(3)]
     for client in clients[:2]:
         await client.join("room", wait="all", timeout=WAIT_S)
-    await clients[2].join("room")
+    await clients[2].join("room", wait=False)
     await until(lambda: here.stats().counters.get("owner_full"))
     return there.id
 
