@@ -39,7 +39,7 @@ async def do(node: Node, job: str) -> Message:
     """
     while True:
         try:
-            return await node.request("jobs", job, timeout=DONE_WITHIN_S, max_age_s=DONE_WITHIN_S)
+            return await node.request("jobs", job, timeout=DONE_WITHIN_S)
         except NoMembersError:
             await node.wait_for("jobs")
         except (UnreachableError, TimeoutError) as error:

@@ -857,7 +857,8 @@ class ScopeBase:
             headers: a dict of str to str to send with the request, as for `publish`.
             exclude: a member of the channel that is not asked, usually the client that asks.
             max_age_s: drop the request if it is still unread after this many seconds. The call then
-                raises `TimeoutError`. Without it, a member may read a request that has timed out.
+                raises `TimeoutError`. None: `timeout`, so no member reads a request that has timed
+                out. With a larger value, it may.
 
         Returns:
             The reply. Its `Message.sender` is the node of the member that answered.
@@ -872,8 +873,8 @@ class ScopeBase:
                 If the member has dropped a request that it had read, the error is also a
                 `TimeoutError`.
             TimeoutError: no reply arrived in time; the message names the member. The request may
-                have been carried out, or may still be. A late reply is dropped, and counted as
-                `replies_late`.
+                have been carried out, or the member may still be working on it. A late reply is
+                dropped, and counted as `replies_late`.
             QueueFullError: each node that could be asked is stalled, and the send buffer for it is
                 full; or too many requests wait for a free member. Nothing was sent.
             ConfigError: an argument is not valid; `key` and `exclude` need a channel.
@@ -881,7 +882,7 @@ class ScopeBase:
             ClosedError: the node or the scope is closed, or the node was closed while this waited.
             ForkedError: the node was created before `os.fork`, in the parent of this process.
 
-        If cancelled, the member may still carry out the request; its reply is dropped.
+        If cancelled, the member may still read the request until `timeout`; its reply is dropped.
         """
         check_seconds("timeout", timeout)
         self._runtime.status.check()

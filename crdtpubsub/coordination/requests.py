@@ -56,7 +56,7 @@ def request_all(
         node: a node or a scope.
         channel: the channel whose members are asked.
         data: the request, as for `Node.publish`.
-        timeout: seconds for the whole call, greater than 0.
+        timeout: seconds for the whole call, greater than 0. Unread requests then expire.
         headers: a dict of str to str to send with the request, as for `Node.publish`.
         exclude: a member that is not asked, usually the client that asks.
 
@@ -117,7 +117,7 @@ def request_each(
         node: a node or a scope.
         channel: the channel whose members are asked.
         data: the request, as for `Node.publish`.
-        timeout: seconds for all members to answer, greater than 0.
+        timeout: seconds for all members to answer, greater than 0. Unread requests then expire.
         headers: a dict of str to str to send with the request, as for `Node.publish`.
         exclude: a member that is not asked, usually the client that asks.
 

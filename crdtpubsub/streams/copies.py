@@ -235,7 +235,7 @@ class Copies:
             acked_before = [log.acked for log in batch]
             request = ["copy", [*batch.values()]]
             try:
-                reply = await scope.request(keeper, request, timeout=answer_s, max_age_s=answer_s)
+                reply = await scope.request(keeper, request, timeout=answer_s)
             except NO_ANSWER:
                 answer_s = min(2 * answer_s, ANSWER_MAX_S)
                 for log in reversed(batch):  # queue them again, in their old order

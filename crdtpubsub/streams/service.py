@@ -184,7 +184,7 @@ class StreamService:
         if holder == self.store.address:
             return self._page(channel, epoch, start)
         request = ["fetch", channel, epoch, start]
-        reply = await self.scope.request(holder, request, timeout=timeout_s, max_age_s=timeout_s)
+        reply = await self.scope.request(holder, request, timeout=timeout_s)
         return reply.data
 
     async def next_listing(self, channel: str, ready: Callable[[], bool], timeout_s: float) -> None:

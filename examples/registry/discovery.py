@@ -25,7 +25,7 @@ def call(node: SyncNode, service: str, version: str, data: object, timeout_s: fl
     random.shuffle(candidates)  # spreads the calls among instances with equal load
     for member in sorted(candidates, key=lambda each: each.meta["load"]):
         try:
-            return node.request(member, data, timeout=timeout_s, max_age_s=timeout_s).data
+            return node.request(member, data, timeout=timeout_s).data
         except (UnreachableError, TimeoutError, QueueFullError) as error:
             logger.warning("%s failed: %s", member.id, error)
     raise UnavailableError(f"no instance of {service} version {version} replied")

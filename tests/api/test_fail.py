@@ -130,7 +130,7 @@ async def test_only_an_open_request_can_fail() -> None:
             await asking
 
         with pytest.raises(TimeoutError):
-            await node.request("work", 1, timeout=0.05)
+            await node.request("work", 1, timeout=0.05, max_age_s=WAIT_S)
         late = await message(ann)
         await until(lambda: not late.wants_reply)
         assert not late.fail("too late")

@@ -176,7 +176,7 @@ async def test_request_times_out_if_its_failed_task_hides_the_exception(missing_
     async with cluster(1) as (caller, node):
         working = task_without("_exception", work(await joined(node, "ann", "work")))
         with pytest.raises(TimeoutError):
-            await caller.request("work", 0, timeout=0.5)
+            await caller.request("work", 0, timeout=0.5, max_age_s=WAIT_S)
         with pytest.raises(ZeroDivisionError):
             await working
     (warning,) = missing_parts()

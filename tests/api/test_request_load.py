@@ -32,11 +32,11 @@ async def test_retry_does_not_wait_behind_expired_requests(count):
     async with nodes(count) as cluster:
         here, worker = cluster[0], await joined(cluster[-1], "worker", "work")
         calls = [here.request("work", n, timeout=0.5, max_age_s=0.05) for n in range(20)]
-        calls.append(here.request("work", "no limit", timeout=0.5))
+        calls.append(here.request("work", "late", timeout=0.5, max_age_s=WAIT_S))
         errors = await asyncio.gather(*calls, return_exceptions=True)
         assert all(isinstance(error, TimeoutError) for error in errors)
         retry = asyncio.create_task(here.request("work", "retry", timeout=WAIT_S, max_age_s=WAIT_S))
-        assert (await message(worker)).data == "no limit"
+        assert (await message(worker)).data == "late"
         request = await message(worker)
         await request.reply(request.data)
         assert (await retry).data == "retry"

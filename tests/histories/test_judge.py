@@ -636,14 +636,6 @@ def test_removal_need_not_count_an_unanswered_join(error: str) -> None:
     assert ("wrong_removal_count" in broken_rules(builder)) == (not error)
 
 
-@pytest.mark.parametrize(("wait_s", "is_allowed"), [(0.0005, True), (20, False)])
-def test_warning_of_a_late_read_needs_a_request_that_timed_out(wait_s, is_allowed) -> None:
-    builder = Builder()
-    builder.call("h1", "request", 30, {"target": RPC, "wait_s": wait_s}, error="TimeoutError")
-    builder.warn("h2", "a worker has read a request after its caller's timeout", 30.1)
-    assert ("needless_warning" not in broken_rules(builder)) == is_allowed
-
-
 def test_member_that_stays_must_get_all_messages() -> None:
     builder, channel = Builder(), meeting("default", "h1")
     builder.invite("h1", channel, "h2", 29)
@@ -1088,7 +1080,7 @@ def test_backlog_delays_a_join_a_waiting_job_and_a_stream(cause, is_allowed):
     builder.send_to_pool("h2", 30, read_at=35)
     builder.add("h1", records.StreamOpened("s", at=30))
     builder.add("h2", records.ReadBegan(5, "s", 0, at=31), records.ReadEnded(5, "lost", at=36))
-    builder.warn("h1", "a worker has read a request after its caller's timeout", 50)
+    builder.warn("h1", "the queue of a client is full", 50)
     rules = {"partial_list", "job_waits_for_free_worker", "needless_stream_error"}
     assert broken_rules(builder) == (set() if is_allowed else {*rules, "needless_warning"})
 

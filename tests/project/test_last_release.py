@@ -58,6 +58,15 @@ CORRECTED: Final = {
     "test_remove_warns_of_a_user_object_and_still_uses_its_text": (
         "remove raises for an object that is no id"
     ),
+    **{
+        f"tests/api/test_request_load.py::test_retry_does_not_wait_behind_expired_requests[{x}]": (
+            "it reads a request without `max_age_s` after its timeout"
+        )
+        for x in ("local", "remote")
+    },
+    "tests/api/test_fail.py::test_only_an_open_request_can_fail": (
+        "it reads a request without `max_age_s` after its timeout"
+    ),
     "tests/coordination/test_election.py::test_job_runs_only_with_the_quorum_and_starts_again": (
         "it writes a candidate's undocumented metadata, which has gained the grace period"
     ),

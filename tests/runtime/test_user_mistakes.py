@@ -1,6 +1,5 @@
 """Mistakes that the node prevents or warns of, so that the manual need not explain them."""
 
-import asyncio
 import logging
 
 import pytest
@@ -16,25 +15,6 @@ pytestmark = pytest.mark.net
 
 def warnings(caplog):
     return [x.getMessage() for x in caplog.records if x.levelno >= logging.WARNING]
-
-
-@pytest.mark.parametrize("read", ["get", "get_many"])
-@async_test
-async def test_worker_that_reads_a_timed_out_request_gets_one_warning(read, caplog):
-    async with nodes(2) as (here, there), there.subscribe("jobs") as jobs:
-        asking = asyncio.create_task(here.request("jobs", "in time", timeout=WAIT_S))
-        (await jobs.get(timeout=WAIT_S)).reply(None)
-        await asking
-        for _ in range(2):
-            with pytest.raises(TimeoutError):
-                await here.request("jobs", "late", timeout=0.2)
-            await until(lambda: jobs.client.pending and not core_of(there)._driver.replies.owed())
-            assert there.stats().counters["requests_read_late"] == len(warnings(caplog))
-            await getattr(jobs, read)()
-            await until(lambda: warnings(caplog))
-        (warning,) = warnings(caplog)
-        assert "'jobs' has read a request after its caller's timeout" in warning
-        assert there.stats().counters["requests_read_late"] == 2
 
 
 @pytest.mark.parametrize("how", ["synced", "join"])

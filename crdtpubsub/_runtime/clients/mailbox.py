@@ -116,7 +116,7 @@ class QueueTotals:
     dropped: int = 0  # total messages lost to overflow
     expired: int = 0  # total messages discarded as too old
     queued_bytes: int = 0  # in all queues of this node
-    expiring: bool = False  # true once any message or queue has an age limit
+    expiring: bool = False  # true once any message or queue has a `max_age_s`
 
     def deliver_batch(self) -> None:
         """Move the batch into the mailboxes. Requires the node's lock."""
@@ -209,7 +209,7 @@ class Mailbox(Inbox):
             fan_out.expiring = True
         self.expired = 0
         self.exits_total = 0
-        self.gets_requests = False
+        self.gets_requests = False  # these expire, even if the node is not `expiring`
         self.has_batch = False  # the pending batch has messages for this mailbox
         self.queued_bytes = 0  # excluding the pending batch
         self.bell = Bell()
@@ -313,7 +313,7 @@ class Mailbox(Inbox):
     def has_room(self, size_bytes: int) -> bool:
         """Discard expired messages as needed; return whether a message of this size then fits."""
         while self._messages and not self.fits(1, size_bytes):  # an empty queue takes any size
-            if not self._fan_out.expiring:
+            if not (self._fan_out.expiring or self.gets_requests):
                 return False
             if not self._expire(self._index_of_oldest_message()):
                 return False
@@ -363,6 +363,7 @@ class Mailbox(Inbox):
                 or run.count > self.max_pending
                 or run.size_bytes > self.max_pending_bytes
                 or self._fan_out.expiring  # `put` discards expired messages before it evicts others
+                or self.gets_requests
             ):
                 return False
             try:
@@ -511,7 +512,8 @@ class Mailbox(Inbox):
                     if is_locked and self._items and not self._gap_due:
                         first = self._items[0]
                         if isinstance(first, Message) and (
-                            not self._fan_out.expiring or is_fresh(first, self.max_age_s)
+                            not (self._fan_out.expiring or self.gets_requests)
+                            or is_fresh(first, self.max_age_s)
                         ):
                             taken = first  # the same as `_pop`, but with no calls
                             del self._items[0]
@@ -520,7 +522,7 @@ class Mailbox(Inbox):
                             self._fan_out.queued_bytes -= first.size_bytes
                             if first.__class__ is RequestMessage:
                                 # Only an unread request may be withdrawn, for another member.
-                                first.request.mark_read()
+                                first.request.read = True
                 finally:
                     # An interrupt can prevent the assignment of `is_locked`, so always release.
                     # That is safe, because an `RLock` raises if this thread does not hold it.
@@ -614,7 +616,7 @@ class Mailbox(Inbox):
         unpack without the lock.
         """
         items = self._items
-        expiring = self._fan_out.expiring
+        expiring = self._fan_out.expiring or self.gets_requests
         for _ in range(READ_STEPS_MAX):
             if self._gap_due or (items and items[0].__class__ is GapMark):
                 if taken:  # the reader must get the earlier items before `on_gap` runs
@@ -640,7 +642,7 @@ class Mailbox(Inbox):
             taken += (self._pop(),)  # no calls between the removal and this addition
             wanted -= count
             if first.__class__ is RequestMessage:
-                first.request.mark_read()
+                first.request.read = True
         return wanted, None
 
     def _take_gap(self, taken: list[Any]) -> None:

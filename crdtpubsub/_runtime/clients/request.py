@@ -27,9 +27,6 @@ class Replier(Protocol):
 
     def fail(self, request: OpenRequest, text: object) -> Replied: ...
 
-    def on_read_late(self, request: OpenRequest) -> None:
-        """Report that a client has read the request only after its sender's timeout."""
-
     def on_finished_late(self, request: OpenRequest) -> None:
         """Notify the sender, which has timed out, that the client is free again."""
 
@@ -59,12 +56,6 @@ class OpenRequest:
     def __reduce__(self) -> tuple[object, ...]:
         # The copy has `until=0.0` and `replier=None`: it wants no reply, and cannot send one.
         return OpenRequest, (self.id, self.scope, self.sender, 0.0, None)
-
-    def mark_read(self) -> None:
-        """Requires the lock."""
-        self.read = True
-        if monotonic() >= self.until and self.replier is not None:
-            self.replier.on_read_late(self)
 
     def on_reader_moved_on(self) -> None:
         """Note that the loop that got this request has finished with it. Takes no lock.

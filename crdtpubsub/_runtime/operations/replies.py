@@ -86,6 +86,9 @@ class Replies:
         message = RequestMessage(self._hook, envelope.channel, payload, sender, headers, request)
         if age_ms or envelope.max_age_ms:
             set_age(core, message, age_ms, envelope.max_age_ms)
+        if not envelope.max_age_ms:
+            # It expires with its timeout. `set_age` would slow down all other clients of this node.
+            message._until = until  # noqa: SLF001  (hidden from users)
         request.message = ref(message, partial(self._on_collected, request))
         self._open[request] = ref(mailbox)
         mailbox.gets_requests = True
@@ -93,21 +96,6 @@ class Replies:
         if not accepted:
             self._close(request)
         return accepted, full
-
-    def on_read_late(self, request: OpenRequest) -> None:
-        """Warn of a request whose caller has given up. Requires the lock."""
-        core = self._core
-        message = None if request.message is None else request.message()
-        core.counters["requests_read_late"] += 1
-        if message is None or core.status.closing:
-            return
-        if core.reporter.throttle.allows("read_late"):
-            where = f" of channel {message.channel!r}" if message.channel else ""
-            text = (
-                f"a worker{where} has read a request after its caller's timeout; to skip such "
-                "requests, pass max_age_s to request(), or check message.wants_reply"
-            )
-            core.wakeups.call_soon("notes", partial(core.reporter.warn, "request_read_late", text))
 
     def _close(self, request: OpenRequest) -> None:
         self._open.pop(request, None)

@@ -26,8 +26,8 @@ _MESSAGES: Final = {
     "mailbox_dropped": "Messages dropped because the queue of a client of this node was full.",
     "mailbox_bytes": "Bytes of messages that clients of this node have not read yet.",
     "expired": (
-        "Messages dropped because they were older than `max_age_s`, and requests that a peer sent "
-        "after their timeout."
+        "Messages dropped because they were older than `max_age_s`, and requests that were still "
+        "unread at their timeout."
     ),
     "publications_received": "Messages without `confirm=`, and replies, received from peers.",
     "publications_lost": (
@@ -129,10 +129,6 @@ _REQUESTS: Final = {
     "replies_sent": "Replies that this node queued for peers.",
     "replies_for_nobody": (
         "Replies not sent, because the request had timed out or the caller's node was gone."
-    ),
-    "requests_read_late": (
-        "Requests that a client of this node read only after their timeout. The client is too "
-        "slow, or the timeout too short."
     ),
     "requests_discarded": (
         "Requests for which this node notified the caller that no reply will come, for example "

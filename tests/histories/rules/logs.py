@@ -46,7 +46,7 @@ def needless_warning(history: History, outages: Outages) -> Violations:
         process = history.processes.get(name)
         if process and sent_much(process, log.at - REPEAT_S, log.at):
             continue
-        if _is_about_late_request(log, history) or _is_about_closing_receiver(log, history):
+        if _is_about_closing_receiver(log, history):
             continue
         if "was deleted, and is restored" in log.text and deleted_at < log.at:
             continue
@@ -68,14 +68,6 @@ def _may_lack_owner(publisher: Process, at: float, history: History, outages: Ou
         for each in history.subscriptions()
     )
     return at < publisher.started.at + RECONNECT_S and not has_owner
-
-
-def _is_about_late_request(log: records.Logged, history: History) -> bool:
-    """Some timeouts of the workload are so short that they end without a fault."""
-    return "has read a request after its caller's timeout" in log.text and any(
-        call.at + call.called.wait_s <= min(call.ended_at, log.at)
-        for call in history.calls("request")
-    )
 
 
 def _is_about_closing_receiver(log: records.Logged, history: History) -> bool:

@@ -65,7 +65,7 @@ def is_avoiding(node):
 
 async def time_out(node, timeout_s):
     with pytest.raises(TimeoutError):
-        await node.request("work", "slow", timeout=timeout_s)
+        await node.request("work", "slow", timeout=timeout_s, max_age_s=WAIT_S)
 
 
 @pytest.mark.usefixtures("_no_trials")
@@ -122,7 +122,7 @@ def test_blocking_reader_that_skips_a_late_reply_is_no_longer_avoided(reader):
         thread = threading.Thread(target=work)
         thread.start()
         with pytest.raises(TimeoutError):
-            node.request("work", None, timeout=0.1)
+            node.request("work", None, timeout=0.1, max_age_s=WAIT_S)
         assert is_avoiding(node)
         may_finish.set()
         wait_until(lambda: not is_avoiding(node))

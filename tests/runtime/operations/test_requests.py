@@ -219,7 +219,7 @@ async def test_request_timeout_names_the_member_and_drops_a_late_reply() -> None
         await asking
         while not ann.pending:  # on a busy machine, a request may expire before it is sent
             with pytest.raises(TimeoutError, match=r"within 0\.3 s from 'ann' on node 'n1'"):
-                await here.request("work", 1, timeout=0.3)
+                await here.request("work", 1, timeout=0.3, max_age_s=WAIT_S)
             await here.converged(timeout=WAIT_S)
         question = await message(ann)
         await until(lambda: not question.wants_reply)
