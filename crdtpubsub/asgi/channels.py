@@ -226,9 +226,8 @@ class Channels:
             exclude: the `Push` of a handler. The connection that pushed it does not get the event
                 in that topic; the other tabs of its user do.
             confirm: seconds to wait until the processes with browsers in the topic have the event.
-                Use it in a job whose process may end with `os._exit`. As with `Receipt.check`, a
-                hidden process is not awaited, and causes no error if another has the event. Its
-                browsers may miss the event; if it recovers, they get `phx_error` and rejoin.
+                Use it in a job whose process may end with `os._exit`. A hidden process is not
+                awaited: the event is held for it, and the call raises.
 
         Raises:
             ConfigError: only the server itself may send `event`, or an argument is not valid.
@@ -236,9 +235,9 @@ class Channels:
             InvalidNameError, PayloadTooLargeError: nothing was sent.
             UnreachableError: with `confirm`: some processes did not answer, or their queues were
                 full; the others have it. Browsers that leave meanwhile cause no error, but a
-                worker that stops with browsers still connected may not answer. Also if no process
-                has the event, and a hidden or unresponsive one may have browsers in the topic. A
-                script that has started since cannot rule that out, even for a user who is offline.
+                worker that stops with browsers still connected may not answer. Also if a hidden or
+                unresponsive process may have browsers in the topic. A script that has started
+                since cannot rule that out, even for a user who is offline.
         """
         headers = _headers(_check_event(event))
         if exclude is not None:

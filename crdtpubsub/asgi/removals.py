@@ -24,6 +24,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 from crdtpubsub import (
@@ -156,6 +157,8 @@ async def _members_in_topics(node: Node | Scope, removal: Removal) -> list[Membe
 def _describe_unconfirmed(node: Node | Scope, removal: Removal, receipt: Receipt) -> list[str]:
     """Describe the workers that may have the user, and have not confirmed the removal."""
     causes: list[str] = []
+    if receipt.members:  # a hidden worker matters only if it may have the user: see below
+        receipt = replace(receipt, held=(), _held_names=())
     try:
         receipt.check()
     except NoMembersError:

@@ -193,7 +193,7 @@ def _report(node: Node, args: argparse.Namespace, receipt: Receipt) -> int:
     for group, outcome in sorted(missed.items()):
         notify(f"pub: queue group {group}: {outcome}")
     if receipt.members and not (failed or missed):
-        # No node has failed as a whole, so some clients of one node have refused the message. This
+        # Some clients of one node have refused the message, or it is held for a hidden node. This
         # raises an error that names the node, which the command then prints.
         receipt.check()
     return 1

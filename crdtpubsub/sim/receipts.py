@@ -3,6 +3,7 @@
 The verdict is the error that `Receipt.check` raises, if any. Its rules are:
 
 - The error names a node exactly if a member there has missed the message.
+- There is an error if the message is held for a hidden node, or found no room there.
 - If all nodes have answered, and members got the message while none missed it, there is no error.
 - If all members have left since the call, it is both a `NoMembersError` and an `UnreachableError`.
 
@@ -42,9 +43,12 @@ def wrong_verdict(world: World, ticket: Ticket, listed: Mapping[NodeId, int]) ->
     receipt = ticket.receipt(names_of=list)  # so the error names each node by its id
     message = ticket.message
     error = _error_of(receipt)
+    hidden = ticket.held + ticket.not_held
+    if hidden and (receipt.complete or not isinstance(error, UnreachableError)):
+        return f"check() says {error!r}, but a hidden node lacks the message"
     # Flawless: a plain broadcast that every node has answered, and that no member has missed. A
     # message with a `key` or an `owner` is for one client, and so is no broadcast.
-    is_flawless = not (receipt.groups or message.key or message.owner)
+    is_flawless = not (receipt.groups or message.key or message.owner or hidden)
     someone_left = False  # on some node, members were expected and none took the message
     # Check the first rule for each node.
     for there in world.processes:
@@ -74,9 +78,9 @@ def wrong_verdict(world: World, ticket: Ticket, listed: Mapping[NodeId, int]) ->
     all_listed_have_outcome = ticket.listed.keys() <= ticket.ungrouped.keys()
     if not (is_flawless and all_listed_have_outcome):
         return None
-    if receipt.members:  # the second rule
+    if receipt.members:  # the third rule
         return None if error is None else f"check() says {error!r}, but no member missed it"
-    if someone_left and not (ticket.logged or ticket.held or message.exclude):  # the third rule
+    if someone_left and not (ticket.logged or message.exclude):  # the fourth rule
         is_both = isinstance(error, NoMembersError) and isinstance(error, UnreachableError)
         return None if is_both else f"check() says {error!r}, but all members had left"
     return None

@@ -67,6 +67,10 @@ CORRECTED: Final = {
     "tests/api/test_fail.py::test_only_an_open_request_can_fail": (
         "it reads a request without `max_age_s` after its timeout"
     ),
+    "tests/integrations/asgi/test_events.py::"
+    "test_confirm_raises_for_a_hidden_worker_only_if_no_other_has_the_event": (
+        "a confirmed event raises while it is held for a hidden worker"
+    ),
     "tests/coordination/test_election.py::test_job_runs_only_with_the_quorum_and_starts_again": (
         "it writes a candidate's undocumented metadata, which has gained the grace period"
     ),

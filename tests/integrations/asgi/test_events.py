@@ -94,7 +94,7 @@ async def test_confirm_raises_unless_all_workers_have_the_event() -> None:
 
 
 @async_test
-async def test_confirm_raises_for_a_hidden_worker_only_if_no_other_has_the_event() -> None:
+async def test_confirm_raises_for_a_hidden_worker_with_pages_in_the_topic() -> None:
     async with nodes(2, config=PATIENT) as (node, hidden):
         here, there = Channels(by_token, node=node), Channels(by_token, node=hidden)
         async with TestClient(here, token="ann") as ann, TestClient(there, token="ann") as tab:
@@ -103,7 +103,8 @@ async def test_confirm_raises_for_a_hidden_worker_only_if_no_other_has_the_event
             await tab.join("hidden")
             await hidden.synced()
             with paused_and_hidden(node, hidden):
-                await_in_thread(here.publish("both", {"n": 1}, confirm=WAIT_S))
+                with pytest.raises(UnreachableError, match="held"):
+                    await_in_thread(here.publish("both", {"n": 1}, confirm=WAIT_S))
                 await_in_thread(here.publish("offline", {}, confirm=WAIT_S))
                 with pytest.raises(UnreachableError, match="held"):
                     await_in_thread(here.publish("hidden", {}, confirm=WAIT_S))

@@ -47,3 +47,10 @@ def test_refusal_is_unknown_while_a_copy_may_arrive(ticket):
     ticket.settle(PEER, Outcome.REFUSED_NO_LINK, clients=0)
     ticket.on_copy_kept(held=(), unrouted=frozenset([PEER]), logged=False)
     assert ticket.receipt(list).owners == {PEER: Outcome.UNKNOWN}
+
+
+def test_hidden_node_whose_buffer_refuses_the_copy_makes_the_receipt_incomplete(ticket):
+    ticket.settle(PEER, Outcome.DELIVERED, 2, refusals=0)
+    assert ticket.receipt(list).complete
+    ticket.on_copy_refused([NodeId("f" * 32)])
+    assert not ticket.receipt(list).complete

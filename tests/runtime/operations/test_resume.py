@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from crdtpubsub import Config, ConfigError, Outcome
+from crdtpubsub import Config, ConfigError, Outcome, UnreachableError
 from tests.api.adapters import KINDS
 from tests.runtime.gaps import GAP, RELINKING
 from tests.runtime.pairs import pair_of
@@ -83,6 +83,24 @@ async def test_messages_are_held_for_a_hidden_peer_that_nothing_waits_for(kind: 
         await here.node.flush(timeout=0)
         pair.line.mend()
         assert [x for x in await pair.read_until(2) if x != GAP] == [1, 2]
+
+
+@pytest.mark.parametrize("kind", ["node", "blocking sharded"])
+@async_test
+async def test_receipt_is_incomplete_while_a_hidden_member_lacks_the_message(kind: str) -> None:
+    async with pair_of(kind) as pair:
+        here = pair.here
+        (peer,) = here.node.peers()
+        async with await here.subscribe("room"):
+            assert (await here.publish("room", 0, confirm=WAIT_S)).check().members == 2
+            await pair.cut()
+            silence(here.node, pair.peer)
+            receipt = await here.publish("room", 1, confirm=WAIT_S)
+            assert (receipt.complete, receipt.members, receipt.held) == (False, 1, (pair.peer,))
+            with pytest.raises(UnreachableError, match=f"{peer.name}.*the message is held"):
+                receipt.check()
+            end_holds(here.node)
+            assert (await here.publish("room", 2, confirm=WAIT_S)).complete
 
 
 @pytest.mark.parametrize("kind", ["node", "blocking sharded"])
