@@ -8,9 +8,10 @@ from __future__ import annotations
 import inspect
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from copy import copy
 from typing import Any, Final
 
-from crdtpubsub import Client, DrainError, Exit, Node, Scope
+from crdtpubsub import Client, DrainError, Exit, Message, Node, Scope
 from crdtpubsub._api.for_integrations import (
     Reach,
     begin_join,
@@ -47,6 +48,30 @@ _log: Final = child_log("broadcaster")
 
 _WAIT_S: Final = 2.0
 """How long `disconnect` waits for the peers."""
+
+
+class _SharedEvent(Event):
+    """`Broadcast` queues one event for all subscribers. This gives each its own data."""
+
+    def __init__(self, channel: str, received: Message) -> None:
+        super().__init__(channel, received.data)
+        self._received = received
+        self._is_taken = False
+
+    def take(self) -> Event:
+        needs_copy = self._is_taken and not isinstance(self.message, str | bytes)
+        self._is_taken = True
+        return Event(self.channel, copy(self._received).data if needs_copy else self.message)
+
+
+def _unshare_events(subscriber: Any) -> None:
+    get_shared = subscriber.get
+
+    async def get() -> Event:
+        event: Event = await get_shared()
+        return event.take() if isinstance(event, _SharedEvent) else event
+
+    subscriber.get = get  # an iteration calls it too
 
 
 class Backend(BroadcastBackend):
@@ -121,6 +146,7 @@ class Backend(BroadcastBackend):
                 name = quote(channel)
                 if name in self._channels:  # step 1 has joined this channel
                     await join_and_wait(self._client, name)  # for a member, this only waits
+                _unshare_events(subscriber)
                 yield subscriber
 
         self._broadcast = broadcast
@@ -184,7 +210,7 @@ class Backend(BroadcastBackend):
             if isinstance(item, Exit):  # the member was removed, but its subscribers remain
                 await self._client.join(item.channel, wait=False)
             else:
-                return Event(channel, item.data)
+                return _SharedEvent(channel, item)
         raise ConnectionError("the node of this process was closed")
 
 

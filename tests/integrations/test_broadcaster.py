@@ -63,6 +63,16 @@ async def test_messages_reach_subscribers_in_other_processes() -> None:
 
 
 @async_test
+async def test_each_subscriber_gets_its_own_data() -> None:
+    async with broadcasts("a") as (a,), a.subscribe("room") as one, a.subscribe("room") as two:
+        await a.publish("room", {"items": [1]})
+        for reader in (one, two):
+            event = await asyncio.wait_for(reader.get(), WAIT_S)
+            assert event.message == {"items": [1]}
+            event.message["items"].clear()
+
+
+@async_test
 async def test_first_message_arrives_although_its_process_disconnects() -> None:
     async with broadcasts("a") as (a,), a.subscribe("room") as messages:
         for number in range(3):

@@ -55,6 +55,7 @@ class FanOut(QueueTotals):
     _clients: tuple[str, ...] = field(default=(), init=False)
     _exclude: str | None = field(default=None, init=False)
     _mailboxes: list[Mailbox] = field(default_factory=list, init=False)
+    _has_several: bool = field(default=False, init=False)  # `_mailboxes` has more than one
 
     def add(self, clients: tuple[str, ...], exclude: str | None, message: Message) -> None:
         """Batch `message` for `clients` except `exclude`. `clients` is compared by identity."""
@@ -67,6 +68,7 @@ class FanOut(QueueTotals):
             for mailbox in self._mailboxes:
                 mailbox.has_batch = True  # first, so that a concurrent reader waits for the lock
             self._wake_waiting_readers()
+        message._is_shared = self._has_several  # noqa: SLF001  (hidden from users)
         self._size_bytes += message.size_bytes
         self.messages.append(message)
 
@@ -79,7 +81,9 @@ class FanOut(QueueTotals):
             mailbox = self.inboxes.get(client)
             if not isinstance(mailbox, Mailbox):
                 continue
-            if not mailbox.closed:
+            if was_open:  # an earlier client may have it
+                message._is_shared = True  # noqa: SLF001  (hidden from users)
+            elif not mailbox.closed:
                 was_open = True
             if mailbox.put(message):
                 self.delivered += 1
@@ -94,6 +98,8 @@ class FanOut(QueueTotals):
         self.deliver_batch()
         if clients is not self._clients or self._exclude is not None:
             self._select_mailboxes(clients, None)
+        if self._has_several:
+            run.mark_as_shared()
         self._deliver_run(run, self._mailboxes)
         self._wake_waiting_readers()
 
@@ -104,7 +110,9 @@ class FanOut(QueueTotals):
             for client in clients
             if client != exclude and isinstance(inbox := get_inbox(client), Mailbox)
         ]
-        # No calls between these lines, so that an interrupt leaves all three or none changed.
+        has_several = len(mailboxes) > 1
+        # No calls between these lines, so that an interrupt leaves all four or none changed.
+        self._has_several = has_several
         self._mailboxes = mailboxes
         self._clients = clients
         self._exclude = exclude
@@ -157,3 +165,4 @@ class FanOut(QueueTotals):
             mailbox.has_batch = False
         self._clients = ()
         self._mailboxes = []
+        self._has_several = False

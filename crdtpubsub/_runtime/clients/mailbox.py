@@ -24,7 +24,8 @@ receivers. They count as queued, so a read first moves that batch into the mailb
 that resumes after an interrupt gives no mailbox the batch twice.
 
 A `Run` creates its `Message` objects only at the first call of `messages()`, and keeps them in
-`built`. That call may also unpack their payloads, unless it has `prefetch=False`.
+`built`. That call may also unpack their payloads, unless it has `prefetch=False`. A read
+returns copies of the messages that are in other queues too.
 
 `_take_queued` can perform any read. Two shortcuts make the usual reads faster:
 
@@ -53,7 +54,7 @@ import msgspec
 
 from crdtpubsub._runtime.clients.gap_mark import OVERFLOW_GAP, GapMark
 from crdtpubsub._runtime.clients.inbox import Inbox
-from crdtpubsub._runtime.clients.message import Exit, Message, Run, is_fresh, is_job
+from crdtpubsub._runtime.clients.message import Exit, Message, Run, is_fresh, is_job, own_copies
 from crdtpubsub._runtime.clients.request import OpenRequest, RequestMessage
 from crdtpubsub._util.concurrency.bell import Bell
 from crdtpubsub._util.concurrency.fair_lock import FairLock
@@ -530,6 +531,8 @@ class Mailbox(Inbox):
                         lock.mutex.release()
                     except RuntimeError:  # another thread holds the mutex
                         pass
+                if taken is not None and taken._is_shared:  # noqa: SLF001
+                    (taken,) = own_copies((taken,))
             except BaseException:
                 self.give_back(() if taken is None else (taken,))
                 raise
@@ -548,8 +551,8 @@ class Mailbox(Inbox):
                 # The shortcut for a whole batch. It tries and releases the mutex as `take` does.
                 try:
                     is_locked = lock.mutex.acquire(False)
-                    if is_locked and self._take_batch(taken, at_most):
-                        return taken
+                    if is_locked:
+                        self._take_batch(taken, at_most)
                 finally:
                     try:  # noqa: SIM105
                         lock.mutex.release()
@@ -559,8 +562,9 @@ class Mailbox(Inbox):
                     # Wait for the lock, and try again. That is cheaper than `_take_queued`, which
                     # would put the batch into the mailboxes of all its receivers.
                     with lock:
-                        if self._take_batch(taken, at_most):
-                            return taken
+                        self._take_batch(taken, at_most)
+                if taken:
+                    return [*own_copies(taken)] if taken[0]._is_shared else taken  # noqa: SLF001
             self._take_queued(taken, at_most)
             return _flatten_runs(taken) if taken else taken
         except BaseException:
@@ -584,18 +588,18 @@ class Mailbox(Inbox):
             elif taken and taken[0].__class__ is GapMark:
                 self._report_gap(taken)
 
-    def _take_batch(self, taken: list[Any], at_most: int) -> bool:
-        """If the queue is empty, move the whole pending batch to `taken`; return whether it moved.
+    def _take_batch(self, taken: list[Any], at_most: int) -> None:
+        """If the queue is empty, move the whole pending batch to `taken`.
 
         With 500 receivers, a delivery that passes through the queue costs 2.7 times as much.
         """
         fan_out = self._fan_out
         if not self.has_batch or self.closed:
-            return False
+            return
         if self._items or self._gap_due:  # these precede the batch
-            return False
+            return
         if fan_out.expiring:  # the age of each message must be checked
-            return False
+            return
         run = fan_out.run or fan_out.seal()
         if (
             run is None
@@ -603,11 +607,10 @@ class Mailbox(Inbox):
             or run.count > self.max_pending
             or run.size_bytes > self.max_pending_bytes
         ):
-            return False
+            return
         taken += run.built  # a batch always has its `Message` objects. No calls from here on
         self.has_batch = False
         fan_out.delivered += run.count
-        return True
 
     def _move_items(self, taken: list[Any], wanted: int, at_most: int) -> tuple[int, Run | None]:
         """Move up to `wanted` messages and exits to `taken`, or else a single gap.
@@ -693,7 +696,9 @@ def _flatten_runs(items: list[Any]) -> list[Message | Exit]:
     flat: list[Message | Exit] = []
     for item in items:
         if item.__class__ is Run:
-            flat += item.messages()
+            flat += own_copies(item.messages()) if item.is_shared else item.messages()
+        elif item.__class__ is not Exit and item._is_shared:  # noqa: SLF001
+            flat += own_copies((item,))
         else:
             flat.append(item)
     return flat

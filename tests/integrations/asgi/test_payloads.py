@@ -74,3 +74,13 @@ async def test_worker_needs_no_codec_and_the_publisher_rejects_what_is_no_json()
             await job.publish("room", Score(b"x"))
         await job.publish("room", Score(3))
         assert await ann.receive("room") == {"total": 3}
+
+
+@async_test
+async def test_edit_by_another_subscriber_does_not_reach_a_page() -> None:
+    async with site() as (sockets, node), TestClient(sockets, token="ann") as ann:
+        audit = await node.subscribe("web:room")
+        await ann.join("room")
+        node.publish_nowait("web:room", {"text": "hi"})
+        (await audit.get(timeout=0)).data["email"] = "ann@example.com"
+        assert await ann.receive("room") == {"text": "hi"}
