@@ -90,6 +90,7 @@ def measure(args: argparse.Namespace, system: str, tree: Path, rate: int) -> dic
         variables = {"CRDTPUBSUB_RUNTIME_DIR": directory, "PYTHONPATH": str(tree)}
         if arena.server:
             variables["CRDTPUBSUB_BROKER"] = f"{broker}://{arena.server}"
+            variables["CRDTPUBSUB_CLUSTER"] = "default"
         names = "nodes", "django", "browsers", "sharded", "limit_s", "watch", "presence"
         options = {name: getattr(args, name) for name in names}
         options["no_pipes"] = system == NO_PIPES

@@ -45,7 +45,7 @@ async def victim(pipe: Pipe, url: str, library: str) -> None:
     """Report the duration of `start`, and keep a member until the kill."""
     import_module(f"crdtpubsub._transport.broker.{library}")
     began_at = monotonic()
-    async with Node(broker=url) as node:
+    async with Node(broker=url, cluster="default") as node:
         start_s = monotonic() - began_at
         async with node.subscribe(CHANNEL):
             pipe.send(start_s)
@@ -69,7 +69,10 @@ async def start_and_kill(observer: Node, url: str, library: str) -> Sample:
 
 
 async def measure(broker: Any, library: str, round_trip_s: float, repeat: int) -> list[Sample]:
-    async with broker.route(round_trip_s) as route, Node(broker=route.url) as observer:
+    async with (
+        broker.route(round_trip_s) as route,
+        Node(broker=route.url, cluster="default") as observer,
+    ):
         runs = steps(range(repeat), "run")
         return [await start_and_kill(observer, route.url, library) for _ in runs]
 

@@ -72,10 +72,13 @@ async def time_calls(near: Node, far: Node, stopwatch: Stopwatch) -> None:
 
 async def measure(broker: Any, round_trip_s: float, repeat: int) -> dict[str, float]:
     stopwatch = Stopwatch()
-    async with Node(broker=broker.near_url) as near, broker.route(round_trip_s) as route:
+    async with (
+        Node(broker=broker.near_url, cluster="default") as near,
+        broker.route(round_trip_s) as route,
+    ):
         echoing = asyncio.create_task(echo(near))
         for _ in steps(range(repeat), "run"):
-            await time_calls(near, Node(broker=route.url), stopwatch)
+            await time_calls(near, Node(broker=route.url, cluster="default"), stopwatch)
         echoing.cancel()
     return stopwatch.medians()
 

@@ -179,6 +179,7 @@ async def work(pipe: Pipe, rank: int, setting: Setting) -> None:
     worker = Worker(setting.case, setting.system, setting.server, rank, board)
     if worker.is_ours and setting.server:
         os.environ["CRDTPUBSUB_BROKER"] = worker.url
+        os.environ["CRDTPUBSUB_CLUSTER"] = "default"
     if setting.count_calls:
         for module in (sys, threading):
             module.setprofile(lambda _, event, __: event == "call" and next(worker.calls))

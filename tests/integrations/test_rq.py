@@ -288,7 +288,7 @@ def test_job_waits_once_for_a_stalled_peer_and_always_for_the_others(waits, capl
 def test_job_waits_at_most_once_for_an_unreachable_cluster(option, waits, caplog) -> None:
     port = free_port()
     address = f"redis://127.0.0.1:{port}" if option == "broker" else [f"tcp://127.0.0.1:{port}"]
-    with SyncNode(**{option: address}) as job:
+    with SyncNode(cluster="shop", **{option: address}) as job:
         for number in range(20):
             job.publish("events", number)
         assert sum(waits) < 3 * job.config.suspicion_min_s(1)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import subprocess
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -36,9 +37,13 @@ class Broker:
     def __enter__(self):
         self._directory = TemporaryDirectory()
         self.start()
+        self._patch = pytest.MonkeyPatch()
+        if "CRDTPUBSUB_CLUSTER" not in os.environ:  # the nodes of a broker need a name
+            self._patch.setenv("CRDTPUBSUB_CLUSTER", "default")
         return self
 
     def __exit__(self, *_):
+        self._patch.undo()
         self.kill()
         self._directory.cleanup()
 

@@ -39,7 +39,8 @@ from crdtpubsub._runtime.io.scanner import Scanner
 from crdtpubsub._runtime.reports.logs import log, log_fields
 from crdtpubsub._transport import CurveSecurity
 from crdtpubsub._transport.base import Transport
-from crdtpubsub._transport.discovery.applications import OtherApplications, this_environment
+from crdtpubsub._transport.discovery.applications import UnnamedApplication, needs_name
+from crdtpubsub._transport.discovery.local import runtime_dir
 from crdtpubsub._transport.discovery.names import resolve
 from crdtpubsub._transport.discovery.seeds import Neighbours, Seeds, rendezvous
 from crdtpubsub._transport.endpoints import (
@@ -62,7 +63,7 @@ from crdtpubsub._util.spelling import spelled
 from crdtpubsub._util.system import HAS_IPC, HAS_PIPES, monotonic
 from crdtpubsub.config import Config
 from crdtpubsub.errors import BindError, ClosedError, ConfigError
-from crdtpubsub.names import UNNAMED_CLUSTER, VIA, is_name
+from crdtpubsub.names import VIA, is_name
 
 BIND_ATTEMPTS = 5
 """Attempts to bind in the rendezvous directory, which another process may be deleting."""
@@ -83,7 +84,6 @@ SUGGESTED_PORTS = 32
 
 class _Scan(NamedTuple):
     neighbours: Neighbours
-    other_environment: str | None  # that of another application in this cluster
     has_restored: bool
     error: BindError | ConfigError | None  # why this node's files could not be restored
 
@@ -100,6 +100,7 @@ class Addresses:
         config: Config,
         *,
         listens: bool = True,
+        is_unnamed: bool = False,
     ) -> None:
         self.listens = listens
         self._bind = _absolute(bind) if bind else bind
@@ -113,15 +114,8 @@ class Addresses:
         self._bind_name = spelled("bind")
         self._advertise_name = spelled("advertise")
         self._cluster = cluster
-        # Two applications that both leave the cluster unnamed would share their channels by
-        # accident. To detect that, nodes announce their virtual environment, and warn of another.
-        # `UNNAMED_CLUSTER` equals "default" but is another object, so `==` and `is` differ:
-        #
-        #     the user gave        the node announces   it warns
-        #     no cluster           yes                  yes
-        #     cluster="default"    yes                  no
-        self._environment = this_environment() if cluster == UNNAMED_CLUSTER else ""
-        self._applications = OtherApplications() if cluster is UNNAMED_CLUSTER else None
+        self._unnamed = UnnamedApplication() if is_unnamed else None
+        self._environment = ""  # for this node's entry in the rendezvous directory
         self.rotates_keys = False  # the node has several secrets
         self._key_file: Path | None = None  # of the user key, if the start has needed it
         self._interval_s = config.discovery_interval_s
@@ -139,9 +133,20 @@ class Addresses:
         return self._bind is not None and not self._bind.endswith((":*", ":0"))
 
     def belong_to_no_application(self) -> None:
-        """Neither cause nor log the warning about other applications. Call it before the start."""
-        self._environment = ""
-        self._applications = None
+        """Let a command join any unnamed cluster, and block no node. Call it before the start."""
+        self._unnamed = None
+
+    def check_name_for_broker(self) -> None:
+        if self._unnamed is not None:
+            raise needs_name("all other unnamed applications on its broker")
+
+    def check_for_other_application(self) -> None:
+        """Raise `ConfigError` if the first scan has found a node of another unnamed application."""
+        if found := self.seeds.neighbours.other_applications:
+            assert self.seeds.local is not None
+            endpoint, environment = found[0]
+            node = self.seeds.local.describe(endpoint)
+            raise needs_name(f"the node at {node}, of the Python environment {environment}")
 
     def create_transport(self, secret: CurveSecurity | None, *, insecure: bool) -> ZmqTransport:
         """Return the transport of the direct connections, with the secret or else the user key.
@@ -295,6 +300,9 @@ class Addresses:
 
     def _listen_locally(self, transport: Transport) -> str:
         local = self.seeds.local = rendezvous(self._cluster, key=self._key_file)
+        if self._unnamed is not None and not runtime_dir():  # a chosen directory is a name too
+            self.seeds.application = self._unnamed
+            self._environment = self._unnamed.environment
         for attempt in range(BIND_ATTEMPTS):
             try:
                 local.prepare()
@@ -383,15 +391,6 @@ class Addresses:
             core.report("unresolved", seed, text=about)
         self._reported_unresolved = set(unresolved)
 
-    def _report_other_application(self, core: Core, environment: str) -> None:
-        self._applications = None  # warn only once
-        about = (
-            f"this node shares all channels with a node from another virtual environment, "
-            f"{environment}. Give each application its own CRDTPUBSUB_CLUSTER or cluster=; if they "
-            "belong together, set it to 'default'"
-        )
-        core.report("unnamed_cluster", "", text=about)
-
     def _replace_lost_address(self, core: Core) -> None:
         def to_reach() -> Iterator[str]:
             yield from core.read(lambda: [peer.endpoint for peer in core.engine.peers()])
@@ -473,15 +472,12 @@ class Addresses:
                 error = unusable
         # Search first: once this node has its file again, it must know which peers lack theirs.
         neighbours = self.seeds.scan()
-        other = None
-        if local is not None and self._applications is not None:
-            other = self._applications.find(neighbours.endpoints, local.environment_of, monotonic())
         has_restored = False
         try:
             has_restored = self._renew_files(transport, may_create=error is None)
         except BindError as failed:
             error = failed
-        return _Scan(neighbours, other, has_restored, error)
+        return _Scan(neighbours, has_restored, error)
 
     def _renew_files(self, transport: Transport, *, may_create: bool) -> bool:
         """Return whether deleted files were restored."""
@@ -496,8 +492,6 @@ class Addresses:
         core.transport.listen_again()
         if self.pipes is not None:
             self.pipes.exchange.listen()
-        if scan.other_environment:
-            self._report_other_application(core, scan.other_environment)
         if scan.error is not None:
             _warn_of_lost_file(core, scan.error)
         elif scan.has_restored:

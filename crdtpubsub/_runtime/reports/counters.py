@@ -422,10 +422,6 @@ _PRECAUTIONS: Final = {
         "Times that this node reported a wrong secret while it was starting or rotating secrets. "
         "This is normal during a secret rotation."
     ),
-    "noted_unnamed_cluster": (
-        "Whether this node has found an application from another virtual environment in the "
-        "default cluster: 1 or 0."
-    ),
     "noted_subscription_dropped": (
         "Subscriptions that were garbage-collected before their first read."
     ),

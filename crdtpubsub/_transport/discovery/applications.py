@@ -1,9 +1,11 @@
-"""Notices two applications that share the default cluster on one host by accident.
+"""Keeps apart two applications that have both left their cluster unnamed.
 
-The nodes of one host find each other through a directory, in which each has an *entry*. The entry
-records the node's virtual environment, and another environment suggests another application. But
-a deploy may create a new environment too, and old and new nodes then overlap briefly. So a node
-counts only after it has run beside this one for `BESIDE_S`.
+The nodes of one host find each other through a directory, in which each has an *entry*. An unnamed
+node records its Python environment there, and another environment means another application. A node
+writes its entry before it scans the directory. So of two that start together, at least one sees the
+other and refuses to start. A broker has no such entries, so its nodes always need a name.
+
+A running node never dials another application, which it may find after the directory was deleted.
 """
 
 from __future__ import annotations
@@ -11,36 +13,36 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterable
-from math import inf
-from typing import Final
 
-BESIDE_S: Final = 60.0
+from crdtpubsub.errors import ConfigError
 
 
-def this_environment() -> str:
-    """Return the path of this process's virtual environment, as one line of UTF-8."""
-    return repr(os.path.realpath(sys.prefix))
-
-
-class OtherApplications:
-    """The local nodes beside a node whose cluster has no name."""
+class UnnamedApplication:
+    """The application of a node that has neither a cluster name nor a secret."""
 
     def __init__(self) -> None:
-        self._due_at: dict[str, float] = {}  # by endpoint; infinite once its entry was read
+        self.environment = repr(os.path.realpath(sys.prefix))  # `repr` gives one line of UTF-8
+        self._recorded: dict[str, str] = {}  # the environments of the last scan, by endpoint
 
-    def find(
-        self, endpoints: Iterable[str], environment_of: Callable[[str], str], now: float
-    ) -> str | None:
-        """Return another environment whose node has run beside this one for `BESIDE_S`.
+    def find_others(
+        self, endpoints: Iterable[str], environment_of: Callable[[str], str]
+    ) -> dict[str, str]:
+        """Return the environments of the nodes of other applications, by endpoint.
 
-        `endpoints` are the other local nodes. `environment_of` reads the entry of one, and returns
-        '' if that records no environment.
+        `environment_of` reads the entry of a node, and returns '' if that records no environment.
         """
-        # A new endpoint starts its wait, a known one keeps its time, and the others are forgotten.
-        self._due_at = {x: self._due_at.get(x, now + BESIDE_S) for x in endpoints}
-        for endpoint in [x for x, due_at in self._due_at.items() if now >= due_at]:
-            self._due_at[endpoint] = inf
-            other = environment_of(endpoint)
-            if other not in {"", this_environment()}:
-                return other
-        return None
+        self._recorded = {x: self._recorded.get(x) or environment_of(x) for x in endpoints}
+        return {
+            endpoint: environment
+            for endpoint, environment in self._recorded.items()
+            if environment not in ("", self.environment)
+        }
+
+
+def needs_name(others: str) -> ConfigError:
+    """Return the error for an unnamed node that would share its channels with `others`."""
+    return ConfigError(
+        f"this node has no cluster name, so it would share all channels with {others}; give each "
+        "application its own name in CRDTPUBSUB_CLUSTER or cluster=. To share the cluster, or to "
+        "keep the channels that were stored without a name, set CRDTPUBSUB_CLUSTER=default"
+    )

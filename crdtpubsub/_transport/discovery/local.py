@@ -199,7 +199,7 @@ class LocalEntry:
     def environment_of(self, endpoint: str) -> str:
         """Return another node's virtual environment, or '' if it has recorded none.
 
-        Only nodes of the cluster "default" record one. Commands never do.
+        Only unnamed nodes record one: see `applications.py`.
         """
         return _lock_line(Path(endpoint.removeprefix("ipc://")), _ENVIRONMENT_LINE)
 

@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from crdtpubsub._transport.discovery.applications import UnnamedApplication
 from crdtpubsub._transport.discovery.local import LocalEntry
 from crdtpubsub._transport.discovery.loopback import LoopbackRendezvous
 from crdtpubsub._transport.discovery.names import Names
@@ -49,6 +50,7 @@ class Neighbours(NamedTuple):
     endpoints: tuple[str, ...] = ()
     expects_more: bool = False
     other_clusters: tuple[str, ...] = ()
+    other_applications: tuple[tuple[str, str], ...] = ()  # the endpoint and environment of each
 
 
 class Seeds:
@@ -61,6 +63,7 @@ class Seeds:
             if host_and_port := _name_to_resolve(seed):
                 self._named[seed] = host_and_port
         self.local: LocalEntry | LoopbackRendezvous | None = None
+        self.application: UnnamedApplication | None = None  # set if `local` must filter by it
         self.neighbours = Neighbours()
         self.names: Names | None = None
         self.siblings: tuple[str, ...] = ()  # set only while the node starts
@@ -80,12 +83,18 @@ class Seeds:
         if self.local is None:
             return Neighbours()
         endpoints = self.local.others()
+        foreign: dict[str, str] = {}
+        if self.application is not None:
+            foreign = self.application.find_others(endpoints, self.local.environment_of)
+            endpoints = tuple([endpoint for endpoint in endpoints if endpoint not in foreign])
         other_clusters = self.neighbours.other_clusters
         # They only explain a node's isolation, and listing them opens the files of all their nodes.
         has_kept_neighbours = bool(endpoints and self.neighbours.endpoints)
         if not has_kept_neighbours:
             other_clusters = tuple(self.local.other_clusters())
-        return Neighbours(endpoints, self.local.expects_more, other_clusters)
+        return Neighbours(
+            endpoints, self.local.expects_more, other_clusters, tuple(foreign.items())
+        )
 
     def on_scanned(self, neighbours: Neighbours) -> None:
         self.neighbours = neighbours

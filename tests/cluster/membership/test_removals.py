@@ -198,7 +198,7 @@ async def test_new_node_removes_members_after_its_first_messages(kind, sharded, 
 async def test_refusing_seed_or_broker_delays_no_removal_but_causes_a_warning(via, caplog):
     where = f"127.0.0.1:{free_port()}"
     options = {"seeds": [f"tcp://{where}"]} if via == "seed" else {"broker": f"redis://{where}"}
-    async with Node(**options) as node:
+    async with Node(cluster="shop", **options) as node:
         await node.client().join("room")
         async with asyncio.timeout(5):
             assert await node.del_channel("room") == 1

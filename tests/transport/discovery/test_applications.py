@@ -1,93 +1,121 @@
-"""Two applications on one host are warned that they share the default cluster."""
+"""Two applications never share the default cluster by accident."""
 
+import shutil
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 
-from crdtpubsub import Config, SyncNode
-from crdtpubsub._transport.discovery import applications
-from crdtpubsub._transport.discovery.applications import (
-    BESIDE_S,
-    OtherApplications,
-    this_environment,
-)
+from crdtpubsub import Config, ConfigError, SyncNode
+from crdtpubsub._transport.discovery.local import RUNTIME_DIR
 from crdtpubsub._transport.discovery.seeds import rendezvous
 from crdtpubsub.cli.__main__ import main
 from tests.support.internals import runtime_of
 from tests.support.nodes import WAIT_S, wait_until
+from tests.support.systems import needs_unix, short_directory
 
-pytestmark = [pytest.mark.net, pytest.mark.usefixtures("crdtpubsub_cluster")]
+pytestmark = pytest.mark.net
 
-QUICK = Config(discovery_interval_s=0.02)
+SECRET = "5" * 64
+OFFER = "set CRDTPUBSUB_CLUSTER=default"
 
 
 @pytest.fixture
 def start(monkeypatch, tmp_path):
-    """Starts a node as if in a virtual environment. All later nodes are of this process's own."""
-    monkeypatch.setattr(applications, "BESIDE_S", 0.0)
+    """Start a node as if in the virtual environment with this name."""
     with ExitStack() as stack:
 
-        def start(environment=None, **options):
+        def start(environment, **options):
             with monkeypatch.context() as patch:
-                if environment is not None:
-                    patch.setattr(sys, "prefix", str(tmp_path / environment))
-                node = SyncNode(config=QUICK, **options)
+                patch.setattr(sys, "prefix", str(tmp_path / environment))
+                node = SyncNode(**options)
             return stack.enter_context(node)
 
         yield start
 
 
-def warnings_of(node, caplog):
-    """Wait until the node has read the entries of its peers, close it, and return its warnings."""
-    peers, addresses = node.met(timeout=WAIT_S), runtime_of(node).addresses
-    if (others := addresses._applications) is not None:
-        wait_until(lambda: all(others._due_at.get(x.endpoint) == float("inf") for x in peers))
-        wait_until(lambda: not addresses._scanner.is_busy)
-    node.close()
-    return [text for text in caplog.messages if f"{node.name}: unnamed_cluster" in text]
+def assert_connected(a, b):
+    assert [peer.node for peer in b.met(1, timeout=WAIT_S)] == [a.id]
 
 
-@pytest.mark.parametrize("other", [{}, {"cluster": "default"}])
-def test_node_without_a_cluster_name_warns_once(start, caplog, other):
-    start("staging", **other)
-    (text,) = warnings_of(start(), caplog)
-    assert "staging" in text
-    assert "CRDTPUBSUB_CLUSTER" in text
+def test_second_application_is_refused_while_the_first_runs(start):
+    shop = start("shop")
+    with pytest.raises(ConfigError, match=f"no cluster name.*environment '.*shop'.*{OFFER}"):
+        start("blog")
+    assert rendezvous("default").others() == (shop.endpoint,)
+    assert shop.peers() == ()
+    shop.close()
+    assert start("blog").met(0, timeout=WAIT_S) == ()
 
 
-def test_naming_the_default_cluster_silences_it_without_a_split(start, caplog):
-    start("staging")
-    assert warnings_of(start(cluster="default"), caplog) == []
+def test_nodes_of_one_environment_need_no_name(start):
+    assert_connected(start("shop"), start("shop"))
 
 
-def test_nodes_of_one_environment_are_silent(start, caplog):
-    start()
-    assert warnings_of(start(), caplog) == []
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ({"cluster": "default"}, {}),
+        ({}, {"cluster": "default"}),
+        ({"secret": SECRET}, {"secret": SECRET}),
+    ],
+)
+def test_argument_counts_as_a_name(start, first, second):
+    assert_connected(start("old", **first), start("new", **second))
 
 
-def test_command_of_another_environment_announces_none(start, monkeypatch):
-    start()
-    announced, entry = [], type(rendezvous("default"))
-    announce = entry.announce
+def test_offered_variable_joins_the_running_cluster(start, monkeypatch):
+    old = start("old")
+    monkeypatch.setenv("CRDTPUBSUB_CLUSTER", "default")
+    assert_connected(old, start("new"))
 
-    def record(self, bound, environment):
-        announced.append(environment)
-        announce(self, bound, environment)
 
-    monkeypatch.setattr(entry, "announce", record)
+def test_runtime_directory_counts_as_a_name(start, monkeypatch):
+    with short_directory() as directory:
+        monkeypatch.setenv(RUNTIME_DIR, directory)
+        with closing(start("old")) as old, closing(start("new")) as new:
+            assert_connected(old, new)
+
+
+@needs_unix("way to delete the files of a running node")
+def test_applications_stay_apart_if_one_started_while_the_directory_was_deleted(start):
+    config = Config(discovery_interval_s=0.02)
+    shop = start("shop", config=config)
+    scanner = runtime_of(shop).addresses._scanner
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(type(scanner), "start", lambda _: None)
+        wait_until(lambda: not scanner.is_busy)
+        shutil.rmtree(rendezvous("default").base)
+        blog = start("blog", config=config)
+    for node in (shop, blog):
+        seeds = runtime_of(node).addresses.seeds
+        wait_until(lambda seeds=seeds: seeds.neighbours.other_applications)
+        assert seeds.neighbours.endpoints == ()
+
+
+def test_command_of_another_environment_may_look(start, capsys):
+    start("shop", name="web")
     assert main(["peers", "--timeout", str(WAIT_S)]) == 0
-    assert announced == [""]
+    assert "web" in capsys.readouterr().out
 
 
-def test_only_a_node_that_stays_for_a_minute_counts():
-    others = OtherApplications()
-    environments = {"command": "", "ours": this_environment(), "a": "'/a'", "b": "'/b'"}
+@pytest.mark.parametrize("bind", [None, "tcp://127.0.0.1:*"])
+def test_node_of_a_broker_needs_a_name(start, broker, bind, monkeypatch, tmp_path):
+    monkeypatch.delenv("CRDTPUBSUB_CLUSTER")
+    monkeypatch.setenv(RUNTIME_DIR, str(tmp_path))  # it separates nothing on a broker
+    with pytest.raises(ConfigError, match=f"no cluster name.*broker.*{OFFER}"):
+        start("shop", broker=broker.url, bind=bind)
 
-    def find(now, *endpoints):
-        return others.find(["command", "ours", *endpoints], environments.get, now)
 
-    assert find(0, "a") is None
-    assert find(BESIDE_S - 1, "a") is None
-    assert find(BESIDE_S, "b") is None
-    assert find(2 * BESIDE_S, "b") == "'/b'"
+@pytest.mark.parametrize("name", [{"cluster": "default"}, {"secret": SECRET}])
+def test_named_nodes_share_a_broker(start, broker, name, monkeypatch):
+    monkeypatch.delenv("CRDTPUBSUB_CLUSTER")
+    options = {"broker": broker.url, **name}
+    assert_connected(start("old", **options), start("new", **options))
+
+
+def test_command_may_look_at_a_broker_without_a_name(start, broker, monkeypatch, capsys):
+    start("shop", broker=broker.url, name="web")
+    monkeypatch.delenv("CRDTPUBSUB_CLUSTER")
+    assert main(["peers", "--broker", broker.url, "--timeout", str(WAIT_S)]) == 0
+    assert "web" in capsys.readouterr().out
