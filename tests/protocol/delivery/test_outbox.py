@@ -40,7 +40,7 @@ def next_records(box: Outbox, frame_bytes: int, now: float) -> tuple[list[bytes]
 
 
 def age(waited_ms: int) -> bytes:
-    return encode_record(Age(waited_ms, 0))
+    return encode_record(Age(waited_ms))
 
 
 class SimulatedLink:

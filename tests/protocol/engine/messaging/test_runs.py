@@ -245,7 +245,7 @@ def test_frame_that_starts_with_a_long_push_inherits_nothing(earlier: str) -> No
     two, one = (batch(DEFAULT_SCOPE, "room", (b"1",) * count) for count in (2, 1))
     node.receive(frame_from(PEER, two, seq=2), 100, 0.3)
     if earlier == "age":
-        node.receive(frame_from(PEER, Age(40, 50), one, seq=3, published=2), 100, 0.3)
+        node.receive(frame_from(PEER, Age(40), one, seq=3, published=2), 100, 0.3)
     else:  # the sender repeats one of two, and then learns that the other has arrived
         node.receive(frame_from(PEER, one, seq=3, flags=RESENT), 100, 0.3)
     node.take()
