@@ -24,7 +24,7 @@ PIPE_SUFFIX: Final = ".pipe"
 """As long as ".sock", so that the path fits. Local discovery removes those of killed nodes."""
 
 GREETING: Final = b"crdtpubsub pipe 1"
-"""Names the version of the page and of the entries."""
+"""Names the version of the page. Each entry names its own."""
 
 RETRY_S: Final = 5.0
 

@@ -63,9 +63,6 @@ class Medium:
         self.network = Network(Random(self.rng.getrandbits(64)), weather)
         self.slots: list[Process] = []  # the newest process of each node, running or not
         self.processes: list[Process] = []  # all that have ever started
-        # Public aliases of two attributes.
-        self.dice = self.rng
-        self.lives = self.processes
         self.listening: dict[str, Process] = {}  # by endpoint
         self.vanished: set[int] = set()  # the hosts that do not even refuse a connection
         self.trace: list[str] | None = [] if trace else None

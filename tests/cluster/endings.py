@@ -24,7 +24,6 @@ ROUNDS_MAX: Final = 20
 LEAVE_UNREAD: Final = ("block", "collected")
 
 RETURNED: Final = r"(\d+) message\(s\) for .* are lost: their receiver had closed or left"
-NOT_RETURNED: Final = r"dropped (\d+) message\(s\) for .*, whose receiver had closed or left"
 UNREAD: Final = r"(\d+) job\(s\) or direct message\(s\) for .* were still unread"
 
 
