@@ -1164,8 +1164,8 @@ class ScopeBase:
             TimeoutError: fewer nodes answered; or the members of some have not arrived yet. `peers`
                 distinguishes the two. Or `state_dir` was not read in time.
             StorageError: `state_dir` cannot be read.
-            ConfigError: `count` is not an integer. Or a node of this cluster runs a release with
-                another wire version, and no call of `met` has returned on this node yet.
+            ConfigError: `count` is not an integer. Or this node has found a node of another wire
+                version in its cluster while it was starting, and that node still runs.
             ClosedError, ForkedError: the node is not running in this process.
 
         Cancelling this call changes nothing.

@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from crdtpubsub import Node
+from crdtpubsub import ConfigError, Node
 from crdtpubsub._api.for_integrations import runtime_of, with_round_trips
 from crdtpubsub._protocol.trips import START_TRIPS
 from crdtpubsub._util.concurrency.conditions import wait_until
@@ -54,6 +54,8 @@ async def wait_for_peers(node: Node, session: Session, *, needed: bool = True) -
         await node.met(0, timeout=round(max(0.0, until - monotonic()), 1))
     except TimeoutError as error:
         notify(f"the result may be incomplete: {error}")
+    except ConfigError:  # an operator needs the commands most during a failed upgrade
+        notify("the result lacks the nodes of another wire version")
     return max(0.0, until - monotonic())
 
 

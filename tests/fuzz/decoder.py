@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import is_dataclass
 from functools import cache
 from random import Random
 from typing import Any, get_type_hints
@@ -37,7 +36,7 @@ def check(value: Any) -> None:
             number: Any = held if kind is int else 0
             assert 0 <= number < 2**64, f"{name} is {number}"
         for part in held if isinstance(held, tuple) else (held,):
-            if isinstance(part, Struct) or is_dataclass(part):
+            if isinstance(part, Struct):
                 check(part)
 
 

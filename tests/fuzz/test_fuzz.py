@@ -70,7 +70,7 @@ def test_fuzzing_with_one_seed_is_repeatable() -> None:
 def _plant(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     match bug:
         case "a check that lets a list pass":
-            monkeypatch.setattr(decode, "_decode_record", _decode_echo_unchecked)
+            monkeypatch.setattr(decode, "_decode_records", _decode_echo_unchecked)
         case "it raises on a gap":
 
             def gap(*_args: object) -> None:
@@ -83,11 +83,11 @@ def _plant(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
             monkeypatch.setattr(MemberSet, "skip", _runaway)
 
 
-def _decode_echo_unchecked(packed: msgspec.Raw, checked=decode._decode_record) -> object:
-    match msgspec.msgpack.decode(packed):
-        case [int(kind), nonce] if kind == tag(Echo):
-            return Echo(nonce)
-    return checked(packed)
+def _decode_echo_unchecked(body: bytes, checked=decode._decode_records) -> object:
+    match msgspec.msgpack.decode(body):
+        case [[int(kind), nonce]] if kind == tag(Echo):
+            return (Echo(nonce),)
+    return checked(body)
 
 
 def _runaway(self: MemberSet, beyond: int) -> tuple[int, ...]:

@@ -69,8 +69,8 @@ from crdtpubsub._protocol.wire.payload import FITTING_CHARS, headers_fit
 CACHE_BYTES_MAX: Final = 16 * 1024 * 1024
 """The memory for decoded envelopes: about 30,000 with names of the usual length."""
 
-_TAG: Final = 36
-BATCH_PREFIX: Final = bytes((0x97, _TAG))
+BATCH_TAG: Final = 36
+BATCH_PREFIX: Final = bytes((0x97, BATCH_TAG))
 """The first bytes of every encoded batch: msgpack's header of an array of 7, and the tag."""
 
 _COLUMN: Final = Meta(max_length=BATCH_ROWS_MAX)
@@ -81,7 +81,7 @@ _Key = Annotated[bytes, Meta(max_length=KEY_BYTES_MAX)]
 _MessageKind = Annotated[int, Meta(ge=MESSAGE, le=OFFER)]
 
 
-class PackedBatch(Struct, tag=_TAG, array_like=True, forbid_unknown_fields=True):
+class PackedBatch(Struct, tag=BATCH_TAG, array_like=True, forbid_unknown_fields=True):
     """A `Batch` as it travels."""
 
     envelopes: Annotated[tuple[_PackedEnvelope, ...], _COLUMN]
@@ -90,6 +90,11 @@ class PackedBatch(Struct, tag=_TAG, array_like=True, forbid_unknown_fields=True)
     numbers: Annotated[tuple[U64, ...], _COLUMN]
     values: Annotated[tuple[U64, ...], _COLUMN]
     after: tuple[Delta, ...]
+
+    def __post_init__(self) -> None:
+        """This cannot wait for the other checks: a frame of empty maps would take 75 MB."""
+        if self.headers and len(self.headers) != len(self.payloads):
+            refuse("a batch needs headers for each message, or for none")
 
 
 _decode_envelope: Final = msgspec.msgpack.Decoder(
@@ -159,7 +164,7 @@ def read_columns(batch: PackedBatch) -> Columns:
     if not count or len(batch.envelopes) not in (1, count):
         refuse("a batch needs payloads, and one envelope for all or for each")
     if headers:
-        _check_headers(headers, count)
+        _check_headers(headers)
     if (numbers or values) and (len(numbers) != count or len(values) != count):
         refuse("a batch needs a number and a value for each message, or for none")
     envelopes = (*map(_cached_envelope, batch.envelopes),)
@@ -179,10 +184,8 @@ def read_columns(batch: PackedBatch) -> Columns:
     return envelopes, payloads, headers, numbers, values
 
 
-def _check_headers(column: tuple[dict[str, str], ...], count: int) -> None:
+def _check_headers(column: tuple[dict[str, str], ...]) -> None:
     """The limit of a value depends on its name, which an annotation cannot express."""
-    if len(column) != count:
-        refuse("a batch needs headers for each message, or for none")
     names_and_values = chain(*column, *map(dict.values, column))
     has_long_text = max(map(len, names_and_values), default=0) > FITTING_CHARS
     if has_long_text and not all(map(headers_fit, column)):

@@ -13,8 +13,8 @@ For the usual frame, a single batch, `Decoder.read` takes a shortcut: it returns
 builds no `Frame`.
 
 The memory that a body can claim is in proportion to its size: the decoder follows the annotations
-of the records, which are not recursive, and rejects an array that is longer than the input. It
-checks each record before it decodes the next.
+of the records, and rejects an array that is longer than the input. It must never skip a value, as
+for `Raw` or an unknown field: msgspec does that by recursion, which can overflow the stack.
 """
 
 from __future__ import annotations
@@ -53,10 +53,8 @@ in front of them, so that the result decodes as a body and needs no further copy
 _ONE_BATCH: Final = ONE_RECORD + BATCH_PREFIX
 """The first bytes of a body whose only record is a batch."""
 
-_Body = Annotated[tuple[msgspec.Raw, ...], msgspec.Meta(max_length=RECORDS_MAX)]
-_split_body: Final = msgspec.msgpack.Decoder[_Body](_Body).decode
-_Packed = Control | PackedBatch
-_decode_record: Final = msgspec.msgpack.Decoder[_Packed](_Packed).decode
+_Body = Annotated[tuple[Control | PackedBatch, ...], msgspec.Meta(max_length=RECORDS_MAX)]
+_decode_records: Final = msgspec.msgpack.Decoder[_Body](_Body).decode
 _decode_one_batch: Final = msgspec.msgpack.Decoder(tuple[PackedBatch]).decode
 
 Arrival = tuple[Origin, int, int, Columns]
@@ -162,7 +160,7 @@ def _refuse_size(size: int) -> NoReturn:
 def _decode_body(body: bytes | memoryview) -> tuple[Record, ...]:
     records: list[Record] = []
     payloads = 0
-    for record in map(_decode_record, _split_body(body)):
+    for record in _decode_records(body):
         if isinstance(record, PackedBatch):
             payloads += len(record.payloads)
             if payloads > RECORDS_MAX:

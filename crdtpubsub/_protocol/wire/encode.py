@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from struct import Struct
 from typing import Final
 
-from crdtpubsub._protocol.wire.batch import PackedBatch, packed_batch
+from crdtpubsub._protocol.wire.batch import BATCH_TAG, packed_batch
 from crdtpubsub._protocol.wire.envelope import pack_fields
 from crdtpubsub._protocol.wire.messages import MESSAGE, Batch, Chunk, Record, Row
 
@@ -29,11 +29,12 @@ def encode_record(record: Record) -> bytes:
 
 
 def encode_row(row: Row) -> bytes:
-    """Encode a `Batch` of one message without the cost of constructing the `Batch`."""
+    """Encode a batch of one message, without the cost of constructing a `PackedBatch`."""
     envelope, payload, headers, number, value = row
     is_plain = envelope.kind == MESSAGE  # a plain message has no number and no value
     return pack_fields(
-        PackedBatch(
+        (
+            BATCH_TAG,
             (envelope.packed,),
             (payload,),
             (headers,) if headers else (),

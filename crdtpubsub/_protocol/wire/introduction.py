@@ -10,37 +10,32 @@ from __future__ import annotations
 
 from typing import Final
 
+import msgpack
 import msgspec
 
 from crdtpubsub._protocol.wire.fields import check_endpoint, check_name
 from crdtpubsub._protocol.wire.header import HEADER_BYTES, read_version_and_sender
 from crdtpubsub._protocol.wire.messages import Introduction
 
-
-class _InfoStart(msgspec.Struct, array_like=True):
-    node: msgspec.Raw
-    name: str
-    endpoint: str
-
-
-class _HelloStart(msgspec.Struct, array_like=True, tag=1):
-    info: _InfoStart
-
-
-class _BodyStart(msgspec.Struct, array_like=True):
-    hello: _HelloStart
-
-
-_decode_start: Final = msgspec.msgpack.Decoder(_BodyStart).decode
+_HELLO: Final = 1
+_START_BYTES_MAX: Final = 1024
 
 
 def read_introduction(frame: bytes) -> Introduction | None:
     """Read a HELLO of any cluster and version. Return None for any other frame."""
     try:
         version, sender = read_version_and_sender(frame)
-        info = _decode_start(memoryview(frame)[HEADER_BYTES:]).hello.info
-        check_name("name of a node", info.name)
-        check_endpoint(info.endpoint)
+        body = msgpack.Unpacker(max_buffer_size=_START_BYTES_MAX)
+        body.feed(frame[HEADER_BYTES : HEADER_BYTES + _START_BYTES_MAX])
+        body.read_array_header()  # of the records
+        body.read_array_header()  # of the first one
+        if body.unpack() != _HELLO:
+            return None
+        body.read_array_header()  # of the node info
+        body.skip()  # the node id, which the header has too
+        name, endpoint = msgspec.convert((body.unpack(), body.unpack()), tuple[str, str])
+        check_name("name of a node", name)
+        check_endpoint(endpoint)
     except Exception:  # noqa: BLE001 - untrusted input can raise anything
         return None
-    return Introduction(version, sender, info.name, info.endpoint)
+    return Introduction(version, sender, name, endpoint)

@@ -7,7 +7,6 @@ from itertools import count
 
 from crdtpubsub._crdt.delta import PLAIN, Delta
 from crdtpubsub._crdt.marks import mark_of, marks_scope, read_marks
-from crdtpubsub._crdt.token import Writes
 from crdtpubsub._protocol.wire import messages as wire
 from crdtpubsub.names import DEFAULT_SCOPE
 
@@ -150,9 +149,9 @@ class Notation:
                 return self.names[value.node]
             case Delta():
                 return self._delta(value)
-            case Writes() if value.top == 1:  # this `top` asks for nothing
+            case wire.AskedWrites() if value.top == 1:  # this `top` asks for nothing
                 return self._owned(value, "top")
-            case Writes() | wire.DigestEntry():
+            case wire.AskedWrites() | wire.DigestEntry():
                 return self._owned(value)
             case str():
                 return self.names.get(value, value)

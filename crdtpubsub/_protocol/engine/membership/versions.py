@@ -28,6 +28,7 @@ class Versions:
         self._handshake = handshake
         self._refused_at: dict[NodeId, float] = {}
         self._has_met = False
+        self._refused_at_start: dict[str, None] = {}  # by endpoint
 
     def refuse(self, other: Introduction, now: float) -> None:
         """Handle a HELLO of another version."""
@@ -41,18 +42,21 @@ class Versions:
         if link is None or link.up:
             return
         link.on_other_version(reason)
+        dial = dial_of(other.endpoint)
+        is_starting = not self._has_met and cluster.doubts.get(dial) is not None
+        if is_starting:
+            put_bounded(self._refused_at_start, other.endpoint, None, cluster.config.peers_max)
         if link.connected:  # this node's HELLO is on its way, and no WELCOME will follow
-            cluster.doubts.stop_waiting(dial_of(other.endpoint))
+            cluster.doubts.stop_waiting(dial)
 
     def obstacles(self) -> list[str]:
-        """Describe the refused nodes that still run, unless this node has met its cluster.
+        """Describe the nodes that this one has refused while it was starting, and that still run.
 
         A new node would take its part of a split cluster for the whole. But a newcomer of another
         version must not make the calls of the running nodes fail.
         """
-        if self._has_met:
-            return []
-        return [link.other_version for link in self._cluster.links.values() if link.other_version]
+        links = filter(None, map(self._cluster.links.get, self._refused_at_start))
+        return [link.other_version for link in links if link.other_version]
 
     def check(self) -> None:
         """Raise `ConfigError` for the first of the `obstacles`."""
@@ -60,7 +64,9 @@ class Versions:
             raise ConfigError(obstacles[0])
 
     def on_met(self) -> None:
+        """End the start: `met` has returned, with an answer from each node that it has dialled."""
         self._has_met = True
+        self._refused_at_start.clear()
 
 
 def _describe(other: Introduction) -> str:

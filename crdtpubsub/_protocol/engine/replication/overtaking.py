@@ -25,13 +25,12 @@ from msgspec import Struct, field
 from crdtpubsub._crdt.delta import PLAIN, Delta, Extra
 from crdtpubsub._crdt.intervals import EMPTY, difference, from_seqs, top
 from crdtpubsub._crdt.memberset import MemberSet
-from crdtpubsub._crdt.token import Writes
 from crdtpubsub._protocol.engine.effects import Send
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.replication.antientropy import PARTIAL
 from crdtpubsub._protocol.engine.replication.backoff import REPEAT_BUSY_S
 from crdtpubsub._protocol.engine.replication.scopes import OpenScopes, ScopeState
-from crdtpubsub._protocol.wire.messages import Ask, Digest, Purpose, Seen
+from crdtpubsub._protocol.wire.messages import Ask, AskedWrites, Digest, Purpose, Seen
 from crdtpubsub._util.bounded import put_bounded
 from crdtpubsub.names import NodeId
 
@@ -123,7 +122,7 @@ class Overtaking:
 
     def _send(self, state: ScopeState, node_id: NodeId, question: _Question) -> None:
         joins = _first_joins(state.members, question, self._cluster.config.transfer_births)
-        writes = Writes(question.owner, question.top, EMPTY, EMPTY, ())
+        writes = AskedWrites(question.owner, question.top)
         self._send_ahead(node_id, Ask(state.scope, *question.key, (writes,), joins))
 
     def _send_ahead(self, node_id: NodeId, record: Ask | Seen) -> None:
