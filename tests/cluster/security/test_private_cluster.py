@@ -85,6 +85,7 @@ def test_imports():
     import crdtpubsub.testing
 
     modules = [module for name, module in sys.modules.items() if name.startswith("crdtpubsub")]
+    modules = [module for module in modules if hasattr(module, "__file__")]  # others serve pickles
     assert len(modules) > 1
     assert {type(module.__loader__).__name__ for module in modules} == {"SourceFileLoader"}
 """
