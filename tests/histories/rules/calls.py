@@ -24,8 +24,8 @@ def hang(history: History, outages: Outages) -> Violations:
     """Enforces the timeout of each call, and "Backpressure is bounded."
 
     failures.md, on full buffers: "Calls wait for room [...] up to their timeout or `resume_s`".
-    On overload: "`subscribe` waits for a slow peer for up to `resume_s`", and "Failure detection
-    takes up to eight times as long on a node that lacks CPU time", also in an outage.
+    On overload: "`subscribe` and `join` wait for a slow peer for up to `resume_s`", and "Failure
+    detection takes up to eight times as long on a node that lacks CPU time", also in an outage.
     """
     for call in history.calls():
         process, limit_s = call.process, call.called.limit_s

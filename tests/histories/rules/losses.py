@@ -45,8 +45,8 @@ class Miss:
 
 
 def silent_loss(history: History, outages: Outages) -> Violations:
-    """Enforces "You receive what is published after `subscribe` returns, even if your node has just
-    started. If a peer does not acknowledge the subscription, you may miss its messages, and your
+    """Enforces "You receive what is published after `subscribe` or `join` returns, even on a new
+    node. If a peer does not acknowledge the subscription, you may miss its messages, and your
     `on_gap` callback is called."
 
     "A process's first message reaches every subscriber that existed before the process started."
