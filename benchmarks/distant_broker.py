@@ -45,7 +45,7 @@ async def victim(pipe: Pipe, url: str, library: str) -> None:
     """Report the duration of `start`, and keep a member until the kill."""
     import_module(f"crdtpubsub._transport.broker.{library}")
     began_at = monotonic()
-    async with Node(broker=url, cluster="default") as node:
+    async with Node(broker=url, cluster="default", wait_for_peers=False) as node:
         start_s = monotonic() - began_at
         async with node.subscribe(CHANNEL):
             pipe.send(start_s)

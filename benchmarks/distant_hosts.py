@@ -78,7 +78,9 @@ async def measure(broker: Any, round_trip_s: float, repeat: int) -> dict[str, fl
     ):
         echoing = asyncio.create_task(echo(near))
         for _ in steps(range(repeat), "run"):
-            await time_calls(near, Node(broker=route.url, cluster="default"), stopwatch)
+            await time_calls(
+                near, Node(broker=route.url, cluster="default", wait_for_peers=False), stopwatch
+            )
         echoing.cancel()
     return stopwatch.medians()
 

@@ -72,14 +72,18 @@ SCRIPTS: Final = {
     "asyncio": (
         "from crdtpubsub import Node",
         """async def main():
-    async with Node() as node:
+    async with Node(wait_for_peers=False) as node:
         await node.publish('room', text)
 asyncio.run(main())""",
     ),
-    "blocking": ("from crdtpubsub import SyncNode", "SyncNode.shared().publish('room', text)"),
+    "blocking": (
+        "from crdtpubsub import SyncNode",
+        "SyncNode.shared(wait_for_peers=False).publish('room', text)",
+    ),
     "sharded": (
         "from crdtpubsub import SyncNode",
-        "with SyncNode() as node:\n    node.scope('large', sharded=True).publish('room', text)",
+        """with SyncNode(wait_for_peers=False) as node:
+    node.scope('large', sharded=True).publish('room', text)""",
     ),
     "cli": ("from crdtpubsub.cli.__main__ import main", "sys.exit(main(['pub', 'room', text]))"),
     "django": (_DJANGO, "async_to_sync(ChannelLayer().group_send)('room', {'text': text})"),
@@ -127,7 +131,7 @@ async def subscriber(pipe: Pipe, cluster: str, subscribers: int, repeat: int) ->
 async def script(pipe: Pipe, cluster: str) -> None:
     """Publish one message, and report the time of each step."""
     began_at = monotonic()
-    async with Node(cluster=cluster) as node:
+    async with Node(cluster=cluster, wait_for_peers=False) as node:
         times = {"started": monotonic()}
         await node.publish(CHANNEL, "hello")
         times["published"] = monotonic()

@@ -208,7 +208,7 @@ class Fleet:
             sleep(IDLE_S)
             idle_share = (self._cpu_s_of_a_node() - cpu_s) / (monotonic() - began_at)
             figures["node_percent"] = 100 * idle_share
-        script = SyncNode(secret=SECRET, config=self._config, **self._options)
+        script = SyncNode(secret=SECRET, config=self._config, wait_for_peers=False, **self._options)
         with self.step("a script") as figures:
             began_at, own_s = monotonic(), cpu_seconds(os.getpid())
             with script:

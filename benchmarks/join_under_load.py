@@ -109,7 +109,9 @@ async def newcomer(pipe: Pipe, endpoint: str, memberships: int, switch_ms: float
     before = rss_bytes()
     turns = TurnTimer()
     started_at, cpu_at = monotonic(), process_time()
-    async with Node("tcp://127.0.0.1:*", seeds=[endpoint], name="newcomer") as node:
+    async with Node(
+        "tcp://127.0.0.1:*", seeds=[endpoint], name="newcomer", wait_for_peers=False
+    ) as node:
         client = node.client("me", max_pending=1)
         quiet, loaded = TimedJoiner(client), TimedJoiner(client)
         async with asyncio.timeout(ARRIVED_S):

@@ -94,7 +94,7 @@ class Backend(BroadcastBackend):
         """Start nothing; `Broadcast.connect` does."""
         check_node(node, (Node, Scope), options)
         self._given = node
-        self._options = options
+        self._options: dict[str, Any] = options | {"wait_for_peers": False}  # `connect` waits
         self._channels: dict[str, str] = {}  # the quoted name -> the application's name
         self._has_subscribed = False
         self._unheard = False  # the last message reached nobody; `_check_isolation` has yet to run

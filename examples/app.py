@@ -57,7 +57,6 @@ async def main() -> None:
         asyncio.TaskGroup() as tasks,
     ):
         tasks.create_task(work(jobs))
-        await node.met(0)  # before it is ready, fetch the lasting channels from the old instances
         server = await asyncio.start_server(partial(probe, node), host, port)
         with closing(server):  # `async with` would wait for idle connections
             printing = tasks.create_task(print_members(node))

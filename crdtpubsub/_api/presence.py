@@ -26,6 +26,7 @@ async def wait_until_met(runtime: Runtime, count: int, timeout: float | None) ->
     if type(count) is not int or count < 0:
         raise ConfigError(f"count must be a non-negative integer, got {short_repr(count)}")
     catch_up = CatchUp(runtime.dispatcher)
+    new_scopes = runtime.readiness.new_scopes.copy()  # the wait may not cover a later one
     # This wait raises only for the state directory. It leaves the number of linked peers in
     # `links`, and the peers whose members are still missing in `differing`.
     await run_steps(runtime, catch_up.met(count, timeout))
@@ -38,6 +39,7 @@ async def wait_until_met(runtime: Runtime, count: int, timeout: float | None) ->
     if catch_up.differing:
         names = _names(runtime, catch_up.differing)
         raise TimeoutError(f"the members of {names} have not arrived within {timeout:g} s")
+    runtime.readiness.on_met(new_scopes)
     return tuple(peer for peer in peers_of(runtime) if peer.linked)
 
 

@@ -39,6 +39,7 @@ from crdtpubsub._api.grace import GraceReader
 from crdtpubsub._api.joining import Joining, JoinOptions
 from crdtpubsub._api.patterns import read_patterns, warn_of_wildcards
 from crdtpubsub._api.presence import no_peers_hint, wait_until_converged, wait_until_met
+from crdtpubsub._api.readiness import block_until_ready, wait_for_discovery
 from crdtpubsub._api.sending import APPEND_COST_BYTES, BURST_BYTES, Sending
 from crdtpubsub._api.suspending import remove, run_steps, run_steps_within, wait_for_round
 from crdtpubsub._api.types import Address, Member, Peer, Stats, check_recipient, stats_of
@@ -85,6 +86,7 @@ class ScopeBase:
         self._runtime = runtime
         self._scope_name = scope
         self._views = views
+        self._new_scopes = runtime.readiness.new_scopes
         self._append = runtime.publisher.append
         self._joining = Joining(runtime, scope)
         self._sending = Sending(runtime, scope)
@@ -376,7 +378,7 @@ class ScopeBase:
         The list is local, eventually consistent and cached, so reading it is usually cheap, even
         after small changes. Like `count`, this call first merges pending joins and leaves from
         the other nodes of this host. That can be slow beside busy threads;
-        `Config(pipe_peers_max=0)` avoids it. On a node that has just started, call `met` first.
+        `Config(pipe_peers_max=0)` avoids it.
 
         Args:
             channel: the channel. If it does not exist, the list is empty.
@@ -385,6 +387,8 @@ class ScopeBase:
                 node had received: a node that started after the failure has none of them. Members
                 that left, or whose node was closed, are never returned.
         """
+        if self._scope_name in self._new_scopes:
+            block_until_ready(self._runtime)
         if include_down:
             return self._views.members_with_down(channel)
         # A shortcut: return the cached list without any check. The cache has only valid names, and
@@ -402,6 +406,8 @@ class ScopeBase:
 
     def count(self, channel: str) -> int:
         """Return the number of members of `channel`, on all reachable nodes."""
+        if self._scope_name in self._new_scopes:
+            block_until_ready(self._runtime)
         return self._views.count(channel)
 
     def channels(self, prefix: str = "") -> tuple[str, ...]:
@@ -413,6 +419,8 @@ class ScopeBase:
             prefix: return only names that start with this string.
         """
         check_prefix(prefix)
+        if self._scope_name in self._new_scopes:
+            block_until_ready(self._runtime)
         return self._views.channels(prefix)
 
     def local_channels(self, prefix: str = "") -> tuple[str, ...]:
@@ -1060,13 +1068,16 @@ class ScopeBase:
 
         runtime.status.check()
         runtime.status.check_can_wait()
+        began_at = monotonic()
+        if runtime.readiness.is_required and not await wait_for_discovery(runtime, timeout):
+            raise TimeoutError(f"the members of the other nodes have not arrived in {timeout} s")
         # This bell rings whenever the members of the channel change.
         bell = runtime.lookups.begin_waiting(self._scope_name, channel)
         try:
             await wait_until(
                 bell,
                 enough,
-                timeout_s=timeout,
+                timeout_s=None if timeout is None else began_at + timeout - monotonic(),
                 timeout_message=lambda: (
                     f"{channel!r} has {views.count(channel)} members "
                     f"after {timeout} s, not {short_repr(count)}{no_peers_hint(runtime)}"
@@ -1137,8 +1148,8 @@ class ScopeBase:
     async def met(self, count: int = 1, *, timeout: float | None = None) -> tuple[Peer, ...]:
         """Wait for peer discovery: until this node is connected to its peers and has their members.
 
-        Right after `start` a node knows no others, so call this before you read `members`, `count`
-        or `channels`. Publishing does not need it. On one host it takes about 20 ms, and
+        `start` has waited as `met(0)` does, so call this to wait for nodes that start later, or
+        after `wait_for_peers=False`. On one host discovery takes about 20 ms, and
         between hosts about twenty round trips. An unresponsive node delays only the first call: by
         a second with local discovery, and otherwise by up to the peer timeout (4 s). A warning then
         names that node, and `peers` lists it with `linked=False` if other nodes know it.

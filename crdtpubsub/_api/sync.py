@@ -46,6 +46,9 @@ from crdtpubsub.names import NodeId
 C = TypeVar("C", bound=type)
 T = TypeVar("T")
 
+SHARED_WAIT_MAX_S: Final = 1.0
+"""How long `SyncNode.shared` waits for peers. Celery kills a child that needs 4 s to start."""
+
 _REPLACED: Final = (
     ("`node = await Node.shared()`", "`node = SyncNode.shared()`"),
     ("so does `SyncNode.shared()`", "so does `Node.shared()` in asyncio code"),
@@ -796,6 +799,7 @@ class SyncNode(SyncScopeBase):
         codec: Codec | None = None,
         broker: str | None = FROM_ENV,
         state_dir: str | os.PathLike[str] | None = FROM_ENV,
+        wait_for_peers: bool = True,
     ) -> None:
         """Configure a node; `start` or `with` starts it. The arguments are those of `Node`.
 
@@ -814,14 +818,16 @@ class SyncNode(SyncScopeBase):
             codec=codec,
             broker=broker,
             state_dir=state_dir,
+            wait_for_peers=wait_for_peers,
         )
         self._twin_of(node)
 
     @classmethod
     def shared(cls, **options: Unpack[NodeOptions]) -> Self:
         """Blocking version of `Node.shared`."""
+        node = run(Node._get_shared(options, SHARED_WAIT_MAX_S))  # noqa: SLF001
         # Skip `__init__`, which would create another node.
-        return cls.__new__(cls)._twin_of(run(Node.shared(**options)))  # noqa: SLF001
+        return cls.__new__(cls)._twin_of(node)  # noqa: SLF001
 
     @staticmethod
     def set_shared_codec(codec: Codec | None) -> None:

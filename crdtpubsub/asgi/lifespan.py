@@ -23,7 +23,7 @@ async def node_lifespan(_app: object, /) -> AsyncIterator[None]:
     """Start `Node.shared()` with the server, and close it at shutdown.
 
     Use `FastAPI(lifespan=node_lifespan)` or `Starlette(lifespan=node_lifespan)`, or enter
-    `async with node_lifespan(app):` first in your own lifespan. Peer discovery then begins
+    `async with node_lifespan(app):` first in your own lifespan. Peer discovery then ends
     before the first request, and a wrong setting stops the server at its start. FastAPI runs the
     lifespans of included routers inside this one.
 

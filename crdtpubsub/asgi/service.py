@@ -60,7 +60,7 @@ class BrowserService:
 
     async def started(self) -> Node | Scope:
         """Return the node, and start the shared one at the first call."""
-        return await Node.shared() if self.given is None else self.given
+        return await Node.shared(wait_for_peers=False) if self.given is None else self.given
 
     async def node(self) -> Node | Scope:
         """Return the node once it knows the members of the others."""

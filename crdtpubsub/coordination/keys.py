@@ -43,8 +43,7 @@ def owner(
     reconnects, and loses them when it leaves, drains or is hidden. If all members are hidden,
     `publish` holds the messages for those that reconnect.
 
-    Like `members`, this does not wait and sends nothing. On a node that has just started, call
-    `met` first; in a sharded scope, `wait_for` or `watch`.
+    Like `members`, this reads the local list. In a sharded scope, call `wait_for` or `watch` first.
 
     Args:
         node: a node or a scope, asyncio or blocking.

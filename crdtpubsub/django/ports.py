@@ -13,6 +13,7 @@ PORTS: Final = 256
 
 async def shared_node(options: dict[str, Any]) -> Node:
     """Return the node of this process. If its port is taken, it listens on the next free one."""
+    options = options | {"wait_for_peers": False}  # each call of the layer has its own wait
     try:
         return await Node.shared(**options)
     except BindError as error:

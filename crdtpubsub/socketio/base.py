@@ -174,7 +174,8 @@ class Base(IndexedManager):
         self.json = json or getattr(self, "json", default_json)  # python-socketio 5.16.0 has none
         # The node or scope that the application has passed; for a blocking one, the one it wraps.
         self._given: Any = None if node is None else asyncio_version(node)
-        self._options = options
+        # A write-only manager needs no members, and the others wait for them in `_open`.
+        self._options: dict[str, Any] = options | {"wait_for_peers": False}
         self._listens = False
         self._state: NodeState | None = None  # `_start` sets it, and `initialize` resets it
         self._sessions = Sessions()

@@ -14,7 +14,6 @@ from examples.registry.discovery import instances
 
 
 def list_fleet(node: SyncNode) -> None:
-    node.met(0)  # logs a warning for a process that does not answer
     for member in sorted(instances(node, "greeter"), key=lambda each: each.id):
         print(f"{member.id}: version {member.meta['version']}, load {member.meta['load']}")
 

@@ -10,5 +10,5 @@ def post_worker_init(_worker: object) -> None:
     # An import at the top would run in the master, and a reload would keep the old code.
     from examples.registry.web import live_settings  # noqa: PLC0415
 
-    SyncNode.shared().met(0)
+    SyncNode.shared()
     live_settings()

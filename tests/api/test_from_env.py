@@ -179,10 +179,13 @@ async def test_seed_port_leads_to_the_new_workers_after_a_reload() -> None:
     first = free_port(count=32)
     bind, config = f"tcp://127.0.0.1:{first}-{first + 31}", Config(discovery_interval_s=0.1)
     seeds = [f"tcp://127.0.0.1:{first}"]
-    async with Node(bind) as old, Node(bind, seeds=seeds, config=config) as new:
+    async with (
+        Node(bind, wait_for_peers=False) as old,
+        Node(bind, seeds=seeds, config=config, wait_for_peers=False) as new,
+    ):
         await new.client("c").join("room")
         await old.close()
-        async with Node(seeds=seeds) as visitor:
+        async with Node(seeds=seeds, wait_for_peers=False) as visitor:
             (member,) = await visitor.wait_for("room", timeout=WAIT_S)
             assert member.node == new.id
 
@@ -204,6 +207,7 @@ async def test_successor_on_the_seed_port_reaches_the_other_workers(bind: str) -
             seeds=[f"tcp://127.0.0.1:{first}"],
             insecure=True,
             config=Config(discovery_interval_s=1000),
+            wait_for_peers=False,
         )
 
     async with worker() as old, worker() as server, server.subscribe("news") as news:

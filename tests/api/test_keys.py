@@ -196,7 +196,7 @@ async def test_first_calls_of_a_new_node_reach_the_owners_in_order(kind: str, fi
         workers = await hire(homes, None if first == "publish" else "workers")
         await homes[0].wait_for("jobs", len(workers), timeout=WAIT_S)
         jobs = [[key, step] for step in range(1 if "blocking" in kind else 5) for key in KEYS[:12]]
-        async with create_node(kind, seeds=[homes[0].node.endpoint]) as node:
+        async with create_node(kind, seeds=[homes[0].node.endpoint], wait_for_peers=False) as node:
             new = scope_of(kind, node)
             if first == "request":
                 tasks = [asyncio.create_task(answer(worker)) for worker in workers.values()]

@@ -83,7 +83,10 @@ async def test_node_with_no_secret_at_all_is_refused_and_one_side_logs_why(
 ) -> None:
     """The side that reads the other's greeting first hangs up, and only that side knows why."""
     reasons = ("the other side uses a secret", "the other side uses no secret")
-    async with Node(secret=SECRET) as inside, Node(seeds=[inside.endpoint]) as outside:
+    async with (
+        Node(secret=SECRET) as inside,
+        Node(seeds=[inside.endpoint], wait_for_peers=False) as outside,
+    ):
         await until(lambda: any(reason in caplog.text for reason in reasons))
         await until(lambda: outside.stats().counters["transport_handshakes_failed"] > 0)
         assert inside.peers() == outside.peers() == ()
@@ -104,7 +107,9 @@ def test_node_without_the_secret_is_refused_and_both_log_why(
     async def scenario() -> None:
         async with Node(name="inside", secret=there) as inside:
             await inside.client("ann").join("room")
-            async with Node(name="outside", secret=here, seeds=[inside.endpoint]) as outside:
+            async with Node(
+                name="outside", secret=here, seeds=[inside.endpoint], wait_for_peers=False
+            ) as outside:
                 events = outside.events()
                 await outside.client("eve").join("room")
                 await until(lambda: "outside: handshake_failed" in caplog.text)

@@ -33,7 +33,7 @@ async def next_line() -> str:
 
 async def publisher(name: str) -> None:
     """Broadcast from the start. After a line on stdin, also send jobs to each host's worker."""
-    async with Node.from_env() as node:
+    async with Node.from_env(wait_for_peers=False) as node:
         begun = asyncio.Event()
 
         async def read_stdin() -> None:
@@ -61,7 +61,7 @@ async def worker(host: str) -> None:
             say("got", what=message.data)
 
     async with (
-        Node.from_env() as node,
+        Node.from_env(wait_for_peers=False) as node,
         node.subscribe(f"jobs-{host}", queue="workers") as jobs,
         node.subscribe("news") as news,
         asyncio.TaskGroup() as tasks,
@@ -87,14 +87,17 @@ async def candidate() -> None:
             await asyncio.sleep(0.01)
         say("ready")
 
-    async with Node.from_env() as node, Election(node, "cron") as election:
+    async with Node.from_env(wait_for_peers=False) as node, Election(node, "cron") as election:
         tasks = [asyncio.create_task(x) for x in (election.run(lead), until_decided(election))]
         await next_line()
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def responder(name: str) -> None:
-    async with Node.from_env() as node, node.subscribe("all", name, id=name) as messages:
+    async with (
+        Node.from_env(wait_for_peers=False) as node,
+        node.subscribe("all", name, id=name) as messages,
+    ):
         say("ready")
         ended = asyncio.create_task(next_line())
         ended.add_done_callback(lambda _: asyncio.ensure_future(messages.close()))
@@ -149,7 +152,7 @@ async def browser(user: str) -> None:
             await page.until(lambda: len(page.frames) > shown)  # noqa: B023
             say("frame", what=page.frames[shown][3], online=sorted(page.online))
 
-    async with Node.from_env() as node:
+    async with Node.from_env(wait_for_peers=False) as node:
         async with served(Channels(authorize, node=node)) as port, browser(port) as page:
             await page.join("room:1")
             say("ready", online=sorted(page.online))
@@ -165,21 +168,21 @@ async def moderator(user: str) -> None:
     async def authorize(_join: object) -> None:
         return None
 
-    async with Node.from_env() as node:
+    async with Node.from_env(wait_for_peers=False) as node:
         sockets = Channels(authorize, node=node)
         say("listed", online=sorted(await sockets.presences("room:1")))
         await sockets.remove("room:1", user)
 
 
 async def keeper() -> None:
-    async with Node.from_env() as node, Streams(node):
+    async with Node.from_env(wait_for_peers=False) as node, Streams(node):
         say("ready")
         await next_line()
 
 
 async def stream_writer() -> None:
     async with (
-        Node.from_env() as node,
+        Node.from_env(wait_for_peers=False) as node,
         Streams(node, keep_copies=False) as streams,
         streams.writer("answer") as writer,
     ):
@@ -188,14 +191,17 @@ async def stream_writer() -> None:
 
 
 async def stream_reader() -> None:
-    async with Node.from_env() as node, Streams(node, keep_copies=False) as streams:
+    async with (
+        Node.from_env(wait_for_peers=False) as node,
+        Streams(node, keep_copies=False) as streams,
+    ):
         say("read", what=[entry.data[0] async for entry in streams.read("answer")])
 
 
 async def rq_job() -> None:
     """Publish, and end as the process of an RQ job does."""
     os.environ["RQ_JOB_ID"] = "1"
-    node = await Node.from_env().start()
+    node = await Node.from_env(wait_for_peers=False).start()
     await node.publish("all", "from a job")
     os._exit(0)
 

@@ -43,7 +43,7 @@ class Child:
     def __init__(self, options: dict[str, Any]) -> None:
         config = Config(**options.pop("config", {}))
         self.first = options.pop("first", None)  # channel and data, to publish right at the start
-        self.node = Node(config=config, **options)
+        self.node = Node(config=config, wait_for_peers=False, **options)
         self.clients: dict[str, Client] = {}
         self.exits: dict[str, list[list[str]]] = {}
         self.messages: dict[str, list[object]] = {}

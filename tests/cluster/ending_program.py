@@ -35,7 +35,7 @@ class Program:
 
     def start(self, log_path, is_sharded, options):
         logging.basicConfig(filename=log_path, format="%(message)s")
-        self.node = SyncNode(name=self.name, **options)
+        self.node = SyncNode(name=self.name, wait_for_peers=False, **options)
         self.noting = threading.Thread(target=self._note, args=[self.node.events()], daemon=True)
         self.noting.start()
         self.node.start()

@@ -26,7 +26,8 @@ from crdtpubsub import *
 
 def start(config={}, **options):
     global node
-    node = started.enter_context(SyncNode(name=name, config=Config(**config), **options))
+    new = SyncNode(name=name, config=Config(**config), wait_for_peers=False, **options)
+    node = started.enter_context(new)
 
 def stop():
     started.close()

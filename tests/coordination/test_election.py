@@ -590,7 +590,7 @@ async def test_new_candidate_outwaits_the_lease_of_a_node_that_does_not_answer()
     async with (
         local_nodes(1) as [paused],
         stalled(paused),
-        Node() as new,
+        Node(wait_for_peers=False) as new,
         Election(new, "cron") as election,
     ):
         with pytest.raises(TimeoutError):

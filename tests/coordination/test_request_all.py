@@ -126,7 +126,10 @@ async def test_node_that_has_just_started_asks_all_members(kind: str, theirs: st
         clients = [scope.client(scope.node.name) for scope in workers]
         for client in clients:
             await client.join("work")
-        async with echoing(*clients), create_node(kind, seeds=[workers[0].node.endpoint]) as node:
+        async with (
+            echoing(*clients),
+            create_node(kind, seeds=[workers[0].node.endpoint], wait_for_peers=False) as node,
+        ):
             results = await ask_all(scope_of(kind, node), "work", 1, timeout=WAIT_S)
         assert summary(results) == {"n0": 1, "n1": 1, "n2": 1}
 
@@ -138,7 +141,11 @@ async def test_node_whose_members_are_unknown_is_reported_and_hides_no_other(kin
         ann = await joined(healthy, "ann", "work")
         await joined(paused, "bob", "work")
         seeds = [healthy.node.endpoint]
-        async with echoing(ann), stalled(paused.node), create_node(kind, seeds=seeds) as node:
+        async with (
+            echoing(ann),
+            stalled(paused.node),
+            create_node(kind, seeds=seeds, wait_for_peers=False) as node,
+        ):
             scope = scope_of(kind, node)
             with pytest.raises(TimeoutError, match=r"incomplete.*; nothing was sent"):
                 await request_all(scope, "empty", 1, timeout=0.05)

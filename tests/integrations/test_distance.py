@@ -185,7 +185,7 @@ async def test_open_writer_is_known_to_all_although_its_node_had_a_backlog() -> 
 async def test_rq_job_that_ends_at_once_waits_for_its_acknowledgement() -> None:
     async with AsyncExitStack() as stack:
         (bind, line), (job_bind, job_line) = [await distant_address(stack) for _ in range(2)]
-        node = await stack.enter_async_context(Node(bind, advertise=line))
+        node = await stack.enter_async_context(Node(bind, advertise=line, wait_for_peers=False))
         reader = await joined(node, "reader", "events")
         job = await asyncio.create_subprocess_exec(
             *(*python(), "-c", RQ_JOB, job_bind, job_line, line),

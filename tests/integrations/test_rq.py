@@ -39,20 +39,20 @@ import asyncio, threading, time
 from crdtpubsub import Address, Node, SyncNode
 from tests.support.internals import core_of
 
-preloaded = SyncNode.from_env()
+preloaded = SyncNode.from_env(wait_for_peers=False)
 
 def to_address(address):
-    SyncNode.shared().send(Address.parse(address), "to_address")
+    SyncNode.shared(wait_for_peers=False).send(Address.parse(address), "to_address")
 
 def in_scope(_):
-    SyncNode.shared().scope("shop").publish("events", "in_scope")
+    SyncNode.shared(wait_for_peers=False).scope("shop").publish("events", "in_scope")
 
 def without_waiting(_):
-    SyncNode.shared().met()
-    SyncNode.shared().publish_nowait("events", "without_waiting")
+    SyncNode.shared(wait_for_peers=False).met()
+    SyncNode.shared(wait_for_peers=False).publish_nowait("events", "without_waiting")
 
 def stalled(_):
-    node = SyncNode.shared()
+    node = SyncNode.shared(wait_for_peers=False)
     node.met()
     is_locked = threading.Event()
 
@@ -68,7 +68,7 @@ def own_node(_):
     preloaded.start().scope("shop").publish("events", "own_node")
 
 async def coroutine(_):
-    await (await Node.shared()).scope("shop").publish("events", "coroutine")
+    await (await Node.shared(wait_for_peers=False)).scope("shop").publish("events", "coroutine")
 """
 
 BURST: Final = """
@@ -79,17 +79,17 @@ os.environ.pop("RQ_JOB_ID", None)  # as with RQ 2, whichever version is installe
 
 def report(job):
     for step in range(20):
-        SyncNode.shared().publish("progress", [job, step, bytes(100_000)])
+        SyncNode.shared(wait_for_peers=False).publish("progress", [job, step, bytes(100_000)])
 """
 
 REMOVALS: Final = """
 from crdtpubsub import Address, SyncNode
 
 def leave(address):
-    SyncNode.shared().leave("room", Address.parse(address))
+    SyncNode.shared(wait_for_peers=False).leave("room", Address.parse(address))
 
 def del_channel(_):
-    SyncNode.shared().del_channel("room")
+    SyncNode.shared(wait_for_peers=False).del_channel("room")
 """
 
 
@@ -133,7 +133,7 @@ def test_messages_of_short_jobs_arrive(kind, transport, tmp_path, monkeypatch) -
 def test_send_scopes_own_nodes_and_coroutines_deliver(tmp_path) -> None:
     with (
         Broker("redis") as broker,
-        SyncNode() as node,
+        SyncNode(wait_for_peers=False) as node,
         node.scope("shop").subscribe("events") as events,
         worker(broker, tmp_path, OTHER_CALLS) as run,
     ):
@@ -146,7 +146,7 @@ def test_send_scopes_own_nodes_and_coroutines_deliver(tmp_path) -> None:
 def test_messages_of_spawned_jobs_arrive(tmp_path) -> None:
     with (
         Broker("redis") as broker,
-        SyncNode() as node,
+        SyncNode(wait_for_peers=False) as node,
         node.subscribe("progress") as progress,
         worker(broker, tmp_path, BURST, "SpawnWorker") as run,
     ):
@@ -166,7 +166,7 @@ def test_finished_job_is_no_crash(transport, worker_class, tmp_path, monkeypatch
         if transport == "broker":
             monkeypatch.setenv("CRDTPUBSUB_BROKER", broker.url)
         with (
-            SyncNode.from_env() as node,
+            SyncNode.from_env(wait_for_peers=False) as node,
             node.client() as client,
             worker(broker, tmp_path, OTHER_CALLS, worker_class) as run,
         ):
@@ -179,8 +179,8 @@ def test_job_says_goodbye_although_another_peer_is_silent(tmp_path, monkeypatch)
     with Broker("redis") as broker:
         monkeypatch.setenv("CRDTPUBSUB_BROKER", broker.url)
         with (
-            SyncNode.from_env() as node,
-            SyncNode.from_env() as silent,
+            SyncNode.from_env(wait_for_peers=False) as node,
+            SyncNode.from_env(wait_for_peers=False) as silent,
             worker(broker, tmp_path, OTHER_CALLS) as run,
         ):
             node.met(timeout=WAIT_S)
@@ -198,7 +198,7 @@ def test_job_says_goodbye_although_its_node_stalls_for_a_second(tmp_path, monkey
     with Broker("redis") as broker:
         monkeypatch.setenv("CRDTPUBSUB_BROKER", broker.url)
         with (
-            SyncNode.from_env(config=PATIENT) as node,
+            SyncNode.from_env(config=PATIENT, wait_for_peers=False) as node,
             worker(broker, tmp_path, OTHER_CALLS) as run,
         ):
             events = node.events()
@@ -209,7 +209,7 @@ def test_job_says_goodbye_although_its_node_stalls_for_a_second(tmp_path, monkey
 def test_removals_of_short_jobs_take_effect(tmp_path) -> None:
     with (
         Broker("redis") as broker,
-        SyncNode() as node,
+        SyncNode(wait_for_peers=False) as node,
         node.client() as client,
         worker(broker, tmp_path, REMOVALS) as run,
     ):
@@ -260,11 +260,11 @@ def job_warnings(caplog) -> list[str]:
 @pytest.mark.slow
 def test_job_waits_once_for_a_stalled_peer_and_always_for_the_others(waits, caplog) -> None:
     with (
-        SyncNode(name="stalled") as stalled,
+        SyncNode(name="stalled", wait_for_peers=False) as stalled,
         stalled.subscribe("events") as late,
-        SyncNode() as healthy,
+        SyncNode(wait_for_peers=False) as healthy,
         healthy.subscribe("events") as events,
-        SyncNode() as job,
+        SyncNode(wait_for_peers=False) as job,
     ):
         job.wait_for("events", 2, timeout=WAIT_S)
         patience_s = 2 * job.config.suspicion_min_s(1)
@@ -288,7 +288,7 @@ def test_job_waits_once_for_a_stalled_peer_and_always_for_the_others(waits, capl
 def test_job_waits_at_most_once_for_an_unreachable_cluster(option, waits, caplog) -> None:
     port = free_port()
     address = f"redis://127.0.0.1:{port}" if option == "broker" else [f"tcp://127.0.0.1:{port}"]
-    with SyncNode(cluster="shop", **{option: address}) as job:
+    with SyncNode(cluster="shop", wait_for_peers=False, **{option: address}) as job:
         for number in range(20):
             job.publish("events", number)
         assert sum(waits) < 3 * job.config.suspicion_min_s(1)

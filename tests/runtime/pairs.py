@@ -86,7 +86,9 @@ class Newcomer:
 async def newcomer(
     kind: str, others: list[Any], seed: str = "", config: Config = PATIENT
 ) -> AsyncIterator[Newcomer]:
-    node = create_node(kind, seeds=[seed or others[0].node.endpoint], config=config)
+    node = create_node(
+        kind, seeds=[seed or others[0].node.endpoint], config=config, wait_for_peers=False
+    )
     async with AsyncExitStack() as stack, AsyncExitStack() as stalls:
         for other in others:
             await stalls.enter_async_context(stalled(other.node))

@@ -27,12 +27,14 @@ async def test_new_node_waits_for_the_peers_that_it_has_yet_to_discover(how):
         await node.synced(timeout=timeout)
 
     async with nodes(2) as (seed, other):
-        async with Node("tcp://127.0.0.1:*", seeds=[seed.endpoint]) as new:
+        async with Node("tcp://127.0.0.1:*", seeds=[seed.endpoint], wait_for_peers=False) as new:
             await join(new, WAIT_S)
             assert seed.count("room") == other.count("room") == 1
         async with Node("tcp://127.0.0.1:*") as paused:
             with core_of(paused).lock:
-                async with Node("tcp://127.0.0.1:*", seeds=[paused.endpoint]) as new:
+                async with Node(
+                    "tcp://127.0.0.1:*", seeds=[paused.endpoint], wait_for_peers=False
+                ) as new:
                     with pytest.raises(NotSeenError, match="has not answered") as caught:
                         await join(new, 0.1)
             assert [*caught.value.missing] == [paused.endpoint]

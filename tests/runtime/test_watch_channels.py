@@ -189,7 +189,7 @@ async def test_first_item_of_a_new_node_has_the_channels_of_its_peers(monkeypatc
         await old.client().join("joined")
         for number in range(1000):
             await old.add_channel(f"lasting-{number}", outlives_node=True)
-        async with Node("tcp://127.0.0.1:*", seeds=[old.endpoint]) as new:
+        async with Node("tcp://127.0.0.1:*", seeds=[old.endpoint], wait_for_peers=False) as new:
             assert await anext(new.watch_channels()) == added(*old.channels())
 
 
@@ -448,7 +448,7 @@ async def test_get_times_out_and_the_watch_continues(kind, method):
 async def test_timeout_includes_the_wait_of_a_new_node(method):
     with socket.create_server(("127.0.0.1", 0)) as seed:
         seeds = [f"tcp://127.0.0.1:{seed.getsockname()[1]}"]
-        async with Node("tcp://127.0.0.1:*", seeds=seeds) as node:
+        async with Node("tcp://127.0.0.1:*", seeds=seeds, wait_for_peers=False) as node:
             with pytest.raises(TimeoutError, match="still waiting for the other nodes"):
                 await getattr(node, method)().get(timeout=0.01)
 

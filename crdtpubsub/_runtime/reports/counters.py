@@ -366,7 +366,7 @@ _WARNINGS: Final = {
         "subscriber may have missed messages."
     ),
     "peer_behind": "Times that a peer stayed over 5 s behind the messages of this node for 15 s.",
-    "met_incomplete": "Times that `met` returned without a further node that has not answered.",
+    "met_incomplete": "Times that peer discovery ended without a node that has not answered.",
     "pipe_revoked": (
         "Times that this node could not apply the changes in its pipe, and fetched them instead."
     ),

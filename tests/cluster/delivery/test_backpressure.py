@@ -352,7 +352,7 @@ async def starting_beside(worker):
     """Yield a new node that knows `worker`, while another seed accepts and stays silent."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
         seeds = [worker.endpoint, f"tcp://127.0.0.1:{silent.getsockname()[1]}"]
-        async with Node(ANY_PORT, seeds=seeds) as node:
+        async with Node(ANY_PORT, seeds=seeds, wait_for_peers=False) as node:
             yield node
             silent.close()
 

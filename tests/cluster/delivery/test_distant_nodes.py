@@ -26,6 +26,7 @@ async def start(stack, *seeds):
         advertise=advertised.endpoint,
         seeds=seeds,
         secret="a secret for distant nodes only",
+        wait_for_peers=False,
     )
     return await stack.enter_async_context(node), alias.endpoint
 

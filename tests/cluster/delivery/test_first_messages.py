@@ -52,7 +52,7 @@ async def test_messages_of_a_script_arrive_in_call_order(kind):
         address = Address.parse(worker.ask("str(worker.address)"))
         for keys in ([None] * 3, ["a", "b", "c"], [None, "a", None]):
             for to in ("room", address):
-                async with Node(**options) as script:
+                async with Node(wait_for_peers=False, **options) as script:
                     for job, key in enumerate(keys):
                         await script.publish("jobs", job, key=key)
                     await (script.publish if to == "room" else script.send)(to, "done")
@@ -76,7 +76,7 @@ async def test_calls_wait_for_members_also_in_the_instant_when_a_dial_ends(kind,
             would_wait.append(runtime.is_learning(DEFAULT_SCOPE))
 
     with running_worker(kind) as (worker, options):
-        script = Node(**options)
+        script = Node(wait_for_peers=False, **options)
         monkeypatch.setattr(Doubts, "resolve", finish_and_look)
         async with script:
             await script.publish("jobs", "job", key=1)
@@ -93,8 +93,8 @@ async def test_first_message_reaches_a_node_that_redials_a_restarted_seed(queue,
     endpoint = f"tcp://127.0.0.1:{port}"
     async with (
         Line(port) as line,
-        Node(endpoint, seeds=[endpoint]) as seed,
-        Node(seeds=[line.endpoint]) as reader,
+        Node(endpoint, seeds=[endpoint], wait_for_peers=False) as seed,
+        Node(seeds=[line.endpoint], wait_for_peers=False) as reader,
         reader.subscribe("news", queue=queue, on_gap=lambda: gaps.append(1)) as news,
     ):
         await settled(reader)
@@ -102,7 +102,10 @@ async def test_first_message_reaches_a_node_that_redials_a_restarted_seed(queue,
         line.silence()
         # On a busy machine the reader may need longer than the default, and would get a gap.
         monkeypatch.setattr(discovery, "SEED_START_S", 3 * WAIT_S)
-        async with Node(endpoint, seeds=[endpoint]), Node(seeds=[endpoint]) as new:
+        async with (
+            Node(endpoint, seeds=[endpoint], wait_for_peers=False),
+            Node(seeds=[endpoint], wait_for_peers=False) as new,
+        ):
             await new.publish("news", "first")
             await new.met(timeout=WAIT_S)
             await asyncio.sleep(
@@ -131,13 +134,13 @@ async def test_new_nodes_that_find_only_each_other_keep_their_messages(kind):
         async with AsyncExitStack() as stack:
             with worker.paused():
                 first = await stack.enter_async_context(
-                    Node(name="first", config=config, **options)
+                    Node(name="first", config=config, wait_for_peers=False, **options)
                 )
                 await publish(first)
                 await asyncio.sleep(discovery.patience_s(config) + 0.2)
                 if kind == "seeds":
                     options = {"seeds": [first.endpoint]}
-                second = Node(name="second", config=config, **options)
+                second = Node(name="second", config=config, wait_for_peers=False, **options)
                 await publish(await stack.enter_async_context(second))
                 await asyncio.sleep(0.5)
             received = worker.read(4)
@@ -151,7 +154,8 @@ async def test_nodes_that_start_together_get_all_messages_of_each_other(kind):
     async with AsyncExitStack() as stack:
         first, others = stack.enter_context(network(kind))
         started = [
-            await stack.enter_async_context(Node(**x)) for x in (others, others, first, others)
+            await stack.enter_async_context(Node(wait_for_peers=False, **x))
+            for x in (others, others, first, others)
         ]
         rooms = await asyncio.gather(
             *[stack.enter_async_context(node.subscribe("room")) for node in started]
@@ -173,9 +177,9 @@ async def test_nodes_that_start_with_their_seed_and_reach_it_in_turn_lose_nothin
     async with Line(port) as line:
         await line.refuse()
         async with (
-            Node(seeds=[line.endpoint], name="slow") as slow,
-            Node(endpoint, seeds=[endpoint]),
-            Node(seeds=[endpoint], name="quick") as quick,
+            Node(seeds=[line.endpoint], name="slow", wait_for_peers=False) as slow,
+            Node(endpoint, seeds=[endpoint], wait_for_peers=False),
+            Node(seeds=[endpoint], name="quick", wait_for_peers=False) as quick,
             slow.subscribe("quick") as from_quick,
             quick.subscribe("slow") as from_slow,
         ):
@@ -199,7 +203,9 @@ async def test_request_times_out_while_the_seed_is_silent():
     with running_worker("seeds") as (worker, options):
         async with AsyncExitStack() as stack:
             with worker.paused():
-                node = await stack.enter_async_context(Node(config=config, **options))
+                node = await stack.enter_async_context(
+                    Node(config=config, wait_for_peers=False, **options)
+                )
                 for wait_s in (timeout, 0.1):  # across the end of the wait for a seed, and after it
                     calls = [node.request("jobs", 0, key=x, timeout=wait_s) for x in (None, "k")]
                     for error in await asyncio.gather(*calls, return_exceptions=True):
@@ -218,7 +224,7 @@ async def test_request_times_out_while_the_seed_is_silent():
 @async_test
 async def test_jobs_arrive_although_their_new_scope_is_closed_at_once(sharded):
     with running_worker("seeds", f"node.scope('work', sharded={sharded})") as (worker, options):
-        async with Node(**options) as node:
+        async with Node(wait_for_peers=False, **options) as node:
             for _ in range(4):  # the first time on a new node
                 scope = node.scope("work", sharded=sharded)
                 for job in range(10):
@@ -237,7 +243,10 @@ async def test_jobs_of_a_closed_scope_for_a_stalled_peer_are_reported(suspicion_
     # With these settings the worker does not assume a gap because of its own pause.
     with running_worker("local", "node.scope('work')", config=NO_SUSPICION) as (worker, options):
         address = Address.parse(worker.ask("str(worker.address)"))
-        async with Node(config=config, **options) as node, node.events() as events:
+        async with (
+            Node(config=config, wait_for_peers=False, **options) as node,
+            node.events() as events,
+        ):
             await settled(node)
             with worker.paused():
                 scope = node.scope("work")
@@ -269,7 +278,7 @@ async def test_first_jobs_of_a_sharded_channel_outlast_a_pause_of_the_worker(kin
     with running_worker(kind, "node.scope('work', sharded=True)") as (worker, options):
         for channel in calls:
             worker.run(f"worker.join({channel!r}, queue='workers')")
-        async with Node(**options) as node:
+        async with Node(wait_for_peers=False, **options) as node:
             scope = node.scope("work", sharded=True)
             await settled(node)
             await scope.converged(timeout=WAIT_S)
@@ -291,7 +300,10 @@ async def test_first_sharded_member_list_of_a_new_node_is_whole(call):
             client = owner.scope("chat", sharded=True).client(owner.name)
             await client.join("room", wait="all", timeout=WAIT_S)
         for seed in owners:
-            async with Node(seeds=[seed.endpoint]) as node, asyncio.timeout(WAIT_S):
+            async with (
+                Node(seeds=[seed.endpoint], wait_for_peers=False) as node,
+                asyncio.timeout(WAIT_S),
+            ):
                 chat = node.scope("chat", sharded=True)
                 if call == "wait_for":
                     members = await chat.wait_for("room", 0)
@@ -304,10 +316,10 @@ async def test_first_sharded_member_list_of_a_new_node_is_whole(call):
 @pytest.mark.parametrize("step_s", [-0.3, -1.5, -3600, 3600])
 @async_test
 async def test_step_of_the_wall_clock_loses_no_first_message(step_s, monkeypatch):
-    async with Node() as worker, worker.subscribe("news") as news:
+    async with Node(wait_for_peers=False) as worker, worker.subscribe("news") as news:
         plain = time.time
         monkeypatch.setattr(time, "time", lambda: plain() + step_s)
-        async with Node() as script:
+        async with Node(wait_for_peers=False) as script:
             await script.publish("news", "first")
             assert (await news.get(timeout=WAIT_S)).data == "first"
             (peer,) = await script.met(timeout=WAIT_S)

@@ -74,7 +74,10 @@ async def test_first_message_arrives_on_a_new_node_in_a_new_scope(kind, sharded)
                 await there.publish(channel, job)
                 assert (await messages.get(timeout=WAIT_S)).data == job
 
-    async with nodes(2) as (seed, other), Node(BIND, seeds=[seed.endpoint]) as new:
+    async with (
+        nodes(2) as (seed, other),
+        Node(BIND, seeds=[seed.endpoint], wait_for_peers=False) as new,
+    ):
         here, there = new.scope("s", sharded=sharded[0]), other.scope("s", sharded=sharded[1])
         await asyncio.gather(*map(user, range(4)))
 
@@ -82,7 +85,10 @@ async def test_first_message_arrives_on_a_new_node_in_a_new_scope(kind, sharded)
 @pytest.mark.slow
 @pytest.mark.usefixtures("patient")
 def test_first_message_reaches_a_blocking_subscriber():
-    with publisher() as (worker, endpoint, _), SyncNode(BIND, seeds=[endpoint]) as node:
+    with (
+        publisher() as (worker, endpoint, _),
+        SyncNode(BIND, seeds=[endpoint], wait_for_peers=False) as node,
+    ):
         for job in range(50):
             with node.subscribe(f"job.{job}") as messages:
                 worker.send_command(f"job.{job}", job)
@@ -223,9 +229,9 @@ def test_blocking_subscribe_that_stops_waiting_for_its_own_node_gives_a_gap(monk
 def test_frozen_local_node_delays_the_first_calls_briefly_and_is_logged_once(caplog):
     with (
         private_cluster(),
-        SyncNode.from_env() as frozen,
+        SyncNode.from_env(wait_for_peers=False) as frozen,
         io_thread_busy(frozen),
-        SyncNode.from_env(config=PATIENT) as node,
+        SyncNode.from_env(config=PATIENT, wait_for_peers=False) as node,
     ):
         node.subscribe("a", on_gap=lambda: None).close()
         for _ in range(3):

@@ -29,12 +29,12 @@ def resolve(*records):
 
 def node(bind, *seeds):
     config = Config(discovery_interval_s=0.1)
-    return SyncNode(bind, seeds=seeds, insecure=True, config=config)
+    return SyncNode(bind, seeds=seeds, insecure=True, config=config, wait_for_peers=False)
 
 def other_host(bind, *seeds):
     program = (
         "import sys; from crdtpubsub import SyncNode\\n"
-        f"with SyncNode({bind!r}, seeds={seeds}, insecure=True):\\n"
+        f"with SyncNode({bind!r}, seeds={seeds}, insecure=True, wait_for_peers=False):\\n"
         "    print(flush=True); sys.stdin.read()"
     )
     command = ["ip", "netns", "exec", "other", sys.executable, "-c", program]

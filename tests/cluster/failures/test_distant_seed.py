@@ -19,7 +19,9 @@ async def test_first_burst_may_exceed_the_replay_log(caplog):
         Line(port, round_trip_s=0.3) as line,
         Node(f"tcp://127.0.0.1:{port}", advertise=line.endpoint) as seed,
         seed.subscribe("news") as news,
-        Node("tcp://127.0.0.1:*", seeds=[line.endpoint], config=config) as script,
+        Node(
+            "tcp://127.0.0.1:*", seeds=[line.endpoint], config=config, wait_for_peers=False
+        ) as script,
     ):
         for number in range(40):
             await script.publish("news", [number, bytes(100_000)])

@@ -13,7 +13,9 @@ from tests.support.coroutines import async_test
 async def test_killed_process_is_down_and_its_successor_a_new_peer() -> None:
     async with Cluster() as cluster:
         a = await cluster.start("a")
-        async with Node(name="here", seeds=[a.endpoint], insecure=True) as here:
+        async with Node(
+            name="here", seeds=[a.endpoint], insecure=True, wait_for_peers=False
+        ) as here:
             events = here.events()
 
             async def next_notice() -> Notice:

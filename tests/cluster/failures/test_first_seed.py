@@ -25,7 +25,7 @@ def seed_address(monkeypatch):
 @pytest.mark.slow
 @async_test
 async def test_calls_whose_timeout_is_shorter_than_the_wait_succeed(seed_address, caplog):
-    async with Node(seed_address, seeds=[seed_address]) as seed:
+    async with Node(seed_address, seeds=[seed_address], wait_for_peers=False) as seed:
         worker = await joined(seed, "worker", "jobs")
         assert (await seed.publish("jobs", 1, confirm=2.0)).complete
         assert (await seed.publish("jobs", 2, key="k", confirm=2.0)).complete
@@ -42,7 +42,7 @@ async def test_calls_whose_timeout_is_shorter_than_the_wait_succeed(seed_address
 
 @async_test
 async def test_flush_uses_its_whole_timeout_for_nodes_that_may_redial(seed_address):
-    async with Node(seed_address, seeds=[seed_address]) as seed:
+    async with Node(seed_address, seeds=[seed_address], wait_for_peers=False) as seed:
         await seed.publish("news", 1)
         began_at = monotonic()
         await seed.flush(timeout=SEED_REDIAL_S + 0.3)

@@ -32,7 +32,7 @@ SCANNING = replace(PATIENT, discovery_interval_s=0.01)
 PEER = """
 import sys
 from crdtpubsub import SyncNode
-with SyncNode() as node, node.subscribe("peer"):
+with SyncNode(wait_for_peers=False) as node, node.subscribe("peer"):
     sys.stdin.read()
 """
 
@@ -57,10 +57,11 @@ def audit(event, arguments):
 
 sys.addaudithook(audit)
 broker = sys.argv[1] or None
-with SyncNode(name="a", broker=broker, config=Config(discovery_interval_s=0.01)) as node:
+config = Config(discovery_interval_s=0.01)
+with SyncNode(name="a", broker=broker, config=config, wait_for_peers=False) as node:
     runtime = runtime_of(node_of(node))
     watched.add("crdtpubsub-a")
-    with SyncNode(broker=broker) as other, other.subscribe("room") as room:
+    with SyncNode(broker=broker, wait_for_peers=False) as other, other.subscribe("room") as room:
         watched.add("MainThread")
         node.wait_for("room", timeout=30)
         node.publish("room", 1)
@@ -95,7 +96,7 @@ from tests.support.waiting import wait_until
 scans, finish = [], Scanner._finish
 Scanner._finish = lambda *arguments: scans.append(finish(*arguments))
 limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-with SyncNode(config=Config(discovery_interval_s=0.01)):
+with SyncNode(config=Config(discovery_interval_s=0.01), wait_for_peers=False):
     resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
     scans.clear()
     wait_until(lambda: len(scans) > 2)
@@ -166,7 +167,7 @@ async def test_dials_do_not_wait_for_the_disk(stalled):
         await until_piped(a)
         pipes = runtime_of(a).addresses.pipes
         with stalled():
-            async with Node("tcp://127.0.0.1:*", seeds=[a.endpoint]) as late:
+            async with Node("tcp://127.0.0.1:*", seeds=[a.endpoint], wait_for_peers=False) as late:
                 await late.met(2, timeout=WAIT_S)
                 await exchange(late, a)
             pipes.close(b.endpoint)
@@ -179,7 +180,10 @@ async def test_dials_do_not_wait_for_the_disk(stalled):
 @pytest.mark.parametrize("during_stall", ["pause", "resume"])
 @async_test
 async def test_lack_of_descriptors_does_not_wait_for_the_disk(stalled, monkeypatch, during_stall):
-    async with local_nodes(1, PATIENT) as (a,), Node("tcp://127.0.0.1:*", seeds=[a.endpoint]) as b:
+    async with (
+        local_nodes(1, PATIENT) as (a,),
+        Node("tcp://127.0.0.1:*", seeds=[a.endpoint], wait_for_peers=False) as b,
+    ):
         await until(lambda: [peer.linked for peer in (*a.peers(), *b.peers())] == [True, True])
         pauses = during_stall == "pause"
         free_fds = [*range(accept.FILES_LOW)] if pauses else [9]
@@ -217,7 +221,7 @@ async def test_stall_right_after_a_scan_has_restored_files_delays_nothing(
         with stalled():
             has_stalled.set()
             await until(lambda: "was deleted, and is restored" in caplog.text)
-            async with Node("tcp://127.0.0.1:*", seeds=[a.endpoint]) as late:
+            async with Node("tcp://127.0.0.1:*", seeds=[a.endpoint], wait_for_peers=False) as late:
                 await late.met(1, timeout=WAIT_S)
                 await exchange(late, a)
 
@@ -227,7 +231,7 @@ async def test_stall_right_after_a_scan_has_restored_files_delays_nothing(
 async def test_start_and_close_do_not_block_the_event_loop(stalled):
     async with local_nodes(3, SCANNING) as (a, b, leaving):
         with stalled():
-            starting = asyncio.create_task(Node().start())
+            starting = asyncio.create_task(Node(wait_for_peers=False).start())
             closing = asyncio.create_task(leaving.close())
             await until(lambda: len(a.peers()) == 1)
             await until_scan_was_due(a, b)
@@ -250,7 +254,7 @@ async def test_close_waits_for_the_scan_and_leaves_nothing(monkeypatch):
         released.wait(WAIT_S)
         prepare(entry)
 
-    async with Node(config=SCANNING) as node:
+    async with Node(config=SCANNING, wait_for_peers=False) as node:
         directory = socket_of(node).parent
         monkeypatch.setattr(LocalEntry, "prepare", prepare_slowly)
         await until(lambda: scans)

@@ -51,7 +51,7 @@ def remove_ipv6():
         sys.exit({CANNOT_SET_UP})
 
 def node(bind, *seeds, **options):
-    return SyncNode(bind, seeds=seeds, insecure=True, **options)
+    return SyncNode(bind, seeds=seeds, insecure=True, wait_for_peers=False, **options)
 
 def is_waiting(node):
     return node._node._runtime.lookups.unanswered_dials()

@@ -51,7 +51,7 @@ import asyncio, json, os, signal, sys
 from crdtpubsub import ClosedError, DrainError, Node
 
 async def main():
-    node = Node(name="publisher", seeds=["{seed}"])
+    node = Node(name="publisher", seeds=["{seed}"], wait_for_peers=False)
     await node.start()
     await node.wait_for("room", timeout=20)
     stop = asyncio.Event()
@@ -203,7 +203,10 @@ def test_blocking_worker_drains_from_its_signal_handler(prelude, jobs):
 
 def test_drain_in_the_background_logs_what_was_not_acknowledged(caplog):
     bind = f"tcp://127.0.0.1:{free_port()}"
-    with script(READER.format(bind=bind)) as reader, SyncNode(seeds=[bind]) as node:
+    with (
+        script(READER.format(bind=bind)) as reader,
+        SyncNode(seeds=[bind], wait_for_peers=False) as node,
+    ):
         node.wait_for("room", timeout=20)
         suspend(reader.pid)
         node.publish("room", 1)
@@ -217,7 +220,7 @@ from crdtpubsub import SyncNode
 
 libc = ctypes.PyDLL(None)  # its calls keep the GIL, so the I/O thread is paused too
 sys.setswitchinterval(100)  # and after the pause, this thread runs first
-with SyncNode(seeds=["{seed}"]) as node:
+with SyncNode(seeds=["{seed}"], wait_for_peers=False) as node:
     node.wait_for("jobs", timeout=20)
     libc.write(1, b"ready\\n", 6)
     libc.getchar()

@@ -160,7 +160,7 @@ def test_new_node_waits_until_the_other_process_has_free_files(
         assert poor.stdin is not None
         assert poor.stdout is not None
         there = poor.stdout.readline().strip()
-        with SyncNode(*bind, name="newcomer", seeds=[there]):
+        with SyncNode(*bind, name="newcomer", seeds=[there], wait_for_peers=False):
             began_s, before_s = time.monotonic(), cpu_s(poor.pid)
             time.sleep(WATCHED_S)  # the measured interval
             share = (cpu_s(poor.pid) - before_s) / (time.monotonic() - began_s)

@@ -37,7 +37,7 @@ import asyncio, os, signal, sys, threading
 from crdtpubsub import Node
 
 async def main():
-    async with Node(name="leaver", seeds=["{seed}"], insecure=True) as node:
+    async with Node(name="leaver", seeds=["{seed}"], insecure=True, wait_for_peers=False) as node:
         stop = asyncio.Event()
         {handler}
         await node.client("c").join("room")
@@ -133,7 +133,7 @@ def child(node, seed, results):
         return
 
     async def joins():
-        async with Node(seeds=[seed]) as mine:
+        async with Node(seeds=[seed], wait_for_peers=False) as mine:
             await mine.wait_for("room", timeout=20)
             results.put("joined")
 
@@ -195,7 +195,7 @@ async def main():
     while os.getppid() == parent:  # a test that was killed leaves nobody behind
         async with (
             Node(name="a", cluster=alone) as a,
-            Node(name="b", cluster=alone, seeds=[a.endpoint]) as b,
+            Node(name="b", cluster=alone, seeds=[a.endpoint], wait_for_peers=False) as b,
         ):
             async with a.subscribe("room") as messages:
                 await b.wait_for("room")

@@ -39,11 +39,11 @@ async def test_first_snapshot_has_the_members_of_all_nodes(transport, monkeypatc
             await node.scope("later").client(user.upper()).join("room", wait="all")
 
         def read_blocking():
-            with SyncNode(**options) as new:
+            with SyncNode(wait_for_peers=False, **options) as new:
                 return next(new.watch()).members
 
         assert ids(await asyncio.to_thread(read_blocking)) == ["ann", "bob"]
-        async with Node(**options) as new:
+        async with Node(wait_for_peers=False, **options) as new:
             assert ids((await anext(new.watch("room", grace_s=5))).members) == ["ann", "bob"]
             assert ids((await anext(new.scope("later").watch("room"))).members) == ["ANN", "BOB"]
 
@@ -65,7 +65,7 @@ async def test_silent_seed_delays_only_the_first_watch(monkeypatch):
     began_at = time.monotonic()
     with socket.create_server(("127.0.0.1", 0)) as seed:
         seeds = [f"tcp://127.0.0.1:{seed.getsockname()[1]}"]
-        async with Node("tcp://127.0.0.1:*", seeds=seeds) as node:
+        async with Node("tcp://127.0.0.1:*", seeds=seeds, wait_for_peers=False) as node:
             assert (await asyncio.wait_for(anext(node.watch("room")), WAIT_S)).members == ()
             assert time.monotonic() - began_at >= 1.0
             async with asyncio.timeout(0):  # it would cancel a read that suspends
@@ -76,7 +76,7 @@ async def test_silent_seed_delays_only_the_first_watch(monkeypatch):
 async def test_watch_ends_if_its_node_closes_before_the_first_snapshot():
     with socket.create_server(("127.0.0.1", 0)) as seed:
         seeds = [f"tcp://127.0.0.1:{seed.getsockname()[1]}"]
-        async with Node("tcp://127.0.0.1:*", seeds=seeds) as node:
+        async with Node("tcp://127.0.0.1:*", seeds=seeds, wait_for_peers=False) as node:
             reading = asyncio.ensure_future(anext(node.watch("room"), "ended"))
             await asyncio.sleep(0)
         assert await reading == "ended"

@@ -27,7 +27,7 @@ with SyncNode(broker={url!r}) as node:
 SCRIPT = """
 from crdtpubsub import SyncNode
 
-with SyncNode(broker={url!r}) as node:
+with SyncNode(broker={url!r}, wait_for_peers=False) as node:
     node.{call}
 print("ready")
 """

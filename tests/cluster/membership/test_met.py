@@ -39,7 +39,7 @@ def subscribers() -> Iterator[dict[str, tuple[str, subprocess.Popen[str]]]]:
         )
         assert process.stdout is not None
         running[name] = process.stdout.readline().strip(), process
-    with SyncNode(seeds=[running["ann"][0]]) as node:
+    with SyncNode(seeds=[running["ann"][0]], wait_for_peers=False) as node:
         node.wait_for("room", 3, timeout=WAIT_S)
     yield running
     for _, process in running.values():
@@ -50,7 +50,7 @@ def subscribers() -> Iterator[dict[str, tuple[str, subprocess.Popen[str]]]]:
 def test_met_returns_when_every_seed_has_refused() -> None:
     with SyncNode("tcp://127.0.0.1:*") as gone:
         seed = gone.endpoint
-    with SyncNode(seeds=[seed]) as node:
+    with SyncNode(seeds=[seed], wait_for_peers=False) as node:
         assert node.met(0, timeout=WAIT_S) == ()
         with pytest.raises(TimeoutError):
             node.met(timeout=0.05)
@@ -63,7 +63,7 @@ def test_met_discovers_all_peers_through_one_seed(
     subscribers: dict[str, tuple[str, subprocess.Popen[str]]],
 ) -> None:
     for _ in range(5):
-        with SyncNode(seeds=[subscribers["bob"][0]]) as node:
+        with SyncNode(seeds=[subscribers["bob"][0]], wait_for_peers=False) as node:
             assert {peer.name for peer in node.met(timeout=WAIT_S)} == {"ann", "bob", "cat"}
             assert node.publish("room", "hello", confirm=WAIT_S).members == 3
 

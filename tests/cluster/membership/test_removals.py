@@ -172,13 +172,13 @@ async def test_closing_node_warns_of_each_scope_and_passes_pending_removals_on(c
 @async_test
 async def test_new_node_removes_members_after_its_first_messages(kind, sharded, caplog):
     with network(kind) as (first, others):
-        async with Node(**first) as server:
+        async with Node(wait_for_peers=False, **first) as server:
             chat = server.scope("chat", sharded=sharded)
             for call in ("del_channel", "leave", "leave_many"):
                 reader, worker = chat.client(), chat.client()
                 await reader.join("room")
                 await worker.join("room", queue="workers")
-                async with Node(**others) as script:
+                async with Node(wait_for_peers=False, **others) as script:
                     with core_of(server).lock:  # a node that has heard of the group would refuse
                         there = script.scope("chat", sharded=sharded)
                         there.publish_nowait("room", "first")
@@ -213,7 +213,9 @@ async def test_new_node_removes_what_it_knows_and_warns_of_a_silent_node(caplog)
     async with cluster(config=QUICK) as (chat, owner, _):
         bob = await joined(chat, "bob", "room")
         with owner.paused():
-            async with Node(seeds=[chat.node.endpoint], config=Config(**QUICK)) as script:
+            async with Node(
+                seeds=[chat.node.endpoint], config=Config(wait_for_peers=False, **QUICK)
+            ) as script:
                 removing = asyncio.create_task(script.scope("chat").del_channel("room"))
                 assert await bob.get(timeout=WAIT_S) == Exit("room", "removed")
                 assert not removing.done()
@@ -228,13 +230,13 @@ async def test_new_node_removes_what_it_knows_and_warns_of_a_silent_node(caplog)
 @async_test
 async def test_new_node_warns_of_an_owner_that_was_hidden_before_it_started(kind, caplog):
     with network(kind) as (first, others), Remote("owner") as owner:
-        async with Node(config=Config(**QUICK), **first) as node:
+        async with Node(config=Config(**QUICK), wait_for_peers=False, **first) as node:
             owner.start(config=QUICK, **others)
             owner.run("join('room')")
             await node.wait_for("room", timeout=WAIT_S)
             with owner.paused():
                 await until(lambda: is_hidden(node, "owner"))
-                async with Node(config=Config(**QUICK), **others) as script:
+                async with Node(config=Config(**QUICK), wait_for_peers=False, **others) as script:
                     assert await script.del_channel("room") == 0
     assert warnings_in(caplog) == ["removal_incomplete"]
     assert "owner" in next(x for x in caplog.messages if "removal_incomplete" in x)
@@ -289,7 +291,7 @@ async def test_token_precedes_its_message_from_a_new_node(sharded):
     async with cluster(sharded=sharded) as (chat, reader, _):
         assert reader.ask("len(chat.wait_for('users', 0, timeout=10))") == 0
         reader.send_command(USERS)
-        async with Node(seeds=[chat.node.endpoint]) as new:
+        async with Node(seeds=[chat.node.endpoint], wait_for_peers=False) as new:
             there = new.scope("chat", sharded=sharded)
             await there.client("after").join("users")
             await there.publish("room", "changed", after=there.token())

@@ -45,6 +45,7 @@ async def mixed_scopes(network: ProxyNetwork, full: str = "third") -> AsyncItera
                 seeds=[other.endpoint for other in proxies if other is not proxy],
                 name=proxy.name,
                 config=CONFIG,
+                wait_for_peers=False,
             )
             network.knows(node.id, proxy.name)
             await stack.enter_async_context(node)

@@ -29,9 +29,9 @@ SECRET = "a secret of more than 16 characters"
 async def test_rejected_connection_is_reported_with_its_reason(
     ours: dict[str, Any], theirs: dict[str, Any], words: str
 ) -> None:
-    async with Node("tcp://127.0.0.1:*", **ours) as here:
+    async with Node("tcp://127.0.0.1:*", wait_for_peers=False, **ours) as here:
         events = here.events()
-        async with Node(seeds=[here.endpoint], **theirs) as stranger:
+        async with Node(seeds=[here.endpoint], wait_for_peers=False, **theirs) as stranger:
             async with asyncio.timeout(WAIT_S):
                 async for notice in events:
                     if isinstance(notice, Rejected):

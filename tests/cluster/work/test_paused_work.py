@@ -176,11 +176,11 @@ async def test_receipts_for_a_hidden_worker_say_what_arrives(start_worker):
 async def test_new_node_spreads_its_first_jobs_and_requests(start_worker, sharded):
     for _ in range(3):
         start_worker(sharded)
-    async with Node() as observer:
+    async with Node(wait_for_peers=False) as observer:
         observed = observer.scope("work", sharded=sharded)
         await observed.wait_for("jobs", 3, timeout=WAIT_S)
         for how in ("publish", "request") * 2:
-            async with Node() as node:
+            async with Node(wait_for_peers=False) as node:
                 scope = node.scope("work", sharded=sharded)
                 if how == "request":
                     # A worker that replies sooner rightly gets more, so none replies until the end.

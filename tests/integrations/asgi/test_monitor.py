@@ -205,7 +205,7 @@ async def test_node_logs_a_removal(caplog):
 
 @async_test
 async def test_first_event_of_a_script_is_logged_if_it_finds_no_page(caplog):
-    async with Node(), Node() as script:
+    async with Node(wait_for_peers=False), Node(wait_for_peers=False) as script:
         await Channels(by_token, node=script).publish("user:Ann", {})
     assert re.search("no page is in 'user:Ann'|the event for 'user:Ann' goes to all", caplog.text)
 

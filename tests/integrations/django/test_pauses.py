@@ -43,7 +43,7 @@ pytestmark = [pytest.mark.net, pytest.mark.usefixtures("backend")]
 @asynccontextmanager
 async def new_process(**config: object) -> AsyncIterator[ChannelLayer]:
     """Yield a layer on a node that has just started."""
-    async with Node() as node:
+    async with Node(wait_for_peers=False) as node:
         yield new_layer(node=node, **config)  # type: ignore[arg-type]
 
 

@@ -68,7 +68,7 @@ async def test_seed_that_never_answers(fault: str, cause: str, caplog) -> None:
             "cluster": {"cluster": "shop"},
         }[fault]
         options = {"seeds": [seed.endpoint], "secret": SECRET, **wrong}
-        async with Node(BIND, name="apart", **options) as node:
+        async with Node(BIND, name="apart", wait_for_peers=False, **options) as node:
             await until(lambda: cause in "".join(warnings_after(node, caplog, 1000)))
             assert warnings_after(node, caplog, 999) == []
             [warning] = warnings_after(node, caplog, 1000, 9000)
@@ -79,7 +79,7 @@ async def test_seed_that_never_answers(fault: str, cause: str, caplog) -> None:
 @async_test
 async def test_running_node_warns_by_itself(caplog, monkeypatch) -> None:
     monkeypatch.setattr(isolation, "PATIENCE_S", 0)
-    node = Node(BIND, seeds=[seed := f"tcp://127.0.0.1:{free_port()}"])
+    node = Node(BIND, seeds=[seed := f"tcp://127.0.0.1:{free_port()}"], wait_for_peers=False)
     events = node.events()
     async with node:
         await until(lambda: "no seed answers" in caplog.text)
@@ -90,7 +90,9 @@ async def test_running_node_warns_by_itself(caplog, monkeypatch) -> None:
 async def test_listener_warns_of_a_wrong_secret_once_it_has_started(caplog, monkeypatch) -> None:
     async with (
         Node(BIND, secret=SECRET, name="seed") as seed,
-        Node(BIND, secret="another secret of a cluster", seeds=[seed.endpoint]),
+        Node(
+            BIND, secret="another secret of a cluster", seeds=[seed.endpoint], wait_for_peers=False
+        ),
     ):
         await until(lambda: seed.stats().counters["noted_key_refused"])
         assert "seed: " not in caplog.text
@@ -100,7 +102,7 @@ async def test_listener_warns_of_a_wrong_secret_once_it_has_started(caplog, monk
 
 @async_test
 async def test_unresolved_seed_is_no_warning_until_the_node_closes_without_it(caplog) -> None:
-    async with Node(BIND, seeds=["tcp://nowhere:7400"]) as node:
+    async with Node(BIND, seeds=["tcp://nowhere:7400"], wait_for_peers=False) as node:
         await until(lambda: node.stats().counters["noted_unresolved"])
     (warning,) = caplog.messages
     assert "closed without reaching a seed" in warning
@@ -110,7 +112,9 @@ async def test_unresolved_seed_is_no_warning_until_the_node_closes_without_it(ca
 @async_test
 async def test_only_seed_is_not_isolated(host: str, caplog) -> None:
     port = free_port()
-    async with Node(f"tcp://127.0.0.1:{port}", seeds=[f"tcp://{host}:{port}"]) as node:
+    async with Node(
+        f"tcp://127.0.0.1:{port}", seeds=[f"tcp://{host}:{port}"], wait_for_peers=False
+    ) as node:
         await until(lambda: all(loop_of(node).addresses.seeds.by_seed().values()))
         assert warnings_after(node, caplog, 9000) == []
 
@@ -121,7 +125,9 @@ async def test_spare_seed_is_reported_later(other: str, caplog) -> None:
     own, dead = (f"tcp://127.0.0.1:{free_port()}" for _ in range(2))
     async with (
         Node(BIND) as seed,
-        Node(own, seeds=[own if other == "itself" else seed.endpoint, dead]) as node,
+        Node(
+            own, seeds=[own if other == "itself" else seed.endpoint, dead], wait_for_peers=False
+        ) as node,
     ):
         await until(lambda: other == "itself" or any(peer.linked for peer in node.peers()))
         assert warnings_after(node, caplog, 3999) == []
@@ -134,7 +140,7 @@ async def test_peer_that_is_listed_but_cannot_be_reached(caplog) -> None:
     """A node with a routable address dials no loopback address except its seeds."""
     async with (
         nodes(2) as (hub, far),
-        Node(BIND, seeds=[hub.endpoint], advertise="tcp://twice:*") as node,
+        Node(BIND, seeds=[hub.endpoint], advertise="tcp://twice:*", wait_for_peers=False) as node,
     ):
         await until(lambda: [x.state for x in node.peers() if x.node == far.id] == ["alive"])
         [warning] = warnings_after(node, caplog, 1000)

@@ -133,7 +133,9 @@ async def test_first_message_of_a_scope_that_was_just_opened(kind: str) -> None:
         ann, worker = await joined(other, "ann", "room"), other.client()
         await worker.join("room", queue="workers")
         config = replace(PATIENT, publish_wait_max_s=0.02)  # a sharded scope waits for marks
-        async with create_node(kind, seeds=[other.node.endpoint], config=config) as node:
+        async with create_node(
+            kind, seeds=[other.node.endpoint], config=config, wait_for_peers=False
+        ) as node:
             await node.met(timeout=WAIT_S)
             for number in range(2):  # the second time, it is opened again
                 async with stalled(other.node):
@@ -156,11 +158,11 @@ async def test_first_message_through_a_host_name() -> None:
 
 @async_test
 async def test_first_message_through_the_directory() -> None:
-    async with Node() as first, Node() as second:
+    async with Node(wait_for_peers=False) as first, Node(wait_for_peers=False) as second:
         clients = [first.client(), second.client()]
         for client in clients:
             await client.join("room")
-        async with Node() as node:
+        async with Node(wait_for_peers=False) as node:
             await node.publish("room", 1)
         assert [await data(client, client.pending) for client in clients] == [[1], [1]]
 
@@ -249,7 +251,10 @@ async def test_node_that_is_alone_waits_for_nothing(
 ) -> None:
     """With this configuration, each wait for a seed would take 100 s."""
     seeds = [f"tcp://127.0.0.1:{free_port()}"] * refusing_seeds
-    async with asyncio.timeout(WAIT_S), create_node(kind, seeds=seeds, config=PATIENT) as node:
+    async with (
+        asyncio.timeout(WAIT_S),
+        create_node(kind, seeds=seeds, config=PATIENT, wait_for_peers=False) as node,
+    ):
         scope = scope_of(kind, node)
         assert (await scope.publish("room", 1)).members == 0
         with pytest.raises(NoMembersError):
@@ -267,7 +272,9 @@ async def test_mute_seed_delays_neither_publish_nor_the_other_nodes(kind: str) -
     async with existing(kind, 1) as [other], AsyncExitStack() as stack:
         ann = await joined(other, "ann", "room")
         with mute_seed() as mute:
-            node = create_node(kind, seeds=[mute, other.node.endpoint], config=PATIENT)
+            node = create_node(
+                kind, seeds=[mute, other.node.endpoint], config=PATIENT, wait_for_peers=False
+            )
             scope = scope_of(kind, await stack.enter_async_context(node))
             async with asyncio.timeout(WAIT_S):
                 for number in range(100):
@@ -285,13 +292,13 @@ async def test_mute_seed_delays_neither_publish_nor_the_other_nodes(kind: str) -
 @async_test
 async def test_close_warns_once_of_a_mute_seed(kind: str, caplog: pytest.LogCaptureFixture) -> None:
     with mute_seed() as mute:
-        async with create_node(kind, seeds=[mute], config=IMPATIENT):
+        async with create_node(kind, seeds=[mute], config=IMPATIENT, wait_for_peers=False):
             pass
         await until(lambda: warnings_in(caplog))
         (warning,) = warnings_in(caplog)
         assert "has seen none of the cluster's members" in warning
         caplog.clear()
-        async with create_node(kind, seeds=[mute], config=IMPATIENT) as node:
+        async with create_node(kind, seeds=[mute], config=IMPATIENT, wait_for_peers=False) as node:
             for number in range(2):
                 await scope_of(kind, node).publish("room", number)
     await until(lambda: warnings_in(caplog))
@@ -303,7 +310,7 @@ async def test_close_warns_once_of_a_mute_seed(kind: str, caplog: pytest.LogCapt
 async def test_close_names_a_few_mute_seeds_and_counts_the_rest(caplog) -> None:
     with ExitStack() as stack:
         seeds = [stack.enter_context(mute_seed()) for _ in range(8)]
-        async with create_node("node", seeds=seeds, config=IMPATIENT) as node:
+        async with create_node("node", seeds=seeds, config=IMPATIENT, wait_for_peers=False) as node:
             await node.publish("room", 1)
     await until(lambda: warnings_in(caplog))
     (warning,) = warnings_in(caplog)
@@ -317,11 +324,11 @@ async def test_close_names_a_few_mute_seeds_and_counts_the_rest(caplog) -> None:
 async def test_node_that_starts_later_gets_no_old_messages(kind: str) -> None:
     """Also at the endpoint of a seed that had refused."""
     seed = f"tcp://127.0.0.1:{free_port()}"
-    async with create_node(kind, seeds=[seed], config=PATIENT) as node:
+    async with create_node(kind, seeds=[seed], config=PATIENT, wait_for_peers=False) as node:
         scope = scope_of(kind, node)
         await scope.publish("room", "old")
         await node.flush(timeout=WAIT_S)
-        async with Node(seed, seeds=[node.endpoint], config=PATIENT) as later:
+        async with Node(seed, seeds=[node.endpoint], config=PATIENT, wait_for_peers=False) as later:
             ann = scope_of(kind, later).client()
             await ann.join("room")
             await scope.wait_for("room", timeout=WAIT_S)
@@ -332,17 +339,17 @@ async def test_node_that_starts_later_gets_no_old_messages(kind: str) -> None:
 @async_test
 async def test_first_message_outlasts_a_seed_that_refuses(kind, caplog):
     seed = f"tcp://127.0.0.1:{free_port()}"
-    async with create_node(kind, seeds=[seed], config=PATIENT) as other:
+    async with create_node(kind, seeds=[seed], config=PATIENT, wait_for_peers=False) as other:
         theirs = scope_of(kind, other)
         ann, worker = await joined(theirs, "ann", "room"), theirs.client()
         await worker.join("room", queue="workers")
-        async with create_node(kind, seeds=[seed], config=PATIENT) as node:
+        async with create_node(kind, seeds=[seed], config=PATIENT, wait_for_peers=False) as node:
             scope = scope_of(kind, node)
             await scope.publish("room", 1)
             await node.flush(timeout=WAIT_S)  # returns once the seed has refused
             assert not (await scope.publish("room", "reported", confirm=WAIT_S)).members
             await scope.publish("room", 2)
-            async with Node(seed, config=PATIENT):
+            async with Node(seed, config=PATIENT, wait_for_peers=False):
                 assert await data(ann, 2) == await data(worker, 2) == [1, 2]
     assert not warnings_in(caplog)
 
@@ -354,7 +361,9 @@ async def test_close_warns_if_no_seed_was_reached(case, resume_s, caplog):
     own, seed = (f"tcp://127.0.0.1:{free_port()}" for _ in range(2))
     more = {"own seed": [own], "own seed by name": [own.replace("127.0.0.1", "localhost")]}
     config = replace(PATIENT, resume_s=resume_s, outbox_bytes_max=2**20)
-    async with Node(own, seeds=[seed, *more.get(case, ())], config=config, name="n") as node:
+    async with Node(
+        own, seeds=[seed, *more.get(case, ())], config=config, name="n", wait_for_peers=False
+    ) as node:
         for _ in range(0 if case == "no message" else 30):
             await node.publish("room", bytes(100_000))
     effect = "the cluster missed 30 message(s)"
@@ -368,8 +377,8 @@ async def test_close_warns_if_no_seed_was_reached(case, resume_s, caplog):
 @async_test
 async def test_reader_with_a_wrong_cluster_name_warns_when_it_closes(caplog):
     async with (
-        Node("tcp://127.0.0.1:*", cluster="shop") as seed,
-        Node(seeds=[seed.endpoint], cluster="shopp", name="n") as node,
+        Node("tcp://127.0.0.1:*", cluster="shop", wait_for_peers=False) as seed,
+        Node(seeds=[seed.endpoint], cluster="shopp", name="n", wait_for_peers=False) as node,
     ):
         await node.met(0)
     assert f"n: closed without reaching a seed ({seed.endpoint})" in caplog.text

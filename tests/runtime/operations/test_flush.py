@@ -32,9 +32,12 @@ async def test_close_asks_newly_discovered_peers_to_acknowledge(monkeypatch, cap
     monkeypatch.setattr(accounting, "ACK_LATEST_S", 3600)
     monkeypatch.setattr(sender, "OVERDUE_S", 3600)
     config = Config(probe_interval_s=60, forget_after_s=10_000)
-    async with Node(config=config) as there, there.subscribe("room") as messages:
+    async with (
+        Node(config=config, wait_for_peers=False) as there,
+        there.subscribe("room") as messages,
+    ):
         async with stalled(there):
-            script = Node(config=config)
+            script = Node(config=config, wait_for_peers=False)
             await script.start()
             script.publish_nowait("room", 1)
             closing = asyncio.create_task(script.close())

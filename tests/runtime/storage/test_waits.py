@@ -66,7 +66,7 @@ WAITING_CALLS = [first_list, met, converged, add_and_list, delete_and_list]
 @pytest.mark.parametrize("call", WAITING_CALLS)
 @async_test
 async def test_call_beside_a_silent_seed_has_the_stored_channels(call, state_dir, silent_seed):
-    async with Node(seeds=[silent_seed], state_dir=state_dir) as node:
+    async with Node(seeds=[silent_seed], state_dir=state_dir, wait_for_peers=False) as node:
         assert await call(node.scope("games")) == (("chess",) if state_dir else ())
 
 
@@ -137,7 +137,9 @@ async def test_unexpected_error_in_a_load_is_raised_and_retried(tmp_path, monkey
 async def test_del_channel_removes_members_before_it_waits_for_seed_or_disk(tmp_path, silent_seed):
     async with Node(LOOPBACK) as web, web.client() as ann:
         await ann.join("room")
-        async with Node(seeds=[web.endpoint, silent_seed], state_dir=tmp_path) as admin:
+        async with Node(
+            seeds=[web.endpoint, silent_seed], state_dir=tmp_path, wait_for_peers=False
+        ) as admin:
             with stalled(tmp_path):
                 deleting = asyncio.ensure_future(admin.del_channel("room"))
                 assert isinstance(await ann.get(timeout=WAIT_S / 2), Exit)
@@ -166,7 +168,9 @@ async def test_disk_thread_sleeps_until_the_engine_has_met_its_peers(tmp_path, m
     monkeypatch.setattr(DiskThread, "_schedule", lambda self: checks.append(1) or schedule(self))
     with socket.create_server(("127.0.0.1", 0)) as seed:
         seeds = [f"tcp://127.0.0.1:{seed.getsockname()[1]}"]
-        node = Node(seeds=seeds, state_dir=tmp_path, config=PATIENT_WITH_SEEDS)
+        node = Node(
+            seeds=seeds, state_dir=tmp_path, config=PATIENT_WITH_SEEDS, wait_for_peers=False
+        )
         core_of(node).engine.cluster.clock.monotonic -= 20 * WAIT_S  # it was created at import
         async with node:
             state = core_of(node).scopes["default"].lasting.loads

@@ -232,14 +232,14 @@ async def test_nats_credentials_file(tmp_path):
 
 @async_test
 async def test_wildcard_subscriber_is_noticed(broker, caplog):
-    async with Node(broker=broker.url):
+    async with Node(broker=broker.url, wait_for_peers=False):
         pass
     assert "miscounts" not in caplog.text
     lines = {"redis": b"PSUBSCRIBE *\r\n", "nats": b"CONNECT {}\r\nSUB > 1\r\nPING\r\n"}
     with socket.create_connection((broker.host, broker.port), WAIT_S) as observer:
         observer.sendall(lines[broker.kind])
         next(line for line in observer.makefile("rb") if line.startswith((b"PONG", b":1")))
-        async with Node(broker=broker.url):
+        async with Node(broker=broker.url, wait_for_peers=False):
             await until(lambda: "miscounts the receivers" in caplog.text)
 
 

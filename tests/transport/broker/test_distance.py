@@ -131,9 +131,9 @@ async def test_distant_subscriber_gets_a_gap_for_a_script_that_was_alone(broker,
         await line.close()
         broker.kill()
         await asyncio.to_thread(broker.start)
-        async with Node(broker=broker.url) as script:
+        async with Node(broker=broker.url, wait_for_peers=False) as script:
             assert (await script.publish("room", "missed")).members == 0
-        async with Node(broker=broker.url) as script:
+        async with Node(broker=broker.url, wait_for_peers=False) as script:
             await line.listen()
             await script.wait_for("room", timeout=3 * WAIT_S)
             assert (await script.publish("room", "awaited")).members == 1

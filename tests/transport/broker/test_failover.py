@@ -105,7 +105,9 @@ async def test_script_that_dials_a_paused_primary_follows_the_failover(monkeypat
             await asyncio.to_thread(servers.settle)
             servers.primary.process.send_signal(signal.SIGSTOP)
             try:
-                starting = asyncio.ensure_future(Node(broker=servers.url).start())
+                starting = asyncio.ensure_future(
+                    Node(broker=servers.url, wait_for_peers=False).start()
+                )
                 await until_all_use(servers.replica, 1)
             finally:
                 servers.primary.process.send_signal(signal.SIGCONT)

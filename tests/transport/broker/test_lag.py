@@ -163,7 +163,7 @@ async def test_node_connects_to_a_server_that_always_answers_beyond_its_patience
     monkeypatch.setattr(lag, "PATIENCE_MIN_S", 0.5)
     async with (
         LateLine(broker.port) as line,
-        Node(broker=f"{broker.kind}://127.0.0.1:{line.port}") as node,
+        Node(broker=f"{broker.kind}://127.0.0.1:{line.port}", wait_for_peers=False) as node,
     ):
         await until(lambda: node.connected, timeout=3 * WAIT_S)
         await node.met(0, timeout=WAIT_S)

@@ -405,14 +405,14 @@ async def test_request_is_answered_although_its_worker_was_absent_at_the_broker(
 @async_test
 async def test_first_job_of_a_new_node_reaches_a_worker_that_was_absent_at_the_broker(broker):
     async with (
-        Node(broker=broker.url, config=PATIENT) as peer,
+        Node(broker=broker.url, config=PATIENT, wait_for_peers=False) as peer,
         behind_a_line(broker) as (worker, line),
         worker.subscribe("mail", queue="workers") as jobs,
     ):
         await peer.wait_for("mail", timeout=WAIT_S)
         await line.close()
         await until(lambda: core_of(peer).engine.cluster.peers[worker.id].off_broker)
-        async with Node(broker=broker.url, config=PATIENT) as script:
+        async with Node(broker=broker.url, config=PATIENT, wait_for_peers=False) as script:
             await script.publish("mail", "welcome")
             await until(lambda: absent_dials.absent(core_of(script).engine.cluster))
             await line.listen()

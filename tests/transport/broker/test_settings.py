@@ -193,9 +193,15 @@ async def test_valkey(tmp_path):
 @async_test
 async def test_first_message_waits_for_a_broker_that_is_not_up_yet(broker, caplog):
     broker.kill()
-    async with Node(broker=broker.url) as reader, reader.subscribe("room") as messages:
+    async with (
+        Node(broker=broker.url, wait_for_peers=False) as reader,
+        reader.subscribe("room") as messages,
+    ):
         await until(lambda: f"cannot use {broker.url}" in caplog.text)
-        async with Node(broker=broker.url) as writer, reader.events() as events:
+        async with (
+            Node(broker=broker.url, wait_for_peers=False) as writer,
+            reader.events() as events,
+        ):
             await writer.publish("room", "first")
             assert (writer.healthy, writer.connected) == (True, False)
             broker.start()
@@ -207,7 +213,7 @@ async def test_first_message_waits_for_a_broker_that_is_not_up_yet(broker, caplo
 @async_test
 async def test_script_that_never_reached_its_broker_warns(broker, caplog):
     broker.kill()
-    async with Node(broker=broker.url) as node:
+    async with Node(broker=broker.url, wait_for_peers=False) as node:
         await node.publish("room", "lost")
     await until(lambda: "missed 1 message(s)" in caplog.text)
 

@@ -224,7 +224,7 @@ async def test_flush_waits_for_a_paused_node_whose_socket_is_deleted() -> None:
     async with workers() as start:
         paused = await start("paused")
         suspend(paused.process.pid)
-        async with Node() as script:
+        async with Node(wait_for_peers=False) as script:
             await script.publish("room", "hello")
             delete_at_once(Path(paused.endpoint.removeprefix("ipc://")).parent.parent)
 
@@ -255,7 +255,7 @@ async def test_peer_without_its_file_is_known_when_the_own_file_is_back(monkeypa
         path = Path(peer.endpoint.removeprefix("ipc://"))
         paused.bind(str(path))
         paused.listen()
-        async with Node(config=Config(discovery_interval_s=1000)):
+        async with Node(config=Config(discovery_interval_s=1000), wait_for_peers=False):
             monkeypatch.setattr(LocalEntry, "announce", check_and_announce)
             delete_at_once(path.parent.parent)
             await until(lambda: known)
@@ -292,13 +292,16 @@ async def test_first_message_after_a_restart_of_the_runtime_directory_arrives(
     monkeypatch.setenv(RUNTIME_DIR, str(unit))
     monkeypatch.setattr(local, "RESTORE_WAIT_S", WAIT_S)
     config = Config(discovery_interval_s=1000)
-    async with Node(config=config) as worker, worker.subscribe("jobs") as jobs:
+    async with (
+        Node(config=config, wait_for_peers=False) as worker,
+        worker.subscribe("jobs") as jobs,
+    ):
         delete_at_once(unit)
         with pytest.raises(ConfigError, match=f"; set {RUNTIME_DIR} to"):
-            await Node().start()
+            await Node(wait_for_peers=False).start()
         with core_of(worker).lock:  # it restores nothing until the message is published
             unit.mkdir(0o755)
-            web = await Node(config=config).start()
+            web = await Node(config=config, wait_for_peers=False).start()
             await web.publish("jobs", "first")
         try:
             assert (await jobs.get(timeout=WAIT_S)).data == "first"

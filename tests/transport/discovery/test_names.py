@@ -61,7 +61,9 @@ def test_node_is_found_at_the_new_address_of_its_name(scheme: str, table: Table)
     @async_test
     async def found() -> None:
         port = free_port()
-        async with Node(LOOPBACK, seeds=[f"{scheme}://pods:{port}"], config=QUICK) as node:
+        async with Node(
+            LOOPBACK, seeds=[f"{scheme}://pods:{port}"], config=QUICK, wait_for_peers=False
+        ) as node:
             await until(lambda: node.stats().counters.get("noted_unresolved") == 1)
             async with Node(f"tcp://127.0.0.1:{port}", name="first"):
                 table["pods"] = ("127.0.0.1", "127.0.0.77")
@@ -84,7 +86,7 @@ def test_node_is_found_at_the_new_address_of_its_name(scheme: str, table: Table)
 async def test_late_seed_is_discovered() -> None:
     seed = f"tcp://127.0.0.1:{free_port()}"
     began_s = time.monotonic()
-    async with Node(LOOPBACK, seeds=[seed]) as early:
+    async with Node(LOOPBACK, seeds=[seed], wait_for_peers=False) as early:
         assert early.peers() == ()  # it started without its seed
         await until(lambda: time.monotonic() - began_s > 3.0)
         async with Node(seed, name="late"):
@@ -105,7 +107,10 @@ def test_a_resolver_that_hangs_stalls_no_link(monkeypatch: pytest.MonkeyPatch) -
 
     @async_test
     async def works() -> None:
-        async with nodes(2) as (a, b), Node(LOOPBACK, seeds=[a.endpoint, "dns://x:1"]) as c:
+        async with (
+            nodes(2) as (a, b),
+            Node(LOOPBACK, seeds=[a.endpoint, "dns://x:1"], wait_for_peers=False) as c,
+        ):
             await until(lambda: linked(c) == {"n0", "n1"})
             assert asked.is_set()
             async with a.subscribe("room") as messages:
@@ -183,7 +188,12 @@ async def test_replicas_meet_soon_after_their_name_appears(table: Table) -> None
     hosts = "127.0.0.2", "127.0.0.3", "127.0.0.4"
     async with contextlib.AsyncExitStack() as stack:
         replicas = [
-            Node(f"tcp://{host}:{port}", seeds=[f"dns://fleet:{port}"], config=config)
+            Node(
+                f"tcp://{host}:{port}",
+                seeds=[f"dns://fleet:{port}"],
+                config=config,
+                wait_for_peers=False,
+            )
             for host in hosts
         ]
         for replica in replicas:
@@ -201,7 +211,7 @@ async def test_call_of_a_script_waits_for_a_lookup_that_failed(
 ) -> None:
     async with Node(LOOPBACK, insecure=True) as seed, seed.subscribe("news") as news:
         seeds = [f"dns://fleet:{seed.endpoint.rpartition(':')[2]}"]
-        async with Node(bind, seeds=seeds, insecure=True) as script:
+        async with Node(bind, seeds=seeds, insecure=True, wait_for_peers=False) as script:
             await until(lambda: script.stats().counters.get("noted_unresolved"))
 
             async def send() -> None:
@@ -226,7 +236,7 @@ async def test_call_of_a_script_waits_for_a_lookup_that_failed(
 @pytest.mark.parametrize("call", ["flush", "drain"])
 @async_test
 async def test_flush_names_a_seed_that_never_resolves(call: str, table: Table) -> None:
-    async with Node(LOOPBACK, seeds=["dns://fleet:7400"]) as script:
+    async with Node(LOOPBACK, seeds=["dns://fleet:7400"], wait_for_peers=False) as script:
         await until(lambda: script.stats().counters.get("noted_unresolved"))
         await script.publish("news", "prices")
         with pytest.raises(DrainError, match="dns://fleet:7400"):
@@ -236,7 +246,10 @@ async def test_flush_names_a_seed_that_never_resolves(call: str, table: Table) -
 @async_test
 async def test_unresolved_seed_is_not_awaited_once_another_has_answered(table: Table) -> None:
     """With Docker Compose, the name of a service that is not running does not resolve."""
-    async with Node(LOOPBACK) as seed, Node(LOOPBACK, seeds=[seed.endpoint, "dns://off:1"]) as node:
+    async with (
+        Node(LOOPBACK) as seed,
+        Node(LOOPBACK, seeds=[seed.endpoint, "dns://off:1"], wait_for_peers=False) as node,
+    ):
         await until(lambda: node.stats().counters.get("noted_unresolved"))
         await until(lambda: not runtime_of(node).core.engine.cluster.doubts.keeps_log)
         await node.publish("news", "prices")
@@ -286,7 +299,11 @@ async def test_peer_that_advertises_a_name_is_found_at_its_new_address(
             return {peer.endpoint for peer in here.peers() if peer.linked}
 
         first = Node(
-            f"tcp://127.0.0.1:{port}", advertise=place, seeds=[here.endpoint], name="first"
+            f"tcp://127.0.0.1:{port}",
+            advertise=place,
+            seeds=[here.endpoint],
+            name="first",
+            wait_for_peers=False,
         )
         async with first:
             await until(lambda: here.stats().counters.get("noted_unresolved") == 1)
@@ -294,7 +311,11 @@ async def test_peer_that_advertises_a_name_is_found_at_its_new_address(
             await until(lambda: known() == {place})
         table["pod.example"] = ("127.0.0.2",)
         second = Node(
-            f"tcp://127.0.0.2:{port}", advertise=place, seeds=[here.endpoint], name="second"
+            f"tcp://127.0.0.2:{port}",
+            advertise=place,
+            seeds=[here.endpoint],
+            name="second",
+            wait_for_peers=False,
         )
         async with second:
             await until(lambda: linked(here) == {"second"})
@@ -319,7 +340,13 @@ def test_peer_at_the_last_address_of_its_name_is_found_at_once(silent: bool, tab
                 strangers.enter_context(socket.create_server((host, port)))
             async with (
                 Node(LOOPBACK, name="here") as here,
-                Node(f"tcp://127.0.0.1:{port}", advertise=place, seeds=[here.endpoint], name="pod"),
+                Node(
+                    f"tcp://127.0.0.1:{port}",
+                    advertise=place,
+                    seeds=[here.endpoint],
+                    name="pod",
+                    wait_for_peers=False,
+                ),
             ):
                 await until(lambda: linked(here) == {"pod"})
                 assert not here.stats().counters.get("redialled")
@@ -335,7 +362,9 @@ async def test_distant_address_of_a_name_gets_time_for_its_handshake(table: Tabl
         port = int(line.endpoint.rpartition(":")[2])
         bind, place = f"tcp://127.0.0.1:{line.target_port}", f"tcp://pod.example:{port}"
         with socket.create_server(("127.0.0.2", port)) as second_address:
-            async with Node(bind, advertise=place, seeds=[here.endpoint], name="pod"):
+            async with Node(
+                bind, advertise=place, seeds=[here.endpoint], name="pod", wait_for_peers=False
+            ):
                 await until(lambda: linked(here) == {"pod"})
             second_address.setblocking(False)
             with pytest.raises(BlockingIOError):
@@ -356,7 +385,9 @@ async def test_name_with_a_wrong_address_is_resolved_again(monkeypatch: pytest.M
     place = f"tcp://pod.example:{port}"
     async with (
         Node(LOOPBACK, name="here", config=QUICK) as here,
-        Node(f"tcp://127.0.0.1:{port}", advertise=place, seeds=[here.endpoint]),
+        Node(
+            f"tcp://127.0.0.1:{port}", advertise=place, seeds=[here.endpoint], wait_for_peers=False
+        ),
     ):
         await until(lambda: asked)
         await until(lambda: any(peer.linked for peer in here.peers()), timeout=40)
@@ -381,8 +412,10 @@ names.HUNG_AFTER_S = 0.2
 
 async def main():
     bind = "tcp://127.0.0.1:*"
-    async with Node(bind, name="a") as a, Node(bind, seeds=[a.endpoint]) as b:
-        strange = Node(bind, advertise="tcp://hangs.example:7001", seeds=[a.endpoint])
+    async with Node(bind, name="a") as a, Node(bind, seeds=[a.endpoint], wait_for_peers=False) as b:
+        strange = Node(
+            bind, advertise="tcp://hangs.example:7001", seeds=[a.endpoint], wait_for_peers=False
+        )
         async with strange, a.subscribe("room") as messages, asyncio.timeout(30):
             await asyncio.to_thread(asked.wait)
             await b.wait_for("room")
@@ -403,7 +436,7 @@ asyncio.run(main())
 def test_seed_with_an_invalid_host_name_is_refused(host: str) -> None:
     for scheme in ("dns", "tcp"):
         with pytest.raises(ConfigError, match="not a valid host name"):
-            Node(LOOPBACK, seeds=[f"{scheme}://{host}:7400"])
+            Node(LOOPBACK, seeds=[f"{scheme}://{host}:7400"], wait_for_peers=False)
 
 
 @pytest.mark.parametrize("host", ["web-0..svc", "x" * 64 + ".svc"])
@@ -411,7 +444,7 @@ def test_seed_with_an_invalid_host_name_is_refused(host: str) -> None:
 async def test_invalid_advertised_host_name_does_not_affect_peers(host: str) -> None:
     """A peer may send any name. `getaddrinfo` raises UnicodeError for these, not OSError."""
     async with nodes(2) as (a, b):
-        newcomer = Node(LOOPBACK, seeds=[a.endpoint, b.endpoint])
+        newcomer = Node(LOOPBACK, seeds=[a.endpoint, b.endpoint], wait_for_peers=False)
         runtime_of(newcomer).addresses._advertise = f"tcp://{host}:7400"
         async with newcomer:
             for node in (a, b):
@@ -493,8 +526,8 @@ async def test_nodes_behind_a_load_balancer_discover_each_other(
         Node(LOOPBACK, name="a") as a,
         Node(LOOPBACK, name="b") as b,
         balancer(a, b) as seed,
-        Node(seeds=[seed], name="c", config=config) as c,
-        Node(seeds=[seed], name="d", config=config) as d,
+        Node(seeds=[seed], name="c", config=config, wait_for_peers=False) as c,
+        Node(seeds=[seed], name="d", config=config, wait_for_peers=False) as d,
     ):
         await until(lambda: all(len(linked(node)) == 3 for node in (a, b, c, d)))
 
@@ -509,7 +542,7 @@ async def main():
     async with Node("tcp://127.0.0.3:*", name="pod") as pod:
         port = pod.endpoint.rpartition(":")[2]
         seeds = [f"dns://pods.example:{port}"]
-        async with Node("tcp://127.0.0.1:*", seeds=seeds, config=config) as node:
+        async with Node(seeds=seeds, config=config, wait_for_peers=False) as node:
             Path("/etc/hosts").write_text("127.0.0.3 pods.example\\n")
             async with asyncio.timeout(20):
                 while [p.name for p in node.peers() if p.linked] != ["pod"]:
