@@ -307,7 +307,8 @@ class WouldBlockError(CrdtPubSubError, RuntimeError):
     Raised by calls that wait (`confirm=`, `request`, `wait_for`, `synced`, `drain`, `get`) when a
     signal handler or a finalizer makes them inside another call of the same node and thread, or in
     the node's I/O thread. The asyncio API also raises it in a thread without a running asyncio
-    event loop. A `ChannelMap` raises it for any call inside another call of the same map.
+    event loop. A `ChannelMap` raises it for any call inside another call of the same map. A read
+    such as `members` raises it if it cannot wait for the members of a new scope: call `met(0)`.
 
     Nothing was changed or sent. Publish without `confirm=`, or set an event in the handler and make
     the call in another thread or task.

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, Self
 
 from crdtpubsub._api.iterators import AsyncStepIterator
 from crdtpubsub._api.joining import Joining, check_open
+from crdtpubsub._api.readiness import wait_after_join
 from crdtpubsub._api.reading import ReadHooks, handle_batches, next_item, wait_and_take
 from crdtpubsub._api.suspending import wait_for_members, wait_for_round
 from crdtpubsub._api.types import Address
@@ -467,6 +468,7 @@ class Subscription:
         self._names = (*channels, *patterns)
         # Each batch of joins may have a round, which ends when the peers have acknowledged it.
         self._rounds: tuple[Round, ...] = ()
+        self._waits = wait
         self._was_awaited = self._was_read = False
         self._exits_noted = 0  # how many of the mailbox's `exits_total` were added to `exits`
         # With `replace=True`, a join removes the members with this client's id on other nodes. A
@@ -518,6 +520,8 @@ class Subscription:
                 runtime.memberships.replace_others(mailbox, self._to_replace)
             for awaited in self._rounds:
                 await wait_for_round(runtime, awaited, mailbox)
+            if self._waits:
+                await wait_after_join(runtime, mailbox.scope)
         except BaseException:  # such as a cancellation: leave all and free the id
             if is_unused:
                 await self.close()

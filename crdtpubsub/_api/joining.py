@@ -9,13 +9,15 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import Final, Literal, NamedTuple
 
-from crdtpubsub._api.suspending import run_steps, wait_for_members, wait_for_round
+from crdtpubsub._api.readiness import wait_after_join
+from crdtpubsub._api.suspending import run_steps, seconds_left, wait_for_members, wait_for_round
 from crdtpubsub._api.validation import check_flag, check_timeout, check_wait
 from crdtpubsub._crdt.delta import INVISIBLE, USUAL, Traits
 from crdtpubsub._protocol.waits.changes import join_seen
 from crdtpubsub._protocol.wire.payload import pack, unpack
 from crdtpubsub._runtime.clients.inbox import Inbox
 from crdtpubsub._runtime.runtime import Runtime
+from crdtpubsub._util.system import monotonic
 from crdtpubsub.errors import ClosedError, ConfigError, short_repr
 from crdtpubsub.names import NodeId, check_channel, check_group
 
@@ -66,9 +68,23 @@ class Joining:
         if mailbox.closed:  # a shortcut: an open client saves the call
             check_open(mailbox)
         check_channel(channel)
+        waiting: Awaitable[None] | None
         if mailbox.replaces:  # the client was created with `replace=True`
-            return self._join_in_place_of_others(channel, mailbox, options)
-        return self._add(channel, mailbox, options)
+            waiting = self._join_in_place_of_others(channel, mailbox, options)
+        else:
+            waiting = self._add(channel, mailbox, options)
+        if self.scope in self.runtime.readiness.new_scopes and options.wait:
+            return self._finish_first_join(waiting, options.timeout)
+        return waiting
+
+    async def _finish_first_join(
+        self, waiting: Awaitable[None] | None, timeout_s: float | None
+    ) -> None:
+        began_at = monotonic()
+        if waiting is not None:
+            await waiting
+        left_s = None if timeout_s is None else seconds_left(began_at + timeout_s)
+        await wait_after_join(self.runtime, self.scope, left_s)
 
     def _add(self, channel: str, mailbox: Inbox, options: JoinOptions) -> Awaitable[None] | None:
         runtime = self.runtime

@@ -26,7 +26,7 @@ async def wait_until_met(runtime: Runtime, count: int, timeout: float | None) ->
     if type(count) is not int or count < 0:
         raise ConfigError(f"count must be a non-negative integer, got {short_repr(count)}")
     catch_up = CatchUp(runtime.dispatcher)
-    new_scopes = runtime.readiness.new_scopes.copy()  # the wait may not cover a later one
+    new_scopes = runtime.readiness.without_lasting.copy()  # the wait may not cover a later one
     # This wait raises only for the state directory. It leaves the number of linked peers in
     # `links`, and the peers whose members are still missing in `differing`.
     await run_steps(runtime, catch_up.met(count, timeout))

@@ -1,15 +1,18 @@
-"""The waits that keep a new node from answering with incomplete member lists."""
+"""The waits that keep a new node or scope from answering with incomplete member lists."""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final
 
 from crdtpubsub._api.suspending import run_steps_within
 from crdtpubsub._protocol.trips import TRANSFER_TRIPS
 from crdtpubsub._runtime.runtime import Runtime
+from crdtpubsub._util.concurrency.conditions import can_pause
 from crdtpubsub._util.concurrency.signals import has_running_loop
 from crdtpubsub._util.concurrency.threads import run
-from crdtpubsub.errors import WouldBlockError
+from crdtpubsub.errors import ClosedError, WouldBlockError
+from crdtpubsub.names import DEFAULT_SCOPE
 
 LOOP_BLOCKED_MAX_S: Final = 0.5
 """A read blocks an event loop for at most this long, plus the round trips to the farthest peer."""
@@ -24,8 +27,28 @@ async def wait_for_discovery(runtime: Runtime, timeout_s: float | None = None) -
     return await run_steps_within(runtime, runtime.readiness.discovery(), timeout_s)
 
 
-def block_until_ready(runtime: Runtime) -> None:
-    """Block a read until the members have arrived.
+async def wait_until_ready(
+    runtime: Runtime, scope: str, timeout_s: float | None = None, *, with_lasting: bool = False
+) -> bool:
+    """Wait for the first member lists of a scope; return whether it can be read now."""
+    readiness = runtime.readiness
+    if not (readiness.is_required and scope in readiness.without_lasting):
+        return True
+    if runtime.status.cannot_wait() or not can_pause():
+        return readiness.has_first_lists(scope, with_lasting=with_lasting)
+    steps = readiness.first_lists(scope, with_lasting=with_lasting)
+    return await run_steps_within(runtime, steps, timeout_s)
+
+
+async def wait_after_join(runtime: Runtime, scope: str, timeout_s: float | None = None) -> None:
+    """Let the first joins of a scope wait for its members, so that no read after them blocks."""
+    if scope in runtime.readiness.new_scopes and scope != DEFAULT_SCOPE:  # `start` waits for that
+        with suppress(ClosedError):  # the join itself has succeeded
+            await wait_until_ready(runtime, scope, timeout_s)
+
+
+def block_until_ready(runtime: Runtime, scope: str, *, with_lasting: bool = False) -> None:
+    """Block a read until the members have arrived, and `with_lasting` the lasting channels.
 
     Raises:
         WouldBlockError: this thread cannot wait, or its event loop has waited long enough.
@@ -36,7 +59,7 @@ def block_until_ready(runtime: Runtime) -> None:
     limit_s = None
     if has_running_loop():
         limit_s = runtime.lookups.with_round_trips(LOOP_BLOCKED_MAX_S, TRANSFER_TRIPS)
-    if not run(wait_for_discovery(runtime, limit_s)):
+    if not run(wait_until_ready(runtime, scope, limit_s, with_lasting=with_lasting)):
         reason = runtime.status.cannot_wait() or "this call must not block its event loop longer"
         raise WouldBlockError(
             f"the members of the other nodes have not arrived yet, and {reason}; wait for them "

@@ -39,7 +39,7 @@ from crdtpubsub._api.grace import GraceReader
 from crdtpubsub._api.joining import Joining, JoinOptions
 from crdtpubsub._api.patterns import read_patterns, warn_of_wildcards
 from crdtpubsub._api.presence import no_peers_hint, wait_until_converged, wait_until_met
-from crdtpubsub._api.readiness import block_until_ready, wait_for_discovery
+from crdtpubsub._api.readiness import block_until_ready, wait_after_join, wait_until_ready
 from crdtpubsub._api.sending import APPEND_COST_BYTES, BURST_BYTES, Sending
 from crdtpubsub._api.suspending import remove, run_steps, run_steps_within, wait_for_round
 from crdtpubsub._api.types import Address, Member, Peer, Stats, check_recipient, stats_of
@@ -306,6 +306,8 @@ class ScopeBase:
         if receiver is not None:
             awaited = runtime.consistency.round_of_all_joins(joining.scope, receiver.client)
             await wait_for_round(runtime, awaited, receiver)
+        if wait:
+            await wait_after_join(runtime, joining.scope)
         return joined
 
     async def leave(self, channel: str, member: Client | Member | Address) -> bool:
@@ -386,9 +388,12 @@ class ScopeBase:
                 They are visible again as soon as their node is. This covers the members that this
                 node had received: a node that started after the failure has none of them. Members
                 that left, or whose node was closed, are never returned.
+
+        Raises:
+            WouldBlockError: the scope is new, and its members have not arrived: see `Node.scope`.
         """
         if self._scope_name in self._new_scopes:
-            block_until_ready(self._runtime)
+            block_until_ready(self._runtime, self._scope_name)
         if include_down:
             return self._views.members_with_down(channel)
         # A shortcut: return the cached list without any check. The cache has only valid names, and
@@ -407,7 +412,7 @@ class ScopeBase:
     def count(self, channel: str) -> int:
         """Return the number of members of `channel`, on all reachable nodes."""
         if self._scope_name in self._new_scopes:
-            block_until_ready(self._runtime)
+            block_until_ready(self._runtime, self._scope_name)
         return self._views.count(channel)
 
     def channels(self, prefix: str = "") -> tuple[str, ...]:
@@ -419,8 +424,8 @@ class ScopeBase:
             prefix: return only names that start with this string.
         """
         check_prefix(prefix)
-        if self._scope_name in self._new_scopes:
-            block_until_ready(self._runtime)
+        if self._scope_name in self._runtime.readiness.without_lasting:
+            block_until_ready(self._runtime, self._scope_name, with_lasting=True)
         return self._views.channels(prefix)
 
     def local_channels(self, prefix: str = "") -> tuple[str, ...]:
@@ -1069,7 +1074,7 @@ class ScopeBase:
         runtime.status.check()
         runtime.status.check_can_wait()
         began_at = monotonic()
-        if runtime.readiness.is_required and not await wait_for_discovery(runtime, timeout):
+        if not await wait_until_ready(runtime, self._scope_name, timeout):
             raise TimeoutError(f"the members of the other nodes have not arrived in {timeout} s")
         # This bell rings whenever the members of the channel change.
         bell = runtime.lookups.begin_waiting(self._scope_name, channel)
@@ -1156,8 +1161,7 @@ class ScopeBase:
 
         The call returns once this node has what each connected peer knew when it was asked, in all
         open scopes. Later changes do not delay it. Very recent removals and updates can take a few
-        seconds more. After you open a scope, call it again: it also waits for that scope's channels
-        in `state_dir`.
+        seconds more. It also waits for the channels of these scopes in `state_dir`.
 
         To wait for the members of one channel, use `wait_for`; for this node's changes to reach its
         peers, `synced`; for all member lists to be equal, `converged`.

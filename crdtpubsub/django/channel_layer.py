@@ -27,6 +27,7 @@ from crdtpubsub._api.for_integrations import (
     ShardedScope,
     check_node,
     pack,
+    skip_first_wait,
     unpack,
 )
 from crdtpubsub._util.concurrency.threads import run
@@ -181,6 +182,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
             scope = self._given
         else:
             scope = node.scope(scope_name(self.prefix, self._secret_key))
+        skip_first_wait(scope)
         new = self._local_type(
             scope,
             self._suffix,

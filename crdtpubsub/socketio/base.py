@@ -62,6 +62,7 @@ from crdtpubsub._api.for_integrations import (
     nodes_with_unknown_members,
     open_client,
     publish_and_flush,
+    skip_first_wait,
 )
 from crdtpubsub._util.concurrency.native import refuse_eventlet
 from crdtpubsub._util.text import escape
@@ -110,6 +111,7 @@ class NodeState:
         """
         self.node = node.node  # the node itself, also if a scope was passed
         self.emits = node if isinstance(node, Scope) else node.scope(quote(f"socketio.{channel}"))
+        skip_first_wait(self.emits)
         self.inbox = None
         if on_gap is not None:
             # Open sockets must get their events, and their logouts, while the node drains.
@@ -310,6 +312,7 @@ class Base(IndexedManager):
             scope = node.scope(quote(f"{self._given.name}.socketio-sessions"))
         else:
             scope = node.scope(quote(f"socketio-sessions.{self.channel}"))
+        skip_first_wait(asyncio_version(scope))
         self._sessions.open(scope)
         return scope
 

@@ -49,6 +49,7 @@ from crdtpubsub._api.for_integrations import (
     log_fields,
     open_client,
     runtime_of,
+    skip_first_wait,
     wait_for_all_members,
     with_round_trips,
 )
@@ -87,6 +88,7 @@ class StreamService:
 
     def __init__(self, node: Node) -> None:
         self.scope = node.scope(STREAMS_SCOPE)
+        skip_first_wait(self.scope)
         # This client answers requests, and is the member of the keepers. A drain should end that
         # membership; requests still reach the client's address then. Only a client that is created
         # during a drain needs `outlives_drain`, or the node would refuse it.

@@ -27,6 +27,7 @@ from crdtpubsub._api.for_integrations.access import (
     open_client,
     possible_owners,
     runtime_of,
+    skip_first_wait,
     with_round_trips,
 )
 from crdtpubsub._api.for_integrations.joining import (

@@ -112,6 +112,13 @@ def with_round_trips(scope: ScopeBase, limit_s: float, count: int = ANSWER_TRIPS
 async def learn_members(scope: ScopeBase, is_enough: Callable[[], object] | None = None) -> None:
     """Wait for the members of the nodes that answer. A silent one delays only the first call."""
     await scope._learn_members(is_enough)
+    if is_enough is None:
+        skip_first_wait(scope)
+
+
+def skip_first_wait(scope: ScopeBase) -> None:
+    """Let no join or read wait for the members of a new scope: the caller has its own waits."""
+    runtime_of(scope).readiness.trust([name_of(scope)])
 
 
 def runtime_of(scope: ScopeBase) -> Runtime:

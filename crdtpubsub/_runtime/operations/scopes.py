@@ -8,9 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from crdtpubsub._protocol.engine.replication.writer import LocalWriter
 from crdtpubsub._runtime.clients.inbox import Inbox
 from crdtpubsub._runtime.clients.message import Exit
 from crdtpubsub._runtime.core import Core
+from crdtpubsub._runtime.operations.readiness import Readiness
 from crdtpubsub._runtime.operations.sharding import Shard
 from crdtpubsub._runtime.operations.views import M, ShardedViews, Views
 from crdtpubsub._runtime.status import CLOSE_MAX_S
@@ -18,8 +20,9 @@ from crdtpubsub._util.system import monotonic
 
 
 class Scopes:
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Core, readiness: Readiness) -> None:
         self._core = core
+        self._readiness = readiness
 
     def needed_until(self, since: float) -> float:
         """Return until when a closing scope may wait while `is_needed`.
@@ -31,7 +34,16 @@ class Scopes:
 
     def open(self, scope: str, sharded: bool | None) -> bool:
         """Open a scope unless it is open; return whether it is sharded."""
-        self._core.write(lambda writer: writer.open_scope(scope, sharded=sharded), lambda: None)
+
+        def command(writer: LocalWriter) -> None:
+            if scope not in self._core.scopes:
+                if sharded:  # its reads wait for each channel's list
+                    self._readiness.trust([scope])
+                else:
+                    self._readiness.on_opened(scope)
+            writer.open_scope(scope, sharded=sharded)
+
+        self._core.write(command, lambda: None)
         with self._core.lock:
             if scope not in self._core.engine.replication.scopes:  # the call was postponed
                 return bool(sharded)

@@ -64,7 +64,7 @@ def test_what_a_peer_sends_before_the_load_is_written_only_if_it_is_new(
             games.del_channel("go")
         if "poker" in at_peer:
             games.add_channel("poker", outlives_node=True)
-        with SyncNode(seeds=[peer.endpoint], state_dir=own) as node:
+        with SyncNode(seeds=[peer.endpoint], state_dir=own, wait_for_peers=False) as node:
             monkeypatch.setattr(StoredScope, "load", lambda self: may_load.wait() and load(self))
             try:
                 opened = node.scope("games")

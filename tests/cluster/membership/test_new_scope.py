@@ -1,0 +1,109 @@
+"""A scope that was just opened lists all members, or raises."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from crdtpubsub import ClosedError, WouldBlockError
+from crdtpubsub.coordination import owner
+from tests.support.coroutines import async_test
+from tests.support.internals import core_of, io_thread_busy
+from tests.support.nodes import PATIENT, nodes
+from tests.support.waiting import WAIT_S, until
+
+pytestmark = pytest.mark.net
+
+READS = {
+    "members": lambda scope: scope.members("room"),
+    "members with down": lambda scope: scope.members("room", include_down=True),
+    "count": lambda scope: scope.count("room"),
+    "channels": lambda scope: scope.channels(),
+    "owner": lambda scope: owner(scope, "room", "key"),
+}
+JOINS = {
+    "client": lambda scope: scope.client(max_pending=0).join("hall"),
+    "scope": lambda scope: scope.join("hall", scope.client(max_pending=0)),
+    "many": lambda scope: scope.join_many([("hall", scope.client(max_pending=0))]),
+    "subscribe": lambda scope: scope.subscribe("hall"),
+    "wait_for": lambda scope: scope.wait_for("hall", 0),
+}
+each_read = pytest.mark.parametrize("read", READS.values(), ids=READS)
+
+
+@asynccontextmanager
+async def occupied():
+    """Yield a node, and the scope `people` of another one, which has a member."""
+    async with nodes(2, config=PATIENT) as (here, there):
+        people = there.scope("people")
+        await people.client("ann").join("room")
+        await people.add_channel("lasting", outlives_node=True)
+        await until(lambda: "people" in core_of(here).engine.cluster.peers[there.id].info.scopes)
+        yield here, people
+
+
+@each_read
+@async_test
+async def test_read_in_a_thread_waits_also_after_the_scope_is_reopened(read):
+    async with occupied() as (here, people):
+        for _ in range(2):
+            assert await asyncio.to_thread(lambda: read(here.scope("people"))) == read(people)
+            await here.scope("people").close()
+
+
+@each_read
+@async_test
+async def test_read_in_an_event_loop_raises_while_a_peer_is_late(read):
+    async with occupied() as (here, people):
+        with io_thread_busy(people.node):
+            scope = here.scope("people")
+            assert scope.local_members("room") == ()  # which fills the cache of `members`
+            with pytest.raises(WouldBlockError, match=r"event loop.*met\(0\)"):
+                read(scope)
+        await here.met(0)
+        assert read(scope) == read(people)
+
+
+@async_test
+async def test_read_that_cannot_wait_raises_only_until_the_members_have_arrived():
+    async with occupied() as (here, people):
+        with io_thread_busy(people.node):
+            scope = here.scope("people")
+            with core_of(here).lock, pytest.raises(WouldBlockError, match=r"inside.*met\(0\)"):
+                scope.count("room")
+        await until(lambda: not core_of(here).scopes["people"].unsynced.peers)
+        with core_of(here).lock:
+            assert scope.count("room") == 1
+
+
+@pytest.mark.parametrize("join", JOINS.values(), ids=JOINS)
+@async_test
+async def test_first_join_waits_for_a_late_peer(join):
+    async with occupied() as (here, people):
+        with io_thread_busy(people.node):
+            scope = here.scope("people")
+            joining = asyncio.ensure_future(join(scope))
+            done, _ = await asyncio.wait([joining], timeout=0.7)  # `subscribe` skips a peer by then
+            assert not done
+        await joining
+        with core_of(here).lock:  # so the read cannot wait
+            assert scope.count("room") == 1
+        await scope.close()
+
+
+@async_test
+async def test_closing_the_scope_ends_the_wait():
+    async with occupied() as (here, people):
+        with io_thread_busy(people.node):
+            scope = here.scope("people")
+            reading = asyncio.create_task(asyncio.to_thread(scope.count, "room"))
+            await scope.close()
+            with pytest.raises(ClosedError):
+                await asyncio.wait_for(reading, WAIT_S)
+
+
+@async_test
+async def test_scope_that_a_late_peer_has_not_opened_is_read_at_once():
+    async with occupied() as (here, people):
+        with io_thread_busy(people.node):
+            assert here.scope("other").members("room") == ()
