@@ -25,6 +25,7 @@ from crdtpubsub._api.for_integrations import (
     limit_after_links,
     log_fields,
     runtime_of,
+    share_connection_settings,
 )
 from crdtpubsub._util.private_parts import warn_of_missing
 from crdtpubsub.names import quote
@@ -87,7 +88,8 @@ class Backend(BroadcastBackend):
         options: arguments of `Node`, as for `Node.shared`: `seeds`, `bind`, `secret` and others.
 
     Raises:
-        ConfigError: `node` is not valid, or is combined with `options`.
+        ConfigError: `node` is not valid, or is combined with `options`; or `Node.shared()` is
+            running without the connection settings among those.
     """
 
     def __init__(self, *, node: Node | Scope | None = None, **options: Any) -> None:
@@ -95,6 +97,7 @@ class Backend(BroadcastBackend):
         check_node(node, (Node, Scope), options)
         self._given = node
         self._options: dict[str, Any] = options | {"wait_for_peers": False}  # `connect` waits
+        share_connection_settings("a broadcaster backend", options)
         self._channels: dict[str, str] = {}  # the quoted name -> the application's name
         self._has_subscribed = False
         self._unheard = False  # the last message reached nobody; `_check_isolation` has yet to run

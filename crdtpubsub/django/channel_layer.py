@@ -27,6 +27,7 @@ from crdtpubsub._api.for_integrations import (
     ShardedScope,
     check_node,
     pack,
+    share_connection_settings,
     skip_first_wait,
     unpack,
 )
@@ -36,7 +37,7 @@ from crdtpubsub.django.addressing import SUFFIX_DIGITS, scope_name
 from crdtpubsub.django.inbox import ChannelInbox
 from crdtpubsub.django.local import LocalLayer, close_dropped, drop
 from crdtpubsub.django.passwords import reject_password_in_settings
-from crdtpubsub.django.ports import shared_node
+from crdtpubsub.django.ports import shared_node, with_port_range
 
 require_version("crdtpubsub.django.ChannelLayer", "channels", "4.0")
 
@@ -116,7 +117,8 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
                 and `state_dir`, as for `crdtpubsub.Node`. The variables `CRDTPUBSUB_*` do the same.
 
         Raises:
-            ConfigError: `node` is not valid, or is combined with `node_options`.
+            ConfigError: `node` is not valid, or is combined with `node_options`; or
+                `Node.shared()` is running without the connection settings among those.
             InvalidChannelLayerError: another argument is unknown or not valid; or `broker` in
                 `CHANNEL_LAYERS` contains a password, which Django's error reports would show.
         """
@@ -144,6 +146,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         self._given = node
         self._secret_key = secret_key
         self._node_options = node_options
+        share_connection_settings("Django's channel layer", node_options, with_port_range)
         self._suffix = secrets.token_hex(SUFFIX_DIGITS // 2)  # tells two layers of a node apart
         self._local: LocalLayer | None = None  # the current one
         self._locals: dict[str, LocalLayer] = {}  # all so far, by the id of their node

@@ -17,10 +17,10 @@ async def shared_node(options: dict[str, Any]) -> Node:
     try:
         return await Node.shared(**options)
     except BindError as error:
-        return await Node.shared(**_with_port_range(options, error.endpoint))
+        return await Node.shared(**with_port_range(options, error.endpoint))
 
 
-def _with_port_range(options: dict[str, Any], taken: str) -> dict[str, Any]:
+def with_port_range(options: dict[str, Any], taken: str) -> dict[str, Any]:
     """Return the options with a range of ports that begins at the endpoint `taken`."""
     host, _, port = taken.rpartition(":")
     if not port.isdecimal():

@@ -62,6 +62,7 @@ from crdtpubsub._api.for_integrations import (
     nodes_with_unknown_members,
     open_client,
     publish_and_flush,
+    share_connection_settings,
     skip_first_wait,
 )
 from crdtpubsub._util.concurrency.native import refuse_eventlet
@@ -178,6 +179,7 @@ class Base(IndexedManager):
         self._given: Any = None if node is None else asyncio_version(node)
         # A write-only manager needs no members, and the others wait for them in `_open`.
         self._options: dict[str, Any] = options | {"wait_for_peers": False}
+        share_connection_settings("a Socket.IO manager", options)
         self._listens = False
         self._state: NodeState | None = None  # `_start` sets it, and `initialize` resets it
         self._sessions = Sessions()

@@ -62,8 +62,8 @@ class AsyncManager(Base, AsyncPubSubManager):
         options: arguments of `Node`, as for `Node.shared`: `seeds`, `bind`, `secret` and others.
 
     Raises:
-        ConfigError: an argument is not valid, `node` is combined with `options`, or this process
-            uses eventlet.
+        ConfigError: an argument is not valid, `node` is combined with `options`, `Node.shared()` is
+            running without the connection settings among those, or this process uses eventlet.
         TypeError: `Node` has no such argument.
     """
 
