@@ -148,13 +148,14 @@ async def test_logout_during_a_join_rejects_it(ann) -> None:
     [("BROKER", "redis://127.0.0.1:{}"), ("SEEDS", "tcp://127.0.0.1:{}"), ("BIND", "nonsense")],
 )
 def test_unreachable_cluster_is_logged_and_the_logout_succeeds(
-    ann, variable, value, monkeypatch, caplog
+    ann, variable, value, caplog
 ) -> None:
-    monkeypatch.setenv(f"CRDTPUBSUB_{variable}", value.format(free_port()))
-    monkeypatch.setenv("CRDTPUBSUB_CLUSTER", "shop")
     request = log_in(ann)
     key = request.session.session_key
-    auth.logout(request)
+    with pytest.MonkeyPatch.context() as patch:  # the fixture would outlast `private_cluster`
+        patch.setenv(f"CRDTPUBSUB_{variable}", value.format(free_port()))
+        patch.setenv("CRDTPUBSUB_CLUSTER", "shop")
+        auth.logout(request)
     assert not request.session.exists(key)
     assert "pages may stay connected after a logout" in caplog.text
     assert key not in caplog.text
