@@ -49,7 +49,7 @@ import asyncio
 from crdtpubsub import Node
 
 async def main():
-    node = await Node(name="forgotten").start()
+    node = await Node(name="forgotten", wait_for_peers=False).start()
     client = node.client("c")
     await client.join("room")
     print("ready", node.endpoint, flush=True)

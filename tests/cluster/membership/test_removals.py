@@ -214,7 +214,7 @@ async def test_new_node_removes_what_it_knows_and_warns_of_a_silent_node(caplog)
         bob = await joined(chat, "bob", "room")
         with owner.paused():
             async with Node(
-                seeds=[chat.node.endpoint], config=Config(wait_for_peers=False, **QUICK)
+                seeds=[chat.node.endpoint], config=Config(**QUICK), wait_for_peers=False
             ) as script:
                 removing = asyncio.create_task(script.scope("chat").del_channel("room"))
                 assert await bob.get(timeout=WAIT_S) == Exit("room", "removed")
