@@ -116,7 +116,11 @@ def uwsgi(directory: Path, setup: str, *options: str):
         process = subprocess.Popen(
             [*command, "--need-app", "--die-on-term", ANNOUNCE_WORKERS, *options],
             cwd=directory,
-            env={**os.environ, "PYTHONPATH": os.pathsep.join([str(ROOT), *site.getsitepackages()])},
+            env={
+                **os.environ,
+                "PYTHONPATH": os.pathsep.join([str(ROOT), *site.getsitepackages()]),
+                "CRDTPUBSUB_CLUSTER": "default",  # uWSGI runs in another Python environment
+            },
             stdin=subprocess.DEVNULL,
             stderr=log,
             start_new_session=True,

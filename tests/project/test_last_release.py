@@ -38,6 +38,14 @@ ONCE_IGNORED: Final = (
 )  # fmt: skip
 
 CORRECTED: Final = {
+    **{
+        "tests/integrations/django/test_listings.py::"
+        f"test_group_expiry_that_is_no_duration_never_expires[{layer}-{value}]": (
+            "a value that is no positive number raises"
+        )
+        for layer in ("ChannelLayer", "PubSubChannelLayer")
+        for value in (None, 0, 60)
+    },
     f"{FROM_ENV}invalid_variable_is_named[SECRET-short-at least 16]": "a variable holds only keys",
     f"{FROM_ENV}nodes_from_the_environment_connect": "a variable holds only keys",
     f"{FROM_ENV}warning_names_the_line_that_reads_the_environment": "a misspelled variable raises",
