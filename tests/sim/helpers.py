@@ -7,8 +7,9 @@ from typing import Any, Final
 import pytest
 
 from crdtpubsub._protocol.wire import encode
+from crdtpubsub._protocol.wire.batch import PackedBatch, read_batch
 from crdtpubsub._protocol.wire.encode import encode_record, frame
-from crdtpubsub._protocol.wire.messages import Header, Record
+from crdtpubsub._protocol.wire.messages import Control, Header, Record
 from crdtpubsub.config import Config
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim import World
@@ -93,12 +94,15 @@ def inject(
 
 
 def sent_messages(monkeypatch: pytest.MonkeyPatch) -> list[Record]:
-    """Return a list that grows with each record that any node encodes, in its packed form."""
+    """Return a list that grows with each record that any node encodes."""
     sent: list[Record] = []
     pack_fields = encode.pack_fields
 
-    def pack_and_log(record: Record) -> bytes:
-        sent.append(record)
+    def pack_and_log(record: object) -> bytes:
+        if isinstance(record, Control):
+            sent.append(record)
+        else:  # a batch, with one message or several
+            sent.append(read_batch(PackedBatch(*record[1:]) if type(record) is tuple else record))
         return pack_fields(record)
 
     monkeypatch.setattr(encode, "pack_fields", pack_and_log)

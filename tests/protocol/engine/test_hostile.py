@@ -15,7 +15,6 @@ from crdtpubsub._crdt.delta import Delta
 from crdtpubsub._crdt.intervals import Ranges
 from crdtpubsub._crdt.memberset import MemberSet
 from crdtpubsub._crdt.seq_index import SeqIndex
-from crdtpubsub._crdt.token import Writes
 from crdtpubsub._protocol.delivery.slicing import slices
 from crdtpubsub._protocol.engine import effects as ef
 from crdtpubsub._protocol.engine import events as ev
@@ -622,7 +621,7 @@ def test_question_about_removals_stops_at_the_first_live_member(
             yield seq
 
     monkeypatch.setattr(SeqIndex, "within", counted)
-    everything = Writes(ME, 3001, (), (1, 3001), ())
+    everything = msg.AskedWrites(ME, 3001, (), (1, 3001), ())
     node.receive(
         frame_from(PEER, msg.Ask(DEFAULT_SCOPE, 1, msg.Purpose.QUERY, (everything,)), seq=2),
         100,
