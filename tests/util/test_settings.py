@@ -164,7 +164,7 @@ def test_text_that_is_no_path_is_a_config_error(path):
 
 def test_django_worker_reads_a_quoted_advertised_address(monkeypatch):
     pytest.importorskip("channels")
-    from crdtpubsub.django.ports import _with_port_range  # noqa: PLC0415
+    from crdtpubsub.django.ports import with_port_range  # noqa: PLC0415
 
     monkeypatch.setenv("CRDTPUBSUB_ADVERTISE", '"tcp://web:7400"')
-    assert _with_port_range({}, "tcp://*:7400")["advertise"] == "tcp://web:*"
+    assert with_port_range({}, "tcp://*:7400")["advertise"] == "tcp://web:*"
