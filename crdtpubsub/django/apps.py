@@ -5,7 +5,8 @@ from __future__ import annotations
 from contextlib import suppress
 
 from django.apps import AppConfig
-from django.contrib.auth.signals import user_logged_in, user_logged_out
+from django.contrib.auth.signals import user_logged_in
+from django.core.signals import setting_changed
 
 from crdtpubsub._api.for_integrations import create_channel_layers
 from crdtpubsub.django import logouts
@@ -20,7 +21,8 @@ class CrdtPubSubConfig(AppConfig):  # type: ignore[misc,unused-ignore]
     def ready(self) -> None:
         """See Django."""
         user_logged_in.connect(logouts.on_login)
-        user_logged_out.connect(logouts.on_logout)
+        setting_changed.connect(logouts.on_setting_changed)
+        logouts.watch_sessions()
         # A layer removes a rejected password from the settings, before any report can show it.
         with suppress(Exception):  # the layer's first use raises the error again
             create_channel_layers()

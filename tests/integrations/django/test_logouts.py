@@ -7,11 +7,12 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from asgiref.sync import sync_to_async
+from asgiref.sync import async_to_sync, sync_to_async
+from channels import auth as channels_auth
 from django.contrib import auth
 from django.db import connections, transaction
 from django.http import HttpRequest
-from django.test import Client
+from django.test import Client, override_settings
 
 from crdtpubsub import ClosedError, Node
 from crdtpubsub.asgi import Channels, Join, Presence, PushError, TestClient
@@ -78,6 +79,43 @@ async def test_logout_disconnects_only_that_session_on_another_worker(ann, scope
             with pytest.raises(PushError, match="unauthorized"):
                 await late_tab.join("room")
     assert "may stay connected" not in caplog.text
+
+
+def log_out_in_consumer(request: Any, user: Any) -> None:
+    async_to_sync(channels_auth.logout)({"session": request.session, "user": user})
+
+
+def log_in_as_another(request: Any, user: Any) -> None:
+    auth.login(request, type(user).objects.create_user("bob"))
+
+
+@pytest.mark.parametrize("engine", ["db", "cached_db", "cache"])
+@pytest.mark.parametrize("end_login", [log_out_in_consumer, log_in_as_another])
+@async_test
+async def test_other_ends_of_a_login_disconnect_only_that_session(ann, end_login, engine) -> None:
+    with override_settings(SESSION_ENGINE=f"django.contrib.sessions.backends.{engine}"):
+        laptop = await in_view(log_in, ann)
+        phone = await in_view(log_in, ann)
+        sockets = Channels(authorize)
+        late_tab = page_of(laptop, sockets)
+        async with page_of(laptop, sockets) as tab, page_of(phone, sockets) as other, late_tab:
+            await tab.join("room")
+            await other.join("room")
+            await in_view(end_login, laptop, ann)
+            await assert_disconnected(tab, sockets)
+            assert await other.receive("room") == {"text": "for members"}
+            with pytest.raises(PushError, match="unauthorized"):
+                await late_tab.join("room")
+
+
+@async_test
+async def test_second_login_as_the_same_user_keeps_the_page(ann) -> None:
+    request = await in_view(log_in, ann)
+    sockets = Channels(authorize)
+    async with page_of(request, sockets) as page:
+        await page.join("room")
+        await in_view(auth.login, request, ann)
+        await assert_served(page, sockets)
 
 
 @pytest.mark.skipif(not hasattr(auth, "alogout"), reason="alogout needs Django 5")
@@ -162,7 +200,6 @@ def test_unreachable_cluster_is_logged_and_the_logout_succeeds(
 
 
 @pytest.mark.parametrize("request_of_signal", [None, HttpRequest()])
-def test_signals_without_a_session_are_ignored(ann, request_of_signal) -> None:
-    for signal in (auth.user_logged_in, auth.user_logged_out):
-        results = signal.send_robust(type(ann), request=request_of_signal, user=ann)
-        assert {result for _, result in results} == {None}
+def test_login_signal_without_a_session_is_ignored(ann, request_of_signal) -> None:
+    results = auth.user_logged_in.send_robust(type(ann), request=request_of_signal, user=ann)
+    assert {result for _, result in results} == {None}
