@@ -200,6 +200,9 @@ class CurveSecurity:
         """The number of secrets. The `key` of `prepare_outbound` is an index below it."""
         return len(self._keys)
 
+    def shares_a_secret_with(self, other: CurveSecurity) -> bool:
+        return not self._admitted.isdisjoint(other._admitted)
+
     def broker_keys(self) -> list[bytes]:
         """Return a symmetric key for each secret."""
         server_secrets = [keys.server_secret for keys in self._keys]

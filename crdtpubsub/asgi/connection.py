@@ -483,7 +483,7 @@ class Connection:
 
     def _login_keys(self) -> list[str]:
         """Return the key by which a logout finds this socket, if it has one."""
-        return [self._scope[LOGIN]] if LOGIN in self._scope else []
+        return [self._scope[LOGIN].id] if LOGIN in self._scope else []
 
     def _schedule_expiry(self) -> None:
         """Disconnect when the first credentials of the current sessions expire.
@@ -528,6 +528,8 @@ class Connection:
                     # The browser is refused anyway, so discard any removal kept for its rejoin.
                     rooms.rejoins.take_removal(channel, self)
                     raise
+                if LOGIN in self._scope and service.given is not None:
+                    await self._scope[LOGIN].check_node(service.given.node)
                 room = await rooms.enter(topic)
                 session = Session(
                     rooms,

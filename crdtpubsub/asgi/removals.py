@@ -14,14 +14,14 @@ A join that is under way cannot escape a removal. A worker becomes an invisible 
 has browsers. So either `authorize` begins after the removal and sees the application's ban, or the
 worker receives the `Removal`, before any message that is published later.
 
-A *login* is one browser's session with the site. Django's `get_user` writes its id into the ASGI
-scope, and the socket is then listed under that id as under a user's key. So a logout is the
+A *login* is one browser's session with the site. Django's `get_user` writes it into the ASGI
+scope, and the socket is then listed under its id as under a user's key. So a logout is the
 `Removal` that disconnects this key.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import replace
@@ -58,7 +58,7 @@ REMOVALS: Final = "crdtpubsub.asgi.removals"
 """The channel of the messages, each a `Removal` as a list."""
 
 LOGIN: Final = "crdtpubsub.login"
-"""The entry of an ASGI scope that has the id of its login."""
+"""The entry of an ASGI scope that has its `Login`."""
 
 CONFIRM_S: Final = 2.0
 """Without `confirm=`, the longest wait for a worker that does not answer, beyond round trips."""
@@ -83,6 +83,13 @@ def spared_by_own_removals(attempt_id: str) -> Iterator[None]:
     finally:
         running.clear()  # ends the exemption in the tasks that `authorize` has started, too
         _authorizing.reset(token)
+
+
+class Login(NamedTuple):
+    """The login with which a socket was admitted."""
+
+    id: str
+    check_node: Callable[[Node], Awaitable[None]]  # raises if a logout would not reach this node
 
 
 class Removal(NamedTuple):

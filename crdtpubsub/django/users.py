@@ -15,8 +15,8 @@ from django.db import close_old_connections
 from django.http import parse_cookie
 
 from crdtpubsub import ConfigError
-from crdtpubsub.asgi.removals import LOGIN
-from crdtpubsub.django.logouts import login_id
+from crdtpubsub.asgi.removals import LOGIN, Login
+from crdtpubsub.django.logouts import check_logouts_reach, login_id
 
 
 async def get_user(scope: Mapping[str, Any]) -> Any:
@@ -46,7 +46,8 @@ async def get_user(scope: Mapping[str, Any]) -> Any:
     session = import_module(settings.SESSION_ENGINE).SessionStore(key)
     user = await sync_to_async(_user_of_session)(session)
     if user.is_authenticated and isinstance(scope, MutableMapping):
-        scope[LOGIN] = login_id(session)  # the session is loaded, so this does not block
+        # The session is loaded, so this does not block.
+        scope[LOGIN] = Login(login_id(session), check_logouts_reach)
     return user
 
 

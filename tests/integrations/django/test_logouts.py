@@ -81,6 +81,30 @@ async def test_logout_disconnects_only_that_session_on_another_worker(ann, scope
     assert "may stay connected" not in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("setting", "value"),
+    [
+        ("cluster", "other"),
+        ("secret", "kQ3vX8mZp1Lr7TfYb5NwHc9DgJ2sAe6U"),
+        ("seeds", "tcp://127.0.0.1:{}"),
+        ("broker", "redis://127.0.0.1:{}"),
+    ],
+)
+@async_test
+async def test_node_that_a_logout_would_miss_admits_no_login(ann, setting, value, caplog) -> None:
+    request = await in_view(log_in, ann)
+    value = value.format(free_port())
+    options = {setting: [value] if setting == "seeds" else value}
+    with pytest.MonkeyPatch.context() as patch:  # the fixture would outlast `private_cluster`
+        patch.setenv("CRDTPUBSUB_CLUSTER", "shop")  # a broker needs a name
+        node = Node.from_env(**options, wait_for_peers=False)
+        async with node, page_of(request, Channels(authorize, node=node)) as page:
+            with pytest.raises(PushError, match="internal error"):
+                await page.join("room")
+    assert "ConfigError: Django's logout would not disconnect this page" in caplog.text
+    assert f"differs from that in: {setting};" in caplog.text
+
+
 def log_out_in_consumer(request: Any, user: Any) -> None:
     async_to_sync(channels_auth.logout)({"session": request.session, "user": user})
 
