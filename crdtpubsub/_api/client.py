@@ -468,7 +468,7 @@ class Subscription:
         self._names = (*channels, *patterns)
         # Each batch of joins may have a round, which ends when the peers have acknowledged it.
         self._rounds: tuple[Round, ...] = ()
-        self._waits = wait
+        self._waits_for_members = wait and client._joining.is_new  # noqa: SLF001
         self._was_awaited = self._was_read = False
         self._exits_noted = 0  # how many of the mailbox's `exits_total` were added to `exits`
         # With `replace=True`, a join removes the members with this client's id on other nodes. A
@@ -520,7 +520,7 @@ class Subscription:
                 runtime.memberships.replace_others(mailbox, self._to_replace)
             for awaited in self._rounds:
                 await wait_for_round(runtime, awaited, mailbox)
-            if self._waits:
+            if self._waits_for_members:
                 await wait_after_join(runtime, mailbox.scope)
         except BaseException:  # such as a cancellation: leave all and free the id
             if is_unused:

@@ -6,7 +6,7 @@ packed. A member that joined with `visible=False` has none.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Container
 from typing import Final, Literal, NamedTuple
 
 from crdtpubsub._api.readiness import wait_after_join
@@ -39,9 +39,14 @@ _NO_WAIT: Final = JoinOptions(wait=False)
 class Joining:
     """The joins and metadata updates of one scope."""
 
-    def __init__(self, runtime: Runtime, scope: str) -> None:
+    def __init__(self, runtime: Runtime, scope: str, new_scopes: Container[str]) -> None:
         self.runtime = runtime
         self.scope = scope
+        self.new_scopes = new_scopes  # the joins in these also wait for the members
+
+    @property
+    def is_new(self) -> bool:
+        return self.scope in self.new_scopes
 
     def options(
         self,
@@ -73,7 +78,7 @@ class Joining:
             waiting = self._join_in_place_of_others(channel, mailbox, options)
         else:
             waiting = self._add(channel, mailbox, options)
-        if self.scope in self.runtime.readiness.new_scopes and options.wait:
+        if self.scope in self.new_scopes and options.wait:
             return self._finish_first_join(waiting, options.timeout)
         return waiting
 

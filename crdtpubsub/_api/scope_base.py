@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import os
 from abc import abstractmethod
-from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
+from collections.abc import Callable, Collection, Container, Hashable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -86,9 +86,10 @@ class ScopeBase:
         self._runtime = runtime
         self._scope_name = scope
         self._views = views
-        self._new_scopes = runtime.readiness.new_scopes
+        self._new_scopes: Container[str] = runtime.readiness.new_scopes
+        self._without_lasting: Container[str] = runtime.readiness.without_lasting
         self._append = runtime.publisher.append
-        self._joining = Joining(runtime, scope)
+        self._joining = Joining(runtime, scope, self._new_scopes)
         self._sending = Sending(runtime, scope)
         # When `_learn_members` first waited. It waits only briefly for a silent peer, and always
         # counts from this time, so that each new watch does not wait for the same peer again.
@@ -306,7 +307,7 @@ class ScopeBase:
         if receiver is not None:
             awaited = runtime.consistency.round_of_all_joins(joining.scope, receiver.client)
             await wait_for_round(runtime, awaited, receiver)
-        if wait:
+        if wait and joining.is_new:
             await wait_after_join(runtime, joining.scope)
         return joined
 
@@ -424,7 +425,7 @@ class ScopeBase:
             prefix: return only names that start with this string.
         """
         check_prefix(prefix)
-        if self._scope_name in self._runtime.readiness.without_lasting:
+        if self._scope_name in self._without_lasting:
             block_until_ready(self._runtime, self._scope_name, with_lasting=True)
         return self._views.channels(prefix)
 
@@ -1074,7 +1075,8 @@ class ScopeBase:
         runtime.status.check()
         runtime.status.check_can_wait()
         began_at = monotonic()
-        if not await wait_until_ready(runtime, self._scope_name, timeout):
+        is_new = self._scope_name in self._new_scopes
+        if is_new and not await wait_until_ready(runtime, self._scope_name, timeout):
             raise TimeoutError(f"the members of the other nodes have not arrived in {timeout} s")
         # This bell rings whenever the members of the channel change.
         bell = runtime.lookups.begin_waiting(self._scope_name, channel)

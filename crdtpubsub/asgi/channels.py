@@ -36,9 +36,11 @@ from crdtpubsub._api.for_integrations import (
     check_node,
     check_seconds,
     counters_of,
+    listed_members,
     log_fields,
     may_miss_members,
     with_round_trips,
+    without_first_wait,
 )
 from crdtpubsub._util.text import text_of
 from crdtpubsub.asgi import frames, removals
@@ -176,7 +178,7 @@ class Channels:
             on_leave=on_leave,
             grace_s=grace_s,
             limits=limits,
-            given=node,
+            given=None if node is None else without_first_wait(node),
         )
         self._origins = Origins(origins)
         self._throttle = Throttle()
@@ -462,7 +464,7 @@ def _report_no_page(node: Node | Scope, receipt: Receipt, channel: str, topic: s
 
 async def _members(node: Node | Scope, channel: str) -> tuple[Member, ...]:
     with suppress(ConfigError):  # a sharded scope that does not follow the channel yet
-        return node.members(channel)
+        return listed_members(node, channel)
     timeout_s = with_round_trips(node, FETCH_S, TRANSFER_TRIPS)
     return await node.wait_for(channel, 0, timeout=timeout_s)  # 0: only wait for the list
 

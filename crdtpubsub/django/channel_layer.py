@@ -28,8 +28,8 @@ from crdtpubsub._api.for_integrations import (
     check_node,
     pack,
     share_connection_settings,
-    skip_first_wait,
     unpack,
+    without_first_wait,
 )
 from crdtpubsub._util.concurrency.threads import run
 from crdtpubsub._util.requirements import require_version
@@ -185,9 +185,8 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
             scope = self._given
         else:
             scope = node.scope(scope_name(self.prefix, self._secret_key))
-        skip_first_wait(scope)
         new = self._local_type(
-            scope,
+            without_first_wait(scope),
             self._suffix,
             expiry_s=self.expiry,
             group_expiry_s=self.group_expiry,

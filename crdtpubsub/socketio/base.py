@@ -63,7 +63,7 @@ from crdtpubsub._api.for_integrations import (
     open_client,
     publish_and_flush,
     share_connection_settings,
-    skip_first_wait,
+    without_first_wait,
 )
 from crdtpubsub._util.concurrency.native import refuse_eventlet
 from crdtpubsub._util.text import escape
@@ -111,8 +111,8 @@ class NodeState:
         events. One that does not listen passes None.
         """
         self.node = node.node  # the node itself, also if a scope was passed
-        self.emits = node if isinstance(node, Scope) else node.scope(quote(f"socketio.{channel}"))
-        skip_first_wait(self.emits)
+        emits = node if isinstance(node, Scope) else node.scope(quote(f"socketio.{channel}"))
+        self.emits = without_first_wait(emits)
         self.inbox = None
         if on_gap is not None:
             # Open sockets must get their events, and their logouts, while the node drains.
@@ -308,13 +308,13 @@ class Base(IndexedManager):
 
     def _open_sessions(self, state: NodeState) -> SyncScope:
         """Open the lists of sessions, on the node of this manager."""
-        # python-socketio changes rooms in methods that cannot await.
-        node = blocking_version(state.node)
         if isinstance(self._given, Scope):
-            scope = node.scope(quote(f"{self._given.name}.socketio-sessions"))
+            name = f"{self._given.name}.socketio-sessions"
         else:
-            scope = node.scope(quote(f"socketio-sessions.{self.channel}"))
-        skip_first_wait(asyncio_version(scope))
+            name = f"socketio-sessions.{self.channel}"
+        sessions = without_first_wait(state.node.scope(quote(name)))
+        # python-socketio changes rooms in methods that cannot await.
+        scope = SyncScope(blocking_version(state.node), sessions)
         self._sessions.open(scope)
         return scope
 

@@ -49,9 +49,9 @@ from crdtpubsub._api.for_integrations import (
     log_fields,
     open_client,
     runtime_of,
-    skip_first_wait,
     wait_for_all_members,
     with_round_trips,
+    without_first_wait,
 )
 from crdtpubsub._util.concurrency.bell import Bell
 from crdtpubsub._util.concurrency.conditions import next_signal, wait_until
@@ -87,8 +87,7 @@ class StreamService:
     """What all `Streams` blocks of one node share. Any thread may use the public names."""
 
     def __init__(self, node: Node) -> None:
-        self.scope = node.scope(STREAMS_SCOPE)
-        skip_first_wait(self.scope)
+        self.scope = without_first_wait(node.scope(STREAMS_SCOPE))
         # This client answers requests, and is the member of the keepers. A drain should end that
         # membership; requests still reach the client's address then. Only a client that is created
         # during a drain needs `outlives_drain`, or the node would refuse it.

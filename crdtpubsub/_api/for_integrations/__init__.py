@@ -22,13 +22,14 @@ from crdtpubsub._api.for_integrations.access import (
     job_flusher_of,
     known_members,
     learn_members,
+    listed_members,
     may_miss_members,
     nodes_with_unknown_members,
     open_client,
     possible_owners,
     runtime_of,
-    skip_first_wait,
     with_round_trips,
+    without_first_wait,
 )
 from crdtpubsub._api.for_integrations.joining import (
     ask_silent_peers,

@@ -9,10 +9,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from typing import Any
+from copy import copy
+from typing import Any, TypeVar
 
 from crdtpubsub._api.client import Client
 from crdtpubsub._api.hooks.rq import JobFlusher
+from crdtpubsub._api.joining import Joining
 from crdtpubsub._api.node import Node
 from crdtpubsub._api.scope_base import ScopeBase
 from crdtpubsub._api.sending import Sending
@@ -24,6 +26,8 @@ from crdtpubsub._runtime.clients.inbox import Inbox
 from crdtpubsub._runtime.clients.mailbox import ClientOptions, Mailbox
 from crdtpubsub._runtime.runtime import Runtime
 from crdtpubsub.names import NodeId
+
+S = TypeVar("S", bound=ScopeBase)
 
 
 def asyncio_version(scope: ScopeBase | SyncScopeBase) -> ScopeBase:
@@ -112,13 +116,28 @@ def with_round_trips(scope: ScopeBase, limit_s: float, count: int = ANSWER_TRIPS
 async def learn_members(scope: ScopeBase, is_enough: Callable[[], object] | None = None) -> None:
     """Wait for the members of the nodes that answer. A silent one delays only the first call."""
     await scope._learn_members(is_enough)
-    if is_enough is None:
-        skip_first_wait(scope)
 
 
-def skip_first_wait(scope: ScopeBase) -> None:
-    """Let no join or read wait for the members of a new scope: the caller has its own waits."""
-    runtime_of(scope).readiness.trust([name_of(scope)])
+def without_first_wait(scope: S) -> S:
+    """Return another object for a scope, whose joins and reads skip the wait of a new scope.
+
+    This is for callers with their own waits. The application's objects for the scope still wait.
+    A node is returned as it is: its joins have no such wait, and `listed_members` reads it.
+    """
+    if isinstance(scope, Node):
+        return scope
+    twin = copy(scope)
+    twin._new_scopes = twin._without_lasting = frozenset()
+    twin._joining = Joining(scope._runtime, scope._scope_name, twin._new_scopes)
+    return twin
+
+
+def listed_members(
+    scope: ScopeBase, channel: str, *, include_down: bool = False
+) -> tuple[Member, ...]:
+    """Like `members`, but never wait for the first lists of a new node or scope."""
+    views = scope._views
+    return views.members_with_down(channel) if include_down else views.members(channel)
 
 
 def runtime_of(scope: ScopeBase) -> Runtime:

@@ -1,12 +1,13 @@
 """A scope that was just opened lists all members, or raises."""
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
 from crdtpubsub import ClosedError, WouldBlockError
-from crdtpubsub.coordination import owner
+from crdtpubsub.asgi import Channels
+from crdtpubsub.coordination import Election, owner
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of, io_thread_busy
 from tests.support.nodes import PATIENT, nodes
@@ -107,3 +108,44 @@ async def test_scope_that_a_late_peer_has_not_opened_is_read_at_once():
     async with occupied() as (here, people):
         with io_thread_busy(people.node):
             assert here.scope("other").members("room") == ()
+
+
+@async_test
+async def test_election_outlasts_a_late_peer():
+    async with occupied() as (here, people), AsyncExitStack() as stack:
+        with io_thread_busy(people.node):
+            election = Election(here.scope("people"), "boss")
+            await stack.enter_async_context(election)
+            await until(lambda: here.scope("people").local_channels())  # it has read the list
+        await until(lambda: election.is_leader)
+
+
+async def use_layer(scope):
+    layer = pytest.importorskip("crdtpubsub.django").ChannelLayer(node=scope)
+    await layer.group_add("group", await layer.new_channel())
+
+
+async def use_socketio(scope):
+    socketio = pytest.importorskip("socketio")
+    manager = pytest.importorskip("crdtpubsub.socketio").AsyncManager(node=scope, write_only=True)
+    socketio.AsyncServer(client_manager=manager)
+    await manager.emit("event", 1)
+
+
+async def use_channels(scope):
+    async def authorize(join):
+        return None
+
+    assert not await Channels(authorize, node=scope).presences("topic")
+
+
+@pytest.mark.parametrize("use", [use_layer, use_socketio, use_channels])
+@async_test
+async def test_integration_leaves_the_wait_of_the_applications_scope(use):
+    async with occupied() as (here, people):
+        with io_thread_busy(people.node):
+            scope = here.scope("people")
+            await asyncio.wait_for(use(scope), WAIT_S)
+            with pytest.raises(WouldBlockError):
+                scope.count("room")
+        assert await asyncio.to_thread(scope.count, "room") == 1
