@@ -90,3 +90,20 @@ async def test_join_skips_a_hung_peer_and_the_client_gets_a_gap():
         reading = asyncio.create_task(client.get())  # `on_gap` runs in a read
         await until(lambda: gaps)
         reading.cancel()
+
+
+@pytest.mark.usefixtures("patient")
+@async_test
+async def test_timeout_of_a_join_gives_no_gap_to_a_client_that_waits_on():
+    gaps = []
+    async with nodes(2, bind=BIND, config=PATIENT) as (here, busy):
+        hasty = here.client(on_gap=lambda: gaps.append("hasty"))
+        waiting = here.client(on_gap=lambda: gaps.append("waiting"))
+        with io_thread_busy(busy):
+            joining = asyncio.create_task(waiting.join("room"))
+            with pytest.raises(NotSeenError):
+                await hasty.join("room", timeout=0.05)
+        await joining
+        await busy.publish("room", 1)
+        assert [(await message(client)).data for client in (hasty, waiting)] == [1, 1]
+        assert gaps == ["hasty"]
