@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, Self
 
 from crdtpubsub._api.iterators import AsyncStepIterator
 from crdtpubsub._api.joining import Joining, check_open
-from crdtpubsub._api.readiness import wait_after_join
+from crdtpubsub._api.readiness import wait_for_new_scope
 from crdtpubsub._api.reading import ReadHooks, handle_batches, next_item, wait_and_take
 from crdtpubsub._api.suspending import wait_for_members, wait_for_round
 from crdtpubsub._api.types import Address
@@ -521,7 +521,7 @@ class Subscription:
             for awaited in self._rounds:
                 await wait_for_round(runtime, awaited, mailbox)
             if self._waits_for_members:
-                await wait_after_join(runtime, mailbox.scope)
+                await wait_for_new_scope(runtime, mailbox.scope)
         except BaseException:  # such as a cancellation: leave all and free the id
             if is_unused:
                 await self.close()

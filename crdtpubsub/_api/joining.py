@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Container
 from typing import Final, Literal, NamedTuple
 
-from crdtpubsub._api.readiness import wait_after_join
+from crdtpubsub._api.readiness import wait_for_new_scope
 from crdtpubsub._api.suspending import run_steps, seconds_left, wait_for_members, wait_for_round
 from crdtpubsub._api.validation import check_flag, check_timeout, check_wait
 from crdtpubsub._crdt.delta import INVISIBLE, USUAL, Traits
@@ -18,7 +18,7 @@ from crdtpubsub._protocol.wire.payload import pack, unpack
 from crdtpubsub._runtime.clients.inbox import Inbox
 from crdtpubsub._runtime.runtime import Runtime
 from crdtpubsub._util.system import monotonic
-from crdtpubsub.errors import ClosedError, ConfigError, short_repr
+from crdtpubsub.errors import ClosedError, ConfigError, NotSeenError, short_repr
 from crdtpubsub.names import NodeId, check_channel, check_group
 
 
@@ -89,7 +89,9 @@ class Joining:
         if waiting is not None:
             await waiting
         left_s = None if timeout_s is None else seconds_left(began_at + timeout_s)
-        await wait_after_join(self.runtime, self.scope, left_s)
+        if not await wait_for_new_scope(self.runtime, self.scope, left_s):
+            missing = self.runtime.readiness.missing(self.scope)
+            raise NotSeenError(missing=missing, waited_s=timeout_s)
 
     def _add(self, channel: str, mailbox: Inbox, options: JoinOptions) -> Awaitable[None] | None:
         runtime = self.runtime

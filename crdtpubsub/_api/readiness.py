@@ -40,11 +40,15 @@ async def wait_until_ready(
     return await run_steps_within(runtime, steps, timeout_s)
 
 
-async def wait_after_join(runtime: Runtime, scope: str, timeout_s: float | None = None) -> None:
-    """Let the first joins of a scope wait for its members, so that no read after them blocks."""
-    if scope in runtime.readiness.new_scopes and scope != DEFAULT_SCOPE:  # `start` waits for that
-        with suppress(ClosedError):  # the join itself has succeeded
-            await wait_until_ready(runtime, scope, timeout_s)
+async def wait_for_new_scope(
+    runtime: Runtime, scope: str, timeout_s: float | None = None, *, with_lasting: bool = False
+) -> bool:
+    """Wait for the members of a new scope, if this caller can wait; return False on a timeout."""
+    if scope == DEFAULT_SCOPE or runtime.status.cannot_wait() or not can_pause():
+        return True  # for the default scope, `start` waits
+    with suppress(ClosedError):  # a join has succeeded all the same, and a watch ends
+        return await wait_until_ready(runtime, scope, timeout_s, with_lasting=with_lasting)
+    return True
 
 
 def block_until_ready(runtime: Runtime, scope: str, *, with_lasting: bool = False) -> None:

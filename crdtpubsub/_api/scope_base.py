@@ -39,7 +39,7 @@ from crdtpubsub._api.grace import GraceReader
 from crdtpubsub._api.joining import Joining, JoinOptions
 from crdtpubsub._api.patterns import read_patterns, warn_of_wildcards
 from crdtpubsub._api.presence import no_peers_hint, wait_until_converged, wait_until_met
-from crdtpubsub._api.readiness import block_until_ready, wait_after_join, wait_until_ready
+from crdtpubsub._api.readiness import block_until_ready, wait_for_new_scope, wait_until_ready
 from crdtpubsub._api.sending import APPEND_COST_BYTES, BURST_BYTES, Sending
 from crdtpubsub._api.suspending import remove, run_steps, run_steps_within, wait_for_round
 from crdtpubsub._api.types import Address, Member, Peer, Stats, check_recipient, stats_of
@@ -203,7 +203,8 @@ class ScopeBase:
             wait: True waits as `subscribe` does, unless the client has `max_pending=0`. False or
                 None does not wait, and the client misses what the peers publish in the next
                 milliseconds. "all" waits until all live peers list the new member, and skips none
-                that hangs; a number waits until that many peers do.
+                that hangs; a number waits until that many peers do. In a new scope, any value but
+                False or None also waits for the scope's members: see `Node.scope`.
             timeout: seconds to wait for these peers; None waits forever. For a remote client it
                 also limits the wait for that client's node; None then means 10 s.
 
@@ -212,7 +213,8 @@ class ScopeBase:
             ConfigError: `client` is not a client, or one of another node; it is a member already,
                 with another value of `visible`; or another argument is not valid.
             NotSeenError: the client is a member, but the peers in `wait` have not confirmed that
-                in time, or one accepts no more members of its node.
+                in time, or one accepts no more members of its node; or the members of a new scope
+                have not arrived in time.
             ClosedError: the client or the node is closed.
             UnreachableError: the node of the remote client has no link to this one, and nothing was
                 changed; or it did not answer, and the client may have joined.
@@ -308,7 +310,7 @@ class ScopeBase:
             awaited = runtime.consistency.round_of_all_joins(joining.scope, receiver.client)
             await wait_for_round(runtime, awaited, receiver)
         if wait and joining.is_new:
-            await wait_after_join(runtime, joining.scope)
+            await wait_for_new_scope(runtime, joining.scope)
         return joined
 
     async def leave(self, channel: str, member: Client | Member | Address) -> bool:
@@ -553,11 +555,13 @@ class ScopeBase:
         The call itself joins the channels. Once `messages` is set in one of these two ways, every
         message that any node publishes arrives. For that, the call waits one round trip, unless the
         peers already send these channels to this node. A peer that hangs delays it once: by half a
-        second, or on a new node by up to the peer timeout (4 s). A busy peer delays it by up to
-        `Config.resume_s`. `on_gap` reports what a peer that did not answer may have published
-        meanwhile. A call that cannot wait, such as a signal handler that has interrupted this node,
-        returns at once, and gets `on_gap` too. If cancelled while it waits, the subscription is
-        closed. No other task runs during the joins: for thousands of channels, use `join_many`.
+        second, or on a new node by up to the peer timeout (4 s). In a new scope the call also waits
+        for the members, so a peer that hangs delays it until that peer is marked down. A busy peer
+        delays it by up to `Config.resume_s`. `on_gap` reports what a peer that did not answer may
+        have published meanwhile. A call that cannot wait, such as a signal handler that has
+        interrupted this node, returns at once, and gets `on_gap` too. If cancelled while it waits,
+        the subscription is closed. No other task runs during the joins: for thousands of channels,
+        use `join_many`.
 
         Args:
             channels: the channels to join, at least one unless there is a `pattern`. A `*` in a

@@ -73,6 +73,14 @@ class Readiness:
             awaited.update(state.lasting.repairs.unsynced())
         return awaited
 
+    def missing(self, scope: str) -> dict[str, tuple[str, str]]:
+        """Return the peers whose members are still awaited, as `NotSeenError` lists them."""
+        reason = "the members of the scope have not arrived"
+        with self._core.lock:
+            awaited = self._awaited(scope, with_lasting=False)
+            peers = [peer for peer in self._core.engine.peers() if peer.node in awaited]
+        return {peer.node: (peer.name, reason) for peer in peers} or {"": ("the peers", reason)}
+
     def has_first_lists(self, scope: str, *, with_lasting: bool) -> bool:
         """Return whether `first_lists` has nothing to wait for, to a caller that cannot wait."""
         if not self.has_met:

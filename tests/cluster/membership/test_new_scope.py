@@ -5,7 +5,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
-from crdtpubsub import ClosedError, WouldBlockError
+from crdtpubsub import ClosedError, NotSeenError, WouldBlockError
 from crdtpubsub.asgi import Channels
 from crdtpubsub.coordination import Election, owner
 from tests.support.coroutines import async_test
@@ -149,3 +149,15 @@ async def test_integration_leaves_the_wait_of_the_applications_scope(use):
             with pytest.raises(WouldBlockError):
                 scope.count("room")
         assert await asyncio.to_thread(scope.count, "room") == 1
+
+
+@pytest.mark.parametrize("max_pending", [0, None])
+@async_test
+async def test_first_join_raises_if_the_members_have_not_arrived_in_time(max_pending):
+    async with occupied() as (here, people):
+        with io_thread_busy(people.node):
+            client = here.scope("people").client(max_pending=max_pending)
+            with pytest.raises(NotSeenError, match=r"within 0\.7 s") as raised:
+                await client.join("hall", timeout=0.7)
+        assert [*raised.value.missing] == [people.node.id]
+        assert client.channels == ("hall",)
