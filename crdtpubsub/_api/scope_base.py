@@ -41,7 +41,13 @@ from crdtpubsub._api.patterns import read_patterns, warn_of_wildcards
 from crdtpubsub._api.presence import no_peers_hint, wait_until_converged, wait_until_met
 from crdtpubsub._api.readiness import block_until_ready, wait_for_new_scope, wait_until_ready
 from crdtpubsub._api.sending import APPEND_COST_BYTES, BURST_BYTES, Sending
-from crdtpubsub._api.suspending import remove, run_steps, run_steps_within, wait_for_round
+from crdtpubsub._api.suspending import (
+    remove,
+    run_steps,
+    run_steps_within,
+    seconds_left,
+    wait_for_round,
+)
 from crdtpubsub._api.types import Address, Member, Peer, Stats, check_recipient, stats_of
 from crdtpubsub._api.validation import (
     check_flag,
@@ -936,8 +942,8 @@ class ScopeBase:
         or repeated. If a node dies, one `Change` has all its members.
 
         On a new node or in a new scope, the first read waits for the members of the other nodes.
-        It gives up on a silent node as `subscribe` does, and that node's members then arrive as a
-        `Change`.
+        It gives up on a silent node as `subscribe` does: in a new scope, only when that node is
+        marked down. That node's members then arrive as a `Change`.
 
         A slow reader loses its backlog after 1,024 changes, and gets a fresh `Snapshot` instead.
         `events` reports this as `SlowWatcher`, and `Stats` counts it as `watch_resyncs`. Channels
@@ -991,7 +997,7 @@ class ScopeBase:
 
     def _new_watch(self, reader: WatchReader) -> Watch:
         """Return a watch that first learns the members. A sharded scope overrides this."""
-        return Watch(reader, partial(self._learn_members, None))
+        return Watch(reader, self._wait_before_snapshot)
 
     def watch_channels(self, prefix: str = "") -> ChannelWatch:
         """Return an iterator over the changes of the list of channels.
@@ -1017,9 +1023,25 @@ class ScopeBase:
 
         async def learn_channels(timeout_s: float | None) -> None:
             if not reader.has_begun:  # what arrives later is a change like any other
-                await self._learn_members(timeout_s=timeout_s, with_lasting=True)
+                await self._wait_before_snapshot(timeout_s, with_lasting=True)
 
         return ChannelWatch(reader, learn_channels)
+
+    async def _wait_before_snapshot(
+        self, timeout_s: float | None, *, with_lasting: bool = False
+    ) -> None:
+        """Wait for the members of the nodes that answer, and in a new scope as a join does."""
+        began_at = monotonic()
+        await self._learn_members(timeout_s=timeout_s, with_lasting=with_lasting)
+        scope = self._scope_name
+        if scope not in (self._without_lasting if with_lasting else self._new_scopes):
+            return
+        left_s = None if timeout_s is None else seconds_left(began_at + timeout_s)
+        if not await wait_for_new_scope(self._runtime, scope, left_s, with_lasting=with_lasting):
+            raise TimeoutError(
+                f"the watch had no first item within {timeout_s:g} s: this node is still "
+                "waiting for the other nodes"
+            )
 
     async def _learn_members(
         self,

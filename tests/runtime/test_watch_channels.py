@@ -11,6 +11,7 @@ from itertools import count
 import pytest
 
 from crdtpubsub import ChannelChange, ClosedError, ConfigError, Node, Snapshot, StorageError
+from crdtpubsub._api.for_integrations import without_first_wait
 from crdtpubsub._api.watch import WatchReader
 from crdtpubsub._protocol.engine.replication import silent_peers
 from crdtpubsub._runtime.clients import channel_lists, watchers
@@ -95,7 +96,7 @@ async def test_declarations_that_arrive_in_bulk_are_added():
         for name in names:
             await scope.add_channel(name)
         with io_thread_busy(there):  # so the first item cannot wait for these channels
-            watch = await begun(here.scope("side").watch_channels())
+            watch = await begun(without_first_wait(here.scope("side")).watch_channels())
         await here.converged(timeout=WAIT_S)
         assert await watch.get(timeout=0) == added(*names)
 

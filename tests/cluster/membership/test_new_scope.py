@@ -161,3 +161,19 @@ async def test_first_join_raises_if_the_members_have_not_arrived_in_time(max_pen
                 await client.join("hall", timeout=0.7)
         assert [*raised.value.missing] == [people.node.id]
         assert client.channels == ("hall",)
+
+
+@pytest.mark.parametrize("of_channels", [False, True])
+@async_test
+async def test_first_item_of_a_watch_waits_for_a_late_peer(of_channels):
+    async with occupied() as (here, people):
+        with io_thread_busy(people.node):
+            scope = here.scope("people")
+            watch = scope.watch_channels() if of_channels else scope.watch("room")
+            with pytest.raises(TimeoutError, match="no first item"):
+                await watch.get(timeout=1)  # after half a second, the peer counts as silent
+        first = await watch.get(timeout=WAIT_S)
+        if of_channels:
+            assert sorted(first.added) == ["lasting", "room"]
+        else:
+            assert [member.id for member in first.members] == ["ann"]
