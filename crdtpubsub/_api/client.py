@@ -117,7 +117,7 @@ class Client:
 
     @property
     def pending(self) -> int:
-        """The number of messages and exits waiting to be read."""
+        """The number of queued messages and exits, with those that have expired unread."""
         return len(self._mailbox)
 
     @property

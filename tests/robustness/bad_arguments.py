@@ -6,7 +6,7 @@ import asyncio
 import inspect
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import is_dataclass
 from typing import Any, Final
 
@@ -302,7 +302,8 @@ class World:
         self.text = str(self.home.token() if cls is Token else self.mate.address)
         await _done(self.mate.join("room"))
         if self.mate.pending:
-            await _done(self.mate.get_many())
+            with suppress(TimeoutError):  # the pending requests may have expired
+                await _done(self.mate.get_many(timeout=0))
         if called.name in ("__init__", "from_env", "parse", "standard"):
             return cls
         if called.name == "drain":

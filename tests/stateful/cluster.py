@@ -22,6 +22,7 @@ from crdtpubsub import (
 from crdtpubsub.cli.demo.proxy import Proxy, ProxyNetwork
 from tests.api.adapters import create_node
 from tests.stateful.model import Client, Ended, Listing, Model, Place, Sent
+from tests.support.internals import runtime_of
 from tests.support.nodes import WAIT_S
 from tests.support.ports import free_port
 
@@ -131,7 +132,10 @@ class Cluster:
         self._forget_closed_scopes()
 
     def open_scope(self, place: Place, *, sharded: bool) -> None:
-        self.scopes[place] = self.nodes[place.node].scope(place.scope, sharded=sharded)
+        node = self.nodes[place.node]
+        self.scopes[place] = node.scope(place.scope, sharded=sharded)
+        if self.model.partitioned:  # a first join would wait for peers that `CONFIG` never hides
+            runtime_of(getattr(node, "blocking", node)).readiness.trust([place.scope])
         self.model.sharded[place] = sharded
 
     async def close_scope(self, place: Place) -> None:
