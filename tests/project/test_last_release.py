@@ -75,10 +75,17 @@ CORRECTED: Final = {
     "tests/api/test_fail.py::test_only_an_open_request_can_fail": (
         "it reads a request without `max_age_s` after its timeout"
     ),
-    "tests/integrations/asgi/test_events.py::"
-    "test_confirm_raises_for_a_hidden_worker_only_if_no_other_has_the_event": (
-        "a confirmed event raises while it is held for a hidden worker"
-    ),
+    **{
+        f"tests/integrations/test_uwsgi.py::test_{name}": (
+            "an unnamed node refuses to start beside one of another Python environment"
+        )
+        for name in (
+            "workers_send_after_the_master_did[node]",
+            "workers_send_after_the_master_did[django]",
+            "workers_send_after_the_master_did[socketio]",
+            "application_may_replace_the_hook",
+        )
+    },
     "tests/coordination/test_election.py::test_job_runs_only_with_the_quorum_and_starts_again": (
         "it writes a candidate's undocumented metadata, which has gained the grace period"
     ),
@@ -166,7 +173,7 @@ def test_public_tests_of_the_last_release_pass(
     passed, failed, need_other_python = run_tests(directory, tmp_path)
     corrected = {x for x in CORRECTED if x.partition("::")[0].rpartition("/")[0] == directory}
     assert not failed - corrected, "these tests of the last release fail"
-    assert not corrected - failed, "these entries of CORRECTED are stale"
+    assert not corrected - failed - need_other_python, "these entries of CORRECTED are stale"
     assert f"{directory}/test_package.py::test_package_is_the_current_one" in passed
     assert len(passed | need_other_python) >= PASSED_MIN[directory]
 
