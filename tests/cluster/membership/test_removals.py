@@ -38,6 +38,8 @@ async def cluster(kind="seeds", *, config=PATIENT, sharded=False, third=True):
                 assert remote.ask(f"bool(chat := node.scope('chat', sharded={sharded}))")
             remotes[0].run(MEMBER.format(sharded))
             await node.met(len(remotes), timeout=WAIT_S)
+            for remote in remotes:  # `synced` and `converged` cover only the links that exist
+                assert remote.ask(f"len(node.met({len(remotes)}, timeout=10))") == len(remotes)
             remotes[0].run("chat.synced(timeout=10)")
             await node.converged(timeout=WAIT_S)
             yield chat, *remotes
