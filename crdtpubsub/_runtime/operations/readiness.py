@@ -78,8 +78,11 @@ class Readiness:
         reason = "the members of the scope have not arrived"
         with self._core.lock:
             awaited = self._awaited(scope, with_lasting=False)
-            peers = [peer for peer in self._core.engine.peers() if peer.node in awaited]
-        return {peer.node: (peer.name, reason) for peer in peers} or {"": ("the peers", reason)}
+            peers = self._core.engine.peers()
+        missing: dict[str, tuple[str, str]] = {
+            peer.node: (peer.name, reason) for peer in peers if peer.node in awaited
+        }
+        return missing or {"": ("the peers", reason)}
 
     def has_first_lists(self, scope: str, *, with_lasting: bool) -> bool:
         """Return whether `first_lists` has nothing to wait for, to a caller that cannot wait."""
