@@ -49,13 +49,15 @@ async def test_first_snapshot_has_the_members_of_all_nodes(transport, monkeypatc
 
 
 @async_test
-async def test_members_of_a_silent_peer_arrive_as_a_change():
+async def test_first_snapshot_of_a_new_scope_waits_for_a_silent_peer():
     async with nodes(2, config=PATIENT) as (here, silent):
         await silent.scope("later").client("ann").join("room", wait="all")
+        await here.met(1, timeout=WAIT_S)  # it now knows that the peer has that scope
         with io_thread_busy(silent):
             watch = here.scope("later").watch("room")
-            assert (await asyncio.wait_for(anext(watch), WAIT_S)).members == ()
-        assert ids((await asyncio.wait_for(anext(watch), WAIT_S)).joined) == ["ann"]
+            with pytest.raises(TimeoutError):
+                await watch.get(timeout=1.0)  # longer than `subscribe` waits for a silent peer
+        assert ids((await watch.get(timeout=WAIT_S)).members) == ["ann"]
 
 
 @pytest.mark.usefixtures("fixed_timeouts")

@@ -23,8 +23,8 @@ async def test_removal_undoes_a_join_that_a_paused_node_has_yet_to_carry_out(
     async with nodes(3) as all_nodes:
         here, there, third = (node.scope("games", sharded=is_sharded) for node in all_nodes)
         ann = there.client("ann")
-        await ann.join("lobby")
-        await there.client("bob").join("room")
+        await ann.join("lobby", wait=False)
+        await there.client("bob").join("room", wait=False)
         for channel in ("lobby", "room"):
             await here.wait_for(channel, 1, timeout=WAIT_S)
         async with stalled(all_nodes[1]):
