@@ -57,15 +57,18 @@ _NODE_DIGITS: Final = 32
 _SCOPE: Final = re.compile(r"django\.(?P<prefix>.*)\.[0-9a-f]{16}")
 
 
-def scope_name(prefix: str, secret_key: str | bytes | None) -> str:
-    """Return the scope of a layer, which differs for each `prefix` and `secret_key`.
+def project_key(secret_key: str | bytes | None) -> str | bytes:
+    """Return `secret_key`. Its default is Django's `SECRET_KEY`, or is empty outside a project."""
+    if secret_key is not None:
+        return secret_key
+    in_project = settings.configured or os.environ.get(ENVIRONMENT_VARIABLE)
+    return settings.SECRET_KEY if in_project else ""
 
-    The default key is Django's `SECRET_KEY`, or is empty outside a Django project.
-    """
-    if secret_key is None:
-        in_project = settings.configured or os.environ.get(ENVIRONMENT_VARIABLE)
-        secret_key = settings.SECRET_KEY if in_project else ""
-    key = salted_hmac("crdtpubsub.django", prefix, secret_key, algorithm="sha256").hexdigest()
+
+def scope_name(prefix: str, secret_key: str | bytes | None) -> str:
+    """Return the scope of a layer, which differs for each `prefix` and `project_key`."""
+    secret = project_key(secret_key)
+    key = salted_hmac("crdtpubsub.django", prefix, secret, algorithm="sha256").hexdigest()
     return quote(f"django.{prefix}.{key[:16]}")
 
 

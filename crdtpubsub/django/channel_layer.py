@@ -33,7 +33,7 @@ from crdtpubsub._api.for_integrations import (
 )
 from crdtpubsub._util.concurrency.threads import run
 from crdtpubsub._util.requirements import require_version
-from crdtpubsub.django.addressing import SUFFIX_DIGITS, scope_name
+from crdtpubsub.django.addressing import SUFFIX_DIGITS, project_key, scope_name
 from crdtpubsub.django.inbox import ChannelInbox
 from crdtpubsub.django.local import LocalLayer, close_dropped, drop
 from crdtpubsub.django.passwords import reject_password_in_settings
@@ -176,7 +176,11 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
     async def _start(self) -> LocalLayer:
         close_dropped()
         local = self._local
-        node = await shared_node(self._node_options) if self._given is None else self._given.node
+        if self._given is None:
+            has_key = bool(project_key(self._secret_key))  # it separates the layer from others
+            node = await shared_node(self._node_options, as_guest=has_key)
+        else:
+            node = self._given.node
         if local is not None and local.node is node:
             # There is no other node to change to. Either its I/O thread is only late, or the
             # application's own node has ended, and then the caller's next step raises.

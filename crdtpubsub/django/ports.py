@@ -5,19 +5,24 @@ from __future__ import annotations
 from typing import Any, Final
 
 from crdtpubsub import BindError, Node
+from crdtpubsub._api.for_integrations import shared_as_guest
 from crdtpubsub._util.settings import read_variable
 
 PORTS: Final = 256
 """The number of ports that a worker tries if its configured port is taken."""
 
 
-async def shared_node(options: dict[str, Any]) -> Node:
-    """Return the node of this process. If its port is taken, it listens on the next free one."""
+async def shared_node(options: dict[str, Any], *, as_guest: bool = True) -> Node:
+    """Return the node of this process. If its port is taken, it listens on the next free one.
+
+    As a guest, it needs no cluster name to run beside another application on its host.
+    """
+    get_node = shared_as_guest if as_guest else Node.shared
     options = options | {"wait_for_peers": False}  # each call of the layer has its own wait
     try:
-        return await Node.shared(**options)
+        return await get_node(**options)
     except BindError as error:
-        return await Node.shared(**with_port_range(options, error.endpoint))
+        return await get_node(**with_port_range(options, error.endpoint))
 
 
 def with_port_range(options: dict[str, Any], taken: str) -> dict[str, Any]:

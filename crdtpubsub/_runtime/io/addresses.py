@@ -89,7 +89,7 @@ class _Scan(NamedTuple):
 
 
 class Addresses:
-    """Binds the node at startup, then keeps its endpoint and seeds current. I/O thread only."""
+    """Binds the node at startup, then keeps its endpoint and seeds current, in the I/O thread."""
 
     def __init__(
         self,
@@ -116,6 +116,8 @@ class Addresses:
         self._cluster = cluster
         self._unnamed = UnnamedApplication() if is_unnamed else None
         self._environment = ""  # for this node's entry in the rendezvous directory
+        self._application: UnnamedApplication | None = None  # set if that entry may need one
+        self.is_guest = False  # see `applications.py`
         self.rotates_keys = False  # the node has several secrets
         self._key_file: Path | None = None  # of the user key, if the start has needed it
         self._interval_s = config.discovery_interval_s
@@ -143,10 +145,44 @@ class Addresses:
     def check_for_other_application(self) -> None:
         """Raise `ConfigError` if the first scan has found a node of another unnamed application."""
         if found := self.seeds.neighbours.other_applications:
-            assert self.seeds.local is not None
-            endpoint, environment = found[0]
-            node = self.seeds.local.describe(endpoint)
-            raise needs_name(f"the node at {node}, of the Python environment {environment}")
+            raise self._beside_other_application(*found[0])
+
+    def _beside_other_application(self, endpoint: str, environment: str) -> ConfigError:
+        assert self.seeds.local is not None
+        node = self.seeds.local.describe(endpoint)
+        return needs_name(f"the node at {node}, of the Python environment {environment}")
+
+    def start_as_guest(self) -> None:
+        """Record no application until `end_guest_status`. Call it before the start."""
+        self.is_guest = True
+
+    def end_guest_status(self) -> None:
+        """Record the application of a running guest. Any thread may call this, one at a time.
+
+        Raises:
+            ConfigError: another application is running. The node stays a guest.
+        """
+        if self._application is not None:
+            self._search_for_other_application()  # a vain entry could fail the starts of that one
+            self._announce(self._application.environment)
+            try:
+                self._search_for_other_application()
+            except ConfigError:
+                self._announce("")
+                raise
+            self.seeds.application = self._application
+        self.is_guest = False
+
+    def _search_for_other_application(self) -> None:
+        directory = rendezvous(self._cluster)  # `seeds.local` is for the thread of the scans
+        found = UnnamedApplication().find_others(directory.others(), directory.environment_of)
+        if found:
+            raise self._beside_other_application(*min(found.items()))
+
+    def _announce(self, environment: str) -> None:
+        assert self.seeds.local is not None
+        self._environment = environment
+        self.seeds.local.announce(self._bound, environment)
 
     def create_transport(self, secret: CurveSecurity | None, *, insecure: bool) -> ZmqTransport:
         """Return the transport of the direct connections, with the secret or else the user key.
@@ -301,8 +337,10 @@ class Addresses:
     def _listen_locally(self, transport: Transport) -> str:
         local = self.seeds.local = rendezvous(self._cluster, key=self._key_file)
         if self._unnamed is not None and not runtime_dir():  # a chosen directory is a name too
-            self.seeds.application = self._unnamed
-            self._environment = self._unnamed.environment
+            self._application = self._unnamed
+            if not self.is_guest:
+                self.seeds.application = self._unnamed
+                self._environment = self._unnamed.environment
         for attempt in range(BIND_ATTEMPTS):
             try:
                 local.prepare()

@@ -6,6 +6,10 @@ writes its entry before it scans the directory. So of two that start together, a
 other and refuses to start. A broker has no such entries, so its nodes always need a name.
 
 A running node never dials another application, which it may find after the directory was deleted.
+
+A *guest* is a shared node that only Django's layer or logout has used. It records no environment,
+because `SECRET_KEY` separates the layers of two projects. Nothing separates the other channels, so
+the node records its environment before `Node.shared` returns it to other code.
 """
 
 from __future__ import annotations

@@ -66,11 +66,15 @@ class LoopbackRendezvous:
         """Show the other nodes where this one listens. Raise `ConfigError` if that fails."""
         _, _, port = bound.rpartition(":")
         path = self._directory / f"{port}-{os.urandom(6).hex()}.port"
+        lines = f"{self.cluster}\n{environment}".rstrip("\n").encode()
         try:
+            if self._entry is not None:  # only the environment has changed
+                self._entry.write_bytes(lines)
+                return
             if self._key is not None:
                 self._open_files.enter_context(self._key.open("rb", buffering=0))
             entry = self._open_files.enter_context(path.open("xb", buffering=0))
-            entry.write(f"{self.cluster}\n{environment}".rstrip("\n").encode())
+            entry.write(lines)
         except OSError as error:
             raise unusable(self.base, error) from error
         self._entry = path
