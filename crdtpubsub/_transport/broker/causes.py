@@ -117,7 +117,7 @@ _TEXT_CHARS_MAX: Final = 300
 def explain(
     error: BaseException, url: BrokerUrl, newest: BrokerConnection | None, *, is_permanent: bool
 ) -> tuple[str, bool]:
-    """Return a message without passwords, and whether retrying is pointless.
+    """Return a message without logins, and whether retrying is pointless.
 
     Args:
         error: what has ended the session.

@@ -1,4 +1,4 @@
-"""Reads the URLs of a broker. No error or repr shows a password.
+"""Reads the URLs of a broker. No error or repr shows a login.
 
     scheme://[user:password@]host[:port][/database][?option=value&...]
 
@@ -106,10 +106,11 @@ class BrokerUrl:
         return bool(self.password or has_token or in_options)
 
     def redact(self, text: str) -> str:
-        """Remove the passwords from the error of a client library, which may quote a command."""
-        for secret in (self.password or self.username, self.options.get("sentinel_password")):
-            if secret:
-                text = re.sub(rf"(?<!\w){re.escape(secret)}(?!\w)", "***", text)
+        """Remove the logins from the error of a client library, which may quote a command."""
+        options = [self.options.get(name) for name in ("sentinel_username", "sentinel_password")]
+        parts = filter(None, [self.username, self.password, *options])
+        for part in sorted(parts, key=len, reverse=True):  # a password may contain the user name
+            text = re.sub(rf"(?<!\w){re.escape(part)}(?!\w)", "***", text)
         return text
 
 

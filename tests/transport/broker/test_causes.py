@@ -234,3 +234,18 @@ async def test_host_name_is_not_taken_for_a_refusal(monkeypatch, caplog):
 def test_other_passing_causes(text, remedy):
     why, is_permanent = explain(OSError(text), *read_broker("nats://a"), None, is_permanent=False)
     assert (remedy in why, is_permanent) == (True, False)
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "redis://ann:ann-s3cr@a",
+        "redis://a?username=ann&password=ann-s3cr",
+        "nats://ann:ann-s3cr@a",
+        "redis+sentinel://a/0/main?sentinel_username=ann&sentinel_password=ann-s3cr",
+    ],
+)
+def test_quoted_command_is_shown_without_the_login(url):
+    error = OSError("unknown command 'AUTH', with args 'ann' 'ann-s3cr'")
+    why, _ = explain(error, *read_broker(url), None, is_permanent=False)
+    assert why == "unknown command 'AUTH', with args '***' '***'"
