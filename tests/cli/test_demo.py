@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from itertools import chain
+from pathlib import Path
 from typing import Any, Final
 
 import pytest
@@ -165,10 +166,10 @@ def test_ctrl_c_exits_quickly_and_silently(step: str) -> None:
 @net
 @async_test
 async def test_demo_does_not_join_a_node_that_has_taken_the_port_of_its_seed(monkeypatch):
-    async with Node("tcp://127.0.0.1:*", insecure=True) as stranger:
+    cluster = process.DemoCluster()
+    async with Node("tcp://127.0.0.1:*", cluster=cluster.name, insecure=True) as stranger:
         ports = chain([int(stranger.endpoint.rpartition(":")[2])], iter(free_port, None))
         monkeypatch.setattr(process, "_free_port", partial(next, ports))
-        cluster = process.DemoCluster()
         try:
             seed, other = await cluster.add("seed"), await cluster.add("other")
             await asyncio.gather(
@@ -178,6 +179,26 @@ async def test_demo_does_not_join_a_node_that_has_taken_the_port_of_its_seed(mon
             assert not stranger.peers()
         finally:
             await cluster.close()
+
+
+@pytest.mark.slow
+@net
+@async_test
+async def test_only_the_private_cluster_name_admits_a_node_to_the_demo():
+    cluster = process.DemoCluster()
+    try:
+        seed = await cluster.add("seed")
+        await seed.start(seeds=[], config={})
+        if sys.platform == "linux":
+            arguments = await asyncio.to_thread(Path(f"/proc/{seed.pid}/cmdline").read_text)
+            assert cluster.name not in arguments
+        dial = partial(Node, "tcp://127.0.0.1:*", seeds=[seed.proxy.endpoint], insecure=True)
+        async with dial() as stranger, dial(cluster=cluster.name) as invited:
+            await cluster.until(lambda: invited.id in seed.peers, within_s=20)
+            assert ([*seed.peers], stranger.peers()) == ([invited.id], ())
+    finally:
+        await cluster.close()
+    assert process.DemoCluster().name != cluster.name
 
 
 @pytest.mark.slow

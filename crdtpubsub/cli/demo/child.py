@@ -1,6 +1,7 @@
 """One node process of the demo: JSON lines carry commands on stdin and reports on stdout.
 
-A command names a method of `Child`, and has its arguments and a serial number:
+The first line has the options of the node. A command names a method of `Child`, and has its
+arguments and a serial number:
 
     {"serial": 7, "do": "join", "channel": "news", "client": "ann"}
 
@@ -151,7 +152,10 @@ async def _answer(child: Child, line: bytes) -> None:
 async def _main() -> None:
     asyncio.get_running_loop().slow_callback_duration = 60.0  # or `-X dev` warns if it is busy
     forget_settings()
-    child = Child(json.loads(sys.argv[1]))
+    options = sys.stdin.buffer.readline()
+    if not options:  # the demo has ended already
+        return
+    child = Child(json.loads(options))
     try:
         # A thread reads stdin, because no event loop on Windows can wait for an inherited pipe.
         while line := await asyncio.to_thread(sys.stdin.buffer.readline):
