@@ -482,8 +482,8 @@ class Connection:
         rooms.record(self, {*self._keys, *self._login_keys()})
 
     def _login_keys(self) -> list[str]:
-        """Return the key by which a logout finds this socket, if it has one."""
-        return [self._scope[LOGIN].id] if LOGIN in self._scope else []
+        """Return the keys by which a logout finds this socket, if it has any."""
+        return [*self._scope[LOGIN].keys] if LOGIN in self._scope else []
 
     def _schedule_expiry(self) -> None:
         """Disconnect when the first credentials of the current sessions expire.

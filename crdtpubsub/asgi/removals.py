@@ -15,8 +15,8 @@ has browsers. So either `authorize` begins after the removal and sees the applic
 worker receives the `Removal`, before any message that is published later.
 
 A *login* is one browser's session with the site. Django's `get_user` writes it into the ASGI
-scope, and the socket is then listed under its id as under a user's key. So a logout is the
-`Removal` that disconnects this key.
+scope, and the socket is then listed under its keys as under a user's key. So a logout is the
+`Removal` that disconnects one of these.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ def spared_by_own_removals(attempt_id: str) -> Iterator[None]:
 class Login(NamedTuple):
     """The login with which a socket was admitted."""
 
-    id: str
+    keys: tuple[str, ...]  # the ids of the login and of its user's account
     check_node: Callable[[Node], Awaitable[None]]  # raises if a logout would not reach this node
 
 

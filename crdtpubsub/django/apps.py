@@ -23,6 +23,7 @@ class CrdtPubSubConfig(AppConfig):  # type: ignore[misc,unused-ignore]
         user_logged_in.connect(logouts.on_login)
         setting_changed.connect(logouts.on_setting_changed)
         logouts.watch_sessions()
+        logouts.watch_users()
         # A layer removes a rejected password from the settings, before any report can show it.
         with suppress(Exception):  # the layer's first use raises the error again
             create_channel_layers()

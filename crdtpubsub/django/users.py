@@ -16,7 +16,7 @@ from django.http import parse_cookie
 
 from crdtpubsub import ConfigError
 from crdtpubsub.asgi.removals import LOGIN, Login
-from crdtpubsub.django.logouts import check_logouts_reach, login_id
+from crdtpubsub.django.logouts import account_id, check_logouts_reach, login_id
 
 
 async def get_user(scope: Mapping[str, Any]) -> Any:
@@ -24,8 +24,9 @@ async def get_user(scope: Mapping[str, Any]) -> Any:
 
     The session cookie identifies the user; the package `channels` is not needed. If you pass
     `join.scope` in the `authorize` of `crdtpubsub.asgi.Channels`, Django's `logout` disconnects
-    that WebSocket, from any process. Other connections stay open after a logout: call this again
-    before something that needs the permission.
+    that WebSocket, from any process. So does deleting or deactivating the user, or changing the
+    password. Other connections stay open after a logout: call this again before something that
+    needs the permission.
 
     Args:
         scope: the ASGI scope of a WebSocket or an HTTP request.
@@ -47,7 +48,7 @@ async def get_user(scope: Mapping[str, Any]) -> Any:
     user = await sync_to_async(_user_of_session)(session)
     if user.is_authenticated and isinstance(scope, MutableMapping):
         # The session is loaded, so this does not block.
-        scope[LOGIN] = Login(login_id(session), check_logouts_reach)
+        scope[LOGIN] = Login((login_id(session), account_id(user)), check_logouts_reach)
     return user
 
 

@@ -132,6 +132,92 @@ async def test_other_ends_of_a_login_disconnect_only_that_session(ann, end_login
                 await late_tab.join("room")
 
 
+def deactivate(user: Any) -> None:
+    user.is_active = False
+    user.save(update_fields=["is_active"])
+
+
+def change_password(user: Any) -> None:
+    user.set_password("new")
+    user.save()
+
+
+def lock_password(user: Any) -> None:
+    user.set_unusable_password()
+    user.save()
+
+
+def delete(user: Any) -> None:
+    user.delete()
+
+
+def delete_by_query(user: Any) -> None:
+    type(user).objects.filter(pk=user.pk).delete()
+
+
+@pytest.mark.parametrize(
+    "end_logins", [deactivate, change_password, lock_password, delete, delete_by_query]
+)
+@async_test
+async def test_end_of_all_logins_disconnects_only_that_user_at_the_commit(ann, end_logins) -> None:
+    bob = await in_view(type(ann).objects.create_user, "bob")
+    sockets = Channels(authorize)
+    laptop, phone, other = [page_of(await in_view(log_in, x), sockets) for x in (ann, ann, bob)]
+    loop = asyncio.get_running_loop()
+
+    async def assert_all_served() -> None:
+        await assert_served(laptop, sockets)
+        for page in (phone, other):
+            assert await page.receive("room") == {"text": "for members"}
+
+    def end_in_transaction() -> None:
+        with transaction.atomic():
+            end_logins(ann)
+            asyncio.run_coroutine_threadsafe(assert_all_served(), loop).result()
+
+    async with laptop, phone, other:
+        for page in (laptop, phone, other):
+            await page.join("room")
+        await in_view(end_in_transaction)
+        await assert_disconnected(laptop, sockets)
+        await assert_disconnected(phone, sockets)
+        assert await other.receive("room") == {"text": "for members"}
+
+
+@async_test
+async def test_bulk_deletion_disconnects_each_user(ann) -> None:
+    bob = await in_view(type(ann).objects.create_user, "bob")
+    sockets = Channels(authorize)
+    first, second = [page_of(await in_view(log_in, x), sockets) for x in (ann, bob)]
+    async with first, second:
+        for page in (first, second):
+            await page.join("room")
+        await in_view(type(ann).objects.all().delete)
+        for page in (first, second):
+            await assert_disconnected(page, sockets)
+
+
+def test_bulk_deletion_waits_once_for_an_unreachable_cluster(ann, caplog) -> None:
+    users = type(ann).objects
+    users.create_user("bob")
+    with pytest.MonkeyPatch.context() as patch:  # the fixture would outlast `private_cluster`
+        patch.setenv("CRDTPUBSUB_SEEDS", f"tcp://127.0.0.1:{free_port()}")
+        users.all().delete()
+    assert not users.exists()
+    assert caplog.text.count("pages may stay connected after a logout") == 1
+
+
+@async_test
+async def test_other_change_of_the_user_keeps_the_page(ann) -> None:
+    request = await in_view(log_in, ann)
+    sockets = Channels(authorize)
+    async with page_of(request, sockets) as page:
+        await page.join("room")
+        ann.first_name = "Ann"
+        await in_view(ann.save)
+        await assert_served(page, sockets)
+
+
 @async_test
 async def test_second_login_as_the_same_user_keeps_the_page(ann) -> None:
     request = await in_view(log_in, ann)
