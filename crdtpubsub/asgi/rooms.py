@@ -55,6 +55,7 @@ from crdtpubsub._api.for_integrations import (
 )
 from crdtpubsub.asgi import frames, removals
 from crdtpubsub.asgi.admissions import Admissions, Attempt, Socket
+from crdtpubsub.asgi.expiry import has_passed
 from crdtpubsub.asgi.outbox import SEND_BYTES, BrowserOutbox
 from crdtpubsub.asgi.payloads import without_objects
 from crdtpubsub.asgi.people import MemberId, People, identity_of
@@ -195,7 +196,12 @@ class Room:
         """Queue a frame for these sessions, and yield to other tasks between groups of them."""
         weight = 1 + frame.size_bytes // SEND_BYTES  # a large frame counts as several sends
         per_turn = SENDS_MAX // weight or 1
-        rest = [*sessions]
+        # The timer that disconnects an expired user is late if the event loop was blocked.
+        rest = [
+            session
+            for session in sessions
+            if session.presence.expires_at is None or not has_passed(session.presence.expires_at)
+        ]
         while len(rest) > per_turn:
             for session in rest[:per_turn]:
                 session.outbox.put(frame)

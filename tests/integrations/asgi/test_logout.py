@@ -352,6 +352,25 @@ async def test_the_earliest_time_of_the_current_topics_counts(monkeypatch):
         assert await ann.disconnected() == 3000
 
 
+@async_test
+async def test_expired_user_gets_no_message_while_the_timer_is_late(monkeypatch):
+    async def authorize(join):
+        return Presence(join.token, expires_at=time() + join.params["valid_s"])
+
+    async with (
+        site(authorize=authorize) as (sockets, _),
+        TestClient(sockets, token="ann") as ann,
+        TestClient(sockets, token="bob") as bob,
+    ):
+        await ann.join("room", {"valid_s": 100})
+        await bob.join("room", {"valid_s": 300})
+        with monkeypatch.context() as patch:
+            patch.setattr(expiry, "time", lambda: time() + 200)
+            await sockets.publish("room", {"too": "late"}, "probe")
+            assert await bob.receive("room", "probe") == {"too": "late"}
+        assert await is_served(ann, sockets)  # the first message that she gets
+
+
 def test_expires_at_is_kept_in_unix_seconds():
     presence = Presence("ann", expires_at=datetime(2030, 1, 1, tzinfo=UTC))
     assert presence == Presence("ann", expires_at=1_893_456_000)
