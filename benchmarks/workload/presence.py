@@ -1,7 +1,8 @@
 """Presence: users enter and leave 1,000 rooms, and another process watches each room.
 
 Redis has a hash for each room, and publishes each change. NATS has a JetStream key-value bucket in
-memory. Neither removes the users of a crashed process. Our users join with `wait=False`.
+memory. Neither removes the users of a crashed process. Our users join without waiting:
+`wait=None` is the spelling of `wait=False` that release 0.9.0 accepts too, for `--tree`.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ async def _ours(worker: Worker, prefix: str) -> Enter:
 
     async def enter(room: str, user: str, meta: object) -> Any:
         client = node.client(user)
-        await client.join(room, meta=meta, wait=False)
+        await client.join(room, meta=meta, wait=None)
         return client.close
 
     spawn(watch())

@@ -167,7 +167,7 @@ class Presence:
         while monotonic() + 2 * STAY_S < until:
             await asyncio.sleep(self._rng.uniform(0, 2 * STAY_S))
             user = self._node.client()
-            await user.join(self._next_lobby, meta=("join", monotonic()), wait=False)
+            await user.join(self._next_lobby, meta=("join", monotonic()), wait=None)
             await asyncio.sleep(STAY_S)
             await user.update(self._next_lobby, meta=("update", monotonic()))
 
