@@ -167,7 +167,10 @@ def read_columns(batch: PackedBatch) -> Columns:
         _check_headers(headers)
     if (numbers or values) and (len(numbers) != count or len(values) != count):
         refuse("a batch needs a number and a value for each message, or for none")
-    envelopes = (*map(_cached_envelope, batch.envelopes),)
+    if len(batch.envelopes) == 1:  # a shortcut: `map` would more than double the cost of the lookup
+        envelopes: tuple[Envelope, ...] = (_cached_envelope(batch.envelopes[0]),)
+    else:
+        envelopes = (*map(_cached_envelope, batch.envelopes),)
     for envelope in envelopes:
         if envelope.kind == MESSAGE:
             continue

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from traceback import walk_tb
 from typing import Final, Protocol, Self
 from weakref import ref
+
+from msgspec import Struct
 
 from crdtpubsub._protocol.wire.payload import ObjectHook
 from crdtpubsub._runtime.clients.message import CodedMessage, Message, Replied
@@ -32,8 +33,7 @@ class Replier(Protocol):
 
 
 @pickled_by_name
-@dataclass(eq=False, repr=False, slots=True)
-class OpenRequest:
+class OpenRequest(Struct, eq=False):
     """A received request. Copies of its message share this object, so only one can reply.
 
     A pickled copy cannot reply, because it may be in another process.
