@@ -88,7 +88,7 @@ async def until_piped(node: Node | SyncNode, scope_name: str = "default") -> Non
             await scope.synced()
             if last_round_was_piped(node, scope_name):
                 break
-        # After these rounds the test's own thread may receive, which `stalled` would not stop.
+        # After these rounds the test's own thread may receive, unlike that of a new node.
         await end_socket_loan(node)
 
 
