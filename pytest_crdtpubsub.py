@@ -37,6 +37,12 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     early_config.add_cleanup(lambda: sys.meta_path.remove(finder))
 
 
+def pytest_runtest_logfinish() -> None:
+    """Keep the variables of a `private_cluster` out of later tests. All teardowns have run."""
+    if testing := sys.modules.get("crdtpubsub.testing"):
+        testing._restore_environment_again()  # noqa: SLF001
+
+
 @pytest.fixture
 def crdtpubsub_cluster() -> Iterator[None]:
     """Isolate the test in its own cluster: its nodes discover only each other.

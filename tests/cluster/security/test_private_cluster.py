@@ -112,6 +112,55 @@ def test_pytest_neither_rewrites_the_package_nor_warns(before: str, tmp_path: Pa
     assert ran.returncode == 0, ran.stdout + ran.stderr
 
 
+PATCHED_INSIDE: Final = """
+import os
+
+import pytest
+from crdtpubsub import SyncNode
+from crdtpubsub.testing import private_cluster
+
+def variables():
+    return {name: value for name, value in os.environ.items() if name.startswith("CRDTPUBSUB_")}
+
+BEFORE = variables()
+
+def patch_all(monkeypatch):
+    for name in ("SEEDS", "BIND", "ADVERTISE", "STATE_DIR", "RUNTIME_DIR"):
+        monkeypatch.setenv(f"CRDTPUBSUB_{name}", "patched")
+    monkeypatch.delenv("CRDTPUBSUB_BROKER")
+
+@pytest.fixture(autouse=True)
+def begins_as_the_first_test():
+    assert variables() == BEFORE
+
+def test_monkeypatch_outlives_the_fixture(monkeypatch, crdtpubsub_cluster):
+    patch_all(monkeypatch)
+
+def test_fixture_outlives_monkeypatch(crdtpubsub_cluster, monkeypatch):
+    patch_all(monkeypatch)
+
+def test_nested_contexts(monkeypatch):
+    with private_cluster(), private_cluster():
+        patch_all(monkeypatch)
+
+def test_later_node_accepts_the_environment():
+    SyncNode()
+"""
+
+
+@pytest.mark.slow
+def test_monkeypatch_inside_leaves_no_variable_to_later_tests(tmp_path: Path) -> None:
+    (tmp_path / "test_it.py").write_text(PATCHED_INSIDE)
+    slow = [f"-pno:{x.name}" for x in entry_points(group="pytest11") if x.name != "crdtpubsub"]
+    ran = subprocess.run(
+        [sys.executable, "-m", "pytest", "-q", *slow, "test_it.py"],
+        env={**os.environ, "CRDTPUBSUB_STATE_DIR": str(tmp_path)},
+        cwd=tmp_path, capture_output=True, text=True, timeout=110, check=False,
+    )  # fmt: skip
+    assert "4 passed" in ran.stdout, ran.stdout + ran.stderr
+    assert ran.returncode == 0
+
+
 def test_nodes_of_a_private_cluster_meet_no_others() -> None:
     async def main() -> None:
         async with Node(name="outside"):
