@@ -117,8 +117,8 @@ class Client:
 
     @property
     def pending(self) -> int:
-        """The number of queued messages and exits, with those that have expired unread."""
-        return len(self._mailbox)
+        """The number of queued messages and exits, without the messages that have expired."""
+        return self._mailbox.pending
 
     @property
     def pending_bytes(self) -> int:
@@ -128,7 +128,7 @@ class Client:
     @property
     def dropped(self) -> int:
         """The number of messages lost because the queue was full or they exceeded `max_age_s`."""
-        self._mailbox.flush()
+        self._mailbox.refresh()
         return self._mailbox.dropped + self._mailbox.expired
 
     @property

@@ -58,6 +58,11 @@ class Inbox:
     def __len__(self) -> int: ...
 
     @property
+    def pending(self) -> int:
+        """The number of items that a reader can get: unlike `len`, without expired messages."""
+        return len(self)
+
+    @property
     def pending_bytes(self) -> int:
         return 0
 
@@ -110,6 +115,9 @@ class Inbox:
 
     def flush(self) -> None:
         """Deliver the pending batch if it has messages for this inbox. Takes the node's lock."""
+
+    def refresh(self) -> None:
+        """Like `flush`, and discard the expired messages."""
 
     def shut(self) -> None:
         """Deliver the pending batch, then refuse further items. Call without the node's lock."""

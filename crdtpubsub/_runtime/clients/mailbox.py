@@ -58,6 +58,7 @@ from crdtpubsub._runtime.clients.message import Exit, Message, Run, is_fresh, is
 from crdtpubsub._runtime.clients.request import OpenRequest, RequestMessage
 from crdtpubsub._util.concurrency.bell import Bell
 from crdtpubsub._util.concurrency.fair_lock import FairLock
+from crdtpubsub._util.system import monotonic
 from crdtpubsub.errors import WouldBlockError
 from crdtpubsub.names import DEFAULT_SCOPE
 
@@ -137,7 +138,12 @@ ahead of the queued items."""
 READ_STEPS_MAX: Final = 1024
 """A read releases the node's lock after this many items, so a long queue cannot stall the node."""
 
+SWEEP_PAUSE_PER_MESSAGE_S: Final = 10e-6
+"""`discard_expired` checks a whole queue at most once in this time for each of its messages. So a
+loop that reads `pending` before each message spends only a few percent of its time on that."""
+
 _DEFAULT_OPTIONS: Final = ClientOptions()
+_NEVER: Final = -inf
 _NO_FAN_OUT: Final = QueueTotals()
 _NO_ITEMS: Final[Any] = ()  # stands in for the deque until the first item is queued
 _REENTRANT_READ: Final = "nothing was read: reentrant call; this thread is inside another call"
@@ -161,6 +167,7 @@ class Mailbox(Inbox):
         "_items",
         "_leading_exits",
         "_messages",
+        "_swept_at",
         "bell",
         "dropped",
         "exits_total",
@@ -209,6 +216,7 @@ class Mailbox(Inbox):
             self.max_age_s = options.max_age_s
             fan_out.expiring = True
         self.expired = 0
+        self._swept_at = _NEVER
         self.exits_total = 0
         self.gets_requests = False  # these expire, even if the node is not `expiring`
         self.has_batch = False  # the pending batch has messages for this mailbox
@@ -262,10 +270,67 @@ class Mailbox(Inbox):
             self._fan_out.flush()
 
     @property
+    def pending(self) -> int:
+        self.refresh()
+        return self._messages + self._exits
+
+    @property
     def pending_bytes(self) -> int:
         """The size of the unread messages, including the pending batch."""
-        self.flush()
+        self.refresh()
         return self.queued_bytes
+
+    def refresh(self) -> None:
+        if self.has_batch:
+            self._fan_out.flush()
+        if self._messages and (self._fan_out.expiring or self.gets_requests):
+            self.discard_expired()
+
+    def discard_expired(self) -> None:
+        """Discard the expired messages, so that the next read finds a message if any remains."""
+        lock = self._fan_out.lock
+        if lock.held_here():
+            return  # a signal handler has interrupted a call, which may be changing this queue
+        with lock:
+            self._discard_expired()
+
+    def _discard_expired(self) -> None:
+        while self._messages and self._expire(self._index_of_oldest_message()):
+            pass
+        now = monotonic()
+        if self._messages > 1 and now - self._swept_at > self._messages * SWEEP_PAUSE_PER_MESSAGE_S:
+            self._swept_at = now
+            self._sweep()
+
+    def _sweep(self) -> None:
+        """Discard the expired messages behind fresh ones, which have a longer limit or none."""
+        kept: list[Any] = []
+        expired: list[Message] = []
+        for item in self._items:
+            if item.__class__ is Run and item.built:
+                fresh: list[Message] = []
+                for message in item.built:
+                    (fresh if is_fresh(message, self.max_age_s) else expired).append(message)
+                if fresh:
+                    kept.append(item if len(fresh) == item.count else Run.of(fresh))
+            elif item.__class__ is GapMark or is_fresh(item, self.max_age_s):
+                kept.append(item)
+            elif item.__class__ is Run:  # it has one age for all its messages
+                expired += item.messages(prefetch=False)
+            else:
+                expired.append(item)
+        if not expired:
+            return
+        count = len(expired)
+        size_bytes = sum([message.size_bytes for message in expired])
+        self._items *= 0  # in place, for `job_lister`. No calls until the totals are right
+        self._items += kept
+        self._messages -= count
+        self.queued_bytes -= size_bytes
+        self._fan_out.queued_bytes -= size_bytes
+        self.expired += count
+        self._fan_out.expired += count
+        self._report_jobs(expired)
 
     def _count(self, item: Any, sign: int) -> None:
         """Add an item to the totals if `sign` is 1, or subtract it if `sign` is -1.
@@ -460,9 +525,12 @@ class Mailbox(Inbox):
         discarded = count_before - self._messages
         self.expired += discarded
         self._fan_out.expired += discarded
+        self._report_jobs(expired)
+        return True
+
+    def _report_jobs(self, expired: list[Message]) -> None:
         if self.reports_unread and (jobs := [*filter(is_job, expired)]):
             self._fan_out.on_expired(self, jobs)
-        return True
 
     def _evict_to_fit(self, count: int, size_bytes: int) -> None:
         while self._messages and not self.fits(count, size_bytes):

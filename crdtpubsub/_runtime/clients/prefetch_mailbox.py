@@ -68,6 +68,12 @@ class PrefetchMailbox(Mailbox):
             raise
         return taken
 
+    def discard_expired(self) -> None:
+        expired_before = self.expired
+        super().discard_expired()
+        if self.expired != expired_before:
+            self._report_free_places()
+
     def _report_free_places(self) -> None:
         if not self.closed and self._messages < self._prefetch + len(self._waiting_readers):
             self._on_place_freed(self.client)

@@ -14,7 +14,7 @@ from crdtpubsub._runtime.clients import message as message_module
 from tests.integrations.gaps import signal_gap
 from tests.runtime.helpers import hold
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, engine_of, io_thread_busy
+from tests.support.internals import core_of, engine_of, io_thread_busy, mailbox_of
 from tests.support.nodes import WAIT_S, message, nodes, until
 
 pytestmark = pytest.mark.net
@@ -200,3 +200,35 @@ async def test_messages_expire_behind_an_exit_or_a_gap(later, ahead, overflow, r
         *exits, last = await client.get_many(timeout=WAIT_S)
         assert (last.data, client.dropped, client.closed) == ("new", 3, False)
         assert (len(exits), len(gaps)) == ((1, 0) if ahead == "exit" else (0, 1))
+
+
+@pytest.mark.parametrize("remote", [False, True])
+@pytest.mark.parametrize("limits", ["sss", "sLs", "LssN", "NsNssLs"])
+@async_test
+async def test_pending_counts_only_what_a_reader_gets(
+    later: Callable[[float], None], remote: bool, limits: str
+) -> None:
+    """Each letter is a message with a short limit, a long one, or none."""
+    max_ages = {"s": HOUR_S, "L": 3 * HOUR_S, "N": None}
+    async with nodes(2) as (here, there), here.subscribe("room") as room:
+        publisher = there if remote else here
+        for number, limit in enumerate(limits):
+            await publisher.publish("room", number, max_age_s=max_ages[limit])
+        await until(lambda: len(mailbox_of(room.client)) == len(limits))
+        later(2 * HOUR_S)
+        fresh = [number for number, limit in enumerate(limits) if limit != "s"]
+        assert room.client.pending == room.client.pending_bytes == len(fresh)  # a byte each
+        assert room.client.dropped == here.stats().counters["expired"] == limits.count("s")
+        assert [(await room.get(timeout=0)).data for _ in fresh] == fresh
+        assert (room.client.pending, room.client.pending_bytes) == (0, 0)
+
+
+@async_test
+async def test_pending_omits_messages_beyond_the_limit_of_the_reader(
+    later: Callable[[float], None],
+) -> None:
+    async with nodes(1) as (node,), node.subscribe("room", max_age_s=HOUR_S) as room:
+        await node.publish("room", 1)
+        assert room.client.pending == 1
+        later(2 * HOUR_S)
+        assert room.client.pending == 0

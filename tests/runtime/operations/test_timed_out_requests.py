@@ -9,7 +9,7 @@ import pytest
 from crdtpubsub import SyncNode
 from crdtpubsub.coordination import request_all, request_each
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of
+from tests.support.internals import core_of, mailbox_of
 from tests.support.nodes import WAIT_S, nodes, until
 
 pytestmark = pytest.mark.net
@@ -39,7 +39,7 @@ async def test_member_skips_a_request_that_has_timed_out(how, count):
         here, there = cluster[0], cluster[-1]
         await time_out(here, how)
         await here.publish("jobs", "next", confirm=WAIT_S)
-        await until(lambda: jobs.client.pending == 2)
+        await until(lambda: len(mailbox_of(jobs.client)) == 2)
         await until(lambda: not core_of(there)._driver.replies.owed())
         assert (await jobs.get(timeout=WAIT_S)).data == "next"
         assert there.stats().counters["expired"] == 1
@@ -51,12 +51,23 @@ async def test_requests_that_have_timed_out_make_room_in_a_full_queue(prefetch):
     async with nodes(2) as (here, there):
         jobs = await there.subscribe("jobs", max_pending=1, prefetch=prefetch)
         await time_out(here, "channel")
-        await until(lambda: jobs.client.pending and not core_of(there)._driver.replies.owed())
+        await until(lambda: len(mailbox_of(jobs.client)))
+        await until(lambda: not core_of(there)._driver.replies.owed())
         asking = asyncio.create_task(here.request("jobs", "in time", timeout=WAIT_S))
         await until(lambda: there.stats().counters["expired"])
         (request,) = await jobs.get_many(timeout=WAIT_S)
         request.reply(request.data)
         assert (await asking).data == "in time"
+
+
+@pytest.mark.parametrize("prefetch", [None, 2])
+@async_test
+async def test_pending_omits_a_request_that_has_timed_out(prefetch):
+    async with nodes(2) as (here, there), there.subscribe("jobs", prefetch=prefetch) as jobs:
+        await time_out(here, "channel")
+        await until(lambda: len(mailbox_of(jobs.client)))
+        await until(lambda: not core_of(there)._driver.replies.owed())
+        assert (jobs.client.pending, jobs.client.pending_bytes, jobs.client.dropped) == (0, 0, 1)
 
 
 @async_test
