@@ -6,8 +6,13 @@ import random
 from collections import Counter
 from types import SimpleNamespace
 
+import pytest
+
+from crdtpubsub._crdt.delta import Delta
 from crdtpubsub._crdt.memberset import MemberSet
 from crdtpubsub._protocol.engine import effects as ef
+from crdtpubsub._protocol.engine import events as ev
+from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.replication.antientropy import (
     RANGES_SENT_MAX,
     SEGMENTS_MAX,
@@ -19,7 +24,17 @@ from crdtpubsub._protocol.waits.digests import Convergence
 from crdtpubsub._protocol.wire import messages as msg
 from crdtpubsub.config import Config
 from crdtpubsub.names import DEFAULT_SCOPE
-from tests.protocol.engine.helpers import ME, PEER, engine, frame_from, linked
+from tests.protocol.engine.helpers import (
+    ME,
+    OTHER,
+    PEER,
+    engine,
+    frame_from,
+    info_of,
+    linked,
+    nonce_on,
+    sent,
+)
 
 
 def test_hashes_over_all_possible_numbers_cost_nothing() -> None:
@@ -77,3 +92,42 @@ def test_peer_with_an_equal_digest_is_not_asked_again() -> None:
     node.receive(frame_from(PEER, equal, seq=2), 100, 0.4)
     node.take()
     assert resume() == []
+
+
+@pytest.mark.parametrize("count", [0, 1])
+def test_converged_waits_for_the_members_of_a_node_that_only_the_peer_has_met(count: int) -> None:
+    node = engine()
+    linked(node)
+    steps = Convergence(SimpleNamespace(engine=node, clock=lambda: 0.4)).converged(None)
+    next(steps)
+    gossip = node.replication.scopes[DEFAULT_SCOPE].gossip
+    rows = (gossip.entry(ME), gossip.entry(PEER), msg.DigestEntry(OTHER, (1, 2), count, count))
+    reply_with(node, rows)
+    assert (next(steps, None) is not None) == bool(count)
+
+
+@pytest.mark.parametrize("count", [0, 1])
+def test_converged_waits_for_a_peer_that_has_not_met_a_node_with_members(count: int) -> None:
+    node = engine()
+    linked(node)
+    other = info_of(OTHER, "tcp://127.0.0.1:3")
+    node.receive(frame_from(OTHER, msg.Hello(other, 7), to=msg.ANYBODY), 100, 0.2)
+    node.handle(ev.LinkUp(other.endpoint, 2), 0.2)
+    welcome = msg.Welcome(nonce_on(node, other.endpoint), 8, other, ())
+    node.receive(frame_from(OTHER, welcome, seq=1), 100, 0.2)
+    state = node.replication.scopes[DEFAULT_SCOPE]
+    assert OTHER in state.hashed_owners()
+    state.members.merge(Delta(OTHER, (1, 2), {"room": {"ann": 1}} if count else {}))
+    convergence = Convergence(SimpleNamespace(engine=node, clock=lambda: 0.4))
+    steps = convergence.converged(None)
+    next(steps)
+    reply_with(node, (state.gossip.entry(ME), state.gossip.entry(PEER)))
+    next(steps, None)
+    assert (PEER in convergence.differing) == bool(count)
+
+
+def reply_with(node: Engine, rows: tuple[msg.DigestEntry, ...]) -> None:
+    """Have `PEER` answer the request for its digest."""
+    stamp = max(record.stamp for record in sent(node) if isinstance(record, msg.Digest))
+    reply = msg.Digest(DEFAULT_SCOPE, 1, rows, reply=True, stamp=stamp)
+    node.receive(frame_from(PEER, reply, seq=2), 100, 0.4)
