@@ -667,6 +667,9 @@ class ScopeBase:
         a queue group by up to half a second, to spread them over the workers that it discovers. The
         receipt of a delayed job may name another node than the one that gets the job.
 
+        In a new scope, the message is sent at once. The call then waits for the members, so that
+        the receipt counts them, until at most `Config.publish_wait_max_s` after the scope opened.
+
         Backpressure: if a healthy peer reads slowly, this call waits for up to
         `Config.publish_wait_max_s`. If the send buffer for that peer is full, it waits its turn for
         up to `Config.resume_s`, while other peers get the message at once. It does not wait for a
@@ -747,6 +750,8 @@ class ScopeBase:
         )
         if confirm is not None:
             return await sending.confirm(message, confirm, max_age_s)
+        if key is None and self._scope_name in self._new_scopes:
+            return await sending.publish_in_new_scope(message)
         return await sending.publish(message)
 
     async def send(

@@ -9,6 +9,8 @@ Usually a message is queued without any wait. These cases wait first:
     `key=`       until all members are known, since they decide who owns the key (`OrderedCalls`)
     `confirm=`   on a new node or in a sharded scope, until the receivers are known (`OrderedCalls`)
     any other    in a sharded scope, until the queue groups are known (`wait_for_groups`)
+
+In a new scope, a plain message is queued at once, and only its receipt waits for the members.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from typing import Any, Final, Self
 from crdtpubsub._api.addressing import excluded, in_ms, key_bytes
 from crdtpubsub._api.client import Client
 from crdtpubsub._api.ordered_calls import KEY_WAIT_MAX_S, OrderedCalls
+from crdtpubsub._api.readiness import wait_for_new_scope
 from crdtpubsub._api.requests import Requester
 from crdtpubsub._api.types import Member
 from crdtpubsub._api.unordered_waits import wait_for_groups, wait_for_token
@@ -29,6 +32,7 @@ from crdtpubsub._crdt.token import Token
 from crdtpubsub._protocol.delivery.buffers.admission import Blockers
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.receipt import Receipt
+from crdtpubsub._protocol.trips import TRANSFER_TRIPS
 from crdtpubsub._protocol.waits.members import KEY_RECEIPT
 from crdtpubsub._protocol.wire.payload import PayloadPacker, pack
 from crdtpubsub._runtime.operations.publisher import wait_until_ready
@@ -97,6 +101,28 @@ class Sending:
         receipt = self.runtime.publisher.publish(message, blockers)
         if blockers:
             receipt = await self.runtime.publisher.wait_for_receipt(receipt, blockers)
+        await self.pace(message.payload)
+        return receipt
+
+    async def publish_in_new_scope(self, message: Outgoing) -> Receipt:
+        """Like `publish`, but then wait briefly for the members, so that the receipt has them.
+
+        The limit counts from the opening of the scope, so a paused peer does not delay each call.
+        """
+        runtime = self.runtime
+        opened_at = runtime.readiness.opened_at.get(self.scope)
+        if opened_at is None or not runtime.readiness.is_required or runtime.status.cannot_wait():
+            return await self.publish(message)
+        limit_s = runtime.lookups.with_round_trips(
+            runtime.config.publish_wait_max_s, TRANSFER_TRIPS
+        )
+        blockers: Blockers = []
+        receipt, counted = runtime.publisher.publish_in_new_scope(message, blockers)
+        if blockers:
+            receipt = await runtime.publisher.wait_for_receipt(receipt, blockers)
+        await wait_for_new_scope(runtime, self.scope, max(opened_at + limit_s - monotonic(), 0.0))
+        if counted:
+            receipt = runtime.publisher.with_late_members(message, receipt, counted)
         await self.pace(message.payload)
         return receipt
 

@@ -30,6 +30,7 @@ class Readiness:
         self.has_met = False
         self.new_scopes = {DEFAULT_SCOPE}  # their members may not have arrived
         self.without_lasting = {DEFAULT_SCOPE}  # nor their lasting channels; has all `new_scopes`
+        self.opened_at: dict[str, float] = {}  # of the full scopes besides the default one
         self._discovery: Steps | None = None
 
     def require(self) -> None:
@@ -38,6 +39,8 @@ class Readiness:
     def on_opened(self, scope: str) -> None:
         """Note a full scope that was not open. Requires the lock."""
         self.trust(self.without_lasting.copy() - self._core.scopes.keys())  # the closed ones
+        still_open = {x: at for x, at in self.opened_at.items() if x in self._core.scopes}
+        self.opened_at = still_open | {scope: self._core.dispatcher.clock()}
         self.without_lasting.add(scope)
         self.new_scopes.add(scope)
 

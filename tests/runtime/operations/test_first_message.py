@@ -21,7 +21,16 @@ from tests.runtime.gaps import GAP, Log
 from tests.runtime.pairs import existing, newcomer
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of, mailbox_of, stalled
-from tests.support.nodes import PATIENT, WAIT_S, exits, joined, message, nothing_before, until
+from tests.support.nodes import (
+    PATIENT,
+    WAIT_S,
+    exits,
+    joined,
+    message,
+    nodes,
+    nothing_before,
+    until,
+)
 from tests.support.ports import free_port
 
 pytestmark = pytest.mark.net
@@ -144,6 +153,44 @@ async def test_first_message_of_a_scope_that_was_just_opened(kind: str) -> None:
                 assert await data(ann, 1) == await data(worker, 1) == [number]
                 await scope.close()
         assert (ann.pending, worker.pending) == (0, 0)
+
+
+@pytest.mark.parametrize("kind", ["scope", "sharded", "blocking sharded"])
+@async_test
+async def test_first_receipt_of_a_new_scope_counts_the_members_elsewhere(kind: str) -> None:
+    async with existing(kind) as (other, empty):
+        ann, worker = await joined(other, "ann", "room"), other.client()
+        await worker.join("room", queue="workers")
+        seeds = [other.node.endpoint, empty.node.endpoint]
+        async with create_node(kind, seeds=seeds, config=PATIENT) as node:
+            receipt = await scope_of(kind, node).publish("room", 1)
+            assert (receipt.members, [*receipt.groups]) == (2, ["workers"])
+            assert [*receipt.owners] == [other.node.id]
+            assert await data(ann, 1) == await data(worker, 1) == [1]
+
+
+@async_test
+async def test_concurrent_first_messages_of_a_scope_are_counted_and_keep_their_order() -> None:
+    async with nodes(2) as (here, there):
+        ann = await there.scope("new").subscribe("room")
+        bob = await there.scope("new").subscribe("room")
+        async with stalled(there):
+            scope = here.scope("new")
+            calls = [asyncio.create_task(scope.publish("room", number)) for number in range(3)]
+            await asyncio.sleep(0)
+            scope.publish_nowait("room", 3)
+        assert [receipt.members for receipt in await asyncio.gather(*calls)] == [2, 2, 2]
+        assert await data(ann, 4) == await data(bob, 4) == [0, 1, 2, 3]
+
+
+@async_test
+async def test_paused_peer_delays_only_the_first_receipt_of_a_new_scope() -> None:
+    async with nodes(2, config=replace(PATIENT, publish_wait_max_s=0.1)) as (here, there):
+        ann = await there.scope("new").subscribe("room")
+        async with stalled(there), asyncio.timeout(WAIT_S / 2):
+            for number in range(200):
+                assert there.id in (await here.scope("new").publish("room", number)).owners
+        assert await data(ann, 200) == [*range(200)]
 
 
 @async_test
