@@ -90,6 +90,17 @@ class Codec:
             if not callable(function := getattr(self, name)):
                 raise ConfigError(f"{name} must be a function, got {short_repr(function)}")
 
+    def _fields_of(self, value: Any) -> list[object]:
+        """Return values that are certainly sent for `value`, to measure it before `default`."""
+        if not isinstance(getattr(self.default, "__self__", None), _Standard):
+            return []
+        cls: type = type(value)
+        if _is_model(cls):
+            return [getattr(value, name, None) for name in _dumped_fields(cls)]
+        if _is_dataclass_value(value):
+            return [getattr(value, name, None) for name in _layout(cls).arguments]
+        return []
+
     def _escaper(self, packed: bytes, converted: list[Any]) -> _Escaper | None:
         """Return an `_Escaper` if the data must be escaped and packed again; usually None.
 
@@ -472,6 +483,19 @@ def _read_dataclass(cls: Any, table: Table) -> Any:
 
 def _is_model(cls: type) -> bool:
     return hasattr(cls, "__pydantic_validator__") and hasattr(cls, "model_dump")
+
+
+@lru_cache(maxsize=1024)
+def _dumped_fields(cls: Any) -> list[str]:
+    """Return the fields that a dump has unchanged. A serializer may replace one, as with an id."""
+    decorators = cls.__pydantic_decorators__
+    if decorators.field_serializers or decorators.model_serializers:
+        return []
+    return [
+        name
+        for name, field in cls.model_fields.items()
+        if not field.exclude and not any(hasattr(x, "when_used") for x in field.metadata)
+    ]
 
 
 def _write_model(value: Any) -> Table:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 __all__ = [
@@ -28,6 +28,11 @@ __all__ = [
 ]
 
 
+_BRACKETS: Final[Mapping[type, tuple[str, str]]] = {
+    list: ("[", "]"),
+    tuple: ("(", ")"),
+    dict: ("{", "}"),
+}
 _LOGIN_CHARS_MAX: Final = 4096
 """Enough for a token in the place of a password."""
 
@@ -55,9 +60,41 @@ def short_repr(value: object, max_chars: int = 80) -> str:
     """
     try:
         # Cut afterwards, or the `@` that shows where a login ends could be missing.
-        return hide_credentials(f"{value!r:.{max_chars + _LOGIN_CHARS_MAX}}")[:max_chars]
+        return hide_credentials(_start_of_repr(value, max_chars + _LOGIN_CHARS_MAX))[:max_chars]
     except Exception:  # noqa: BLE001  (whatever it is)
         return f"<{type(value).__name__} object>"
+
+
+def _start_of_repr(value: Any, max_chars: int) -> str:
+    """Return `repr(value)[:max_chars]`. The whole is huge for a list that repeats an object."""
+    text = ""
+    pending = [iter([_shown(value)])]  # for each open container, its remaining parts
+    while pending and len(text) < max_chars:
+        part = next(pending[-1], None)
+        if part is None:
+            pending.pop()
+        elif isinstance(part, str):
+            text += part
+        else:
+            pending.append(part)
+    return text[:max_chars]
+
+
+def _shown(value: Any) -> str | Iterator[Any]:
+    return _repr_parts(value) if type(value) in _BRACKETS else repr(value)
+
+
+def _repr_parts(container: Any) -> Iterator[Any]:
+    opening, closing = _BRACKETS[type(container)]
+    yield opening
+    for index, item in enumerate(container):
+        if index:
+            yield ", "
+        yield _shown(item)
+        if type(container) is dict:
+            yield ": "
+            yield _shown(container[item])
+    yield ",)" if type(container) is tuple and len(container) == 1 else closing
 
 
 class CrdtPubSubError(Exception):
@@ -276,13 +313,16 @@ class PayloadTooLargeError(CrdtPubSubError, ValueError):
     delta or a digest of more than 1 GiB.
 
     Attributes:
-        size_bytes: the packed length. Data that has more bytes, characters or items than
-            `limit_bytes` is not packed: then this is their number.
+        size_bytes: the packed length. Data that clearly exceeds the limit is not packed: then this
+            is a lower bound.
         limit_bytes: the maximum packed length.
     """
 
-    def __init__(self, *, what: str, size_bytes: int, limit_bytes: int) -> None:
-        super().__init__(f"{what} is {size_bytes} bytes; the limit is {limit_bytes}")
+    def __init__(
+        self, *, what: str, size_bytes: int, limit_bytes: int, is_lower_bound: bool = False
+    ) -> None:
+        size = f"at least {size_bytes}" if is_lower_bound else size_bytes
+        super().__init__(f"{what} is {size} bytes; the limit is {limit_bytes}")
         self.size_bytes = size_bytes
         self.limit_bytes = limit_bytes
 

@@ -189,6 +189,7 @@ class Channels:
         The function receives a `Push`, and returns the reply: a dict, bytes, or None for `{}`.
         `raise PushError("reason")` replies with an error. Any other error is logged, and the
         browser gets `internal error`. A dataclass or model of the node's codec counts as a dict.
+        A dict can have up to 16 MiB.
 
         Args:
             event: the name of the event.

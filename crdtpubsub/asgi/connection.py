@@ -36,7 +36,7 @@ from functools import partial
 from typing import Any, Final
 
 from crdtpubsub import ClosedError, PayloadError, PayloadTooLargeError, names
-from crdtpubsub._api.for_integrations import log_fields
+from crdtpubsub._api.for_integrations import check_payload, log_fields
 from crdtpubsub._util.concurrency.timeouts import time_limit
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.asgi import frames, shutdown
@@ -376,6 +376,8 @@ class Connection:
                     call.end()
 
     def _reply(self, frame: Incoming, session: Session, response: object) -> None:
+        if isinstance(response, dict) and response:
+            check_payload(response, "the reply")
         try:
             self._succeed(frame, response)
         except TypeError:  # it may be, or contain, a dataclass or a model

@@ -11,7 +11,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from crdtpubsub import Node, PayloadError, Scope
-from crdtpubsub._api.for_integrations import pack, unpack
+from crdtpubsub._api.for_integrations import check_payload, pack, unpack
 from crdtpubsub.asgi import frames
 
 _ENCODING_ERRORS: Final = (TypeError, ValueError, RecursionError)
@@ -24,7 +24,9 @@ def for_browsers(node: Node | Scope, what: str, event: str, data: object) -> obj
 
     Raises:
         PayloadError: browsers cannot receive `data`.
+        PayloadTooLargeError: it is far too large for a message.
     """
+    check_payload(data, what)
     with suppress(*_ENCODING_ERRORS):
         frames.broadcast("", event, data)
         return data

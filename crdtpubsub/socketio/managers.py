@@ -30,11 +30,18 @@ from socketio.async_pubsub_manager import AsyncPubSubManager
 from socketio.pubsub_manager import PubSubManager
 
 from crdtpubsub import ClosedError, ConfigError, CrdtPubSubError, Node, Scope, SyncNode, SyncScope
+from crdtpubsub._api.for_integrations import check_payload
 from crdtpubsub._util.concurrency.threads import run
 from crdtpubsub.socketio.base import HAS_PRE_CONNECT, Base
 
 _POLL_S: Final = 0.2
 _RETRY_S: Final = 5.0
+
+
+def _check_emit(data: object, options: dict[str, Any]) -> None:
+    """Reject far too much data before python-socketio searches it for bytes, and encodes it."""
+    if not options.get("ignore_queue"):  # such an event is not published, so it has no limit
+        check_payload(data, "the event")
 
 
 class AsyncManager(Base, AsyncPubSubManager):
@@ -91,6 +98,21 @@ class AsyncManager(Base, AsyncPubSubManager):
             BindError, ConfigError: the node of this process cannot start.
         """
         return await self._participants(namespace, room, include_down=include_down)
+
+    async def emit(  # noqa: PLR0917  (the signature of python-socketio)
+        self,
+        event: str,
+        data: Any,
+        namespace: str | None = None,
+        room: Any = None,
+        skip_sid: Any = None,
+        callback: Any = None,
+        to: Any = None,
+        **kwargs: Any,
+    ) -> Any:
+        """See python-socketio."""
+        _check_emit(data, kwargs)
+        return await super().emit(event, data, namespace, room, skip_sid, callback, to=to, **kwargs)
 
     async def _publish(self, data: dict[str, Any]) -> None:
         await self._publish_event(data)
@@ -173,6 +195,21 @@ class Manager(Base, PubSubManager):
         See `AsyncManager.participants`.
         """
         return run(self._participants(namespace, room, include_down=include_down))
+
+    def emit(  # noqa: PLR0917  (the signature of python-socketio)
+        self,
+        event: str,
+        data: Any,
+        namespace: str | None = None,
+        room: Any = None,
+        skip_sid: Any = None,
+        callback: Any = None,
+        to: Any = None,
+        **kwargs: Any,
+    ) -> Any:
+        """See python-socketio."""
+        _check_emit(data, kwargs)
+        return super().emit(event, data, namespace, room, skip_sid, callback, to=to, **kwargs)
 
     def _publish(self, data: dict[str, Any]) -> None:
         run(self._publish_event(data))

@@ -92,7 +92,7 @@ from crdtpubsub._api.validation import (
 from crdtpubsub._protocol.trips import ANSWER_TRIPS, RECONNECT_TRIPS, TRANSFER_TRIPS
 from crdtpubsub._protocol.wire.limits import PAYLOAD_BYTES_MAX
 from crdtpubsub._protocol.wire.messages import StatsReply
-from crdtpubsub._protocol.wire.payload import pack, unpack
+from crdtpubsub._protocol.wire.payload import check_payload, pack, unpack
 from crdtpubsub._runtime.clients.candidates import ELECTION_PREFIX, leaderships
 from crdtpubsub._runtime.clients.leader_jobs import LeaderJob
 from crdtpubsub._runtime.clients.mailbox import MAX_PENDING_BYTES

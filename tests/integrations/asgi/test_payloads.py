@@ -7,11 +7,12 @@ from enum import Enum
 
 import pytest
 
-from crdtpubsub import Codec, Node, PayloadError
-from crdtpubsub.asgi import Channels, TestClient
+from crdtpubsub import Codec, Node, PayloadError, PayloadTooLargeError
+from crdtpubsub.asgi import Channels, PushError, TestClient
 from tests.integrations.asgi.direct import by_token, site
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S
+from tests.support.payloads import repeated
 
 pydantic = pytest.importorskip("pydantic")
 pytestmark = pytest.mark.net
@@ -84,3 +85,22 @@ async def test_edit_by_another_subscriber_does_not_reach_a_page() -> None:
         node.publish_nowait("web:room", {"text": "hi"})
         (await audit.get(timeout=0)).data["email"] = "ann@example.com"
         assert await ann.receive("room") == {"text": "hi"}
+
+
+@async_test
+async def test_repeated_object_is_refused_before_it_is_encoded(caplog) -> None:
+    data = {"all": repeated()}
+    async with site() as (sockets, _), TestClient(sockets, token="ann") as ann:
+
+        @sockets.on("ask")
+        async def ask(push):
+            with pytest.raises(PayloadTooLargeError, match="meta is at least"):
+                await push.update(data)
+            return data
+
+        await ann.join("room")
+        with pytest.raises(PayloadTooLargeError, match="payload is at least"):
+            await sockets.publish("room", data)
+        with pytest.raises(PushError, match="internal error"):
+            await ann.push("room", "ask")
+    assert "the reply is at least" in caplog.text

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from crdtpubsub import BindError, ConfigError, Node, SyncNode
+from crdtpubsub import BindError, ConfigError, Node, PayloadTooLargeError, SyncNode
 from crdtpubsub._api.for_integrations import runtime_of
 from tests.integrations.gaps import signal_gap
 from tests.support.coroutines import async_test
@@ -30,6 +30,7 @@ from tests.support.nodes import (
     until,
     wait_until,
 )
+from tests.support.payloads import repeated
 
 pytest.importorskip("socketio", reason="python-socketio is not installed: pip install -e '.[dev]'")
 
@@ -493,3 +494,11 @@ async def test_client_that_leaves_while_the_server_starts_is_forgotten() -> None
         await connecting
         assert a.manager.rooms == {}
         assert await a.manager.participants() == []
+
+
+@async_test
+async def test_repeated_object_is_refused_before_it_is_encoded() -> None:
+    with pytest.raises(PayloadTooLargeError, match="the event is at least"):
+        await AsyncManager(write_only=True).emit("news", repeated())
+    with pytest.raises(PayloadTooLargeError, match="the event is at least"):
+        Manager(write_only=True).emit("news", data=repeated())

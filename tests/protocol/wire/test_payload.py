@@ -187,7 +187,7 @@ def test_packer_releases_the_memory_of_a_long_payload() -> None:
     try:
         packer.pack([b"x" * 2**23])
         with pytest.raises(PayloadTooLargeError, match="metadata is 8388613 bytes"):
-            packer.pack([b"x" * (2**23 - 1)], 2**20, "metadata")
+            packer.pack([b"x" * (2**23 - 1)], 2**23, "metadata")
         held, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

@@ -1,4 +1,4 @@
-"""A payload that does not fit into memory when it is packed."""
+"""Data that repeats an object is refused without packing it, under a cap on memory and time."""
 
 import subprocess
 import sys
@@ -8,17 +8,68 @@ import pytest
 from tests.support.systems import needs_linux
 
 PROGRAM = """
-import resource
+import gc, resource
+from dataclasses import dataclass
+from crdtpubsub import Codec, PayloadError, PayloadTooLargeError
 from crdtpubsub._protocol.wire.payload import pack
+
+@dataclass
+class Box:
+    content: object
+
+class Text(str):
+    pass
+
+def doubled(container, levels=40):
+    data = 0
+    for _ in range(levels):
+        data = container((data, data))
+        gc.collect(0)  # untracks tuples
+    return data
+
+def check(data, codec):
+    for limit_bytes in (4096, 2**24):
+        try:
+            pack(data, limit_bytes, codec=codec)
+        except PayloadTooLargeError:
+            continue
+        raise AssertionError(type(data))
+
 resource.setrlimit(resource.RLIMIT_DATA, (2**27, 2**27))
-pack({"rows": [bytes(2**20)] * 4096})
+resource.setrlimit(resource.RLIMIT_CPU, (30, 30))
+blob = bytes(2**20)
+for codec in (None, Codec.standard(Box)):
+    check({"rows": [blob] * 4096}, codec)
+    check([{blob: 1}] * 4096, codec)
+    check([{"x" * 2**20: 1}] * 4096, codec)
+    check(dict.fromkeys(range(4096), blob), codec)
+    check([Text("x" * 2**20)] * 4096, codec)
+    check([memoryview(blob)] * 4096, codec)
+    check(doubled(list), codec)
+    check(doubled(list, levels=1010), codec)
+    check({"untracked": doubled(tuple)}, codec)
+check(Box(doubled(list)), Codec.standard(Box))
+check([object()] * 4096, Codec(lambda _: blob))
+check(object(), Codec(lambda _: doubled(list)))
+
+class Items(list):
+    pass
+
+cycle = Items()
+cycle += [cycle] * 2**20
+try:
+    pack(cycle)
+except PayloadError as error:
+    assert "contains itself" in str(error)
+else:
+    raise AssertionError("a cycle was packed")
 """
 
 
 @pytest.mark.slow
 @needs_linux("RLIMIT_DATA")
-def test_repeated_buffer_is_reported_as_too_large() -> None:
+def test_repeated_object_is_refused_as_too_large() -> None:
     ran = subprocess.run(
         [sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=False
     )
-    assert "PayloadTooLargeError" in ran.stderr.splitlines()[-1]
+    assert (ran.returncode, ran.stderr) == (0, "")
