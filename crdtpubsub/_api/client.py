@@ -158,7 +158,7 @@ class Client:
             queue: the name of a queue group, in which each message goes to one member.
             visible: if False, this member is not listed. A second join must pass the same value.
             wait: True waits as `subscribe` does, so that no later message is missed. False does not
-                wait. "all" or a number waits until all or that many peers list the new member.
+                wait. "all" or a number also waits until all or that many peers list the member.
             timeout: seconds to wait for these peers; None waits forever.
 
         If cancelled, the client may or may not be a member.

@@ -104,7 +104,23 @@ class Joining:
         runtime.memberships.join(channel, mailbox, options.group, options.meta, options.traits)
         if options.wait is True or not options.wait:
             return None
-        return self.wait_until_seen(channel, runtime.status.id, mailbox.client, options)
+        return self._wait_for_peers_and_round(channel, mailbox, options)
+
+    async def _wait_for_peers_and_round(
+        self, channel: str, mailbox: Inbox, options: JoinOptions
+    ) -> None:
+        """Wait for the peers that `options.wait` asks for, and then as the default `join` does.
+
+        Only a round covers the other peers, such as those that open the scope next. It comes last,
+        or it would skip a paused peer that this call awaits, and give the client a needless gap.
+        """
+        runtime = self.runtime
+        began_at = monotonic()
+        await self.wait_until_seen(channel, runtime.status.id, mailbox.client, options)
+        if mailbox.traits.has_queue:
+            left_s = None if options.timeout is None else seconds_left(began_at + options.timeout)
+            awaited = runtime.memberships.request_round(channel, mailbox)
+            await wait_for_round(runtime, awaited, mailbox, left_s)
 
     async def _join_in_place_of_others(
         self, channel: str, mailbox: Inbox, options: JoinOptions

@@ -208,9 +208,9 @@ class ScopeBase:
                 no metadata. A second join must pass the same value: to change it, leave first.
             wait: True waits as `subscribe` does, unless the client has `max_pending=0`. False or
                 None does not wait, and the client misses what the peers publish in the next
-                milliseconds. "all" waits until all live peers list the new member, and skips none
-                that hangs; a number waits until that many peers do. In a new scope, any value but
-                False or None also waits for the scope's members: see `Node.scope`.
+                milliseconds. "all" waits as True does, and until all live peers list the member,
+                even one that hangs; with a number, until that many peers do. In a new scope, any
+                value but False or None also waits for the scope's members: see `Node.scope`.
             timeout: seconds to wait for these peers; None waits forever. For a remote client it
                 also limits the wait for that client's node; None then means 10 s.
 

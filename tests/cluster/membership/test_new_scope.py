@@ -177,3 +177,17 @@ async def test_first_item_of_a_watch_waits_for_a_late_peer(of_channels):
             assert sorted(first.added) == ["lasting", "room"]
         else:
             assert [member.id for member in first.members] == ["ann"]
+
+
+@pytest.mark.parametrize("sharded", [False, True])
+@pytest.mark.parametrize("wait", [True, "all", 1])
+@async_test
+async def test_member_gets_the_message_of_a_node_that_opens_the_scope_after_the_join(wait, sharded):
+    async with nodes(3, config=PATIENT) as (here, there, third):
+        for name in map(str, range(15)):
+            third.scope(name, sharded=sharded)
+            ann = there.scope(name, sharded=sharded).client()
+            await ann.join("room", wait=wait)
+            receipt = await here.scope(name, sharded=sharded).publish("room", name)
+            assert (await ann.get(timeout=WAIT_S)).data == name
+            assert sharded or receipt.members == 1
