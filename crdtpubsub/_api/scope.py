@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from crdtpubsub._api.scope_base import ScopeBase
-from crdtpubsub._api.suspending import wait_until_unneeded
+from crdtpubsub._api.suspending import stop_leader_jobs, wait_until_unneeded
 from crdtpubsub._api.types import Member
 from crdtpubsub._runtime.operations.views import Views
 from crdtpubsub._util.concurrency.conditions import yield_gil
@@ -63,12 +63,14 @@ class Scope(ScopeBase):
         Right after the scope was opened, its messages may still wait for the peers to name their
         queue groups. The call first waits for that, for up to 4 s, and reports the rest as `Lost`.
         It waits as long for the acknowledgements of jobs, which may have to move to other workers.
+        Before all that, it stops the job of an `Election` in the scope, and waits up to 4 s for it.
 
         Raises:
             ForkedError: the node runs in the parent of this process.
         """
         if not self._runtime.status.closing:
             try:
+                await stop_leader_jobs(self._runtime, self._scope_name)
                 await wait_until_unneeded(self._runtime, self._scope_name)
             except BaseException:  # cancelled: the scope is closed all the same
                 if self._runtime.running:

@@ -64,8 +64,8 @@ class Election:
     listens on TCP, and for unresponsive nodes until 4 s after its discovery last made progress.
 
     The block can be entered once. At its end, running jobs are cancelled, and the next candidate
-    leads as soon as they have ended. The same holds if the node drains or closes, within the time
-    limit of that call. The properties can be read in any thread.
+    leads as soon as they have ended. The same holds if the node drains, or it or the scope closes,
+    within the time limit of that call. The properties can be read in any thread.
 
     The methods that wait can raise these errors.
 

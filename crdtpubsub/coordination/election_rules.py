@@ -109,6 +109,12 @@ class Contender(NamedTuple):
     grace_s: float = 0.0
 
     @property
+    def node_id(self) -> str:
+        """The id of its node."""
+        node_id, _client_id = self.rank
+        return node_id
+
+    @property
     def client_id(self) -> str:
         """The id of its client."""
         _node_id, client_id = self.rank

@@ -324,6 +324,62 @@ async def test_end_of_the_node_or_scope_ends_the_election(how: str) -> None:
             await Election(scope, "cron").__aenter__()
 
 
+@pytest.mark.parametrize("sharded", [False, True])
+@pytest.mark.parametrize("how", ["close scope", "leave", "leave by its node", "del_channel"])
+@async_test
+async def test_successor_waits_for_the_job_of_a_leader_that_loses_its_membership(
+    how: str, sharded: bool
+) -> None:
+    async with nodes(2, config=PATIENT) as cluster, AsyncExitStack() as stack:
+        here, there = (node.scope("jobs", sharded=sharded) for node in cluster)
+        first = await stack.enter_async_context(Election(here, "cron"))
+        job = Job()
+        job.may_end.clear()
+        running = asyncio.create_task(first.run(job))
+        await until(lambda: job.begun)
+        second = await stack.enter_async_context(Election(there, "cron"))
+        stack.callback(job.may_end.set)
+        await until(lambda: second.leader and second._thread.member.meta[0] == "standby")
+        calls = {
+            "close scope": here.close,
+            "leave": lambda: there.leave(CHANNEL, second.leader),
+            "leave by its node": lambda: here.leave(CHANNEL, second.leader),
+            "del_channel": lambda: there.del_channel(CHANNEL),
+        }
+        # The leader's thread is busy, so it does not notice a removal and join again by itself.
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(first._thread, "_step", lambda _: asyncio.sleep(0))
+            call = asyncio.ensure_future(calls[how]())
+            with pytest.raises(TimeoutError):
+                await second.won(timeout=0.4)
+        await until(lambda: job.cancelled)
+        assert not second.is_leader
+        job.may_end.set()
+        await call
+        await first.__aexit__()
+        await second.won(timeout=WAIT_S)
+        await running
+
+
+def test_scope_does_not_wait_for_the_job_that_closes_it(caplog: pytest.LogCaptureFixture) -> None:
+    with SyncNode(config=PATIENT) as node:
+        scope = node.scope("jobs")
+        with SyncElection(scope, "cron") as election:
+            election.run(scope.close)
+    assert not caplog.text
+
+
+@async_test
+async def test_closing_a_scope_keeps_the_jobs_of_other_scopes() -> None:
+    async with leading() as (node, election):
+        job = Job()
+        running = asyncio.create_task(election.run(job))
+        await until(lambda: job.begun)
+        await node.scope("other").close()
+        assert (election.is_leader, job.cancelled) == (True, 0)
+    await running
+
+
 @pytest.mark.slow
 @async_test
 async def test_removed_leader_steps_down_and_joins_again(caplog: pytest.LogCaptureFixture) -> None:

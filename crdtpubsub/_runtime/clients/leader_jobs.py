@@ -17,7 +17,8 @@ from crdtpubsub._util.logger import log, log_fields
 class LeaderJob:
     """One run of a job, in the task or thread that creates this object."""
 
-    def __init__(self, channel: str, client: str, stop: Callable[[], None]) -> None:
+    def __init__(self, scope: str, channel: str, client: str, stop: Callable[[], None]) -> None:
+        self.scope = scope
         self.channel = channel  # of the election
         self.client = client  # the candidate's member in that channel
         self.stop = stop
@@ -27,7 +28,10 @@ class LeaderJob:
 
 
 class LeaderJobs:
-    """The running jobs of one node. Takes no lock: each change is one operation on a set."""
+    """The running jobs of one node. Takes no lock: each change is one operation on a set.
+
+    With `scope`, a method covers only the jobs of that scope.
+    """
 
     def __init__(self) -> None:
         self._jobs: set[LeaderJob] = set()
@@ -43,16 +47,19 @@ class LeaderJobs:
     def discard(self, job: LeaderJob) -> None:
         self._jobs.discard(job)
 
-    def stop(self) -> set[str]:
-        """Stop all jobs, and return the ids of their candidates' clients."""
-        jobs = self._jobs.copy()
+    def _of(self, scope: str | None) -> list[LeaderJob]:
+        return [job for job in self._jobs.copy() if scope is None or job.scope == scope]
+
+    def stop(self, scope: str | None = None) -> set[str]:
+        """Stop the jobs, and return the ids of their candidates' clients."""
+        jobs = self._of(scope)
         for job in jobs:
             job.stop()
         return {job.client for job in jobs}
 
-    def exclude_caller(self) -> None:
+    def exclude_caller(self, scope: str | None = None) -> None:
         """Do not wait for a job that cannot end while the calling task or thread waits."""
-        for job in self._jobs.copy():
+        for job in self._of(scope):
             if Caller().blocks(job.runner):
                 job.is_awaited = False
 
@@ -62,11 +69,11 @@ class LeaderJobs:
             if job.runner.is_in_this_thread():
                 job.is_awaited = False
 
-    def awaited(self) -> list[LeaderJob]:
-        return [job for job in self._jobs.copy() if job.is_awaited and job.runner.is_running()]
+    def awaited(self, scope: str | None = None) -> list[LeaderJob]:
+        return [job for job in self._of(scope) if job.is_awaited and job.runner.is_running()]
 
-    def give_up(self, node_name: str) -> None:
-        for job in self.awaited():
+    def give_up(self, node_name: str, scope: str | None = None) -> None:
+        for job in self.awaited(scope):
             job.is_awaited = False
             text = "%s: closing while the job of %s still runs, so it may overlap with the next"
             log.warning(
