@@ -56,7 +56,7 @@ from crdtpubsub._runtime.clients.gap_mark import OVERFLOW_GAP, GapMark
 from crdtpubsub._runtime.clients.inbox import Inbox
 from crdtpubsub._runtime.clients.message import Exit, Message, Run, is_fresh, is_job, own_copies
 from crdtpubsub._runtime.clients.request import OpenRequest, RequestMessage
-from crdtpubsub._util.concurrency.bell import Bell
+from crdtpubsub._util.concurrency.bell import QueueBell
 from crdtpubsub._util.concurrency.fair_lock import FairLock
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.errors import WouldBlockError
@@ -221,7 +221,7 @@ class Mailbox(Inbox):
         self.gets_requests = False  # these expire, even if the node is not `expiring`
         self.has_batch = False  # the pending batch has messages for this mailbox
         self.queued_bytes = 0  # excluding the pending batch
-        self.bell = Bell()
+        self.bell = QueueBell()
         self._fan_out = fan_out
         self._items: deque[Any] = _NO_ITEMS  # of `Message`, `Run`, `Exit` and `GapMark`
         self._messages = 0  # the number of messages in `_items`, including those in runs
@@ -748,6 +748,7 @@ class Mailbox(Inbox):
                     item.request.read = False
                 self._append(item)
                 self._items.rotate()  # moves the item from the tail to the head
+        self.bell.ring()  # the other readers may have found the queue empty
 
 
 def _jobs_in(items: Iterable[Any]) -> list[Message]:

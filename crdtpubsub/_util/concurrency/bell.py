@@ -9,6 +9,9 @@ The rule: a ring is not stored, so a waiter subscribes first and then checks its
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
+
+from crdtpubsub._util.concurrency.lines import Lines
 
 
 class Bell:
@@ -20,6 +23,8 @@ class Bell:
 
     __slots__ = ("wakers",)
 
+    lines: Lines | None = None  # only a `QueueBell` ever has them
+
     def __init__(self) -> None:
         # Each value is True, so that `pop` tells whether this thread has removed the waker.
         self.wakers: dict[Callable[[], None], bool] = {}
@@ -29,7 +34,14 @@ class Bell:
 
     def subscribe(self, waker: Callable[[], None]) -> None:
         """Call `waker` at the next ring. Subscribe first, then check the awaited condition."""
+        if self.wakers:
+            self.expect_several()
         self.wakers[waker] = True
+        if self.lines is not None:  # checked last, so that new lines cannot miss this waker
+            self.lines.join(waker)
+
+    def expect_several(self) -> None:
+        """Note that a waiter is about to subscribe beside another."""
 
     def unsubscribe(self, waker: Callable[[], None]) -> None:
         self.wakers.pop(waker, None)
@@ -38,6 +50,10 @@ class Bell:
         """Call every subscribed waker. If one fails, call the rest and then raise its error."""
         if not self.wakers:
             return
+        if self.lines is not None and self.lines.is_complete:
+            with suppress(Exception):  # the loop below calls a failed waker again
+                self.lines.wake_each_first()
+                return
         failed: Exception | None = None
         for waker in [*self.wakers]:  # atomic copy: other threads may subscribe
             try:
@@ -50,6 +66,23 @@ class Bell:
                 failed = error
         if failed is not None:
             raise failed
+
+
+class QueueBell(Bell):
+    """The bell of a queue. Once two readers have waited at a time, it wakes them by `Lines`.
+
+    All its waiters must wait for the same condition, in `wait_for_ring` or `next_ring`.
+    """
+
+    __slots__ = ("lines",)
+
+    def __init__(self) -> None:
+        self.wakers = {}  # as `Bell.__init__`, which would cost each new client a call
+        self.lines = None
+
+    def expect_several(self) -> None:
+        lines = self.lines or Lines(self.wakers)
+        self.lines = self.lines or lines  # another thread may have been faster
 
 
 class _ObservedWakers(dict[Callable[[], None], bool]):

@@ -9,6 +9,9 @@ operating system. One wait takes these steps:
     Signal.__call__      adds the signal to `LoopSignals.due`, and schedules `_wake`
     LoopSignals._wake    runs in the loop, and calls the done callback of each due signal
 
+A `QueueBell` calls only one signal of each loop. Its task then schedules `resume_line`, which
+resumes further tasks while the queue has items.
+
 A task keeps the exception that ended it, and the traceback keeps the frames of this module. These
 frames therefore drop their references to task and exception: a cycle would keep the task's
 subscriptions open until the garbage collector runs.
@@ -55,16 +58,27 @@ def wait_for_ring(
     spare = signals.spare
     wakers = bell.wakers
     signal = spare.pop() if spare else Signal(signals)
-    wakers[signal] = True  # the same as `bell.subscribe`, without a call
+    if wakers:  # these lines do the same as `bell.subscribe`, without a call for a single waiter
+        bell.expect_several()
+    wakers[signal] = True
     try:
+        if bell.lines is not None:
+            bell.lines.join(signal)
         if not ready():  # the state may have changed since the caller checked
             if check_in_loop:
                 signal.condition = ready
-                signal.wakers = wakers  # so that the loop can subscribe it again after each ring
+                signal.bell = bell  # so that the loop can subscribe it again after each ring
             signal._asyncio_future_blocking = True  # noqa: SLF001  (asyncio's future protocol)
             yield signal
+        if bell.lines is not None and (others := bell.lines.leave(signal)):
+            if check_in_loop:
+                bell.lines.wake_first(signals)
+            else:  # by then, this task has taken its items
+                loop_of_task().call_soon(signals.resume_line, bell, ready, others)
     except BaseException:
         signal.result = _nothing  # the old `result` refers to the exception
+        if bell.lines is not None and bell.lines.leave(signal) and (check_in_loop or ready()):
+            bell.ring()  # the last ring may have woken only this task
         raise
     finally:
         signal.condition = None
@@ -84,6 +98,7 @@ class Signal:
     __slots__ = (
         "_asyncio_future_blocking",
         "_signals",
+        "bell",
         "call",
         "condition",
         "context",
@@ -91,7 +106,6 @@ class Signal:
         "is_checking",
         "missed_wake_up",
         "result",
-        "wakers",
     )
 
     def __init__(self, signals: LoopSignals) -> None:
@@ -106,7 +120,7 @@ class Signal:
         # `context` cannot be entered twice, and the handler must get its batches one at a time.
         self.is_checking = False
         self.missed_wake_up = False
-        self.wakers: dict[Callable[[], None], bool] = {}  # the subscribers of the awaited bell
+        self.bell = _NO_BELL  # with `check_in_loop`: the awaited bell
         # A task calls `get_loop()` and `result()` on its future. Here they are attributes instead
         # of methods, so that they can hold callables written in C, which are faster.
         self.get_loop = signals.loop  # a weak reference
@@ -120,6 +134,10 @@ class Signal:
         if not signals.scheduled:
             signals.schedule()
 
+    @property
+    def line(self) -> LoopSignals:
+        return self._signals
+
     def wake(self) -> None:
         """Resume the task at once, without passing through `due`. Only in the loop's thread."""
         if self.is_checking:
@@ -131,7 +149,10 @@ class Signal:
 
     def subscribe_and_check(self, condition: Callable[[], bool], context: Context) -> bool:
         """Subscribe again, as each ring unsubscribes. Return whether the task should resume."""
-        self.wakers[self] = True  # before the check, so that no ring is missed
+        bell = self.bell
+        bell.wakers[self] = True  # before the check, so that no ring is missed
+        if bell.lines is not None:
+            bell.lines.join(self)
         try:
             self.is_checking = True
             return context.run(condition)
@@ -253,6 +274,8 @@ class LoopSignals:
                 del due[0]
                 if signal.is_checking:
                     signal.missed_wake_up = True
+                    if signal.bell.lines is not None:  # another reader may be free meanwhile
+                        signal.bell.lines.wake_first(self)
                     continue
                 context = signal.context
                 condition = signal.condition
@@ -273,6 +296,29 @@ class LoopSignals:
             raise
         _here.awake = None
         call = condition = None  # a task's traceback may keep this frame
+
+    def resume_line(self, bell: Bell, ready: Callable[[], bool], at_most: int) -> None:
+        """Resume this loop's waiters of `bell` one by one, for as long as `ready()` is true."""
+        assert bell.lines is not None
+        is_handled = False
+
+        def resume(signal: Signal) -> None:
+            nonlocal is_handled
+            if signal.condition is None and signal.call is not None:
+                signal.wake()
+            else:  # a handler, which `_wake` must call. It rings again if it leaves any items
+                is_handled = True
+                signal()
+
+        try:
+            for _ in range(at_most):
+                if is_handled or not ready():
+                    break
+                bell.lines.wake_first(self, resume)
+        except BaseException as error:  # an interrupt
+            _restore_callback(error)
+            bell.ring()
+            raise
 
     def run_and_resume(self, action: Callable[[], object], reader: DescriptorReader) -> None:
         """In the callback of `reader`: call `action`, and at once resume the tasks that it woke."""
@@ -327,6 +373,7 @@ def _forget_in_child() -> None:
     _here.awake = None  # a resumed task may fork, and the loop belongs to the parent
 
 
+_NO_BELL: Final = Bell()
 _here: Final = _ThreadState()
 after_fork_in_child(_forget_in_child)
 _nothing: Final = type(None)  # a function in C that does nothing: `type(None)()` returns None

@@ -10,14 +10,14 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Hashable
 from functools import cache
 from importlib import import_module
 from math import inf
 from typing import Any, Final, TypeVar
 
 from crdtpubsub._util.concurrency.bell import Bell
-from crdtpubsub._util.concurrency.native import Lock, RLock, can_yield, has_greenlets
+from crdtpubsub._util.concurrency.native import Lock, RLock, can_yield, get_ident, has_greenlets
 
 T = TypeVar("T")
 
@@ -102,7 +102,7 @@ its handler only after the wait."""
 
 
 class _ThreadEvent:
-    """A one-shot event for one waiting thread, made of a bare lock.
+    """A one-shot event for one waiting thread, made of a bare lock. Calling it sets it.
 
     `threading.Event` has an internal lock. A signal handler that set the event while its own thread
     held that lock would deadlock.
@@ -112,17 +112,23 @@ class _ThreadEvent:
 
     def __init__(self) -> None:
         self._lock = Lock()
-        self._lock.acquire()  # `wait` blocks until `set` releases the lock
+        self._lock.acquire()  # `wait` blocks until a call releases the lock
 
-    def set(self) -> None:
+    def __call__(self) -> None:
         """Wake the waiter. Idempotent, and safe in any thread or signal handler."""
         try:
             self._lock.release()
         except RuntimeError:  # the event is already set
             return
 
+    @property
+    def line(self) -> Hashable:
+        """See `lines.py`. Only the waiting thread may read this."""
+        may_be_held_up = has_greenlets() or get_ident() == threading.main_thread().ident
+        return self if may_be_held_up else _ThreadEvent
+
     def wait(self, timeout_s: float | None = None) -> bool:
-        """Wait for `set`; False if `timeout_s` seconds passed."""
+        """Wait for a call; False if `timeout_s` seconds passed."""
         left_s = inf if timeout_s is None else max(timeout_s, 0.0)
         while left_s > SIGNAL_CHECK_S:
             if self._lock.acquire(timeout=SIGNAL_CHECK_S):
@@ -137,7 +143,7 @@ class _ThreadEvent:
 class _GreenletEvent:
     """The same event for gevent's `monkey.patch_all()`: other greenlets run during the wait.
 
-    `set` may be called in a real thread. It triggers an *async watcher*, which is thread-safe, and
+    It may be called in a real thread. It triggers an *async watcher*, which is thread-safe, and
     makes gevent's event loop set gevent's own event in the waiter's thread.
     """
 
@@ -150,10 +156,14 @@ class _GreenletEvent:
         self._watcher: Any = gevent.get_hub().loop.async_()
         self._watcher.start(self._event.set)
 
-    def set(self) -> None:
+    def __call__(self) -> None:
         with self._closing:
             if self._watcher is not None:
                 self._watcher.send()
+
+    @property
+    def line(self) -> Hashable:
+        return get_ident()
 
     def wait(self, timeout_s: float | None = None) -> bool:
         return bool(self._event.wait(timeout_s))
@@ -169,12 +179,15 @@ def next_ring(bell: Bell, ready: Callable[[], bool], timeout_s: float | None) ->
     """Block until the next ring unless `ready()` is true; return False on timeout."""
     # `can_yield` is true under gevent, unless the caller is gevent's own event loop.
     event: _GreenletEvent | _ThreadEvent = _GreenletEvent() if can_yield() else _ThreadEvent()
-    waker = event.set
-    bell.subscribe(waker)
     try:
+        bell.subscribe(event)
         return ready() or event.wait(timeout_s)
     except TimeoutError as error:  # from a signal handler: our own timeout returns False
         raise _Interrupt(error) from None
     finally:
-        bell.unsubscribe(waker)
+        bell.unsubscribe(event)
         event.close()
+        # The next thread is woken before this one has taken its item, and so often in vain. But
+        # this one may never return from its read: `on_gap` may block or raise, for example.
+        if bell.lines is not None and bell.lines.leave(event) and ready():
+            bell.lines.wake_first(event.line)
