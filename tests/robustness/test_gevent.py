@@ -81,6 +81,21 @@ with SyncNode() as node, node.subscribe("room") as messages:
 print("done")
 """
 
+MANY_READERS = """
+import gevent
+from crdtpubsub import SyncNode
+
+with SyncNode() as node, node.subscribe("room") as messages:
+    readers = [gevent.spawn(messages.get) for _ in range(12)]
+    gevent.idle()
+    node.publish("room", 0)
+    gevent.killall(readers[:2], block=False)
+    for number in range(1, 12):
+        node.publish("room", number)
+    assert len(gevent.joinall(readers, timeout=10)) == 12, "a greenlet slept beside a message"
+print("done")
+"""
+
 LOG_HANDLER = """
 import logging
 from crdtpubsub import SyncNode
@@ -175,8 +190,17 @@ print("done")
 
 @pytest.mark.parametrize(
     "work",
-    [WORK, SUBPROCESSES, CLOSE_IN_THE_HUB, LOG_HANDLER, FIRST_HUB, CHANNEL_LAYER, CLOSED_NODES],
-    ids=["wait", "fork", "signal", "log", "imports", "django", "descriptors"],
+    [
+        WORK,
+        SUBPROCESSES,
+        CLOSE_IN_THE_HUB,
+        LOG_HANDLER,
+        FIRST_HUB,
+        CHANNEL_LAYER,
+        CLOSED_NODES,
+        MANY_READERS,
+    ],
+    ids=["wait", "fork", "signal", "log", "imports", "django", "descriptors", "readers"],
 )
 @pytest.mark.parametrize(
     "patch",

@@ -24,7 +24,16 @@ T = TypeVar("T")
 class ReadLoop:
     """One loop over a client. Only its reader writes `reader`, `waiting` and `request`."""
 
-    __slots__ = ("calls_drain", "mailbox", "reader", "request", "suspends", "waiting", "yield_at")
+    __slots__ = (
+        "__weakref__",
+        "calls_drain",
+        "mailbox",
+        "reader",
+        "request",
+        "suspends",
+        "waiting",
+        "yield_at",
+    )
 
     def __init__(self, mailbox: Inbox) -> None:
         self.mailbox = mailbox
@@ -58,9 +67,38 @@ class ReadLoops:
 
     def __init__(self) -> None:
         self._loops: dict[ReadLoop, object] = {}  # a value keeps the weak reference of `track`
+        # `drain` asks for these at each acknowledgement, which must not cost a scan of all loops.
+        self._found_busy: list[ref[ReadLoop]] = []
+        self._calling_drain: list[ref[ReadLoop]] = []
 
     def snapshot(self) -> list[ReadLoop]:
         return [*self._loops]
+
+    def is_still_busy(self) -> bool:
+        """Return whether a loop that `find_busy` has returned is busy. Requires the node's lock."""
+        while self._found_busy:
+            loop = self._found_busy[-1]()
+            if loop is not None and loop in self._loops and loop.is_busy():
+                return True
+            self._found_busy.pop()
+        return False
+
+    def find_busy(self) -> list[ReadLoop]:
+        """Scan all loops. Requires the node's lock."""
+        busy = [*filter(ReadLoop.is_busy, self.snapshot())]
+        self._found_busy = [ref(loop) for loop in busy]
+        return busy
+
+    def on_drain_called(self, caller: Caller) -> None:
+        """Mark the loops that cannot continue while `caller` waits in `drain`."""
+        for loop in self.snapshot():
+            if loop.reader is not None and caller.blocks(loop.reader):
+                self._calling_drain.append(ref(loop))
+                loop.calls_drain = True
+
+    def calling_drain(self) -> list[ReadLoop]:
+        loops = [reference() for reference in self._calling_drain]
+        return [loop for loop in loops if loop is not None and loop in self._loops]
 
     def add(self, loop: ReadLoop) -> None:
         self._loops[loop] = None

@@ -56,13 +56,10 @@ class Drain:
         """Do not wait for the work that cannot continue while the caller waits in `Node.drain`.
 
         For example, the body of a loop may call `drain`, which would then wait for itself.
-        `blocks` is true if the loop's reader is the calling task or thread, or awaits that task.
+        That holds if the loop's reader is the calling task or thread, or awaits that task.
         """
-        caller = Caller()
         self._core.leader_jobs.exclude_caller()
-        for loop in self._loops.snapshot():
-            if loop.reader is not None and caller.blocks(loop.reader):
-                loop.calls_drain = True
+        self._loops.on_drain_called(Caller())
 
     def begin(self) -> None:
         core = self._core
@@ -133,7 +130,12 @@ class Drain:
         has_services = bool(self.services)
 
         def operation() -> bool:
-            if self._busy_loops() or self._replies_owed() or self._core.leader_jobs.awaited():
+            if (
+                self._loops.is_still_busy()
+                or self._replies_owed()
+                or self._core.leader_jobs.awaited()
+                or self._busy_loops()  # last, because it scans the idle loops too
+            ):
                 return False
             if not has_services:
                 self._core.status.seal()
@@ -182,11 +184,11 @@ class Drain:
 
     def _busy_loops(self) -> list[ReadLoop]:
         self._core.fan_out.deliver_batch()  # so that the mailboxes have all received messages
-        return [*filter(ReadLoop.is_busy, self._loops.snapshot())]
+        return self._loops.find_busy()
 
     def _replies_owed(self) -> int:
         """A loop that has itself called `drain` cannot reply, so its requests do not count."""
-        return self._replies.owed([loop for loop in self._loops.snapshot() if loop.calls_drain])
+        return self._replies.owed(self._loops.calling_drain())
 
     def is_flushed(self) -> bool:
         assert self._flush is not None

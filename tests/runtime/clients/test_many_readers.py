@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from crdtpubsub import Node, Subscription, SyncNode
+from crdtpubsub._runtime.clients.loops import ReadLoop
 from crdtpubsub._runtime.clients.mailbox import Mailbox
 from crdtpubsub._runtime.clients.message import Exit
 from crdtpubsub._util.concurrency.bell import QueueBell
@@ -22,7 +23,7 @@ from crdtpubsub._util.concurrency.signals import wait_for_ring
 from crdtpubsub._util.concurrency.threads import next_ring
 from tests.support.coroutines import async_test
 from tests.support.internals import mailbox_of
-from tests.support.nodes import WAIT_S, until, wait_until
+from tests.support.nodes import WAIT_S, nodes, until, wait_until
 
 pytestmark = pytest.mark.net
 
@@ -220,6 +221,33 @@ def test_signal_handler_in_a_waiting_thread_holds_up_no_message() -> None:
             assert messages.get(timeout=WAIT_S).data == 2
         finally:
             signal.signal(signal.SIGUSR1, before)
+
+
+@async_test
+async def test_drain_does_not_scan_the_readers_at_each_acknowledgement(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    checked, is_busy = list[ReadLoop](), ReadLoop.is_busy
+
+    def counted(loop: ReadLoop) -> bool:
+        checked.append(loop)
+        return is_busy(loop)
+
+    async def work(messages: Subscription) -> None:
+        async for _ in messages:
+            await until(lambda: checked)
+            for n in range(MESSAGES):
+                await node.publish("results", n, confirm=WAIT_S)
+
+    monkeypatch.setattr(ReadLoop, "is_busy", counted)
+    async with nodes(2) as (node, other), other.subscribe("results") as results:
+        await node.wait_for("results", timeout=WAIT_S)
+        messages = await node.subscribe("room")
+        async with reading(messages, [work(messages) for _ in range(10 * READERS)]):
+            await node.publish("room", 0)
+            await node.drain(timeout=WAIT_S)
+        assert results.client.pending == MESSAGES
+        assert len(checked) < 3 * 10 * READERS  # one scan at the start, and one at the end
 
 
 def test_item_that_is_given_back_wakes_a_reader() -> None:
