@@ -129,7 +129,7 @@ class Notation:
             return ", ".join(map(self._value, value))
         if name == "delta":
             return self._value(value)
-        if name in HASHES:
+        if name in HASHES or (name == "remembered" and isinstance(value, int)):
             text = self._hash_labels.setdefault(value, f"h{len(self._hash_labels) + 1}")
         elif name == "joins":
             text = f"({self._value(value)})"

@@ -18,7 +18,15 @@ from math import ceil, inf
 from typing import Final
 
 from crdtpubsub._crdt.memberset import MemberSet
-from crdtpubsub._protocol.wire.messages import Creators, Deltas, Digest, Live, Record, SegmentHashes
+from crdtpubsub._protocol.wire.messages import (
+    Creators,
+    Deltas,
+    Digest,
+    Groups,
+    Live,
+    Record,
+    SegmentHashes,
+)
 
 PER_S: Final = 100_000
 """Refill rate. A unit is one member, digest entry or hash sent, about 2 us of work, so one peer can
@@ -118,7 +126,7 @@ def load_cost(members: MemberSet, members_per_record: int) -> int:
 def cost(records: Iterable[Record]) -> int:
     """Return the cost of an answer in units: ten for each record, and more for each of its items.
 
-    A membership, a sequence number or a range costs one unit, a digest's row two, a checksum four.
+    A member, a group, a sequence number or a range costs 1 unit, a digest's row 2, a checksum 4.
     """
     units = 0
     for record in records:
@@ -133,6 +141,8 @@ def cost(records: Iterable[Record]) -> int:
                 units += 1 if record.rows is None else 2 * len(record.rows)
             case Creators():
                 units += 2 * len(record.rows)
+            case Groups():
+                units += len(record.remembered) + len(record.staffed)
             case SegmentHashes():
                 units += 4 * len(record.sums)
     return units

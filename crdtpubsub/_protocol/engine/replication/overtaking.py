@@ -210,7 +210,14 @@ class Overtaking:
         rows = state.digest_rows(node_id)
         lasting = state.lasting.store.root()
         reply = Digest(
-            state.scope, PARTIAL, rows, reply=True, stamp=stamp, lasting=lasting, is_copy=True
+            state.scope,
+            PARTIAL,
+            rows,
+            reply=True,
+            stamp=stamp,
+            lasting=lasting,
+            is_copy=True,
+            remembered=state.group_gossip.checksum_for(node_id),
         )
         cluster.send_ahead((node_id,), reply)
 

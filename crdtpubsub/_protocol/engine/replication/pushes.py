@@ -106,6 +106,8 @@ class Pushes:
         if targets:
             self._send(state, targets, gossip.pending_records())
         gossip.clear_pending()
+        if state.group_gossip.unsent:
+            state.group_gossip.push()
         state.pushed(now)
 
     def push_without_linger(self, state: ScopeState, now: float) -> None:

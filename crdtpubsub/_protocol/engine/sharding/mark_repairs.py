@@ -72,9 +72,15 @@ class MarkRepairs:
 
     def send_root(self, peer: NodeId) -> None:
         """Send a digest without rows. The peer answers with its rows if its root differs."""
-        self._cluster.send(
-            [peer], Digest(self._marks_scope, self._root(peer), rows=None, reply=False)
-        )
+        self._send(peer, rows=None, reply=False, stamp=0)
+
+    def _send(
+        self, peer: NodeId, rows: tuple[DigestEntry, ...] | None, *, reply: bool, stamp: int
+    ) -> None:
+        remembered = self._state.group_gossip.checksum_for(peer)
+        root = self._root(peer)
+        digest = Digest(self._marks_scope, root, rows, reply, stamp, remembered=remembered)
+        self._cluster.send([peer], digest)
 
     def own_entry(self) -> DigestEntry:
         me = self._state.members.me
@@ -95,8 +101,7 @@ class MarkRepairs:
 
     def send_digest(self, peer: NodeId, *, reply: bool = False, stamp: int = 0) -> None:
         """Send the peer digest entries for this node's marks and for the copy of the peer's."""
-        rows = tuple(self._digest_pair(peer))
-        self._cluster.send([peer], Digest(self._marks_scope, self._root(peer), rows, reply, stamp))
+        self._send(peer, tuple(self._digest_pair(peer)), reply=reply, stamp=stamp)
 
     def reply(self, peer: NodeId, stamp: int) -> None:
         self.send_digest(peer, reply=True, stamp=stamp if self._are_lists_current(peer) else 0)
@@ -115,6 +120,8 @@ class MarkRepairs:
         else:
             self._announcer.announce_if_allowed(now)
 
+        group_gossip = self._state.group_gossip
+        group_gossip.on_digest(digest, sender, now)
         senders_rows = [row for row in digest.rows or () if row.owner == sender]
         for row in senders_rows:
             self._interests.adopt_row_if_refused(row)
@@ -131,7 +138,8 @@ class MarkRepairs:
                 self.send_digest(sender)
         elif not digest.reply:  # step 2 has arrived
             self.reply(sender, digest.stamp)
-        elif digest.stamp:  # step 3 has arrived, and a local caller waits for it
+        elif digest.stamp and group_gossip.covers(sender, digest.remembered):
+            # Step 3 has arrived, and a local caller waits for it.
             agrees = equal and self._are_lists_current(sender)
             self._state.answers.on_answer(sender, digest.stamp, senders_rows, equal=agrees)
 
