@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import sys
+
 import pytest
 
 from crdtpubsub import Node
@@ -11,6 +14,21 @@ from tests.support.nodes import local_nodes, nodes, until_piped
 from tests.support.waiting import until
 
 LOOPBACK = "tcp://127.0.0.1:*"
+
+WORKER = """
+import asyncio, sys
+from crdtpubsub import Node
+
+async def main():
+    async with Node("tcp://127.0.0.1:*", seeds=[sys.argv[1]]) as node:
+        await node.met(1)
+        scope = node.scope("work", sharded=sys.argv[2] == "True")
+        async with await scope.subscribe("jobs", queue="mail"):
+            print("subscribed", flush=True)
+            await asyncio.Event().wait()
+
+asyncio.run(main())
+"""
 
 
 def groups_in_route(node: Node, scope: str = "default") -> tuple[tuple[str, ...], tuple[str, ...]]:
@@ -34,6 +52,29 @@ async def test_new_node_knows_the_group_when_met_returns(sharded: bool, closes_n
             late.scope("work", sharded=sharded)
             await late.met(0)
             assert groups_in_route(late, "work") == ((), ("mail",))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sharded", [False, True])
+@async_test
+async def test_group_outlives_a_killed_worker(sharded: bool) -> None:
+    async with nodes(1, bind=LOOPBACK) as (witness,):
+        witness.scope("work", sharded=sharded)
+        worker = await asyncio.create_subprocess_exec(
+            sys.executable,
+            "-c",
+            WORKER,
+            witness.endpoint,
+            str(sharded),
+            stdout=asyncio.subprocess.PIPE,
+        )
+        try:
+            assert worker.stdout is not None
+            assert (await worker.stdout.readline()).strip() == b"subscribed"
+        finally:
+            worker.kill()
+            await worker.communicate()
+        await until(lambda: groups_in_route(witness, "work") == ((), ("mail",)))
 
 
 @async_test

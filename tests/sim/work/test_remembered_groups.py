@@ -12,6 +12,7 @@ from crdtpubsub._protocol.wire.messages import Groups
 from crdtpubsub.config import Config
 from crdtpubsub.sim.pipes import PipedWorld
 from crdtpubsub.sim.process import CLUSTER
+from tests.sim import backlogs
 from tests.sim.helpers import first_seeds, roomy
 
 SCOPE = "work"
@@ -192,7 +193,8 @@ def test_met_returns_with_the_remembered_groups(mode, lost, is_new):
     assert world.groups_to_lose == 0
 
 
-@pytest.mark.parametrize(("mode", "lost"), [("full", 0), ("full", 4), ("peers", 0)])
+@each_mode
+@pytest.mark.parametrize("lost", [0, 2, 4])
 def test_peer_lacks_groups_until_its_remembered_ones_are_known(mode, lost):
     world = Work(mode)
     world.add_worker()
@@ -215,6 +217,25 @@ def test_peer_lacks_groups_until_its_remembered_ones_are_known(mode, lost):
     assert waited_for
     assert world.route(late).remembered == MAIL
     assert not world.route(late).unrouted
+
+
+@pytest.mark.parametrize("mode", backlogs.MODES)
+def test_met_gets_the_groups_past_a_backlog(mode):
+    world = backlogs.slow_world(mode)
+    asker, peer = world.slots[:2]
+    tables = [x.engine.replication.scopes[backlogs.APP].remembered_groups for x in (asker, peer)]
+    backlogs.flood(world, [(0, 1), (1, 0)])
+    world.run_for(0.3)
+    peer.feed(lambda _: tables[1].remember("jobs", "mail", 60.0))
+    found = []
+
+    def steps():
+        yield from CatchUp(asker.dispatcher).met(0, None)
+        found.append(tables[0].of_channel("jobs"))
+
+    asker.call(steps())
+    world.run_for(backlogs.BACKLOG_S / 4)
+    assert found == [MAIL]
 
 
 @each_mode
