@@ -5,7 +5,9 @@ from __future__ import annotations
 import argparse
 import os
 import sys
-from collections.abc import Callable
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from types import ModuleType
 from typing import Any, NoReturn
@@ -41,7 +43,7 @@ def run_command(main: Callable[[], int | None]) -> NoReturn:
     module = sys.modules[main.__module__]
     _forget_settings()
     try:
-        with PROGRESS.shown():
+        with _temporary_runtime_directory(), PROGRESS.shown():
             sys.exit(main())
     finally:
         if TABLE_LINES:
@@ -53,6 +55,19 @@ def _forget_settings() -> None:
     for name in [name for name in os.environ if name.startswith("CRDTPUBSUB_")]:
         if name != "CRDTPUBSUB_RUNTIME_DIR":
             del os.environ[name]
+
+
+@contextmanager
+def _temporary_runtime_directory() -> Iterator[None]:
+    """It also holds the default state directories. A child keeps that of its parent."""
+    short_tmp = "/tmp" if os.name == "posix" else tempfile.gettempdir()
+    inherited = Path(os.environ.get("CRDTPUBSUB_RUNTIME_DIR", "/")).parents
+    if Path(short_tmp) in inherited or Path(tempfile.gettempdir()) in inherited:
+        yield
+        return
+    with tempfile.TemporaryDirectory(dir=short_tmp, ignore_cleanup_errors=True) as directory:
+        os.environ["CRDTPUBSUB_RUNTIME_DIR"] = directory
+        yield
 
 
 def print_table(module: ModuleType, lines: Lines) -> None:

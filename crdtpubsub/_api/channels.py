@@ -43,6 +43,9 @@ async def _change_and_save(
     disk_thread = runtime.disk_thread
     replica = disk_thread.find(scope) if disk_thread else None  # a sharded scope has none either
     result = await change()
+    if disk_thread is not None and replica is None:  # the change may be the first thing to save
+        disk_thread.look_for_changes()
+        replica = disk_thread.find(scope)
     if disk_thread is None or replica is None:
         return result
     try:
@@ -50,6 +53,8 @@ async def _change_and_save(
             await disk_thread.wait_until_saved(replica, channel)
     except StorageError as error:
         is_shared = replica.lasting.confirmations.are_changes_shared
+        if is_shared and runtime.state_directory.named is None:
+            return result  # as in a container without a writable home; the node has warned
         others = "other nodes have it too" if is_shared else "no other node has confirmed it"
         outcome = f"The change of {channel!r} is made in memory, and {others}"
         raise with_outcome(error, outcome) from None

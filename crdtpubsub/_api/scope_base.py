@@ -115,9 +115,9 @@ class ScopeBase:
 
         By default the channel stays while this node runs. With `outlives_node` it is a *lasting
         channel*: it stays until `del_channel`, as long as any node has the scope open without
-        sharding, or has saved it in its `state_dir`. The call then waits for the peers as
-        `del_channel` does, and for this node's `state_dir`. So a script can exit right after it. A
-        node that closes with the last copy logs a warning. The call wins over a concurrent
+        sharding, or has saved it: see the argument `state_dir` of `Node`. The call then waits for
+        the peers as `del_channel` does, and for this node's disk. So a script can exit right after
+        it. A node that closes with the last copy logs a warning. The call wins over a concurrent
         `del_channel`, even if the channel existed.
 
         Args:
@@ -128,7 +128,7 @@ class ScopeBase:
             ConfigError: `outlives_node` is set in a sharded scope.
             QueueFullError: the scope has 100,000 lasting channels, or some from 4,096 processes.
                 Adding an existing channel again is still allowed, and frees its old process.
-            StorageError: `state_dir` cannot be used. The message says whether it was added.
+            StorageError: the state directory cannot be used. The message says whether it was added.
             InvalidNameError, ClosedError, ForkedError: nothing was changed.
 
         If cancelled, the call may or may not have added the channel: call it again.

@@ -31,7 +31,7 @@ from crdtpubsub.errors import ConfigError, short_repr
 
 def read_state_dir(path: object) -> Path | None:
     """Return the absolute path, so that a later change of the working directory has no effect."""
-    if path is None:
+    if path is None or (isinstance(path, str) and path.lower() == "none"):  # as in the variable
         return None
     text = os.fspath(path) if isinstance(path, os.PathLike) else path
     if not isinstance(text, str) or not text.strip() or not _is_path(text):

@@ -203,6 +203,13 @@ class CurveSecurity:
     def shares_a_secret_with(self, other: CurveSecurity) -> bool:
         return not self._admitted.isdisjoint(other._admitted)
 
+    def fingerprints(self) -> list[str]:
+        """Return a name for each secret. Guessing from it costs as much as from a handshake."""
+        return [
+            hashlib.blake2b(key=keys.server_secret, person=b"fingerprint/1").hexdigest()
+            for keys in self._keys
+        ]
+
     def broker_keys(self) -> list[bytes]:
         """Return a symmetric key for each secret."""
         server_secrets = [keys.server_secret for keys in self._keys]

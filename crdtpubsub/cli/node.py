@@ -18,8 +18,8 @@ def add_parser(subparsers: Subparsers) -> None:
         summary="run a node that joins no channel, and print the cluster's events",
         description="Run a node until Ctrl-C or SIGTERM. Other nodes can use it as a seed that is "
         "always there. The command prints the node's address, and then every event that "
-        "`Node.events` yields, such as the arrival of another node. With CRDTPUBSUB_STATE_DIR, it "
-        "saves the lasting channels of the default scope.",
+        "`Node.events` yields, such as the arrival of another node. It saves the lasting channels "
+        "of the default scope; with an address, only if CRDTPUBSUB_STATE_DIR names a directory.",
         examples="node\nnode --bind tcp://127.0.0.1:7400\n"
         "node --bind tcp://0.0.0.0:7400 --advertise tcp://10.0.0.5:7400 --secret-file key",
     )  # fmt: skip

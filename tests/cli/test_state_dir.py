@@ -38,9 +38,9 @@ def test_node_has_the_stored_channels_after_a_restart(world, tmp_path):
 
 @pytest.mark.slow
 def test_node_without_a_directory_warns_of_the_last_copy(world):
-    with running(world, "node", "--json") as command:
+    with running(world, "node", "--json", CRDTPUBSUB_STATE_DIR="none") as command:
         assert command.record()["event"] == "Started"
-        with SyncNode() as node:
+        with SyncNode(state_dir=None) as node:
             node.met(1, timeout=WITHIN_S)
             node.add_channel("chess", outlives_node=True)
         _, _, errors = command.end(signal.SIGTERM)

@@ -7,6 +7,8 @@ Only these calls wait for it, and only until the scope is current (see `Loads`):
     `met`                         the same, in all scopes            `StorageError`
     `converged`                   a load before it compares          `StorageError`
     `watch_channels`              any load, for its first item       it goes on; the node warns
+
+If the directory is a default one, all calls go on after a failed load.
 """
 
 from __future__ import annotations

@@ -134,6 +134,10 @@ class Addresses:
         """Whether a restarted process gets the same address, so that it can serve as a seed."""
         return self._bind is not None and not self._bind.endswith((":*", ":0"))
 
+    @property
+    def uses_local_discovery(self) -> bool:
+        return self.listens and self._bind is None
+
     def belong_to_no_application(self) -> None:
         """Let a command join any unnamed cluster, and block no node. Call it before the start."""
         self._unnamed = None

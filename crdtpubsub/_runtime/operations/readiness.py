@@ -7,7 +7,7 @@ scope that is opened later, the first join or read waits for the members of that
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Final
 
 from crdtpubsub._protocol.engine.replication.unknown import Need
@@ -24,8 +24,9 @@ RECHECK_S: Final = 0.25
 class Readiness:
     """Any thread may read the fields without the lock."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Core, on_first_met: Callable[[], object]) -> None:
         self._core = core
+        self._on_first_met = on_first_met
         self.is_required = False  # stays so while all callers pass `wait_for_peers=False`
         self.has_met = False
         self.new_scopes = {DEFAULT_SCOPE}  # their members may not have arrived
@@ -45,6 +46,8 @@ class Readiness:
         self.new_scopes.add(scope)
 
     def on_met(self, scopes: Collection[str]) -> None:
+        if not self.has_met:
+            self._on_first_met()
         self.has_met = True
         self.trust(scopes)
 

@@ -466,6 +466,7 @@ _STEPS: Final = {
     "requests": "discarding expired or abandoned requests",
     "seeds": "refreshing the seeds and the address of this node",
     "send": "sending frames",
+    "state_dir": "starting to use the default state directory",
     "taken": "acknowledging received frames",
     "tick": "running timers",
     "transport": "running the transport",

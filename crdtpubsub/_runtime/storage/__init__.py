@@ -1,1 +1,1 @@
-"""The state directory: a replica of the lasting channels on disk."""
+"""The state directory: where it is, and its replica of the lasting channels."""

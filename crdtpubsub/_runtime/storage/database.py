@@ -93,6 +93,13 @@ class Database:
     def __init__(self, directory: Path) -> None:
         self.path = directory / FILE_NAME
 
+    def create_directory(self, create: Callable[[], object]) -> None:
+        """Call `create`, and raise its `OSError` as a `StorageError`."""
+        try:
+            create()
+        except OSError as error:
+            raise self.unusable(*self._explain(error)) from error
+
     def run(self, work: Callable[[Connection], T]) -> T:
         """Call `work` in a transaction that excludes other writers. Create the file if necessary.
 

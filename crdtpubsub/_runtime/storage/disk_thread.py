@@ -6,6 +6,8 @@ delays only the callers that wait for it. For each open scope, the thread
     loads      merges the directory's channels, whenever the engine's `Loads` asks for that
     saves      appends the unsaved changes: at once for a caller, and otherwise in batches
     compacts   after a load or a save that has found the rows too many
+
+`DiskThread` serves a directory that the user has named, and `default_disk.py` a default one.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ import msgspec
 
 from crdtpubsub._protocol.engine.lasting.loads import Loads
 from crdtpubsub._protocol.engine.lasting.replica import LastingChannels
-from crdtpubsub._protocol.engine.lasting.unsaved import Unsaved
+from crdtpubsub._protocol.engine.lasting.unsaved import StoredDelta, Unsaved
 from crdtpubsub._runtime.core import Core
 from crdtpubsub._runtime.storage.database import Database
 from crdtpubsub._runtime.storage.stored_scope import StoredScope, check_file
@@ -92,10 +94,9 @@ class DiskThread:
             ClosedError: the node was closed meanwhile.
         """
         core = self._core
-        path = str(self._database.path)
-        core.mutate(partial(core.engine.replication.keep_lasting, path, self._on_scope_opened))
-        self._thread = thread(self._run, f"crdtpubsub-{core.status.name}-disk")
-        self._thread.start()
+        core.engine.handshake.names_state_dir = True
+        core.mutate(self._keep_lasting)
+        self._start_thread()
 
         def is_over() -> bool:
             return self._has_started or self._has_ended or core.status.closing
@@ -105,6 +106,15 @@ class DiskThread:
             raise self._start_error
         if not self._has_started:
             raise ClosedError(f"node {core.status.name} was closed while it started")
+
+    def _keep_lasting(self) -> None:
+        """Requires the lock."""
+        self._core.engine.replication.keep_lasting(str(self._database.path), self._on_scope_opened)
+
+    def _start_thread(self) -> None:
+        created = thread(self._run, f"crdtpubsub-{self._core.status.name}-disk")
+        created.start()
+        self._thread = created
 
     def _on_scope_opened(self, lasting: LastingChannels, loads: Loads, unsaved: Unsaved) -> None:
         """Requires the lock."""
@@ -133,6 +143,12 @@ class DiskThread:
         return [x.lasting.store.scope for x in self._replicas if x.unsaved]
 
     # ---------------------------------------------------------------- callers
+
+    def look_for_file(self) -> None:
+        """Prepare for a load. A named directory has had its file since the start."""
+
+    def look_for_changes(self) -> None:
+        """Prepare for a save. A named directory has tracked the changes since the start."""
 
     def find(self, scope: str) -> ScopeReplica | None:
         opened = self._core.read(lambda: [x for x in self._replicas if not x.lasting.is_closed])
@@ -167,9 +183,7 @@ class DiskThread:
 
     def _run(self) -> None:
         try:
-            check_file(self._database)
-            (default,) = [x for x in self._replicas if x.lasting.store.scope == DEFAULT_SCOPE]
-            self._load(default)
+            self._open()
             self._has_started = True
             self._progress.ring()
             run(wait_until(self._core.lasting_bell, self._is_start_over, again_s=STOP_CHECK_S))
@@ -185,6 +199,11 @@ class DiskThread:
         finally:
             self._has_ended = True
             self._progress.ring()
+
+    def _open(self) -> None:
+        check_file(self._database)
+        (default,) = [x for x in self._replicas if x.lasting.store.scope == DEFAULT_SCOPE]
+        self._load(default)
 
     def _is_start_over(self) -> bool:
         """Until then, the I/O thread uses the engine without the lock, and has dialled nobody."""
@@ -258,7 +277,7 @@ class DiskThread:
         core = self._core
         if not core.mutate(replica.loads.begin) or self._is_ending or replica.lasting.is_closed:
             return
-        steps = replica.lasting.merge_stored(replica.stored.load(), core.config.slice_births)
+        steps = replica.lasting.merge_stored(self._read(replica), core.config.slice_births)
 
         def step() -> bool:
             core.engine.cluster.clock.monotonic = monotonic()
@@ -271,6 +290,9 @@ class DiskThread:
         core.mutate(replica.loads.on_succeeded)
         if self._has_started:
             self._wake_callers()
+
+    def _read(self, replica: ScopeReplica) -> list[StoredDelta]:
+        return replica.stored.load()
 
     def _save(self, replica: ScopeReplica) -> None:
         core = self._core

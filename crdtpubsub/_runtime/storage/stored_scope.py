@@ -75,6 +75,17 @@ def check_file(database: Database) -> None:
     database.check_writable()
 
 
+def copy_scopes(source: Database, target: Database, cluster: str) -> None:
+    """Merge all scopes of a cluster into another file, including those that no node has open."""
+    query = "SELECT name FROM scopes WHERE cluster = ?"
+    for (name,) in source.run(lambda connection: connection.execute(query, (cluster,)).fetchall()):
+        stored = StoredScope(target, cluster, name)
+        known = {whole.delta.owner: whole for whole in stored.load()}
+        found = StoredScope(source, cluster, name).load()
+        if missing := [whole for whole in found if known.get(whole.delta.owner) != whole]:
+            stored.save(missing)
+
+
 class StoredScope:
     """All methods block on the disk, and raise `StorageError`."""
 
@@ -84,6 +95,10 @@ class StoredScope:
         self._key = cluster, name
         self._last_seen: _ScopeRow | None = None
         self._last_loaded: _ScopeRow | None = None
+
+    @property
+    def has_seen_rows(self) -> bool:
+        return self._last_seen is not None
 
     def _find(self, connection: Connection) -> _ScopeRow | None:
         query = "SELECT id, ran_ms, bytes, compacted_bytes FROM scopes WHERE cluster=? AND name=?"

@@ -161,7 +161,15 @@ def test_rooms_and_deletions_survive_reloads_a_restart_and_a_kill(
     assert gunicorn.start() == [["chess", "skat"]] * WORKERS
 
 
-def test_reload_without_a_directory_warns_and_names_the_option(gunicorn):
+def test_default_directory_keeps_the_rooms_over_a_reload(gunicorn):
+    gunicorn.start()
+    assert gunicorn.request("PUT", "chess") == ["chess"]
+    assert gunicorn.reload_slowly() == [["chess"]] * WORKERS
+    assert gunicorn.warnings() == []
+
+
+def test_reload_without_a_directory_warns_and_names_the_option(gunicorn, monkeypatch):
+    monkeypatch.setenv("CRDTPUBSUB_STATE_DIR", "none")
     gunicorn.start()
     assert gunicorn.request("PUT", "chess") == ["chess"]
     assert gunicorn.warnings() == []

@@ -15,7 +15,7 @@ OMITTED = {"nonce", "echo", "id", "stamp", "link", "seq", "process"}
 HASHES = {"root", "sum", "checksum", "lasting"}
 PADDING = b" "  # fills a payload to the size that a script asks for
 MESSAGE_KINDS = "MESSAGE CONFIRMED REQUEST INVITE REPLY DISCARD ANSWER DEMAND OFFER"
-WELCOME_FLAGS = "VIEW_INCOMPLETE VIEW_RETURNING VIEW_AWAITS_SEEDS HAS_PIPE"
+WELCOME_FLAGS = "VIEW_INCOMPLETE VIEW_RETURNING VIEW_AWAITS_SEEDS HAS_PIPE NAMES_STATE_DIR"
 
 
 def format_ranges(ranges):

@@ -26,6 +26,7 @@ class Loads:
         self.path = path
         self.is_due = True
         self.is_current = False
+        self._is_optional = False
         self._scope = scope
         self._cluster = cluster
         self._meeting_ends_at = inf
@@ -39,6 +40,11 @@ class Loads:
     @property
     def has_tried(self) -> bool:
         return bool(self._succeeded or self._failed)
+
+    def make_optional(self, *, has_found_peers: bool) -> None:
+        """A default directory fails no caller's load. The peers decide whether it is used."""
+        self._is_optional = True
+        self.is_due = has_found_peers
 
     # ---------------------------------------------------------------- callers and the engine
 
@@ -63,6 +69,8 @@ class Loads:
         if self.is_current or self._succeeded >= number:
             return True
         if self._error is not None and self._failed >= number:
+            if self._is_optional:
+                return True
             raise StorageError(path=self.path, reason=self._error.reason, advice=self._error.advice)
         return False
 
@@ -80,6 +88,11 @@ class Loads:
     def on_succeeded(self) -> None:
         self._succeeded = self._begun
         self.is_current = self._is_last
+
+    def end(self) -> None:
+        """The scope no longer uses the directory, so no caller waits for it."""
+        self._succeeded = self._begun = self._begun + 1
+        self.is_current = True
 
     def on_failed(self, error: StorageError) -> None:
         """The error may also be that of the save after a load, which `check` then ignores."""

@@ -239,7 +239,11 @@ class LastingStore:
 
     def use_directory(self) -> Unsaved:
         self.unsaved = Unsaved()
+        self.save_all_again()
         return self.unsaved
+
+    def leave_directory(self) -> None:
+        self.unsaved = None
 
     def _note(self, creator: NodeId, seqs: Ranges, channels: list[str]) -> None:
         if self.unsaved is not None:

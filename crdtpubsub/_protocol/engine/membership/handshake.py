@@ -32,6 +32,7 @@ from crdtpubsub._protocol.engine.membership.view_exchange import ViewExchange
 from crdtpubsub._protocol.wire.messages import (
     ANYBODY,
     HAS_PIPE,
+    NAMES_STATE_DIR,
     VIEW_INCOMPLETE,
     Echo,
     Goodbye,
@@ -55,6 +56,7 @@ class Handshake:
         self.views = ViewExchange(cluster)
         self.redialer = Redialer(cluster, self.views, self.send_hello, now)
         self.process: ProcessInfo | None = None  # a real node sets it when it starts
+        self.names_state_dir = False  # the same
 
     # ---------------------------------------------------------------- links
 
@@ -102,6 +104,8 @@ class Handshake:
             link.welcomes.on_peers_named(cluster.growth.admissions)
         link.welcomes.on_sent(node_id, nonce, cluster.me)
         flags = cluster.discovery.flags() | (HAS_PIPE if cluster.has_pipe else 0)
+        if self.names_state_dir:
+            flags |= NAMES_STATE_DIR
         peer = cluster.peers.get(node_id)
         if peer is not None and peer.admitted.preexisting:
             # Rare: this node admitted the peer before this WELCOME, as through a relay, and

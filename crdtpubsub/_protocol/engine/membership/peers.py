@@ -25,6 +25,7 @@ from crdtpubsub._crdt.marks import GROUPS, mark_of, read_marks
 from crdtpubsub._protocol.engine.membership.allowance import Allowance, TransferAllowance
 from crdtpubsub._protocol.wire.messages import (
     HAS_PIPE,
+    NAMES_STATE_DIR,
     VIEW_INCOMPLETE,
     NodeInfo,
     ProcessInfo,
@@ -219,6 +220,7 @@ class KnownPeer(Struct):
     admitted: Admitted
     state: PeerState = PeerState.ALIVE
     process: ProcessInfo | None = None  # from its WELCOME
+    names_state_dir: bool = False  # the same
     # Monotonic. `Engine` writes it, `probing.heard` and `probing.failed_at` for each fresh
     # frame: a method would add a call to every message.
     heard_at: float = -inf
@@ -359,6 +361,7 @@ class KnownPeer(Struct):
     def on_welcome(self, welcome: Welcome) -> None:
         self.process = welcome.process or self.process
         self.may_have_pipe = bool(welcome.flags & HAS_PIPE)
+        self.names_state_dir = bool(welcome.flags & NAMES_STATE_DIR)
 
     def on_found_preexisting(self) -> None:
         self.admitted.preexisting = True
