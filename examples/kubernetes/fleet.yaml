@@ -71,6 +71,8 @@ spec:
                 secretKeyRef:
                   name: fleet
                   key: secret
+            - name: CRDTPUBSUB_STATE_DIR
+              value: none  # a Deployment's pod has no lasting disk; state.yaml has the volume
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy

@@ -177,6 +177,18 @@ def test_page_shows_the_variables_of_its_manifest(name: str, manifest: str) -> N
     assert " ".join(shown.split()) in " ".join(example(f"{name}/{manifest}").split())
 
 
+def test_no_recipe_saves_to_a_disk_that_ends_with_its_container() -> None:
+    for text in (compose_recipe(), example("compose/docker-compose.yml")):
+        recipe = yaml.safe_load(text)
+        assert recipe["volumes"]["state"] is None  # an ordinary volume, and no tmpfs
+        for service in recipe["services"].values():
+            assert f"state:{service['environment']['CRDTPUBSUB_STATE_DIR']}" in service["volumes"]
+    unit = example("systemd/fleet.service")
+    assert f"STATE_DIR=/var/lib/{find(r'^StateDirectory=(.+)$', unit)}\n" in unit
+    for platform in (kubernetes, ecs):
+        assert platform("10.8.0.1").environment["CRDTPUBSUB_STATE_DIR"] == "none"
+
+
 def test_pod_variables_are_valid(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in kubernetes("10.0.0.5").environment.items():
         monkeypatch.setenv(name, value)
@@ -255,6 +267,8 @@ async def prepare_host(
     network: netns.Namespaces, name: str, platform: Callable[[str], Instance], directory: Path
 ) -> Host:
     instance = platform(network.ip(name))
+    if instance.environment.get("CRDTPUBSUB_STATE_DIR") != "none":  # stands for the volume
+        instance.environment["CRDTPUBSUB_STATE_DIR"] = str(directory / f"state-{name}")
     records = [f"{network.ip(name)} host-{name}"]
     if instance.dns_name:
         records += [f"{network.ip(other)} {instance.dns_name}" for other in network.names]

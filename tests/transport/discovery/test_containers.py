@@ -30,11 +30,11 @@ UID: Final = 1_000_650_000  # as OpenShift assigns it: without a home or an entr
 UNSHARE: Final = ("unshare", "--mount", "--net", "--uts", "--pid", "--kill-child", "--mount-proc")
 
 PROGRAM: Final = f"""
-import ctypes, json, os, subprocess, sys
+import ctypes, json, os, sqlite3, subprocess, sys
 from crdtpubsub import ConfigError, SyncNode
 
-a = SyncNode("ipc://@imports", insecure=True)
-with a, SyncNode("ipc://@too", seeds=["ipc://@imports"], insecure=True) as b:
+a = SyncNode("ipc://@imports", insecure=True, state_dir=None)
+with a, SyncNode("ipc://@too", seeds=["ipc://@imports"], insecure=True, state_dir=None) as b:
     b.met(timeout=60)  # the mounts and the other user may hide the modules
 subprocess.run(["sh", "-ec", sys.argv[1]], check=True)
 os.setuid({UID})
@@ -110,7 +110,8 @@ def test_containers_that_share_a_volume_need_no_other_setting(
     mode = recipe["volumes"][name]["driver_opts"]["o"].removeprefix("mode=")
     volume, variables = directory(tmp_path / "volume", int(mode, 8)), service["environment"]
     mounts = f"""{tmpfs("/run", "mode=755")}; mkdir {target}; mount --bind {volume} {target}
-        {tmpfs("/tmp", "mode=1777")}; {tmpfs("/dev/shm", "mode=1777")}"""
+        {tmpfs("/tmp", "mode=1777")}; {tmpfs("/dev/shm", "mode=1777")}
+        {tmpfs("/var/lib", "mode=1777")}"""
     web, worker, killed = (start(x, mounts, **variables) for x in ("web", "worker", "killed"))
     for container in (web, worker, killed):
         container.waits_for_members("web", "worker", "killed")
