@@ -17,6 +17,7 @@ state of its loop. `loops.track` creates and registers it, and passes it to each
 
 from __future__ import annotations
 
+import sys
 import warnings
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable, Sequence
 from contextlib import suppress
@@ -230,6 +231,8 @@ class Client:
             check_timeout(timeout)
             self._runtime.status.check_process()
         mailbox = self._mailbox
+        if mailbox.desk is not None:
+            mailbox.desk.before_read()
         while True:
             if (item := mailbox.take()) is not None:
                 return item
@@ -260,6 +263,8 @@ class Client:
             check_many(at_most, timeout)
         self._runtime.status.check_process()
         mailbox = self._mailbox
+        if mailbox.desk is not None:
+            mailbox.desk.before_read()
         while True:
             closed = mailbox.closed
             if items := mailbox.take_many(at_most):
@@ -328,6 +333,8 @@ class Client:
         # `close` would raise `ForkedError` there, and replace the child's exit code.
         if self._runtime.status.forked:
             return
+        if self._mailbox.desk is not None:
+            self._mailbox.desk.on_close(error, of_node=False)
         try:
             await self.close()
         finally:
@@ -344,6 +351,8 @@ class Client:
         Messages in the queue can still be read; after them `get` raises `ClosedError`. If the
         client leaves thousands of channels, other tasks run in between.
         """
+        if self._mailbox.desk is not None:  # an exception is being handled in a `finally` too
+            self._mailbox.desk.on_close(sys.exception(), of_node=False)
         try:
             await self._leave_all_but_last_batch()
         finally:  # cancelled or not
@@ -600,6 +609,8 @@ class Subscription:
         if not self._was_read:
             self._note_first_read()
         mailbox = self._mailbox
+        if mailbox.desk is not None:
+            mailbox.desk.before_read()
         while not (messages := self._take_messages(at_most)):
             # `wait_and_take` handles every case. The wait after it is a shortcut for a task.
             if mailbox.closed or timeout is not None or mailbox.has_prefetch or in_blocking_call():
@@ -632,12 +643,14 @@ class Subscription:
         """
         check_handler(handler)
         self._note_first_read()
-        await handle_batches(self._runtime, self._mailbox, self._take_messages, handler)
+        await handle_batches(
+            self._runtime, self._mailbox, partial(self._take_messages, _HANDLER_BATCH_MAX), handler
+        )
 
-    def _take_messages(self, at_most: int = _HANDLER_BATCH_MAX) -> list[Message]:
+    def _take_messages(self, at_most: int, loop: ReadLoop | None = None) -> list[Message]:
         """Take up to `at_most` queued messages, and record the exits among them."""
         mailbox = self._mailbox
-        while items := mailbox.take_many(at_most):
+        while items := mailbox.take_many(at_most, loop):
             if mailbox.exits_total == self._exits_noted:  # the common case: no new exits
                 # No `cast()` here: an interrupt in that call would lose the items.
                 return items  # type: ignore[return-value]

@@ -22,6 +22,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple, TypeVar
 
+from crdtpubsub._runtime.clients.desk import ending_of
 from crdtpubsub._runtime.clients.inbox import Inbox
 from crdtpubsub._runtime.clients.loops import ReadLoop
 from crdtpubsub._runtime.clients.message import Exit, Message
@@ -69,6 +70,8 @@ async def wait_and_take(
             continue
         if taken := take():  # an item may have arrived at the last moment
             return taken
+        if timeout == 0:
+            mailbox.on_polled()
         within_s = round(timeout or 0, 3)  # a subscription passes its remaining time
         raise TimeoutError(f"no message for client {mailbox.client!r} within {within_s:g} s")
 
@@ -92,6 +95,11 @@ async def next_item(
     otherwise be garbage-collected, and so closed.
     """
     mailbox = loop.mailbox
+    if (desk := mailbox.desk) is not None:
+        if loop.job_ids:
+            desk.finish(loop)
+        if desk.got or loop.reader is None:
+            desk.before_read()
     if loop.request is not None:
         if not loop.request.replied:  # tested here to save a call for each request
             loop.request.on_reader_moved_on()
@@ -112,7 +120,7 @@ async def next_item(
         # Both lines must precede `take`: see the top of this file.
         closed = mailbox.closed
         loop.waiting = False
-        item = mailbox.take()
+        item = mailbox.take(loop)
         if item is None:
             loop.waiting = True
             if closed:
@@ -144,7 +152,7 @@ async def next_item(
 async def handle_batches(
     runtime: Runtime,
     mailbox: Inbox,
-    take: Callable[[], list[T]],
+    take: Callable[[ReadLoop], list[T]],
     handler: Callable[[list[T]], object],
 ) -> None:
     """Pass each result of `take` to `handler`, until the client is closed and its queue empty."""
@@ -158,8 +166,14 @@ async def handle_batches(
         loop.waiting = False
         if has_prefetch:
             mailbox.end_wait(loop)
-        if items := take():
+        if mailbox.desk is not None and (mailbox.desk.got or not loop.holds_jobs):
+            mailbox.desk.before_read()
+        if items := take(loop):
             handler(items)
+            if mailbox.desk is not None:
+                mailbox.desk.finish(loop)
+                if not mailbox.ready():
+                    mailbox.desk.on_taken((), loop)
             if mailbox.gets_requests:  # spares all other clients the search
                 _release_requests(items)
         loop.waiting = True
@@ -184,6 +198,10 @@ async def handle_batches(
     try:
         runtime.loops.add(loop)
         await dispatch_all()
+    except BaseException as error:
+        if mailbox.desk is not None:
+            mailbox.desk.end_held(loop, ending_of(error))
+        raise
     finally:
         mailbox.end_wait(loop)
         runtime.loops.discard(loop)

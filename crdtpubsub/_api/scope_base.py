@@ -448,7 +448,7 @@ class ScopeBase:
 
     # ---------------------------------------------------------------- messages
 
-    def client(
+    def client(  # noqa: PLR0913
         self,
         id: str | None = None,
         *,
@@ -459,6 +459,7 @@ class ScopeBase:
         max_age_s: float | None = None,
         on_gap: Callable[[], object] | None = None,
         prefetch: int | None = None,
+        auto_ack: bool = True,
     ) -> Client:
         """Create a client on this node: a message queue that can join channels.
 
@@ -490,9 +491,11 @@ class ScopeBase:
                 exceptions. Messages that `max_age_s` drops do not count as a gap.
             prefetch: accept a job only while the queue holds fewer messages than this number plus
                 the readers that wait. Other jobs wait at their publisher for a free worker. With 0,
-                a reader gets a job only while it waits, so one that never waits needs at least 1.
-                This covers the jobs of queue groups and requests to a channel, but no message with
-                a key or for an address, and no broadcast. None: accept every job at once.
+                a reader gets a job only while it waits, or after a read with `timeout=0`. This
+                covers the jobs of queue groups and requests to a channel, but no message with a
+                key or for an address, and no broadcast. None: accept every job at once.
+            auto_ack: if False, a job is finished only by `Message.ack`, and not by the next read.
+                Use it to pass jobs to other tasks or threads.
 
         Raises:
             ConfigError: a client of this id is open on this node, or a limit is not valid.
@@ -508,6 +511,7 @@ class ScopeBase:
             on_gap,
             outlives_drain,
             prefetch,
+            auto_ack,
         )
         return self._open_client(id, options)
 
@@ -527,6 +531,8 @@ class ScopeBase:
             check_seconds("max_age_s", options.max_age_s)
         if options.on_gap is not None:
             check_on_gap(options.on_gap, options.max_pending)
+        if options.auto_ack is not True:
+            check_flag("auto_ack", options.auto_ack)
         if options.prefetch is not None:
             check_prefetch(options.prefetch, options.max_pending)
         client_id = f"c-{os.urandom(8).hex()}" if id is None else check_client(id)
@@ -552,6 +558,7 @@ class ScopeBase:
         wait: bool = True,
         outlives_drain: bool = False,
         prefetch: int | None = None,
+        auto_ack: bool = True,
     ) -> Subscription:
         """Create a client that joins `channels`, and return an iterator over their messages.
 
@@ -597,6 +604,7 @@ class ScopeBase:
                 waits for its loop. It cannot be combined with `queue`.
             prefetch: how many jobs may wait in the queue of a busy worker, as for `client`. With 0,
                 each job goes to a worker that is free.
+            auto_ack: if False, a job is finished only by `Message.ack`, as for `client`.
 
         Raises:
             ConfigError: there is no channel and no pattern, or an argument is not valid.
@@ -641,13 +649,14 @@ class ScopeBase:
             on_gap,
             outlives_drain,
             prefetch,
+            auto_ack,
         )
         client = self._open_client(id, options)
         return Subscription(
             client, channels, packed, queue, visible=visible, patterns=patterns, wait=wait
         )
 
-    async def publish(
+    async def publish(  # noqa: PLR0913
         self,
         channel: str,
         data: object,
@@ -658,14 +667,13 @@ class ScopeBase:
         confirm: float | None = None,
         after: Token | None = None,
         max_age_s: float | None = None,
+        queue: str | None = None,
     ) -> Receipt:
         """Send a message to all members of `channel`.
 
         Each member receives the message once, and the messages of one node in order, even across
         pauses and broken connections of up to `Config.resume_s`. A node that has just started
-        buffers its messages for the nodes that it has not reached yet. It delays its first jobs for
-        a queue group by up to half a second, to spread them over the workers that it discovers. The
-        receipt of a delayed job may name another node than the one that gets the job.
+        buffers its messages for the nodes that it has not reached yet.
 
         In a new scope, the message is sent at once. The call then waits for the members, so that
         the receipt counts them, until at most `Config.publish_wait_max_s` after the scope opened.
@@ -679,9 +687,12 @@ class ScopeBase:
         With `confirm`, the members' nodes acknowledge the message. A client whose queue is full
         refuses it, and does not drop an older message for it.
 
-        A job whose workers are busy and have a `prefetch` waits on this node, and other messages
-        overtake it. Only a call with `confirm` waits for a free worker. At its timeout, or if it is
-        cancelled, the job is withdrawn; the receipt then says `REFUSED_FULL` for that group.
+        Each queue group gets the message as a job, which this node keeps until a worker has
+        finished it. A job waits on this node while its group has no worker, or the workers are full
+        or have used their `prefetch`; other messages then overtake it. So it may end up on another
+        node than the receipt names. A call with `confirm` waits until a worker has the job. At its
+        timeout, or if it is cancelled, a job that still waits is withdrawn, and the receipt reports
+        a refusal. Other calls wait only at `Config.jobs_bytes_max`, before they send anything.
 
         Args:
             channel: the channel, which need not have members.
@@ -703,6 +714,8 @@ class ScopeBase:
                 `Config.publish_wait_max_s`. The message is held for the others until they do.
             max_age_s: the time to live: drop the message if it is still unread after this many
                 seconds; see `Message.age_s`.
+            queue: a queue group that gets the message even if it has never had a worker. The job
+                then waits for one without a time limit.
 
         Returns:
             A `Receipt` with the number of members and the `Outcome` for each of their nodes. With
@@ -715,7 +728,8 @@ class ScopeBase:
             PayloadError, PayloadTooLargeError, InvalidNameError: nothing was sent.
             ClosedError, ForkedError: nothing was sent.
             QueueFullError: with `confirm`: all receivers are stalled, and the send buffers for
-                them are full. Nothing was sent to any node.
+                them are full. Without it: the jobs were at `Config.jobs_bytes_max` for
+                `Config.resume_s`, or their group has no worker. Nothing was sent to any node.
             ConfigError: `confirm` or another argument is not valid.
             NotSeenError: with `after` and `confirm`: some nodes did not know the changes in time.
                 Nothing was sent.
@@ -738,7 +752,9 @@ class ScopeBase:
         if is_plain and (key is None or sending.waiting.keys_need_no_wait):
             append = self._append  # CPython 3.11 is slow at calling an attribute that is no method
             hashed = None if key is None else key_bytes(key)
-            if (receipt := append(self._scope_name, channel, payload, checked, hashed)) is not None:
+            if (
+                receipt := append(self._scope_name, channel, payload, checked, hashed, queue)
+            ) is not None:
                 # `pace` adds a payload to `burst_bytes`, and lets other tasks run once that reaches
                 # the limit. Adding it here saves most of those calls, so `pace` gets no payload.
                 sending.burst_bytes += len(payload) + APPEND_COST_BYTES
@@ -746,7 +762,14 @@ class ScopeBase:
                     await sending.pace(b"")
                 return receipt
         message = sending.outgoing(
-            check_channel(channel), payload, checked, exclude, max_age_s, after, key=key
+            check_channel(channel),
+            payload,
+            checked,
+            exclude,
+            max_age_s,
+            after,
+            key=key,
+            queue=queue,
         )
         if confirm is not None:
             return await sending.confirm(message, confirm, max_age_s)
@@ -805,6 +828,7 @@ class ScopeBase:
         key: str | bytes | int | None = None,
         headers: Mapping[str, str] | None = None,
         exclude: Client | Member | None = None,
+        queue: str | None = None,
     ) -> int:
         """Send a message to all members of `channel`, without the backpressure of `publish`.
 
@@ -814,6 +838,7 @@ class ScopeBase:
             key: a key that chooses the member, as for `publish`.
             headers: a dict of str to str to send with the message, as for `publish`.
             exclude: a member that does not get the message, usually the client that publishes.
+            queue: a queue group that gets the message in any case, as for `publish`.
 
         Returns:
             The number of members to which the message was sent.
@@ -839,11 +864,13 @@ class ScopeBase:
         # A shortcut for a message without `exclude=` or `key=`: add it straight to the open batch.
         if exclude is None and key is None:
             fast_receipt = self._runtime.publisher.append(
-                self._scope_name, channel, payload, checked
+                self._scope_name, channel, payload, checked, None, queue
             )
             if fast_receipt is not None:
                 return fast_receipt.members
-        message = sending.outgoing(check_channel(channel), payload, checked, exclude, key=key)
+        message = sending.outgoing(
+            check_channel(channel), payload, checked, exclude, key=key, queue=queue
+        )
         return sending.publish_nowait(message)
 
     async def request(

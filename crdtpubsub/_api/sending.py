@@ -41,6 +41,7 @@ from crdtpubsub._util.concurrency.conditions import yield_gil
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.codec import Codec
 from crdtpubsub.errors import CrdtPubSubError, QueueFullError
+from crdtpubsub.names import check_group
 
 BURST_BYTES: Final = 4 * 1024 * 1024
 """A publishing loop yields after this much, a quarter of a default queue. Otherwise it would starve
@@ -150,6 +151,7 @@ class Sending:
         after: Token | None = None,
         *,
         key: object = None,
+        queue: str | None = None,
     ) -> Outgoing:
         """Check the remaining arguments of a call, and return its message."""
         return Outgoing(
@@ -161,6 +163,7 @@ class Sending:
             after,
             0 if max_age_s is None else in_ms(max_age_s),
             None if key is None else key_bytes(key),
+            queue=None if queue is None else check_group(queue),
         )
 
     async def confirm(self, message: Outgoing, confirm: float, max_age_s: float | None) -> Receipt:

@@ -509,7 +509,7 @@ class SyncScopeBase:
 
     # ---------------------------------------------------------------- messages
 
-    def client(
+    def client(  # noqa: PLR0913
         self,
         id: str | None = None,
         *,
@@ -520,6 +520,7 @@ class SyncScopeBase:
         max_age_s: float | None = None,
         on_gap: Callable[[], object] | None = None,
         prefetch: int | None = None,
+        auto_ack: bool = True,
     ) -> SyncClient:
         """See `Node.client`."""
         client = self._base.client(
@@ -531,6 +532,7 @@ class SyncScopeBase:
             max_age_s=max_age_s,
             on_gap=on_gap,
             prefetch=prefetch,
+            auto_ack=auto_ack,
         )
         return SyncClient(self.node, client)
 
@@ -551,6 +553,7 @@ class SyncScopeBase:
         wait: bool = True,
         outlives_drain: bool = False,
         prefetch: int | None = None,
+        auto_ack: bool = True,
     ) -> SyncSubscription:
         """Blocking version of `Node.subscribe`."""
         subscription = self._base.subscribe(
@@ -569,10 +572,11 @@ class SyncScopeBase:
             wait=wait,
             outlives_drain=outlives_drain,
             prefetch=prefetch,
+            auto_ack=auto_ack,
         )
         return SyncSubscription(self.node, run(subscription.__aenter__()))
 
-    def publish(
+    def publish(  # noqa: PLR0913
         self,
         channel: str,
         data: object,
@@ -583,6 +587,7 @@ class SyncScopeBase:
         confirm: float | None = None,
         after: Token | None = None,
         max_age_s: float | None = None,
+        queue: str | None = None,
     ) -> Receipt:
         """Blocking version of `Node.publish`."""
         publishing = self._base.publish(
@@ -594,6 +599,7 @@ class SyncScopeBase:
             confirm=confirm,
             after=after,
             max_age_s=max_age_s,
+            queue=queue,
         )
         return run(publishing)
 
@@ -605,10 +611,13 @@ class SyncScopeBase:
         key: str | bytes | int | None = None,
         headers: Mapping[str, str] | None = None,
         exclude: SyncClient | Member | None = None,
+        queue: str | None = None,
     ) -> int:
         """See `Node.publish_nowait`."""
         excluded = _unwrap(exclude)
-        return self._base.publish_nowait(channel, data, key=key, headers=headers, exclude=excluded)
+        return self._base.publish_nowait(
+            channel, data, key=key, headers=headers, exclude=excluded, queue=queue
+        )
 
     def send(
         self,

@@ -1,4 +1,4 @@
-"""Warns of the jobs and direct messages that expire in a client's queue, or remain at its close.
+"""Warns of the direct messages that expire in a client's queue, or remain at its close.
 
 The rule: they stay readable after the close, so that warning waits until a reader is unlikely. That
 is when the client is garbage-collected, or when its node closes and no loop reads the client. If a
@@ -101,9 +101,9 @@ class UnreadJobs:
 
     def watch(self, inbox: Inbox) -> bool:
         """Note a closed client; return whether it has unread jobs. Requires the lock."""
-        if not (isinstance(inbox, Mailbox) and inbox.reports_unread and inbox.job_lister()()):
+        if not (isinstance(inbox, Mailbox) and inbox.reports_unread and inbox.direct_lister()()):
             return False
-        queue = _Queue(self._status.id, inbox.client, inbox.max_age_s, inbox.job_lister())
+        queue = _Queue(self._status.id, inbox.client, inbox.max_age_s, inbox.direct_lister())
         self._queues[ref(inbox, self.collected.append)] = queue
         return True
 

@@ -58,6 +58,11 @@ class Rendezvous:
 
     def owner(self, key: bytes, excluded: Iterable[tuple[str, str]] = ()) -> int | None:
         """Return the index of the owner of `key`, or None if all members are excluded."""
+        return self.owner_of_digest(digest_of(key), excluded)
+
+    def owner_of_digest(
+        self, digest: bytes, excluded: Iterable[tuple[str, str]] = ()
+    ) -> int | None:
         members = self.members
         candidates = self._everyone
         for member in excluded:
@@ -66,13 +71,16 @@ class Rendezvous:
                 candidates &= ~(1 << at)
         if not candidates:
             return None
-        digest = blake2b(key).digest()
         candidates = _best(candidates, self._by_client, digest)
         if candidates.bit_count() > 1:  # equal client ids
             if self._by_node is None:
                 self._by_node = self._columns([node for _, node in members])
             candidates = _best(candidates, self._by_node, digest)
         return candidates.bit_length() - 1  # the last candidate; usually the only one
+
+
+def digest_of(key: bytes) -> bytes:
+    return blake2b(key).digest()
 
 
 def _best(candidates: int, columns: list[int], digest: bytes) -> int:

@@ -217,10 +217,7 @@ async def confirmed_or_silent(
     else:
         await wait_until_ready(ticket)
     if ticket.overdue:
-        silent = set(ticket.in_doubt())
-        # For each queue group that has not answered, add the node of the worker that was picked.
-        silent.update([ticket.picked[group] for group in ticket.waiting_groups.copy()])
-        return silent
+        return set(ticket.in_doubt())
     return ticket.receipt(runtime.lookups.names_of)
 
 

@@ -6,7 +6,7 @@
     routing/     who gets a message
     ordering/    what must not overtake: removals, and messages with a token
     responses/   what awaits an answer: confirmations, requests and flushes
-    prefetch/    jobs that wait for a free worker, and the offers of those workers
+    jobs/        keeps each job until a worker has finished it
     buffers/     where a message waits until its peer has acknowledged it
 
 Each of these parts imports only the parts below it.

@@ -24,6 +24,7 @@ class Outgoing(Struct, frozen=True):
     key: bytes | None = None  # chooses the member of each queue group, or else of the channel
     owner: NodeId | None = None  # the node of `client`
     client: str = ""
+    queue: str | None = None  # this queue group gets it, even if it has never had a worker
 
     @property
     def excluded(self) -> tuple[GroupMember, ...]:
@@ -33,31 +34,16 @@ class Outgoing(Struct, frozen=True):
         owner, client = self.exclude
         return ((client, owner),)
 
-    def envelope(
-        self,
-        kind: int,
-        client: str = "",
-        group: str = "",
-        key: bytes | None = None,
-        ignores_prefetch: bool = False,
-    ) -> Envelope:
-        """Return the message's envelope. For a job, the caller names the chosen worker."""
+    def envelope(self, kind: int, client: str = "", group: str = "") -> Envelope:
+        """Return the message's envelope. `client` is the member that was chosen for it."""
         client = client or self.client
         return envelope_of(
-            kind,
-            self.scope,
-            self.channel,
-            client,
-            group,
-            self.exclude,
-            self.max_age_ms,
-            key,
-            ignores_prefetch,
+            kind, self.scope, self.channel, client, group, self.exclude, self.max_age_ms
         )
 
 
-def outgoing_of(row: Row) -> Outgoing:
-    """Return a queued message as it was before its receiver was chosen."""
+def outgoing_of(row: Row, key: bytes | None) -> Outgoing:
+    """Return a queued broadcast as it was published. Its envelope lacks the key."""
     to, payload, headers, _, _ = row
     return Outgoing(
         to.scope,
@@ -66,5 +52,5 @@ def outgoing_of(row: Row) -> Outgoing:
         headers,
         exclude=to.exclude,
         max_age_ms=to.max_age_ms,
-        key=to.key,
+        key=key,
     )

@@ -37,16 +37,13 @@ unanswered for about half a second.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from itertools import starmap
 from typing import Final
 
 from crdtpubsub._crdt.delta import USUAL
 from crdtpubsub._crdt.intervals import EMPTY, Ranges, from_seqs
 from crdtpubsub._crdt.token import Token, Writes
-from crdtpubsub._protocol.delivery.buffers.entry import QueueEntry
 from crdtpubsub._protocol.delivery.dispatcher import Dispatcher
 from crdtpubsub._protocol.delivery.ordering.removals import ACKNOWLEDGE_MAX_S, PendingRemoval
-from crdtpubsub._protocol.delivery.prefetch.signals import PoolName
 from crdtpubsub._protocol.engine.replication.queries import Query
 from crdtpubsub._protocol.engine.replication.unknown import Need
 from crdtpubsub._protocol.waits.lasting import LastingCall
@@ -54,6 +51,8 @@ from crdtpubsub._protocol.waits.steps import CONTINUE, Steps
 from crdtpubsub.names import DECLARATION, NodeId
 
 LEARN_MAX_S: Final = 10.0
+RECALL_POLL_S: Final = 0.005
+
 CONFIRM_MAX_S: Final = ACKNOWLEDGE_MAX_S
 """A caller that stops waiting commits its pending removals, which may then overtake messages. So it
 waits as long as a pending removal would wait by itself."""
@@ -197,9 +196,7 @@ class RemovalCall:
         self._dispatcher.seal()
         since = clock()
         self._give_up_on_lost(self._update_unanswered())
-        if awaited := self._awaited(since):
-            # Jobs that wait for more workers must reach them before the removal does.
-            self._dispatcher.late_routing.end_spreading(self._scope)
+        awaited = self._awaited(since)
         while awaited:
             # Send to all owners that are not awaited. Only those whose members are all known are
             # then done. Find them first, since more may become known while `_send` pauses.
@@ -304,53 +301,27 @@ class RemovalCall:
                 # Leave out the clients that are no members, and those that are named twice.
                 yield owner, [*dict.fromkeys(filter(None, found))]
 
-    def _pools_by_owner(self, skipped: Collection[NodeId]) -> dict[NodeId, set[PoolName]]:
-        """Return the pools that may have jobs or requests for the members to remove."""
-        members = self._engine.member_set(self._scope)
-        waiting = self._dispatcher.waiting
-        rows = self._rows
-        if rows is None:
-            by_owner = members.by_owner(self.channel)
-            rows = [
-                (x, self.channel, client)
-                for x in by_owner
-                for client in members.grouped(x, self.channel)
-            ]
-            rows += [(owner, self.channel, "") for owner in by_owner]  # for the pool of requests
-        pools: dict[NodeId, set[PoolName]] = {}
-        for owner, channel, client in rows:
-            if owner not in skipped:
-                group = members.grouped(owner, channel).get(client)
-                if (group or waiting.pools) and (
-                    names := waiting.pools_of(self._scope, channel, group)
-                ):
-                    pools.setdefault(owner, set()).update(names)
-        return pools
-
-    def _hand_over_jobs(self, skipped: Collection[NodeId]) -> Steps:
+    def _lend_waiting_jobs(self) -> Steps:
+        """If a group loses all its workers, they first get its jobs, so that those precede the exits."""
         dispatcher = self._dispatcher
-        returned = dispatcher.returned
-        pools_by_owner = self._pools_by_owner(skipped)
-        pools = set[PoolName]().union(*pools_by_owner.values())
-        last_entries = [
-            (owner, entry)
-            for owner in sorted(pools_by_owner)
-            if self._can_wait and (entry := returned.last_refusable(owner, pools)) is not None
-        ]
-        if last_entries:
-            with returned.waking_callers():
-                yield from self._wait_for_acks(last_entries)
-        dispatcher.waiting.hand_over(pools)
-
-    def _wait_for_acks(self, entries: list[tuple[NodeId, QueueEntry]]) -> Steps:
-        dispatcher = self._dispatcher
-        dispatcher.request_acks()
+        jobs = dispatcher.jobs
+        if not jobs.is_in_use:
+            return
+        by_channel: dict[str, set[tuple[str, NodeId]] | None] = {self.channel: None}
+        if self._rows is not None:
+            named: dict[str, set[tuple[str, NodeId]]] = {}
+            for owner, channel, client in self._rows:
+                named.setdefault(channel, set()).add((client, owner))
+            by_channel = {**named}
         until = dispatcher.clock() + (self._confirm_s or CONFIRM_MAX_S)
-        while dispatcher.clock() < until and any(starmap(dispatcher.awaits_ack, entries)):
-            yield until
+        for channel, members in by_channel.items():
+            while not jobs.before_removal(self._scope, channel, members):
+                if not self._can_wait or dispatcher.clock() >= until:
+                    break
+                yield dispatcher.clock() + RECALL_POLL_S
 
     def _send(self, skipped: Collection[NodeId]) -> Steps:
-        yield from self._hand_over_jobs(skipped)
+        yield from self._lend_waiting_jobs()
         for owner, seqs in self._batches(skipped):
             yield from self._pause_before(len(seqs))
             if seqs:

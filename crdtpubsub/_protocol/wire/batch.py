@@ -6,7 +6,7 @@ A batch stores its messages by column:
 
     envelopes   the kind and the receivers: one for each message, or one for all. An envelope is
                 packed separately, as [kind, scope, channel, client, group, exclude, max_age_ms,
-                key, ignores_prefetch], and travels as bytes
+                is_named, wants_answer], and travels as bytes
     payloads    the packed data of each message
     headers     the user's headers of each message; empty if no message has any
     numbers     the number that pairs each message with its response
@@ -18,7 +18,7 @@ The kinds of messages are:
     MESSAGE, CONFIRMED       to a channel or a client; the receiving node answers a CONFIRMED
     REQUEST, INVITE          ask a client to reply, or to join a channel
     REPLY, DISCARD, ANSWER   responses: a client's reply, "no reply will come", a node's outcome
-    DEMAND, OFFER            jobs wait at the sender; a worker of the sender has free places
+    JOB                      for one worker of a queue group
 
 `numbers` and `values` may be empty if all messages are of the kind `MESSAGE`, which gets no
 response.
@@ -29,7 +29,7 @@ Reading validates every column, but leaves the payloads packed. `bad` and `refus
 
 from __future__ import annotations
 
-from itertools import chain
+from itertools import chain, cycle
 from typing import Annotated, Final
 
 import msgspec
@@ -43,17 +43,16 @@ from crdtpubsub._protocol.wire.fields import check_name
 from crdtpubsub._protocol.wire.limits import (
     BATCH_ROWS_MAX,
     HEADERS_MAX,
-    KEY_BYTES_MAX,
+    KEY_DIGEST_BYTES,
     META_BYTES_MAX,
     PAYLOAD_BYTES_MAX,
 )
 from crdtpubsub._protocol.wire.messages import (
     ANSWER,
-    DEMAND,
     DISCARD,
     INVITE,
+    JOB,
     MESSAGE,
-    OFFER,
     REPLY,
     REQUEST,
     REVOKE,
@@ -62,6 +61,7 @@ from crdtpubsub._protocol.wire.messages import (
     Batch,
     Columns,
     Envelope,
+    JobId,
     Node,
 )
 from crdtpubsub._protocol.wire.payload import FITTING_CHARS, headers_fit
@@ -77,8 +77,7 @@ _COLUMN: Final = Meta(max_length=BATCH_ROWS_MAX)
 _PackedEnvelope = Annotated[bytes, Meta(max_length=ENVELOPE_BYTES_MAX)]
 _Payload = Annotated[bytes, Meta(max_length=PAYLOAD_BYTES_MAX)]
 _Headers = Annotated[dict[str, str], Meta(max_length=HEADERS_MAX)]
-_Key = Annotated[bytes, Meta(max_length=KEY_BYTES_MAX)]
-_MessageKind = Annotated[int, Meta(ge=MESSAGE, le=OFFER)]
+_MessageKind = Annotated[int, Meta(ge=MESSAGE, le=JOB)]
 
 
 class PackedBatch(Struct, tag=BATCH_TAG, array_like=True, forbid_unknown_fields=True):
@@ -87,8 +86,8 @@ class PackedBatch(Struct, tag=BATCH_TAG, array_like=True, forbid_unknown_fields=
     envelopes: Annotated[tuple[_PackedEnvelope, ...], _COLUMN]
     payloads: Annotated[tuple[_Payload, ...], _COLUMN]
     headers: Annotated[tuple[_Headers, ...], _COLUMN]
-    numbers: Annotated[tuple[U64, ...], _COLUMN]
-    values: Annotated[tuple[U64, ...], _COLUMN]
+    numbers: Annotated[tuple[JobId, ...], _COLUMN]
+    values: Annotated[tuple[U64 | bytes, ...], _COLUMN]
     after: tuple[Delta, ...]
 
     def __post_init__(self) -> None:
@@ -98,7 +97,7 @@ class PackedBatch(Struct, tag=BATCH_TAG, array_like=True, forbid_unknown_fields=
 
 
 _decode_envelope: Final = msgspec.msgpack.Decoder(
-    tuple[_MessageKind, str, str, str, str, tuple[Node, str] | None, U32, _Key | None, bool]
+    tuple[_MessageKind, str, str, str, str, tuple[Node, str] | None, U32, bool, bool]
 ).decode
 
 
@@ -108,13 +107,11 @@ def _has_right_names(kind: int, scope: str, channel: str, client: str, group: st
         return not (scope or channel or client or group)
     if kind == REQUEST:
         return bool(scope and client) and not group
-    if kind in (DEMAND, OFFER):
-        return bool(scope and channel)
-    if group:  # for a queue group, the sender has chosen a member
-        return bool(scope and channel and client)
+    if kind == JOB:
+        return bool(scope and channel and client and group)
     if kind == INVITE:
-        return bool(scope and channel)
-    return bool(scope and (channel or client))  # MESSAGE or CONFIRMED
+        return bool(scope and channel and (client or not group))
+    return bool(scope and (channel or client)) and not group  # MESSAGE or CONFIRMED
 
 
 def _read_envelope(packed: bytes) -> Envelope:
@@ -164,19 +161,21 @@ def read_columns(batch: PackedBatch) -> Columns:
     if not count or len(batch.envelopes) not in (1, count):
         refuse("a batch needs payloads, and one envelope for all or for each")
     if headers:
-        _check_headers(headers)
+        check_header_column(headers)
     if (numbers or values) and (len(numbers) != count or len(values) != count):
         refuse("a batch needs a number and a value for each message, or for none")
     if len(batch.envelopes) == 1:  # a shortcut: `map` would more than double the cost of the lookup
         envelopes: tuple[Envelope, ...] = (_cached_envelope(batch.envelopes[0]),)
     else:
         envelopes = (*map(_cached_envelope, batch.envelopes),)
+    has_jobs = False
     for envelope in envelopes:
         if envelope.kind == MESSAGE:
             continue
         if not numbers:
             refuse(f"a message of kind {envelope.kind} needs a number")
         if envelope.kind != INVITE:
+            has_jobs = has_jobs or envelope.kind == JOB
             continue
         # An invitation asks the receiver to let a client join a channel, with the payload as its
         # metadata. With the value `REVOKE`, it ends that membership instead.
@@ -184,10 +183,19 @@ def read_columns(batch: PackedBatch) -> Columns:
             refuse(f"an invitation travels alone, with up to {META_BYTES_MAX} bytes of metadata")
         if not envelope.client and values[0] != REVOKE:  # only a REVOKE may cover a whole channel
             refuse("an invitation needs a client")
+    if has_jobs or (values and bytes in map(type, values)):
+        _check_key_digests(envelopes, values)
     return envelopes, payloads, headers, numbers, values
 
 
-def _check_headers(column: tuple[dict[str, str], ...]) -> None:
+def _check_key_digests(envelopes: tuple[Envelope, ...], values: tuple[int | bytes, ...]) -> None:
+    for kind, value in {*zip(cycle([to.kind for to in envelopes]), values)}:
+        is_digest = isinstance(value, bytes) and len(value) in (0, KEY_DIGEST_BYTES)
+        if not (is_digest if kind == JOB else isinstance(value, int)):
+            refuse("the value of a job must be the digest of a key, and any other an integer")
+
+
+def check_header_column(column: tuple[dict[str, str], ...]) -> None:
     """The limit of a value depends on its name, which an annotation cannot express."""
     names_and_values = chain(*column, *map(dict.values, column))
     has_long_text = max(map(len, names_and_values), default=0) > FITTING_CHARS

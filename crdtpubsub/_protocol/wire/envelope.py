@@ -28,8 +28,8 @@ def envelope_of(  # noqa: PLR0913, PLR0917  (the fields of an envelope)
     group: str = "",
     exclude: tuple[NodeId, str] | None = None,
     max_age_ms: int = 0,
-    key: bytes | None = None,
-    ignores_prefetch: bool = False,
+    is_named: bool = False,
+    wants_answer: bool = False,
 ) -> Envelope:
     """Return the envelope with these fields. A name that does not apply is ''.
 
@@ -38,13 +38,13 @@ def envelope_of(  # noqa: PLR0913, PLR0917  (the fields of an envelope)
         scope: the scope of the receivers.
         channel: the channel whose members get the message.
         client: the only client that gets the message.
-        group: the queue group whose other members take over if `client` is gone or full.
+        group: the queue group of a job or an invitation.
         exclude: the owner and the client id of a member that does not get the message.
         max_age_ms: the age at which the message expires; 0 for no limit.
-        key: the key by which the publisher has chosen `client`.
-        ignores_prefetch: a busy worker accepts this job or request too.
+        is_named: `publish` has named the queue group of this job.
+        wants_answer: the job is confirmed.
     """
-    items = kind, scope, channel, client, group, exclude, max_age_ms, key, ignores_prefetch
+    items = kind, scope, channel, client, group, exclude, max_age_ms, is_named, wants_answer
     return Envelope(pack_fields(items), *items)
 
 

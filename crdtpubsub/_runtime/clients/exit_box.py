@@ -57,10 +57,10 @@ class ExitBox(Inbox):
     def ready(self) -> bool:
         return self.closed or len(self) > 0
 
-    def take(self) -> Message | Exit | None:
+    def take(self, _loop: object = None) -> Message | Exit | None:
         return None if self._queue is None else self._queue.take()
 
-    def take_many(self, at_most: int) -> list[Message | Exit]:
+    def take_many(self, at_most: int, _loop: object = None) -> list[Message | Exit]:
         return [] if self._queue is None else self._queue.take_many(at_most)
 
     def give_back(self, taken: Sequence[Message | Run | Exit]) -> None:

@@ -5,11 +5,15 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
-from typing import ClassVar, Final, Literal
+from typing import TYPE_CHECKING, ClassVar, Final, Literal
 
 from crdtpubsub._crdt.delta import USUAL, Traits
 from crdtpubsub._runtime.clients.message import Exit, Message, Run
 from crdtpubsub._util.concurrency.bell import Bell
+
+if TYPE_CHECKING:
+    from crdtpubsub._runtime.clients.desk import Desk
+    from crdtpubsub._runtime.clients.loops import ReadLoop
 
 TUPLE_CHANNELS_MAX: Final = 8
 """Up to this many channel names are kept in a tuple, because a set takes 160 bytes more."""
@@ -29,6 +33,7 @@ class Inbox:
     traits: ClassVar[Traits] = USUAL  # of its visible memberships
     has_prefetch: ClassVar[bool] = False  # as in `traits`; each read checks it
 
+    desk: Desk | None = None
     bell: Bell  # wakes the readers that wait for an item
     dropped: int  # messages lost to overflow
     expired: int  # messages discarded as too old
@@ -113,6 +118,9 @@ class Inbox:
     def end_wait(self, reader: object) -> None:
         """Undo `begin_wait`, if it was called. Takes no lock."""
 
+    def on_polled(self) -> None:
+        """With a prefetch, note a read that has found nothing, and does not wait."""
+
     def flush(self) -> None:
         """Deliver the pending batch if it has messages for this inbox. Takes the node's lock."""
 
@@ -130,11 +138,14 @@ class Inbox:
             self.bell.ring()
 
     @abstractmethod
-    def take(self) -> Message | Exit | None:
-        """Remove and return the next item, or None. An interrupt leaves the item queued."""
+    def take(self, loop: ReadLoop | None = None) -> Message | Exit | None:
+        """Remove and return the next item, or None. An interrupt leaves the item queued.
+
+        `loop` holds a job that this returns; None stands for a single read.
+        """
 
     @abstractmethod
-    def take_many(self, at_most: int) -> list[Message | Exit]:
+    def take_many(self, at_most: int, loop: ReadLoop | None = None) -> list[Message | Exit]:
         """Remove and return up to `at_most` items. An interrupt leaves them queued."""
 
     @abstractmethod

@@ -9,7 +9,7 @@ empty and the loop waiting, although the loop has just taken an item.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TypeVar
 from weakref import ref
@@ -27,6 +27,8 @@ class ReadLoop:
     __slots__ = (
         "__weakref__",
         "calls_drain",
+        "holds_jobs",
+        "job_ids",
         "mailbox",
         "reader",
         "request",
@@ -40,6 +42,8 @@ class ReadLoop:
         self.reader: Caller | None = None  # the reading task or thread; set at the first step
         self.waiting = False  # the loop has no current item
         self.request: OpenRequest | None = None  # set if the current item is a request
+        self.job_ids: Sequence[int] = ()  # its current jobs: see `desk.py`
+        self.holds_jobs = False  # it has had one
         self.calls_drain = False  # the reader itself waits in `drain`, which must not wait for it
         # The reader is a task that has waited before. So a step need not check again whether it may
         # wait.
@@ -70,6 +74,9 @@ class ReadLoops:
         # `drain` asks for these at each acknowledgement, which must not cost a scan of all loops.
         self._found_busy: list[ref[ReadLoop]] = []
         self._calling_drain: list[ref[ReadLoop]] = []
+
+    def __contains__(self, loop: ReadLoop) -> bool:
+        return loop in self._loops
 
     def snapshot(self) -> list[ReadLoop]:
         return [*self._loops]

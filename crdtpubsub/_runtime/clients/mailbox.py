@@ -1,7 +1,7 @@
 """The bounded queue of a client.
 
 The rule: items are read in the order in which they were queued, and an overflow drops only
-messages. With `drop_oldest`, `on_gap`, and room for two messages:
+messages, but no job. With `drop_oldest`, `on_gap`, and room for two messages:
 
     queued   1, Exit, 2, and then 3
     read     the call of `on_gap`, Exit, 2, 3
@@ -43,24 +43,30 @@ method half-way. Two conventions keep it from losing or repeating a message:
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
-from itertools import takewhile
+from itertools import islice, takewhile
 from math import inf
-from typing import Any, Final, Literal
+from sys import maxsize
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 
 from crdtpubsub._runtime.clients.gap_mark import OVERFLOW_GAP, GapMark
 from crdtpubsub._runtime.clients.inbox import Inbox
-from crdtpubsub._runtime.clients.message import Exit, Message, Run, is_fresh, is_job, own_copies
+from crdtpubsub._runtime.clients.job_message import JobMessage
+from crdtpubsub._runtime.clients.message import Exit, Message, Run, is_direct, is_fresh, own_copies
 from crdtpubsub._runtime.clients.request import OpenRequest, RequestMessage
 from crdtpubsub._util.concurrency.bell import QueueBell
 from crdtpubsub._util.concurrency.fair_lock import FairLock
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.errors import WouldBlockError
 from crdtpubsub.names import DEFAULT_SCOPE
+
+if TYPE_CHECKING:
+    from crdtpubsub._runtime.clients.desk import Desk
+    from crdtpubsub._runtime.clients.loops import ReadLoop
 
 Overflow = Literal["drop_oldest", "drop_newest", "close"]
 """What a full queue does: lose its oldest message, refuse the newest, or close its client."""
@@ -93,6 +99,7 @@ class ClientOptions(msgspec.Struct, frozen=True):
     on_gap: Callable[[], object] | None = None
     outlives_drain: bool = False
     prefetch: int | None = None
+    auto_ack: bool = True
 
 
 @lru_cache(maxsize=64)
@@ -111,7 +118,7 @@ class QueueTotals:
     on_drop: Callable[[str, int], object] = lambda _client, _messages: None
     """Called under the node's `lock`, with a client and the number of messages that it lost."""
     on_expired: Callable[[Mailbox, list[Message]], object] = lambda _mailbox, _jobs: None
-    """Called under that lock, with the jobs and direct messages that were discarded as too old."""
+    """Called under that lock, with the direct messages that were discarded as too old."""
     lock: FairLock = field(default_factory=lambda: FairLock(lambda: None))
     run: Run | None = None  # the pending batch after `seal`; some mailboxes may have it already
     delivered: int = 0  # total messages queued or taken directly
@@ -168,7 +175,9 @@ class Mailbox(Inbox):
         "_leading_exits",
         "_messages",
         "_swept_at",
+        "auto_ack",
         "bell",
+        "desk",
         "dropped",
         "exits_total",
         "expired",
@@ -222,6 +231,8 @@ class Mailbox(Inbox):
         self.has_batch = False  # the pending batch has messages for this mailbox
         self.queued_bytes = 0  # excluding the pending batch
         self.bell = QueueBell()
+        self.auto_ack = options.auto_ack
+        self.desk: Desk | None = None  # created when a node first has jobs for this client
         self._fan_out = fan_out
         self._items: deque[Any] = _NO_ITEMS  # of `Message`, `Run`, `Exit` and `GapMark`
         self._messages = 0  # the number of messages in `_items`, including those in runs
@@ -235,7 +246,7 @@ class Mailbox(Inbox):
         return self._messages + self._exits
 
     def shut(self) -> None:
-        # Under the lock, a job is either queued before the reader can see the end, or returned.
+        # Under the lock, a message is either queued before the reader can see the end, or returned.
         self.flush()
         with self._fan_out.lock:
             self.closed = True
@@ -246,9 +257,9 @@ class Mailbox(Inbox):
     def stop_logging_overflow(self) -> None:
         self.logs_overflow = False
 
-    def job_lister(self) -> Callable[[], list[Message]]:
-        """Return a function that lists the unread jobs, even after this mailbox was collected."""
-        return partial(_jobs_in, self._items)
+    def direct_lister(self) -> Callable[[], list[Message]]:
+        """Return a function that lists the direct messages, even after this mailbox was collected."""
+        return partial(_direct_in, self._items)
 
     def forget(self) -> None:
         """Detach from the totals of the node. Items stay readable."""
@@ -307,9 +318,9 @@ class Mailbox(Inbox):
         kept: list[Any] = []
         expired: list[Message] = []
         for item in self._items:
-            if item.__class__ is Run and item.built:
+            if item.__class__ is Run and (item.built or item.build):
                 fresh: list[Message] = []
-                for message in item.built:
+                for message in item.messages(prefetch=False):
                     (fresh if is_fresh(message, self.max_age_s) else expired).append(message)
                 if fresh:
                     kept.append(item if len(fresh) == item.count else Run.of(fresh))
@@ -323,14 +334,14 @@ class Mailbox(Inbox):
             return
         count = len(expired)
         size_bytes = sum([message.size_bytes for message in expired])
-        self._items *= 0  # in place, for `job_lister`. No calls until the totals are right
+        self._items *= 0  # in place, for `direct_lister`. No calls until the totals are right
         self._items += kept
         self._messages -= count
         self.queued_bytes -= size_bytes
         self._fan_out.queued_bytes -= size_bytes
         self.expired += count
         self._fan_out.expired += count
-        self._report_jobs(expired)
+        self._report_expired(expired)
 
     def _count(self, item: Any, sign: int) -> None:
         """Add an item to the totals if `sign` is 1, or subtract it if `sign` is -1.
@@ -401,7 +412,8 @@ class Mailbox(Inbox):
         if not (fits or self.has_room(size_bytes)):
             if not overflow:
                 return False
-            if self.overflow != "drop_oldest":  # the new message is the one that is lost
+            # Otherwise the new message is the one that is lost.
+            if not (self.overflow == "drop_oldest" and self._evict_to_fit(1, size_bytes)):
                 self.put_gap()
                 self.dropped += 1
                 self._fan_out.dropped += 1
@@ -409,7 +421,6 @@ class Mailbox(Inbox):
                     self.closed = True
                 self._fan_out.on_drop(self.client, 1)
                 return False
-            self._evict_to_fit(1, message.size_bytes)
         if self._items is _NO_ITEMS:
             self._items = deque()
         self._messages += 1  # the same as `_append`, but with no calls
@@ -430,6 +441,7 @@ class Mailbox(Inbox):
                 or run.size_bytes > self.max_pending_bytes
                 or self._fan_out.expiring  # `put` discards expired messages before it evicts others
                 or self.gets_requests
+                or self.desk is not None  # a job may be in the way
             ):
                 return False
             try:
@@ -465,6 +477,51 @@ class Mailbox(Inbox):
         finally:
             self.has_batch = False  # only now, or a reader could find no item and go to sleep
             self._fan_out.delivered += added
+
+    @property
+    def queued(self) -> int:
+        """The number of messages, without the pending batch."""
+        return self._messages
+
+    def jobs_wanted(self) -> int:
+        """Return for how many messages in its queue this client asks."""
+        return maxsize
+
+    def put_jobs(self, item: Message | Run, *, goes_first: bool) -> None:
+        """The caller has checked that they fit."""
+        self._append(item)
+        if goes_first:
+            self._leading_exits = 0
+            self._items.rotate()
+
+    def remove_jobs(self, ids: Collection[int]) -> list[int]:
+        """Remove those of these jobs that are queued, and return their ids. Most are near the head."""
+        kept: list[Any] = []
+        removed: list[Any] = []
+        scanned = 0
+        for item in self._items:
+            if len(removed) == len(ids):
+                break
+            scanned += 1
+            if not _has_jobs(item):
+                kept.append(item)
+                continue
+            staying: list[Any] = []
+            messages: Any = item.messages(prefetch=False) if item.__class__ is Run else (item,)
+            for message in messages:
+                (removed if message.job.id in ids else staying).append(message)
+            kept += [Run.of(staying)] if len(staying) > 1 else staying
+        if removed:
+            count = len(removed)
+            size_bytes = sum([message.size_bytes for message in removed])
+            kept += islice(self._items, scanned, None)
+            self._items *= 0  # in place, for `direct_lister`. No calls until the totals are right
+            self._items += kept
+            self._leading_exits = 0
+            self._messages -= count
+            self.queued_bytes -= size_bytes
+            self._fan_out.queued_bytes -= size_bytes
+        return [message.job.id for message in removed]
 
     def put_exit(self, notice: Exit) -> None:
         self._fan_out.deliver_batch()
@@ -525,17 +582,22 @@ class Mailbox(Inbox):
         discarded = count_before - self._messages
         self.expired += discarded
         self._fan_out.expired += discarded
-        self._report_jobs(expired)
+        self._report_expired(expired)
         return True
 
-    def _report_jobs(self, expired: list[Message]) -> None:
-        if self.reports_unread and (jobs := [*filter(is_job, expired)]):
-            self._fan_out.on_expired(self, jobs)
+    def _report_expired(self, expired: list[Message]) -> None:
+        if self.desk is not None:
+            self.desk.on_expired(expired)
+        if self.reports_unread and (direct := [*filter(is_direct, expired)]):
+            self._fan_out.on_expired(self, direct)
 
-    def _evict_to_fit(self, count: int, size_bytes: int) -> None:
+    def _evict_to_fit(self, count: int, size_bytes: int) -> bool:
+        """Return False if the oldest message is a job before there is room."""
         while self._messages and not self.fits(count, size_bytes):
             index = self._index_of_oldest_message()
             item = self._items[index]
+            if self.desk is not None and _has_jobs(item):
+                return False
             count_before = self._messages
             rest = None
             if item.__class__ is Run:
@@ -555,6 +617,7 @@ class Mailbox(Inbox):
             self.dropped += dropped
             self._fan_out.dropped += dropped
             self._fan_out.on_drop(self.client, dropped)
+        return True
 
     def _shorten(self, index: int, rest: Run | None) -> None:
         if rest is None:
@@ -568,7 +631,7 @@ class Mailbox(Inbox):
 
     # ---------------------------------------------------------------- reading
 
-    def take(self) -> Message | Exit | None:
+    def take(self, loop: ReadLoop | None = None) -> Message | Exit | None:
         lock = self._fan_out.lock
         if self._messages and not self.has_batch and not lock.held_here():
             # The shortcut for a single message saves a third of the cost of a publish and its read.
@@ -601,21 +664,28 @@ class Mailbox(Inbox):
                         pass
                 if taken is not None and taken._is_shared:  # noqa: SLF001
                     (taken,) = own_copies((taken,))
+                if self.desk is not None and taken is not None:
+                    if taken.__class__ is JobMessage:
+                        self.desk.on_job_taken(taken, loop)
+                    else:
+                        self.desk.on_taken((taken,), loop)
             except BaseException:
                 self.give_back(() if taken is None else (taken,))
                 raise
             if taken is not None:
                 return taken
         elif not (self.has_batch or self._messages or self._items or self._gap_due):
+            if self.desk is not None:
+                self.desk.on_taken((), loop)
             return None  # the queue is empty
-        items = self.take_many(1)
+        items = self.take_many(1, loop)
         return items[0] if items else None
 
-    def take_many(self, at_most: int) -> list[Message | Exit]:
+    def take_many(self, at_most: int, loop: ReadLoop | None = None) -> list[Message | Exit]:
         taken: list[Any] = []
         try:
             lock = self._fan_out.lock
-            if self.has_batch and not lock.held_here():
+            if self.has_batch and self.desk is None and not lock.held_here():
                 # The shortcut for a whole batch. It tries and releases the mutex as `take` does.
                 try:
                     is_locked = lock.mutex.acquire(False)
@@ -634,7 +704,10 @@ class Mailbox(Inbox):
                 if taken:
                     return [*own_copies(taken)] if taken[0]._is_shared else taken  # noqa: SLF001
             self._take_queued(taken, at_most)
-            return _flatten_runs(taken) if taken else taken
+            items = _flatten_runs(taken) if taken else taken
+            if self.desk is not None:
+                self.desk.on_taken(items, loop)
+            return items  # noqa: TRY300
         except BaseException:
             self.give_back(taken)
             raise
@@ -743,6 +816,8 @@ class Mailbox(Inbox):
             return  # Ctrl-C may have ended a wait for the lock: do not wait again
         with self._fan_out.lock:
             self._leading_exits = 0
+            if self.desk is not None:
+                self.desk.on_given_back(_flatten_runs([x for x in taken if _has_jobs(x)]))
             for item in reversed(taken):
                 if isinstance(item, RequestMessage):
                     item.request.read = False
@@ -751,14 +826,20 @@ class Mailbox(Inbox):
         self.bell.ring()  # the other readers may have found the queue empty
 
 
-def _jobs_in(items: Iterable[Any]) -> list[Message]:
-    jobs: list[Message] = []
+def _direct_in(items: Iterable[Any]) -> list[Message]:
+    direct: list[Message] = []
     for item in [*items]:
         if item.__class__ is Run:
-            jobs += item.jobs()
-        elif is_job(item):
-            jobs.append(item)
-    return jobs
+            direct += item.direct_messages()
+        elif is_direct(item):
+            direct.append(item)
+    return direct
+
+
+def _has_jobs(item: Any) -> bool:
+    if item.__class__ is not Run:
+        return item.__class__ is JobMessage
+    return item.built[0].__class__ is JobMessage if item.built else item.build is not None
 
 
 def _flatten_runs(items: list[Any]) -> list[Message | Exit]:

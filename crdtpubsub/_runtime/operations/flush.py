@@ -9,9 +9,10 @@ wait with a `Flush`. A closing node uses a `FinalFlush`, in these steps:
     abandon       asks the peers to report a gap to the nodes that this one could not reach
     give_up       drops the remaining messages, and logs a warning
 
-A closing node waits for five things:
+A closing node waits for six things:
 
     messages    peers owe acknowledgements, and still make progress
+    jobs        other nodes are adopting its jobs, or taking their loans back
     discovery   the node is new, and the nodes that it has dialled have yet to answer; or it has
                 just found its broker empty, and the other nodes may be reconnecting
     removals    it has removed members of other nodes, and no peer has confirmed that yet
@@ -35,6 +36,9 @@ from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 LAST_WAIT_S: Final = 0.25
 """The time to send the records that closing itself causes, even if the deadline has passed. These
 are the pending removals, and the notices to the callers of requests that will get no reply."""
+
+JOBS_WAIT_MIN_S: Final = 1.0
+"""The time for the adoption of the jobs, even if the deadline has passed."""
 
 RETURNS_WAIT_S: Final = 0.5
 """How long a closing node waits for the confirmation of its returns, plus `ANSWER_TRIPS`."""
@@ -118,6 +122,8 @@ class FinalFlush:
         self._core = core
         drain_deadline = max(core.status.drain_deadline, now + LAST_WAIT_S)
         self._deadline = min(now + core.status.close_max_s, drain_deadline)
+        self._jobs_deadline = max(self._deadline, now + JOBS_WAIT_MIN_S)
+        self._has_jobs = False
         self._silence_s = patience_s(core.config)
         self._undelivered: dict[NodeId, int] = {}  # what each peer owes, even if it is down
         self._owed: dict[NodeId, int] = {}  # the same, for the peers that this node waits for
@@ -139,7 +145,7 @@ class FinalFlush:
         progressing = now - max(changed_at, default=-inf) < self._silence_s
         replicating = self._replicating and now < self._replicating_until
         is_waiting = self._discovering or progressing or replicating or bool(self._unconfirmed)
-        if now < self._deadline and is_waiting:
+        if (now < self._deadline and is_waiting) or (now < self._jobs_deadline and self._has_jobs):
             return True
         return self._pass_on_removals(now)
 
@@ -149,8 +155,7 @@ class FinalFlush:
         counts = {
             node_id: count
             for node_id, count in sorted(self._backlog.owed().items())
-            # The jobs without any worker count under this node. They have a warning of their own.
-            if node_id != core.engine.me and not self._ended_without_members(node_id)
+            if not self._ended_without_members(node_id)
         }
         doubts = core.engine.cluster.doubts
         # A pending dial is worth the wait only if this node has something for a node that it finds:
@@ -164,6 +169,7 @@ class FinalFlush:
         for scope in core.engine.scopes():
             self._replicating |= core.engine.replication.ask_about_lasting(scope)
         core.perform()
+        self._has_jobs = not core.dispatcher.jobs.hand_over.is_done()
         self._unconfirmed = self._awaited_publishers(now)
         self._undelivered = {node_id: count for node_id, count in counts.items() if count}
         self._owed = {
@@ -226,23 +232,20 @@ class FinalFlush:
     def peers_ready_for_goodbye(self) -> tuple[NodeId, ...]:
         """Return the linked peers that owe nothing, and so can get their goodbye.
 
-        Return () while this node may still need its peers: for discovery, removals or returns, or
-        to pass on a gap to a peer that has no link. A peer whose workers could get a returned or
-        a waiting job is not ready either. Also return () if the same peers owe as at the last
+        Return () while this node may still need its peers: for discovery, jobs, removals or
+        returns, or to pass on a gap to a peer that has no link. Also return () if the same peers owe as at the last
         result, which has named the others already.
         """
         are_linked = all(map(self._core.engine.link_of, self._owed))
-        if self._discovering or self._replicating or self._unconfirmed or not are_linked:
+        needs_peers = self._discovering or self._has_jobs or self._replicating or self._unconfirmed
+        if needs_peers or not are_linked:
             return ()
         if self._owed.keys() == self._owing_at_last_goodbye:
             return ()
         self._owing_at_last_goodbye = set(self._owed)
         with self._core.lock:
             linked = [peer.node for peer in self._core.engine.peers() if peer.linked]
-            dispatcher = self._core.dispatcher
-            needed = dispatcher.returned.possible_takers(self._owed) | {*self._owed}
-            needed |= dispatcher.waiting.possible_takers()
-        return tuple([node_id for node_id in linked if node_id not in needed])
+        return tuple([node_id for node_id in linked if node_id not in self._owed])
 
     def flag_gaps_at_unlinked(self) -> None:
         """Let the peers that get a goodbye flag a gap at the nodes that will lack messages."""

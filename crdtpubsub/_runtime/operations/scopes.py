@@ -59,29 +59,16 @@ class Scopes:
         return Shard(self._core, scope)
 
     def is_needed(self, scope: str) -> bool:
-        """Return whether jobs, removals or lasting channels delay a scope's close.
-
-        Unrouted messages may be waiting for more workers to be discovered. This call ends that
-        wait, so that they go to the known workers. A job that is returned needs the open scope too.
-        """
+        """Return whether unrouted messages, removals or lasting channels delay a scope's close."""
         core = self._core
 
         def command(_writer: object) -> bool:
             if core.dispatcher.late_routing.has_unrouted(scope):
-                core.dispatcher.late_routing.end_spreading(scope)
-                return True
-            self._hand_over_jobs(scope)
-            if core.dispatcher.returned.has_movable_jobs(scope):
-                core.sender.request_acks()
                 return True
             awaits_holders = core.engine.replication.ask_about_lasting(scope)
             return awaits_holders or core.dispatcher.removals.has_pending(scope)
 
         return core.write(command, expected=lambda: False)
-
-    def _hand_over_jobs(self, scope: str) -> None:
-        waiting = self._core.dispatcher.waiting
-        waiting.hand_over(waiting.pools_with_jobs(scope))
 
     def close(self, scope: str) -> ScopeCloser | None:
         """Close a scope; or, if it has more than one batch of local members, return its closer.
@@ -89,7 +76,6 @@ class Scopes:
         A reentrant call is postponed as a whole, so it cannot work in batches.
         """
         core = self._core
-        core.write(lambda _: self._hand_over_jobs(scope), lambda: None)
         memberships_max = core.config.slice_births
         with core.lock as reentrant:
             state = None if reentrant else core.engine.replication.scopes.get(scope)

@@ -44,20 +44,20 @@ _MESSAGES: Final = {
         "Messages ignored because their frame was late (see `late_frame`). The sender resends "
         "them, or they also count as lost."
     ),
-    "jobs_waiting": "Jobs and requests that wait on this node for a free worker with `prefetch`.",
-    "jobs_returned_busy": "Jobs and requests that a peer returned, because its workers were busy.",
-    "jobs_handed_over": (
-        "Waiting jobs that this node sent to busy workers: at a flush, a drain or a close, or "
-        "before it removed a worker."
-    ),
-    "jobs_without_worker": "Waiting jobs that were dropped, because no worker was left.",
-    "offers_lapsed": (
+    "jobs_waiting": "Jobs and requests that this node owns, and has not lent to a worker.",
+    "jobs_lent": "Times that this node gave a job to a worker, on any node.",
+    "jobs_received": "Jobs that this node put into the queues of its workers.",
+    "jobs_finished": "Jobs of this node that a worker has finished, or that expired in its queue.",
+    "jobs_failed": "Runs of this node's jobs that have failed, or whose worker was lost.",
+    "jobs_given_up": "Jobs that this node gave up, after three failures or for lack of a worker.",
+    "jobs_recalled": "Unread jobs that came back to this node, for another worker.",
+    "jobs_refused": "Jobs that came back to this node, because their worker was full or had left.",
+    "jobs_backed_up": "Copies of waiting jobs that this node sent to another node.",
+    "jobs_adopted": "Jobs that this node took over from another node, or from the disk.",
+    "jobs_limit_waits": "Times that a publisher waited at `Config.jobs_bytes_max`.",
+    "credits_lapsed": (
         "Times that a publisher did not answer in time when a worker of this node was free, and "
         "so lost its turn."
-    ),
-    "jobs_rerouted": (
-        "Messages for a queue group that this node moved to another member: before it had sent "
-        "them, or after a peer had returned them."
     ),
     "publications_returned": (
         "Jobs and direct messages that a peer returned, because their client had closed or left, "

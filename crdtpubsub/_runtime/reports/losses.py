@@ -28,37 +28,40 @@ LOSSES: Final[Mapping[str, str]] = {
     "and Config.outbox_bytes_max",
     "lost_unknown": "{count} message(s) for {who} may be lost: it ended or became unreachable "
     "before it acknowledged them; check that process, and use request for work that must complete",
-    "lost_jobs": "{count} job(s) or direct message(s) for {who} may be lost, and go to no other "
-    "worker; stop workers with drain, and publish jobs with confirm= or as requests",
+    "lost_jobs": "{count} direct message(s) for {who} may be lost; stop processes with drain, and "
+    "send with confirm= or as requests",
     "returned": "{count} message(s) for {who} are lost: their receiver had closed or left, or "
-    "has no queue, and no other worker could take them; pass confirm= to handle that when you send",
-    "not_returned": "dropped {count} message(s) for {who}, whose receiver had closed or left, or "
-    "was busy; their publisher may not know that, because it has ended or does not answer; "
-    "stop workers with drain",
-    "unread_jobs": "{count} job(s) or direct message(s) for {who} were still unread when their "
-    "client ended, and go to no other worker; after close, read to the end",
+    "has no queue; pass confirm= to handle that when you send",
+    "not_returned": "dropped {count} message(s) for {who}, whose receiver had closed or left; "
+    "their publisher may not know that, because it has ended or does not answer; stop processes "
+    "with drain",
+    "unread_jobs": "{count} direct message(s) for {who} were still unread when their client ended; "
+    "after close, read to the end",
     "jobs_expired": "{count} job(s) or direct message(s) for {who} expired in a queue, and go to "
     "no other worker; add workers, or raise max_age_s",
     "refused_lagging": "refused {count} message(s) for {who}, because it does not read and the "
     "send buffer is full; find out what blocks that process or the connection to it, or raise "
     "Config.outbox_bytes_max",
-    "waiting_jobs_full": "refused {count} job(s) or request(s) for {who}, because all its workers "
-    "are busy and the buffer of the waiting jobs is full; add workers, publish with confirm= for "
-    "backpressure, or raise Config.outbox_bytes_max",
-    "jobs_without_worker": "dropped {count} job(s) for {who} that waited for a free worker, "
-    "because no worker was left; keep one running, or raise Config.resume_s",
+    "jobs_failed": "gave up {count} job(s) of {who} after three failures; look for errors of the "
+    "workers, and then run `crdtpubsub jobs --retry`",
+    "jobs_without_worker": "gave up {count} job(s) of {who}, which has had no worker for "
+    "Config.forget_after_s; start one, and then run `crdtpubsub jobs --retry`",
+    "jobs_excess": "gave up {count} job(s) of {who}, which has no worker, because this node's jobs "
+    "have reached half of Config.jobs_bytes_max; start a worker, or raise that limit",
     "refused_no_link": "refused {count} message(s) for {who}, because there is no connection to "
     "it; if that process still runs, `crdtpubsub doctor` tests its address",
 }
 """The warning for each `Report.kind` that counts messages. The counter `returned` counts peers."""
+
+GIVEN_UP: Final = ("jobs_failed", "jobs_without_worker", "jobs_excess")
+"""The kinds that are logged as errors."""
 
 BY_RECEIVER: Final = (
     "returned",
     "not_returned",
     "unread_jobs",
     "jobs_expired",
-    "waiting_jobs_full",
-    "jobs_without_worker",
+    *GIVEN_UP,
 )
 """The kinds whose subject is a text that names a channel or an address."""
 

@@ -24,7 +24,7 @@ from crdtpubsub._protocol.engine import effects as ef
 from crdtpubsub._protocol.engine.membership.peers import PeerState
 from crdtpubsub._runtime.reports import notices
 from crdtpubsub._runtime.reports.logs import log, log_fields
-from crdtpubsub._runtime.reports.losses import LOSSES, Losses, Subjects
+from crdtpubsub._runtime.reports.losses import GIVEN_UP, LOSSES, Losses, Subjects
 from crdtpubsub._runtime.reports.process import describe
 from crdtpubsub._runtime.reports.throttle import Throttle
 from crdtpubsub._runtime.status import Status
@@ -104,21 +104,25 @@ class Reporter:
         self._warned_of_broker = False
         self._broker_connects = 0  # in the throttle's subject, so that each new outage is logged
 
-    def count(self, kind: str, subject: str, count: int = 1, text: str = "", jobs: int = 0) -> None:
+    def count(
+        self, kind: str, subject: str, count: int = 1, text: str = "", direct: int = 0
+    ) -> None:
         """Count a report of a frequent kind, for its notice and its warning. Requires the lock.
 
-        `jobs` is how many of `count` lost messages were jobs, which get a warning of their own.
+        `direct` is how many of `count` lost messages were for one client; they get their own warning.
         """
         if kind in notices.TALLIED:
             self.tallies.add(kind, subject, count, text)
         if kind in LOSSES and self._logs_losses:
-            if count > jobs:
-                self._losses.add(kind, subject, count - jobs)
-            if jobs:
-                self._losses.add("lost_jobs", subject, jobs)
+            if count > direct:
+                self._losses.add(kind, subject, count - direct)
+            if direct:
+                self._losses.add("lost_jobs", subject, direct)
 
     def warn(self, kind: str, text: str) -> None:
-        log.warning("%s: %s", self._status.name, text, extra=log_fields(kind, self._status.name))
+        name = self._status.name
+        level = logging.ERROR if kind in GIVEN_UP else logging.WARNING
+        log.log(level, "%s: %s", name, text, extra=log_fields(kind, name))
 
     def report_due(self, now: float, transport: Mapping[str, int]) -> None:
         """Post the tallied notices that are due, and log the losses.

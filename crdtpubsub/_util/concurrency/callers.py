@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections.abc import Callable, Hashable
 from contextlib import suppress
 from typing import Any, Final
 from weakref import ref
@@ -41,6 +42,15 @@ class Caller:
         mine = self._task()
         theirs = other._task()
         return mine is theirs or _awaits(theirs, mine)
+
+    @property
+    def key(self) -> Hashable:
+        """Is equal for the same task, or for the same thread."""
+        return self._thread if self._task is None else self._task
+
+    def on_task_done(self, callback: Callable[[asyncio.Task[Any]], object]) -> None:
+        if self._task is not None and (task := self._task()) is not None:
+            task.add_done_callback(callback)
 
     def is_in_this_thread(self) -> bool:
         return self._thread == threading.get_ident()

@@ -3,7 +3,7 @@
 A *line* has the messages that wait for room in one peer's buffer, and a *turn* is one of them.
 
 The rule: while a peer has a line, later messages for that peer join it or are refused. Only answers
-and rerouted jobs bypass it. A peer that acknowledges nothing for `publish_stall_s` is *stalled*,
+and records about jobs bypass it. A peer that acknowledges nothing for `publish_stall_s` is *stalled*,
 and the rest of its line is refused. A line does not count against the memory limit of the buffers,
 because it has only messages that their waiting callers would otherwise keep.
 
@@ -27,7 +27,7 @@ from crdtpubsub._protocol.delivery.buffers.entry import QueueEntry
 from crdtpubsub._protocol.delivery.buffers.outbox import GAP_ENTRY
 from crdtpubsub._protocol.delivery.buffers.queues import Turn
 from crdtpubsub._protocol.delivery.buffers.sender import Sender
-from crdtpubsub._protocol.delivery.driver import Driver
+from crdtpubsub._protocol.delivery.driver import Driver, Waiter
 from crdtpubsub._protocol.engine.effects import Report
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
@@ -35,7 +35,7 @@ from crdtpubsub.names import NodeId
 
 CHECK_INTERVAL_S: Final = 0.05
 
-Blockers = list[str | Turn]
+Blockers = list[str | Waiter]
 """What a caller should wait for: its turns, and the names of the queues that are above their
 high-water mark. A peer's queue is named by its node id."""
 
@@ -47,7 +47,7 @@ _REPORTS: Final = {
 
 class Admission:
     def __init__(self, engine: Engine, queues: Sender, driver: Driver) -> None:
-        self.on_held: Callable[[NodeId, QueueEntry], object] = lambda _node_id, _entry: None
+        self.on_held: Callable[[], object] = lambda: None
         """Called when an entry moves from a line to the held messages of its node."""
         self._engine = engine
         self._queues = queues
@@ -62,7 +62,6 @@ class Admission:
         blockers: Blockers | None,
         *,
         members: int = 1,
-        group: str = "",
         deadline: float = inf,
         on_refused: Callable[[], object] | None = None,
     ) -> bool:
@@ -74,7 +73,6 @@ class Admission:
             deadline     when to refuse the entry; it waits for `resume_s` at most
             on_refused   is called after a refusal
             members      how many members the caller then subtracts from its receipt
-            group        the queue group that the caller then marks as refused in its receipt
         """
         queues = self._queues
         backpressure = self._backpressure
@@ -89,7 +87,6 @@ class Admission:
             since=now,
             deadline=min(deadline, now + queues.config.resume_s),
             members=members,
-            group=group,
             on_refused=on_refused,
         )
         self._engine.set_alarm(now + CHECK_INTERVAL_S)
@@ -119,7 +116,7 @@ class Admission:
                 turn = line[0]
                 self._backpressure.enqueue(node_id, turn.entry, [])
                 if node_id in queues.held:
-                    self.on_held(node_id, turn.entry)
+                    self.on_held()
                 if turn.gap_follows:
                     queues.flag_gap_before_line(node_id)
                 self._driver.wake(turn)

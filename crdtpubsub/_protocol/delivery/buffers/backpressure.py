@@ -20,7 +20,8 @@ from math import inf
 from typing import Final
 
 from crdtpubsub._protocol.delivery.buffers.entry import QueueEntry, Unrouted
-from crdtpubsub._protocol.delivery.buffers.queues import Queues, Turn
+from crdtpubsub._protocol.delivery.buffers.queues import Queues
+from crdtpubsub._protocol.delivery.driver import Waiter
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub.names import NodeId
 
@@ -59,7 +60,7 @@ class Backpressure:
         may_overdraw = below_mark or not link.publisher_waits
         return link.outbox.fits(entry, overdraw=may_overdraw)
 
-    def publish(self, node_id: NodeId, entry: QueueEntry, full: list[str | Turn]) -> bool:
+    def publish(self, node_id: NodeId, entry: QueueEntry, full: list[str | Waiter]) -> bool:
         """Queue or hold an entry; count a refusal, and return False, if there is no room."""
         queues = self._queues
         if self.has_room(node_id, entry):
@@ -72,7 +73,7 @@ class Backpressure:
             queues.outbound.dropped_publications += entry.publications
         return False
 
-    def enqueue(self, node_id: NodeId, entry: QueueEntry, full: list[str | Turn]) -> None:
+    def enqueue(self, node_id: NodeId, entry: QueueEntry, full: list[str | Waiter]) -> None:
         queues = self._queues
         queues.add_unlimited(node_id, entry)
         if queues.leftover.bytes:  # the new entry may need memory that held or stalled messages use
@@ -82,7 +83,7 @@ class Backpressure:
             if (link := queues.link_of(node_id)) is not None:
                 link.publisher_waits = True
 
-    def keep_for_replay(self, entry: Unrouted, full: list[str | Turn]) -> None:
+    def keep_for_replay(self, entry: Unrouted, full: list[str | Waiter]) -> None:
         queues = self._queues
         queues.seal()
         queues.replay.add(entry)

@@ -19,7 +19,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby, repeat
 from operator import is_, itemgetter
-from typing import Final
+from typing import Any, Final
 
 from crdtpubsub._crdt.delta import Delta
 from crdtpubsub._protocol.delivery.buffers.entry import (
@@ -27,7 +27,6 @@ from crdtpubsub._protocol.delivery.buffers.entry import (
     Audience,
     QueueEntry,
     Unrouted,
-    next_serial,
 )
 from crdtpubsub._protocol.engine.messaging.returns import is_returnable
 from crdtpubsub._protocol.wire.batch import BATCH_PREFIX
@@ -39,6 +38,7 @@ from crdtpubsub._protocol.wire.messages import (
     ANSWER,
     CONFIRMED,
     DISCARD,
+    JOB,
     MESSAGE,
     REPLY,
     Batch,
@@ -50,7 +50,7 @@ BATCH_BYTES_MAX: Final = 512 * 1024
 """A batch fills a frame of up to this size, and up to a quarter of the send window. Much of
 the cost of a long message is that of its frame and of the acknowledgement."""
 ROW_BYTES: Final = 24
-"""The most that a message needs on the wire besides its envelope, payload and headers."""
+"""The most that a message needs on the wire besides its envelope, payload, headers and key."""
 RECORD_BYTES: Final = 32
 """What a record needs on the wire besides its rows."""
 _HEADER_BYTES: Final = 6
@@ -70,7 +70,6 @@ _EXPIRING: Final = frozenset((MESSAGE, CONFIRMED))
 """The kinds that can expire in a send buffer. A request expires only at its receiver, which then
 notifies the caller."""
 
-_RECEIVERS_OF: Final = itemgetter(0)
 _ENVELOPE_OF: Final = itemgetter(0)
 _PAYLOAD_OF: Final = itemgetter(1)
 _HEADERS_OF: Final = itemgetter(2)
@@ -102,9 +101,8 @@ class OpenBatch:
     admitted: dict[Receivers, None] = field(default_factory=dict)  # an ordered set
     nodes: set[NodeId] = field(default_factory=set)
     """The nodes of all admitted receivers. The buffer of each has room for `room_bytes`."""
-    healthy: set[NodeId] = field(default_factory=set)
-    """The nodes that got a job, and were neither slow nor suspect. They may get further jobs of
-    this batch without another check."""
+    borrowers: dict[tuple[Receivers, bytes], Any] = field(default_factory=dict)
+    """The `Worker` for the receivers and the packed envelope of each job."""
     counted: int = 0
     """How many items were added under the lock. The node's counter of messages includes these
     already, and `seal` adds the rest."""
@@ -123,15 +121,10 @@ class OpenBatch:
         because `seal` takes the entries from its end.
         """
         entries: list[tuple[NodeId | None, QueueEntry]] = []
-        serial = next_serial()
-        receivers = [*map(_RECEIVERS_OF, self.items[:count])] if len(self.admitted) > 1 else None
         for nodes, rows in self.by_link(count):
             if not nodes:  # no known node gets these rows; the next loop handles the replay log
                 continue
-            for index, entry in enumerate(entries_of(rows, since)):
-                if receivers is not None:
-                    entry.serial = serial
-                    entry.split_from = receivers, index * BATCH_ROWS_MAX
+            for entry in entries_of(rows, since):
                 entries += [(node_id, entry) for node_id in nodes]
         for audience, items in groupby(self.for_replay, key=itemgetter(0)):
             rows = [row for _, row in items]
@@ -185,9 +178,10 @@ def headers_bytes(headers: dict[str, str]) -> int:
 
 def entry_of(row: Row, since: float, after: tuple[Delta, ...] = ()) -> QueueEntry:
     """Encode one message. `after` has the membership changes that its receiver merges first."""
-    envelope, payload, headers, number, _ = row
+    envelope, payload, headers, number, value = row
     if after:
-        record = encode_record(Batch((envelope,), (payload,), (headers,), after=after))
+        numbers, values = ((), ()) if envelope.kind == MESSAGE else ((number,), (value,))
+        record = encode_record(Batch((envelope,), (payload,), (headers,), numbers, values, after))
     else:
         record = encode_row(row)
     entry = QueueEntry(record, MESSAGES, since)
@@ -202,6 +196,8 @@ def entry_of(row: Row, since: float, after: tuple[Delta, ...] = ()) -> QueueEntr
     elif kind in RESPONSES:
         entry.has_responses = True
         entry.publications = 1 if kind == REPLY else 0
+    elif kind == JOB:
+        entry.has_jobs = True
     return entry
 
 
@@ -238,6 +234,7 @@ def entries_of(rows: Sequence[Row], since: float) -> list[QueueEntry]:
         else:
             entry.publications = sum(map(kinds.count, PUBLISHED))
         entry.has_responses = not distinct_kinds.isdisjoint(RESPONSES)
+        entry.has_jobs = JOB in distinct_kinds
         if first.max_age_ms and distinct_kinds <= _EXPIRING:
             # An entry expires whole: with its last row, or never if a row has no limit.
             limits_ms = [envelope.max_age_ms for envelope in envelopes]
@@ -277,8 +274,8 @@ def batch_in(entry: QueueEntry) -> Batch | None:
     return batch
 
 
-def count_jobs(entry: QueueEntry) -> int:
-    """Count an entry's unconfirmed jobs and direct messages, which no other client gets."""
+def count_direct(entry: QueueEntry) -> int:
+    """Count an entry's unconfirmed direct messages, which no other client gets."""
     batch = batch_in(entry) if entry.publications else None
     if batch is None:
         return 0

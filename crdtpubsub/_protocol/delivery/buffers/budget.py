@@ -24,14 +24,13 @@ class Budget:
     the budget, and three slow peers at a quarter each.
     """
 
-    __slots__ = ("_holders", "_waiting_bytes", "bytes", "bytes_max", "refused")
+    __slots__ = ("_holders", "bytes", "bytes_max", "refused")
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.bytes = 0
         self.refused = 0  # records that fitted their outbox but not the budget
         self._holders: dict[int, int] = {}  # `id` of a long record -> outboxes that hold it
-        self._waiting_bytes = 0  # the part of `bytes` that is in no outbox
 
     @property
     def share_bytes(self) -> int:
@@ -74,17 +73,9 @@ class Budget:
             size += ENTRY_BYTES
         self.bytes -= size
 
-    def set_waiting(self, size_bytes: int) -> None:
-        """Count this much for the jobs that wait for a free worker."""
-        self.bytes += size_bytes - self._waiting_bytes
-        self._waiting_bytes = size_bytes
-
-    def add_waiting(self, size_bytes: int) -> None:
-        self.set_waiting(self._waiting_bytes + size_bytes)
-
     def clear(self) -> None:
         """Reset the count, so that the outboxes can charge again after an interrupt."""
-        self.bytes = self._waiting_bytes
+        self.bytes = 0
         self._holders.clear()
 
 

@@ -174,7 +174,7 @@ class Held:
         *,
         guesses: Guesses | None = None,
         left: bool = False,
-        counts_jobs: bool = False,
+        counts_direct: bool = False,
     ) -> None:
         """Drop the oldest entries until the rest fits `bytes_max`, and report those that are lost.
 
@@ -184,7 +184,7 @@ class Held:
             guesses: report none of these broadcasts. The peer has ended, and it got them only
                 because its members were unknown.
             left: report no lost replies. The peer has said goodbye, so no caller waits there.
-            counts_jobs: also report how many of the lost messages are jobs, which is slow.
+            counts_direct: also report how many of the lost messages are direct, which is slow.
         """
         stream = self.stream
         number = self._first_number()  # of the entry that is dropped next
@@ -230,12 +230,12 @@ class Held:
         if lost and (self.follows_outbox or stream.removals):
             stream.owe_gap()
         if self.follows_outbox:
-            self._outbound.lose(stream, unsent=lost, counts_jobs=counts_jobs)
+            self._outbound.lose(stream, unsent=lost, counts_direct=counts_direct)
         else:
             only_guesses = _are_guesses(lost, guesses) if guesses else False
             only_replies = left and all(map(_has_only_replies, lost))
             is_harmless = only_guesses or only_replies
-            self._outbound.skip(stream, lost, harmless=is_harmless, counts_jobs=counts_jobs)
+            self._outbound.skip(stream, lost, harmless=is_harmless, counts_direct=counts_direct)
 
     def recount(self) -> None:
         """Repair the counts after an interrupt. The caller clears the budget first."""
@@ -247,7 +247,7 @@ class Held:
 
 def _are_guesses(entries: Iterable[QueueEntry], guesses: Guesses) -> bool:
     for entry in entries:
-        if _has_direct_message_or_job(entry):
+        if _has_direct_message(entry):
             return False
         if isinstance(entry, Unrouted):
             scopes = [entry.audience.scope]
@@ -260,15 +260,13 @@ def _are_guesses(entries: Iterable[QueueEntry], guesses: Guesses) -> bool:
     return True
 
 
-def _has_direct_message_or_job(entry: QueueEntry) -> bool:
+def _has_direct_message(entry: QueueEntry) -> bool:
     """The receiver of such a message certainly existed."""
-    if isinstance(entry, Unrouted):
-        return bool(entry.audience.promised_groups - entry.served_groups)
-    batch = batch_in(entry)
+    batch = None if isinstance(entry, Unrouted) else batch_in(entry)
     return batch is not None and any(to.kind == MESSAGE and to.client for to in batch.envelopes)
 
 
 def _has_only_replies(entry: QueueEntry) -> bool:
     """A publication is a reply, or has the kind `MESSAGE`. Other kinds are no publications."""
     batch = batch_in(entry)
-    return batch is not None and all(to.kind != MESSAGE for to in batch.envelopes)
+    return batch is None or all(to.kind != MESSAGE for to in batch.envelopes)

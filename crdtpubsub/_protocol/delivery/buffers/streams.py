@@ -31,7 +31,7 @@ from typing import Final, NamedTuple, Protocol
 
 from msgspec import Struct, field
 
-from crdtpubsub._protocol.delivery.buffers.batch import RESPONSES, batch_in, count_jobs, discard
+from crdtpubsub._protocol.delivery.buffers.batch import RESPONSES, batch_in, count_direct, discard
 from crdtpubsub._protocol.delivery.buffers.entry import QueueEntry, publications_in
 from crdtpubsub._protocol.engine.effects import Report
 from crdtpubsub._protocol.engine.messaging.returns import describe_receiver, is_returnable
@@ -65,7 +65,6 @@ class Stream(Struct):
     gap_due: bool = False  # flag a gap on the next link
     in_use: bool = False  # it must not be evicted
     returned: Bitmap = field(default_factory=Bitmap)  # numbers for which the node had no client
-    busy: Bitmap = field(default_factory=Bitmap)  # those of them whose workers were only busy
     closed_at: int | None = None  # it has no client for the numbers from this one on
     has_returns: bool = False  # one of those two is set; each acknowledgement reads this
     responses: list[Row] = field(default_factory=list)  # see `keep_responses`
@@ -102,10 +101,9 @@ class Stream(Struct):
     def first_unacknowledged(self) -> int:
         return self.next_number - self.in_flight
 
-    def on_returned(self, numbers: Bitmap, closed_at: int | None, busy: Bitmap) -> None:
+    def on_returned(self, numbers: Bitmap, closed_at: int | None) -> None:
         """The node repeats its returns until they are confirmed, so these replace the last."""
         self.returned = numbers
-        self.busy = busy
         self.closed_at = closed_at
         self.has_returns = True
 
@@ -180,7 +178,6 @@ class ReturnedEntry(NamedTuple):
     node_id: NodeId
     entry: QueueEntry
     offsets: list[int]  # of the returned messages in it
-    busy: list[int]  # those of the offsets whose workers were only busy
 
 
 class LossObserver(Protocol):
@@ -189,8 +186,6 @@ class LossObserver(Protocol):
     until: float  # it waits for the messages that were published until then
 
     def on_loss(self, stream: Stream, entries: Iterable[QueueEntry]) -> None: ...
-
-    def on_job_moved(self, to: NodeId, since: float) -> None: ...
 
 
 class Outbound:
@@ -203,8 +198,8 @@ class Outbound:
 
     def __init__(self, report: Callable[[Report], object]) -> None:
         self.report = report
-        self.on_dropped: Callable[[NodeId], object] = lambda _node_id: None
-        """Called when messages of any kind for a node are given up."""
+        self.on_jobs_dropped: Callable[[NodeId], object] = lambda _node_id: None
+        """Called when jobs, or records about them, for a node are given up."""
         self.backlogs: list[LossObserver] = []  # of the callers that wait for acknowledgements
         # What full buffers have dropped or refused. `dropped_gossip` also includes the gossip of
         # broken links, and `dropped_publications` includes `unsent`.
@@ -239,8 +234,7 @@ class Outbound:
         number = stream.first_unacknowledged
         for entry in entries:
             if offsets := stream.returned_among(number, entry):
-                busy = stream.busy.offsets(number, entry.messages)
-                self.returned.append(ReturnedEntry(stream.node_id, entry, offsets, busy))
+                self.returned.append(ReturnedEntry(stream.node_id, entry, offsets))
             number += entry.messages
 
     def count_as_acknowledged(
@@ -257,13 +251,13 @@ class Outbound:
         unsent: Sequence[QueueEntry] = (),
         unknown: Sequence[QueueEntry] = (),
         harmless: bool = False,
-        counts_jobs: bool = False,
+        counts_direct: bool = False,
     ) -> None:
         """Add the entries that are given up to the totals, keep their responses, and report them.
 
         The `unknown` entries were sent, and may have arrived. A `harmless` loss is not reported,
-        such as that of replies to a node that has left. With `counts_jobs`, the report says how
-        many of the messages are jobs. That decodes the entries, which is too slow for a buffer that
+        such as that of replies to a node that has left. With `counts_direct`, the report says how
+        many of the messages are direct. That decodes the entries, which is too slow for a buffer that
         keeps overflowing.
         """
         unsent_count = publications_in(unsent)
@@ -271,9 +265,9 @@ class Outbound:
         self.unsent += unsent_count
         self.dropped_publications += unsent_count
         self.unknown += unknown_count
-        if unsent or unknown:
-            self.on_dropped(stream.node_id)
         for entry in (*unknown, *unsent):
+            if entry.has_jobs:
+                self.on_jobs_dropped(stream.node_id)
             if entry.has_responses and len(stream.responses) < RESPONSES_MAX:
                 batch = batch_in(entry)
                 if batch is not None:
@@ -287,11 +281,11 @@ class Outbound:
             ("lost_unknown", unknown, unknown_count),
         ):
             if count:
-                jobs = sum(map(count_jobs, entries)) if counts_jobs else 0
-                self.report(Report(kind, stream.node_id, count, jobs=jobs))
+                direct = sum(map(count_direct, entries)) if counts_direct else 0
+                self.report(Report(kind, stream.node_id, count, direct=direct))
 
     def expire(self, node_id: NodeId, entry: QueueEntry) -> None:
-        """Count an entry that is too old to be sent, and report its jobs and direct messages.
+        """Count an entry that is too old to be sent, and report its direct messages.
 
         A confirmed message is left out, because its receipt has the outcome.
         """
@@ -315,7 +309,7 @@ class Outbound:
         entries: Iterable[QueueEntry],
         *,
         harmless: bool = False,
-        counts_jobs: bool = False,
+        counts_direct: bool = False,
     ) -> None:
         """Give up the next entries of a stream, and skip their numbers, which shows the loss."""
         number = stream.next_number
@@ -331,5 +325,5 @@ class Outbound:
         if number > stream.sent_max:
             stream.sent_max = number
         self.lose(
-            stream, unsent=unsent, unknown=unknown, harmless=harmless, counts_jobs=counts_jobs
+            stream, unsent=unsent, unknown=unknown, harmless=harmless, counts_direct=counts_direct
         )

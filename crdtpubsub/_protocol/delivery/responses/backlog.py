@@ -9,7 +9,7 @@ A message that its node may lack is in one of five places:
 
     a send buffer            `owed` counts it
     the open questions       it is confirmed, and has no answer yet; `owed` counts it too
-    the waiting jobs         no worker is reachable yet; `owed` counts it too
+    this node's jobs         no other node has confirmed it; `jobs/backups.py` counts it
     the replay log           its node is not discovered yet; `undiscovered` counts it
     nowhere, as it was lost  `on_loss` has counted it
 
@@ -25,7 +25,7 @@ from math import inf
 from crdtpubsub._protocol.delivery.buffers.entry import QueueEntry, RemovalEntry, Unrouted
 from crdtpubsub._protocol.delivery.buffers.queues import Queues
 from crdtpubsub._protocol.delivery.buffers.streams import Stream
-from crdtpubsub._protocol.delivery.prefetch.waiting import WaitingJobs
+from crdtpubsub._protocol.delivery.jobs.backups import BackupSender
 from crdtpubsub._protocol.delivery.responses.questions import Questions
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.membership.doubts import OPTIONAL_WAITS
@@ -54,7 +54,7 @@ class Backlog:
     """The messages up to a position that are not acknowledged yet, or were lost.
 
     The position is a time of publication. A message number would not do: a message gets one only
-    when it is sent, and a job may move to another node. Requests and answers do not count, because
+    when it is sent. Requests and answers do not count, because
     their callers learn the outcome. A node that has never answered is named by its endpoint.
 
     All methods require the lock, and whoever creates a backlog must call `close`.
@@ -65,7 +65,7 @@ class Backlog:
         engine: Engine,
         queues: Queues,
         questions: Questions,
-        waiting: WaitingJobs,
+        backups: BackupSender,
         *,
         later: bool,
     ) -> None:
@@ -74,7 +74,7 @@ class Backlog:
         self._engine = engine
         self._queues = queues
         self._questions = questions
-        self._waiting = waiting
+        self._backups = backups
         self.until = inf if later else queues.clock()
         self._lost: Counter[NodeId] = Counter()
         # The peers that are already hidden are not awaited, unless they reconnect.
@@ -92,11 +92,6 @@ class Backlog:
         if count := sum([self._count_covered(stream, entry) for entry in entries]):
             self._lost[stream.node_id] += count
 
-    def on_job_moved(self, to: NodeId, since: float) -> None:
-        """Wait for that node even if it is hidden: no receipt has said that the job is held."""
-        if since <= self.until:
-            self._down.discard(to)
-
     def _count_covered(self, stream: Stream, entry: QueueEntry) -> int:
         if entry.since > self.until:
             return 0
@@ -105,8 +100,8 @@ class Backlog:
     def _unanswered(self) -> Counter[NodeId]:
         """Count the confirmed messages that await an answer, by node.
 
-        The queues do not show them all: a job may be acknowledged, then refused, and sent to
-        another member.
+        The queues do not show them all: a message with a key may be acknowledged, then refused, and
+        sent to another member.
         """
         questions = self._questions.open.values()
         return Counter([x.owner for x in questions if x.blocks_flush and x.since <= self.until])
@@ -117,7 +112,7 @@ class Backlog:
             counts = (self._count_covered(stream, entry) for entry in entries)
             if self._awaits(stream.node_id) and any(counts):
                 return False
-        if self._waiting.count_by_node(self.until):
+        if any(map(self._awaits, self._backups.awaited(self.until))):
             return False
         return not (any(map(self._awaits, self._unanswered())) or self._undiscovered_nodes())
 
@@ -142,7 +137,6 @@ class Backlog:
                     confirmed[node_id] += count - entry.publications
         if self._questions.open:  # add those that no queue has
             counts.update(self._unanswered() - confirmed)
-        counts.update(self._waiting.count_by_node(self.until))
         return counts
 
     def _is_owed_to(self, node_id: NodeId, entry: Unrouted) -> bool:
@@ -186,7 +180,7 @@ class Backlog:
     def undelivered(self) -> Counter[NodeId]:
         """Count what is unacknowledged or lost, except for nodes that were down all the time."""
         unacknowledged = self.owed() | self.undiscovered()  # the higher count for each node
-        counts = unacknowledged + self._lost
+        counts = unacknowledged + self._lost + self._backups.count_unconfirmed(self.until)
         for node_id in self._down:
             if not self._engine.is_visible(node_id):
                 del counts[node_id]

@@ -17,7 +17,8 @@ request its final outcome, also at the deadline, or when the recipient's node ca
 
 A request to a channel goes to the member with the lowest *load*, its number of open requests. A
 member that has let a request time out counts as fully loaded for a while: see `OverdueMembers`.
-If a member has a prefetch, the request first waits for a free one, and has no question meanwhile.
+So does a busy worker of this node, which may be the caller itself. If a member has a prefetch, the
+request first waits in `jobs/` for a free one, and has no question meanwhile.
 
 A row is `(envelope, payload, headers, number, value)`. The number pairs a response with its
 request. The value of a request is its timeout in milliseconds, that of a reply is whether it is a
@@ -34,13 +35,11 @@ from typing import Final, Protocol
 
 from crdtpubsub._protocol.delivery.buffers.admission import Admission, Blockers
 from crdtpubsub._protocol.delivery.buffers.batch import discard
-from crdtpubsub._protocol.delivery.buffers.entry import Rank
 from crdtpubsub._protocol.delivery.buffers.sender import Sender
 from crdtpubsub._protocol.delivery.driver import Driver, Waiter
+from crdtpubsub._protocol.delivery.jobs.job import Job
+from crdtpubsub._protocol.delivery.jobs.service import Jobs
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
-from crdtpubsub._protocol.delivery.prefetch.pool import WaitingJob
-from crdtpubsub._protocol.delivery.prefetch.signals import PoolName
-from crdtpubsub._protocol.delivery.prefetch.waiting import WaitingJobs
 from crdtpubsub._protocol.delivery.responses.questions import Question, Questions
 from crdtpubsub._protocol.delivery.responses.revocations import Invitation, Revocations
 from crdtpubsub._protocol.engine.effects import Answered, Report
@@ -52,6 +51,7 @@ from crdtpubsub._protocol.wire.messages import (
     DISCARD,
     INVITE,
     REQUEST,
+    QueueName,
     Row,
 )
 from crdtpubsub._util.bounded import put_bounded
@@ -72,7 +72,8 @@ a caller with a tiny timeout hardly affects the others. Each trial doubles that,
 OVERDUE_MAX: Final = 4096
 """The most overdue members, and the most of their requests, that a node remembers."""
 
-_OVERDUE_LOAD: Final = 2**32  # more than any number of open requests
+_BUSY_LOAD: Final = 2**31  # more than any number of open requests
+_OVERDUE_LOAD: Final = 2**32
 _WITHIN_MAX_S: Final = U32_MAX // 1000  # the longest timeout that a request can carry
 _DELIVERED: Final = Outcome.DELIVERED  # looking up a member of an enum is slow in CPython 3.11
 
@@ -100,10 +101,11 @@ class PendingRequest(Question, Waiter):
     node_closed = False  # the caller's own
     excluded: Collection[GroupMember] = ()  # the members that the caller does not want asked
     invitation: Invitation | None = None  # lets a removal revoke it while it is unanswered
-    job: WaitingJob | None = None  # set once it has waited for a free member
+    job: Job | None = None  # set once it has waited for a free member
     was_withdrawn = False  # no member has got it, because none became free
     message: Outgoing
     requests: Requests
+    refused_by: set[GroupMember] = set()  # noqa: RUF012  (for `jobs/`, which pushes no request)
 
     def note_answer(self, outcome: Outcome) -> bool:
         self.outcome = outcome
@@ -122,13 +124,11 @@ class PendingRequest(Question, Waiter):
     def waits_while_hidden(self) -> bool:
         return self.requests.is_paused(self.owner)
 
-    def on_busy(self, rank: Rank) -> None:
-        self.requests.wait_again(self, rank)
+    def on_member_free(self, member: GroupMember, since: float) -> None:
+        self.requests.send_waiting(self, member, since)
 
-    def send_to(self, member: GroupMember, job: WaitingJob, *, ignores_prefetch: bool) -> None:
-        self.requests.send_waiting(self, member, job.since, ignores_prefetch=ignores_prefetch)
-
-    def on_withdrawn(self, outcome: Outcome) -> None:
+    def on_settled(self, outcome: Outcome, node_id: NodeId) -> None:
+        del node_id
         self.requests.on_withdrawn(self, outcome)
 
 
@@ -208,6 +208,8 @@ class Order(Protocol):
 
     perform: Callable[[], object]  # performs the engine's pending effects
 
+    def advance_jobs(self) -> None: ...
+
     def queue_preceding(self, message: Outgoing) -> None: ...
 
     def queue_preceding_for(self, node_id: NodeId, scope: str) -> None: ...
@@ -223,7 +225,7 @@ class Requests:
         admission: Admission,
         *,
         questions: Questions,
-        waiting: WaitingJobs,
+        jobs: Jobs,
         driver: Driver,
         order: Order,
     ) -> None:
@@ -232,8 +234,7 @@ class Requests:
         self._sender = sender
         self._admission = admission
         self._questions = questions
-        self._waiting = waiting
-        self._workers = waiting.offers.workers
+        self._jobs = jobs
         self._driver = driver
         self._order = order
         self.is_paused = engine.cluster.is_paused
@@ -268,17 +269,25 @@ class Requests:
         if message.owner is not None:  # it is addressed to one client, and not to a channel
             self._send_to_client(pending, message.owner, NO_GROUP, within_ms, timeout_s)
             return None
-        if self._waiting.first_worker(message, NO_GROUP, excluded):
-            self._wait_for_offer(pending, timeout_s)
-            return None
         router = self._scopes[message.scope].router
         channel = message.channel
+        route = router.routes.get(channel) or router.route(channel)
+        may_wait = route.has_prefetch is not False and message.key is None  # usually saves a call
+        if (
+            may_wait
+            and router.has_prefetch(channel)
+            and {*router.responders(channel)} - {*excluded}
+        ):
+            self._wait_for_member(pending, timeout_s)
+            return None
         unreachable = 0
         full_error = None
         overdue = self._overdue
         # A shortcut: while no member is overdue, looking up a load runs no Python code.
+        load_of: Callable[[GroupMember], int | None]
         load_of = overdue.load_of if overdue.backoffs else self._load_of
-        # With `NO_GROUP`, all members of the channel are eligible, whatever their queue groups.
+        if route.local_workers:
+            load_of = partial(self._load_beside_local_workers, route.local_workers)
         for member in router.eligible_members(channel, NO_GROUP, message.key, excluded, load_of):
             _, owner = member
             if not self._can_ask(owner):
@@ -299,35 +308,36 @@ class Requests:
             raise full_error
         return unreachable
 
-    def _wait_for_offer(self, pending: PendingRequest, timeout_s: float) -> None:
-        pending.number = self._questions.next_number()
-        pending.deadline = self._sender.clock() + timeout_s
-        if not self._waiting.add(self._waiting_job(pending, self._waiting.next_rank())):
+    def _load_beside_local_workers(self, workers: Collection[str], member: GroupMember) -> int:
+        client, owner = member
+        is_local = owner == self._engine.me and client in workers
+        desk = self._driver.desk_of(client) if is_local else None
+        is_busy = desk is not None and not desk.is_idle()
+        return self._overdue.load_of(member) + (_BUSY_LOAD if is_busy else 0)
+
+    def _wait_for_member(self, pending: PendingRequest, timeout_s: float) -> None:
+        message = pending.message
+        queue = self._jobs.table.queue(QueueName(message.scope, message.channel, NO_GROUP))
+        if queue.size_bytes > self._sender.outbox_bytes_max:
+            self._engine.counters["requests_full"] += 1
             raise QueueFullError(
                 f"the buffer of the requests that wait for a free member of "
-                f"{pending.message.channel!r} is full; nothing was sent"
+                f"{message.channel!r} is full; nothing was sent"
             )
-        self._waiting.advance()
+        pending.number = self._questions.next_number()
+        pending.deadline = self._sender.clock() + timeout_s
+        pending.job = self._jobs.submit(
+            message, NO_GROUP, caller=pending, excluded=pending.excluded
+        )
+        self._order.advance_jobs()
 
-    def wait_again(self, pending: PendingRequest, rank: Rank) -> None:
-        """Let a request wait that a busy member has refused."""
-        self._unload(pending.member)
-        self._waiting.put_back(self._waiting_job(pending, rank))
-
-    def _waiting_job(self, pending: PendingRequest, rank: Rank) -> WaitingJob:
-        if pending.job is None:
-            excluded = frozenset(pending.excluded)
-            pending.job = WaitingJob(pending.message, NO_GROUP, rank, excluded, caller=pending)
-        return pending.job
-
-    def send_waiting(
-        self, pending: PendingRequest, member: GroupMember, since: float, *, ignores_prefetch: bool
-    ) -> None:
+    def send_waiting(self, pending: PendingRequest, member: GroupMember, since: float) -> None:
         """The receiver subtracts the age from the timeout, so that counts from the call too."""
+        pending.job = None
         within_ms = _within_ms(pending.deadline - since)
         left_s = pending.deadline - self._sender.clock()
         try:
-            self._send(pending, member, NO_GROUP, within_ms, left_s, since, ignores_prefetch)
+            self._send(pending, member, NO_GROUP, within_ms, left_s, since)
         except QueueFullError:
             pending.outcome = Outcome.REFUSED_LAGGING
             self._driver.wake(pending)
@@ -342,7 +352,7 @@ class Requests:
         """End a request whose caller has stopped waiting. Take it back if it is unsent."""
         self._questions.give_up(pending)
         if pending.job is not None and not pending.ready:
-            self._waiting.withdraw(pending.job)
+            self._jobs.table.withdraw(pending.job)
 
     def invite(
         self, pending: PendingRequest, to: Outgoing, group: str, value: int, timeout_s: float
@@ -374,7 +384,7 @@ class Requests:
             pending.outcome = Outcome.REFUSED_NO_LINK
             pending.ready = True
 
-    def _send(  # noqa: PLR0917
+    def _send(
         self,
         pending: PendingRequest,
         member: GroupMember,
@@ -382,9 +392,8 @@ class Requests:
         value: int,
         timeout_s: float,
         since: float | None = None,
-        ignores_prefetch: bool = False,
     ) -> None:
-        """Send to one member. The last two arguments are for a request that has waited."""
+        """Send to one member. `since` is for a request that has waited."""
         engine = self._engine
         questions = self._questions
         message = pending.message
@@ -394,20 +403,15 @@ class Requests:
         pending.member = member
         if pending.kind == REQUEST:
             engine.counters["requests"] += 1
-            if message.channel and (message.owner is not None or message.key is not None):
-                # No other member can take it. Without a channel, its envelope shows that already.
-                ignores_prefetch = True
         number = questions.next_number()
         pending.sent_at = self._sender.clock()
         deadline = pending.sent_at + timeout_s
-        envelope = message.envelope(pending.kind, client, group, None, ignores_prefetch)
+        envelope = message.envelope(pending.kind, client, group)
         row = envelope, message.payload, message.headers, number, value
         self._load[member] = self._load.get(member, 0) + 1
         if owner == engine.me:  # a local client: offer it the request, and answer at once
             questions.track(pending, number, deadline)
             clients = engine.router(message.scope).clients_for(envelope)
-            if self._workers and self._is_refused_here(row, clients):
-                return
             age_ms = 0 if since is None else int(1000 * (pending.sent_at - since))
             took, full = self._driver.offer_request(owner, row, clients, age_ms)
             questions.on_answer(owner, number, outcome_of(took, full), clients=0)
@@ -419,16 +423,6 @@ class Requests:
             engine.counters["requests_full"] += 1
             self._driver.report(Report("requests_full", owner))
             raise
-
-    def _is_refused_here(self, row: Row, clients: tuple[str, ...]) -> bool:
-        """Return whether the local client has a prefetch and is busy. If so, the request waits."""
-        me = self._engine.me
-        to, payload, _, number, _ = row
-        if self._waiting.offers.own_takers(to, clients, len(payload)) is not None:
-            return False
-        self._waiting.on_busy(PoolName(to.scope, to.channel, NO_GROUP), (to.client, me))
-        self._questions.on_busy(me, number, self._waiting.next_rank())
-        return True
 
     def _can_ask(self, owner: NodeId) -> bool:
         """Return whether a node is linked, is paused, or is expected to reconnect."""

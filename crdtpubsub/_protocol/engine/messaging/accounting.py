@@ -36,13 +36,14 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Collection, Iterator, Sequence
 from math import inf
-from typing import Final
+from typing import Final, get_args
 
 from crdtpubsub._protocol.wire.limits import SENT_CS_MAX
 from crdtpubsub._protocol.wire.messages import (
     GAP_STEP,
     RESENT,
     RETAINED,
+    AboutJobs,
     Age,
     Batch,
     FrameAck,
@@ -358,11 +359,14 @@ class Inbound:
         return False, gap
 
 
+_NUMBERED_RECORDS: Final = frozenset((Removal, *get_args(AboutJobs)))
+
+
 def numbered(record: Record) -> int:
-    """Return how many publications a record counts as. A removal keeps its place among them too."""
+    """Return how many publications a record counts as. Some others keep their place among them."""
     if type(record) is Batch:
         return len(record.payloads)
-    return 1 if type(record) is Removal else 0
+    return 1 if type(record) in _NUMBERED_RECORDS else 0
 
 
 def _without_first(records: Sequence[Record], skip: float) -> tuple[list[Record], int]:

@@ -13,34 +13,35 @@ from collections.abc import Sequence
 from itertools import compress
 from operator import is_not
 
-from crdtpubsub._protocol.engine.effects import Deliver, Invited, Segment
+from crdtpubsub._protocol.engine.effects import Deliver, Invited, JobNews, Segment
 from crdtpubsub._protocol.engine.messaging.invitations import Invitations
 from crdtpubsub._protocol.engine.replication.replication import Replication
 from crdtpubsub._protocol.engine.replication.writer import LocalWriter
 from crdtpubsub._protocol.wire.messages import (
     ANSWER,
-    DEMAND,
     DISCARD,
     INVITE,
+    JOB,
     JOIN_INVISIBLE,
     JOIN_WITH_META,
     MESSAGE,
-    OFFER,
     RENEW,
     REPLY,
     REVOKE,
+    AboutJobs,
     Batch,
     Deltas,
     Envelope,
+    Loans,
 )
 from crdtpubsub.names import NodeId
 
 _NOBODY: tuple[str, ...] = ()
 _PUBLISHED = (MESSAGE, REPLY)
 """These kinds count as publications. All others but `_UNCOUNTED` count as confirmed messages."""
-_UNCOUNTED = (ANSWER, DEMAND, OFFER)
-_FOR_NO_CLIENT = frozenset({REPLY, DISCARD, ANSWER, DEMAND, OFFER})
-"""These kinds go to the caller that waits for them, or to the node itself."""
+_UNCOUNTED = (ANSWER, JOB)
+_FOR_NO_CLIENT = frozenset({REPLY, DISCARD, ANSWER})
+"""These kinds go to the caller that waits for them."""
 
 
 class Arrivals:
@@ -58,6 +59,24 @@ class Arrivals:
     def on_removal(self) -> None:
         """A removal has a number too."""
         self.next_number += 1
+
+    def on_job_record(self, record: AboutJobs, sender: NodeId, now: float, *, late: bool) -> None:
+        """A `late` record is dropped, and is resent in order with the messages."""
+        self.next_number += 1
+        if late:
+            return
+        is_member = False
+        if isinstance(record, Loans) and (state := self._scopes.get(record.queue.scope)):
+            if record.after:
+                self._replication.gossip_in(
+                    Deltas(state.scope, record.after), sender, now, gap_free=False
+                )
+            is_member = state.members.is_member(
+                state.members.me, record.queue.channel, record.client
+            )
+        age = self._cluster.inbound.ages.get(sender)
+        age_ms = self.unread_ms + (0 if age is None else age.waited_ms)
+        self._cluster.out.append(JobNews(sender, record, age_ms, is_member))
 
     def receive(self, batch: Batch, sender: NodeId, now: float, *, late: bool) -> None:
         """Merge the membership changes that a batch carries, and then emit its effect.
@@ -119,7 +138,7 @@ class Arrivals:
                         # learn of a refusal, and so would not send these to another member.
                         departed = state.departed.clients_for(envelope, sender)
                         clients = tuple(dict.fromkeys(clients + departed))
-                if not clients:
+                if not clients and kind != JOB:
                     counters["publications_nobody"] += end - start
             if kind not in _PUBLISHED:
                 publications -= end - start

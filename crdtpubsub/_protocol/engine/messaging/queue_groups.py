@@ -1,12 +1,8 @@
-"""Round-robin selection for queue groups and requests.
-
-The publisher picks one member among all nodes. If that member is gone, its owner delivers to
-another local member of the group.
-"""
+"""Round-robin selection among the members that can answer a request."""
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
+from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
 from operator import itemgetter
@@ -81,18 +77,7 @@ class RoundRobin:
         for _, _, member in worse:
             yield member
 
-    def next(self, channel: str, group: str, members: Sequence[GroupMember]) -> GroupMember:
-        """Return the member whose turn it is, whatever its grade; without a position, the first."""
-        last = self._last.get((channel, group), members[-1])
-        return members[bisect_right(members, last) % len(members)]
-
     def advance_past(self, channel: str, group: str, member: GroupMember) -> None:
         if len(self._last) >= self.TURNS_MAX and (channel, group) not in self._last:
             self._last.clear()
         self._last[channel, group] = member
-
-
-def rotated(local: tuple[str, ...], client: str) -> tuple[str, ...]:
-    """Rotate the sorted local members of a group to start at `client` or its successor."""
-    at = bisect_left(local, client)
-    return (*local[at:], *local[:at])

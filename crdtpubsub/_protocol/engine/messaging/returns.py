@@ -1,15 +1,12 @@
-"""The receiver's side of returns: the jobs and direct messages that no client has taken.
+"""The receiver's side of returns: the direct messages that no client has taken.
 
 The rule: an acknowledgement never overtakes a return, because it carries the return. Only the
 numbers of the messages travel back. Their publisher still has the messages, since it keeps each
 one until its acknowledgement:
 
-    publisher   BATCH(messages 7, 8)             the worker of 8 has closed
+    publisher   BATCH(messages 7, 8)             the client of 8 has closed
     receiver    FRAME_ACK(frame 3; returns 8)    so does each FRAME_ACK, until that is confirmed
-    publisher   RETURNS_ACK(9)                   it has moved job 8, or has reported it as lost
-
-A job or request is also returned if its workers have a prefetch, and are *busy*. It then waits at
-its publisher: see `_protocol/delivery/prefetch/`.
+    publisher   RETURNS_ACK(9)                   it has reported message 8 as lost
 
 Where the publisher cannot do that, this node logs the loss.
 `_protocol/delivery/routing/returned.py` is the publisher's side.
@@ -26,7 +23,6 @@ from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.wire.limits import RETURNS_BYTES_MAX
 from crdtpubsub._protocol.wire.messages import (
     MESSAGE,
-    REQUEST,
     Envelope,
     Returns,
 )
@@ -38,23 +34,15 @@ SPAN_MAX: Final = 8 * RETURNS_BYTES_MAX
 
 
 def is_returnable(to: Envelope) -> bool:
-    """Return whether this is a job or a `send` without `confirm=`, whose loss must be reported.
+    """Return whether this is an unconfirmed message for one client, whose loss must be reported.
 
     Django sends to consumers that have just disconnected as a matter of course.
     """
-    if to.kind != MESSAGE or not to.client:
-        return False
-    return bool(to.group) or not DJANGO_CONSUMER.search(to.client)
-
-
-def obeys_prefetch(to: Envelope) -> bool:
-    """Return whether a busy worker refuses this: a job without a key, or a request to a channel."""
-    is_job_or_request = bool(to.group) or (to.kind == REQUEST and bool(to.channel))
-    return is_job_or_request and to.key is None and not to.ignores_prefetch
+    return to.kind == MESSAGE and bool(to.client) and not DJANGO_CONSUMER.search(to.client)
 
 
 def describe_receiver(to: Envelope, owner: NodeId) -> str:
-    """Name the channel of a job, or else the address of a direct message, for a warning."""
+    """Name the channel of a direct message, or else its address, for a warning."""
     if to.channel:
         return f"channel {to.channel!r}"
     return f"client {to.client!r} on node {owner[:8]}"
@@ -62,7 +50,6 @@ def describe_receiver(to: Envelope, owner: NodeId) -> str:
 
 class _Unconfirmed(Struct):
     numbers: Bitmap
-    busy: Bitmap  # those of `numbers` whose workers were only busy
     last: Envelope  # a warning names its receiver
 
 
@@ -96,25 +83,14 @@ class PendingReturns:
         """Record messages that no client has taken; return whether they will be returned."""
         if not is_returnable(to):
             return False
-        if not self.has_room(publisher, first, count):
+        if (pending := self.by_publisher.get(publisher)) is None:
+            pending = self.by_publisher[publisher] = _Unconfirmed(Bitmap(first), to)
+        elif not 0 <= first - pending.numbers.first <= SPAN_MAX - count:
             self._report(to, count)
             return False
-        self._record(publisher, to, first, count)
-        return True
-
-    def add_busy(self, publisher: NodeId, to: Envelope, first: int, count: int) -> None:
-        self._record(publisher, to, first, count).busy.add(first, count)
-
-    def has_room(self, publisher: NodeId, first: int, count: int) -> bool:
-        pending = self.by_publisher.get(publisher)
-        return pending is None or 0 <= first - pending.numbers.first <= SPAN_MAX - count
-
-    def _record(self, publisher: NodeId, to: Envelope, first: int, count: int) -> _Unconfirmed:
-        if (pending := self.by_publisher.get(publisher)) is None:
-            pending = self.by_publisher[publisher] = _Unconfirmed(Bitmap(first), Bitmap(first), to)
         pending.numbers.add(first, count)
         pending.last = to
-        return pending
+        return True
 
     def to(self, publisher: NodeId) -> Returns | None:
         """Return what the next acknowledgement for this publisher must carry."""
@@ -127,13 +103,11 @@ class PendingReturns:
             first=numbers.first,
             bitmap=numbers.to_bytes(),
             closed_at=self._cluster.inbound.next_number(publisher) if is_closed else None,
-            busy=b"" if pending is None else pending.busy.to_bytes(),
         )
 
     def on_confirmed(self, publisher: NodeId, below: int) -> None:
         if (pending := self.by_publisher.get(publisher)) is not None:
             pending.numbers.discard_below(below)
-            pending.busy.start_at(pending.numbers.first)
             if not pending.numbers:
                 del self.by_publisher[publisher]
 

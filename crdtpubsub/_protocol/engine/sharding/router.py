@@ -64,7 +64,7 @@ class ShardedRouter(Router):
             return
         for mark in marks:
             for channel in self._channels_of_mark.pop(mark, ()):
-                self.routes.pop(channel, None)
+                self._drop(channel)
 
     def drop_routes(self) -> None:
         super().drop_routes()

@@ -1,0 +1,46 @@
+"""Keeps each job until a worker has finished it.
+
+A *job* is a message for one *worker*, a member of a queue group. Three nodes may have it:
+
+    its owner      answers for it: first the publisher's node, and later one that has *adopted* it
+    its borrower   the node of the worker to which the owner has *lent* it; this may be the owner
+    its keeper     has a *backup*, while no borrower on another node has the job
+
+The rule: an owner forgets a job only when it is finished, given up, or adopted by another node.
+
+The states of a job at its owner:
+
+    state     what happens                                  next state
+    new       nothing waits, and a worker has no prefetch   lent
+              otherwise                                     waiting
+    waiting   a worker grants credit                        lent
+              its caller stops waiting, or it expires       forgotten
+              its group has no worker for too long          given up
+    lent      its worker finishes it                        forgotten
+              it is refused, or recalled while unread       waiting, or lent to an idle worker
+              its run is stopped                            waiting, and redelivered
+              its run fails, or its borrower is lost        the same; the second time delayed, and
+                                                            the third time given up
+    delayed   `RETRY_DELAY_S` pass                          waiting, for an idle worker alone
+
+When an owner closes, it asks the borrowers and the keeper to adopt its jobs. If it is lost, they do
+so unasked. Two nodes may then own one job, so a borrower merges the loans by the job's id.
+
+The parts, each of which imports only those below it:
+
+    service     `Jobs`, the entry for records, timers and changes of peers
+    limit       lets publishers wait while the jobs take too much memory
+    hand_over   the owner: has its jobs adopted before it closes
+    keeper      keeps the backups of other owners, and adopts jobs
+    backups     the owner: gives each job a second node
+    lender      the owner: lends new and waiting jobs, and handles the reports
+    balance     the owner: recalls unread jobs for other workers
+    borrower    puts loans into the queues of clients, reports on them, and grants credit
+    table       the owner's jobs, and their changes of state
+    queue       the owner's view of one queue group in one channel
+    post        sends the records, and tracks which of them a node has confirmed
+    job         one job
+
+The records are in `_protocol/wire/messages.py`. They are numbered like messages, so they arrive in
+order with those, also across a broken link. If one is dropped, both nodes repeat their state.
+"""

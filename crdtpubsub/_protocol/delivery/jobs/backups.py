@@ -1,0 +1,138 @@
+"""Gives each job a second node. A borrower on another node is one; otherwise a *keeper* gets a copy.
+
+The backups of a queue go to one keeper, so that they keep their order if it adopts them. Unlike
+lending, this ignores keys and prefetch. A backup is dropped when its job ends, or once a borrower
+has confirmed its loan.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from math import inf
+from typing import Final
+
+from crdtpubsub._protocol.delivery.jobs.job import JOB_BYTES, Job, in_records
+from crdtpubsub._protocol.delivery.jobs.post import Partner, Post
+from crdtpubsub._protocol.delivery.jobs.queue import JobQueue
+from crdtpubsub._protocol.delivery.jobs.table import BACKUP_AFTER_S, JobTable
+from crdtpubsub._protocol.engine.engine import Engine
+from crdtpubsub._protocol.wire.messages import Backups, Synced
+from crdtpubsub.names import NodeId
+
+WINDOW_BYTES: Final = 4 * 1024 * 1024
+"""The most backups that are on their way to a node, so that they do not fill its send buffer."""
+
+REFUSAL_S: Final = 10.0
+"""A node that has refused backups gets none for this long."""
+RETRY_S: Final = 1.0
+
+
+class BackupSender:
+    def __init__(self, engine: Engine, post: Post, table: JobTable) -> None:
+        self._engine = engine
+        self._post = post
+        self._table = table
+
+    def send(self, until: float = -inf) -> None:
+        """Send the backups that are due. Have the loans of jobs up to `until` confirmed too."""
+        table = self._table
+        post = self._post
+        table.backups_due_at = inf
+        for queue in [*table.to_protect]:
+            if queue.unprotected and (keeper := self.keeper_of(queue)) is not None:
+                self._send_to(keeper, queue)
+            if queue.unprotected:
+                table.schedule_backups(RETRY_S)
+            else:
+                del table.to_protect[queue]
+        for partner in post.partners.values():
+            is_due = partner.needs_sync or _is_by(partner.shipment.oldest_since, until)
+            if is_due and not partner.unconfirmed and partner.node != post.me:
+                post.sync(partner)
+
+    def can_keep(self, node_id: NodeId, scope: str) -> bool:
+        peer = self._engine.cluster.peers.get(node_id)
+        if peer is None or not (peer.up and peer.linked) or scope not in peer.info.scopes:
+            return False
+        partner = self._post.partners.get(node_id)
+        if partner is None:
+            return True
+        has_refused = partner.is_closing or self._post.clock() < partner.refuses_until
+        return not has_refused and not self._post.is_silent(partner)
+
+    def keeper_of(self, queue: JobQueue) -> Partner | None:
+        """Prefer a node with a worker, and then the oldest peer: a short script would pass them on."""
+        scope = queue.name.scope
+        if queue.keeper is None or not self.can_keep(queue.keeper.node, scope):
+            workers = [worker.node for worker in self._table.queue(queue.name).listed]
+            nodes = [*workers, *self._engine.cluster.peers]
+            node_id = next((x for x in nodes if self.can_keep(x, scope)), None)
+            queue.keeper = None if node_id is None else self._post.partner(node_id)
+        return queue.keeper
+
+    def _send_to(self, keeper: Partner, queue: JobQueue) -> None:
+        shipment = keeper.shipment
+        room_bytes = WINDOW_BYTES - sum([x.backup_bytes for x in (shipment, *keeper.unconfirmed)])
+        jobs: list[Job] = []
+        while queue.unprotected and room_bytes > 0:
+            job = next(iter(queue.unprotected.values()))
+            self._table.set_keeper(job, keeper)
+            jobs.append(job)
+            room_bytes -= job.size_bytes + JOB_BYTES
+            shipment.backup_bytes += job.size_bytes + JOB_BYTES
+            shipment.oldest_since = min(shipment.oldest_since, job.since)
+        now = self._post.clock()
+        for records in in_records(jobs, now):
+            self._post.send(keeper.node, Backups(queue.name, records), now)
+        self._engine.counters["jobs_backed_up"] += len(jobs)
+
+    def on_synced(self, partner: Partner, synced: Synced) -> None:
+        table = self._table
+        while partner.unconfirmed and partner.unconfirmed[0].id <= synced.id:
+            for job in partner.unconfirmed.popleft().with_keeper:
+                if job.worker is not None and job.worker.partner is partner:
+                    table.set_keeper(job, None)
+        partner.on_answered(self._post.clock())
+        if synced.refused:
+            self.on_refused(partner, [*filter(None, map(partner.backups.get, synced.refused))])
+        if table.to_protect or partner.needs_sync:
+            has_full_window = any(x.keeper is partner and x.unprotected for x in table.to_protect)
+            table.schedule_backups(0.0 if has_full_window else BACKUP_AFTER_S)
+
+    def on_refused(self, partner: Partner, jobs: list[Job]) -> None:
+        partner.refuses_until = self._post.clock() + REFUSAL_S
+        self.replace(jobs)
+
+    def replace(self, jobs: list[Job]) -> None:
+        """Find another keeper for these jobs."""
+        for job in jobs:
+            self._table.set_keeper(job, None)
+            self._table.protect(job)
+
+    def awaited(self, until: float) -> list[NodeId]:
+        """Return the nodes that have yet to confirm a job which was published until then."""
+        partners = self._post.partners.values()
+        nodes = [x.node for x in partners if _is_by(x.oldest_unconfirmed, until)]
+        for queue in self._table.to_protect:
+            is_covered = any(job.since <= until for job in queue.unprotected.values())
+            if is_covered and (keeper := self.keeper_of(queue)) is not None:
+                nodes.append(keeper.node)
+        return nodes
+
+    def count_unconfirmed(self, until: float) -> Counter[NodeId]:
+        """Count the jobs that each of those nodes may lack."""
+        awaited = {*self.awaited(until)}
+        counts = Counter[NodeId]()
+        for job in self._table.jobs.values() if awaited else ():
+            worker = job.worker
+            lent_to = None if worker is None or worker.node == self._post.me else worker.partner
+            holder = job.keeper or lent_to or self._table.queues[job.queue].keeper
+            if holder is not None and holder.node in awaited and job.since <= until:
+                is_confirmed = (job.keeper or lent_to) and job.since < holder.oldest_unconfirmed
+                counts[holder.node] += not is_confirmed
+        return +counts
+
+
+def _is_by(since: float, until: float) -> bool:
+    """`since` is infinite if there is no such job."""
+    return since <= until and since < inf

@@ -1,0 +1,105 @@
+"""Moves unread jobs to the workers that can start them sooner. The owner *recalls* them:
+
+1. For an idle worker: the older half from the worker that is behind with the oldest unread job.
+2. For a worker that has finished a much newer job: that oldest job alone, which then goes first in
+   its queue. With more than one, busy workers would pass their backlog around.
+3. From a worker that has left: all, once another worker can take them.
+
+The first two skip the jobs with a key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from math import ceil, inf
+from typing import Final
+
+from crdtpubsub._protocol.delivery.jobs.job import Job
+from crdtpubsub._protocol.delivery.jobs.post import Post
+from crdtpubsub._protocol.delivery.jobs.queue import JobQueue, Worker
+from crdtpubsub._protocol.wire.messages import Recall
+
+OVERTAKEN_S: Final = 0.25
+"""How much newer a finished job must be for the second rule."""
+COMPARE_PAUSE_S: Final = 1e-4
+"""That rule visits all workers that are behind, so its next check waits this long for each."""
+SPARED_S: Final = 1.0
+"""A worker whose unread jobs all have keys is not searched again for this long."""
+
+
+class Balance:
+    def __init__(self, post: Post) -> None:
+        self._post = post
+
+    def has_surplus(self, queue: JobQueue) -> bool:
+        return any(self._sources(queue))
+
+    def _sources(self, queue: JobQueue) -> Iterator[Worker]:
+        now = self._post.clock()
+        for worker in queue.behind:
+            can_answer = self._post.is_linked(worker.node) and not worker.is_recalled
+            if (
+                can_answer
+                and now >= worker.spared_until
+                and len(worker.loans) > len(worker.started)
+            ):
+                yield worker
+
+    def _oldest_for(self, taker: Worker) -> tuple[Worker, Job] | None:
+        oldest: tuple[Worker, Job] | None = None
+        for source in self._sources(taker.queue):
+            if source is taker:
+                continue
+            job = next(_movable(source, taker), None)
+            if job is None:
+                source.spared_until = self._post.clock() + SPARED_S
+            elif oldest is None or job.since < oldest[1].since:
+                oldest = source, job
+        return oldest
+
+    def recall_for_idle(self, taker: Worker, jobs_max: int, bytes_max: int) -> Worker | None:
+        """Return the worker from which jobs are recalled, if there is one."""
+        if (oldest := self._oldest_for(taker)) is None:
+            return None
+        source, _ = oldest
+        half = ceil((len(source.loans) - len(source.started)) / 2)
+        jobs: list[Job] = []
+        for job in islice(_movable(source, taker), min(half, jobs_max)):
+            bytes_max -= job.size_bytes
+            if jobs and bytes_max < 0:
+                break
+            jobs.append(job)
+        self.recall(source, jobs, taker)
+        return source
+
+    def recall_overtaken(self, taker: Worker, finished_since: float) -> None:
+        queue = taker.queue
+        now = self._post.clock()
+        if now < queue.compare_at or not taker.seq:
+            return
+        queue.compare_at = now + COMPARE_PAUSE_S * len(queue.behind)
+        if (oldest := self._oldest_for(taker)) is not None:
+            source, job = oldest
+            if job.since < finished_since - OVERTAKEN_S:
+                self.recall(source, [job], taker)
+
+    def recall_from_departed(self, queue: JobQueue) -> None:
+        if queue.served_since == inf:
+            return
+        for worker in [x for x in queue.departed if self._post.is_linked(x.node)]:
+            queue.departed.remove(worker)
+            self.recall(worker, worker.loans.values(), taker=None)
+
+    def recall(self, source: Worker, jobs: Iterable[Job], taker: Worker | None) -> None:
+        source.is_recalled = True
+        source.recalled_for = taker
+        ids = tuple([job.id for job in jobs])
+        self._post.send(source.node, Recall(source.queue.name, source.client, ids))
+
+
+def _movable(source: Worker, taker: Worker) -> Iterator[Job]:
+    for job in source.loans.values():
+        is_bound = job.key_digest or taker.member in job.excluded or job is source.trial
+        if not is_bound and job.id not in source.started:
+            yield job

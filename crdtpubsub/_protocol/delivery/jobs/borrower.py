@@ -1,0 +1,495 @@
+"""The node of a worker: queues its loans, reports what becomes of them, and grants credit.
+
+The rule: nothing evicts a job. A loan that finds no room is *refused*, and so are the later ones of
+that owner until it has learned of that. So it knows exactly which came back, and keeps their order.
+
+An owner with waiting jobs sends a `Demand`. The demands for a worker are served in turn:
+
+    owner      Demand(3 jobs)
+    borrower   Credit(1 job)             once the worker has room, or waits within its prefetch
+    owner      Loans, Demand(2 jobs)     this ends the credit, whose room was reserved until then
+
+A reader notes a finished job without the lock, and reports such jobs itself every `REPORT_S`. A
+timer, the *look*, reports the rest, the jobs that run for long, and the workers that are *behind*.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Container, Iterable, Sequence
+from math import inf
+from typing import Any, Final
+
+from crdtpubsub._protocol.delivery.jobs.job import Ending, Job
+from crdtpubsub._protocol.delivery.jobs.post import Post
+from crdtpubsub._protocol.engine.engine import Engine
+from crdtpubsub._protocol.wire.messages import Credit, Demand, LoanReport, QueueName, Recall
+from crdtpubsub.names import NodeId
+
+REPORT_S: Final = 0.002
+LOOK_S: Final = 0.01
+BEHIND_LOOKS: Final = 4
+"""A worker is behind if, at its present pace, its unread jobs need more than this many looks."""
+
+CREDIT_S: Final = 1.0
+"""How long a credit reserves room, plus round trips. Jobs that come later are still accepted."""
+CREDIT_BYTES_MAX: Final = 4 * 1024 * 1024
+
+FINISHED_MAX: Final = 32_768
+"""This many ids of finished jobs are remembered, and at times twice as many."""
+
+
+class Desk:
+    """A local client that gets jobs. The drivers implement the abstract methods."""
+
+    def __init__(self, client: str) -> None:
+        self.client = client
+        self.running: dict[int, Any] = {}  # the jobs that readers have taken; they write it
+        # After it takes or finishes a job, a reader calls `Borrower.on_read` unless a look is due
+        # for this desk, and `report_at` has yet to come.
+        self.is_watched = False
+        self.report_at = -inf
+        # A reader that begins to wait also calls it while one of these two has a demand.
+        self.demands: OrderedDict[Account, Demand] = OrderedDict()
+        self.idle_demands: OrderedDict[Account, Demand] = OrderedDict()
+        self.credits: dict[Account, tuple[int, float]] = {}  # the reserved room, and its end
+        self.reported: set[int] = set()  # the running jobs that were reported as started
+        self.progress = 0  # jobs finished since the last look
+
+    @abstractmethod
+    def put(self, jobs: Sequence[Job], *, goes_first: bool) -> int:
+        """Queue as many of these jobs as fit, in order, and return their number."""
+
+    @abstractmethod
+    def take_back(self, ids: Collection[int]) -> list[int]:
+        """Remove those of these jobs that are unread, and return their ids."""
+
+    @abstractmethod
+    def room(self, size_bytes: int) -> tuple[int, int]:
+        """Return how many jobs and bytes to ask for, if the first job has this size."""
+
+    @abstractmethod
+    def is_idle(self) -> bool:
+        """Return whether a reader would start a further job at once."""
+
+
+class Account:
+    """The loans of one owner and queue to one client."""
+
+    def __init__(self, owner: NodeId, queue: QueueName, client: str, desk: Desk | None) -> None:
+        self.owner = owner
+        self.queue = queue
+        self.client = client
+        self.desk = desk  # None if the client was closed already
+        self.jobs: dict[int, Job] = {}
+        self.finished: list[int] = []  # not reported yet
+        self.progress = 0  # jobs finished since the last look
+        self.is_behind = False
+        self.is_refusing = False
+
+
+class Borrower:
+    def __init__(self, engine: Engine, post: Post, desk_of: Callable[[str], Desk | None]) -> None:
+        self.finished: list[int] = []  # readers append to it without the lock
+        self.on_returned: Callable[[NodeId, list[Job]], object] = lambda _owner, _jobs: None
+        """Gets the jobs that go back to another node, which this one keeps until that has them."""
+        self.on_owner_found: Callable[[int], object] = lambda _job_id: None
+        """Called if another node lends a job that this node has lent to its own worker."""
+        self._engine = engine
+        self._post = post
+        self._desk_of = desk_of
+        self._accounts: dict[tuple[NodeId, QueueName, str], Account] = {}
+        self._loans: dict[int, tuple[Account, ...]] = {}  # rarely with several owners
+        self._recently_finished: set[int] = set()
+        self._earlier_finished: set[int] = set()
+        self._to_report: dict[Account, None] = {}
+        self._watched_accounts: dict[Account, None] = {}
+        self._watched_desks: dict[Desk, None] = {}
+        self._look_at = inf
+        self._with_credits: dict[Desk, None] = {}
+        self._lapse_at = inf
+
+    def _account(self, owner: NodeId, queue: QueueName, client: str) -> Account:
+        desk = self._desk_of(client)
+        old = self._accounts.get((owner, queue, client))
+        if old is not None and (old.desk is desk or desk is None):
+            return old
+        self._post.partner(owner)
+        account = self._accounts[owner, queue, client] = Account(owner, queue, client, desk)
+        account.is_refusing = old is not None and old.is_refusing  # a new client has reused the id
+        return account
+
+    def _prune(self, account: Account) -> None:
+        desk = account.desk
+        key = account.owner, account.queue, account.client
+        if account.jobs or account.is_refusing or self._accounts.get(key) is not account:
+            return
+        tables = () if desk is None else (desk.demands, desk.idle_demands, desk.credits)
+        if not any(account in table for table in tables):
+            del self._accounts[key]
+
+    # ---------------------------------------------------------------- loans
+
+    def accept(
+        self,
+        owner: NodeId,
+        queue: QueueName,
+        client: str,
+        jobs: Sequence[Job],
+        *,
+        is_member: bool = True,
+        wants_answer: bool = False,
+        goes_first: bool = False,
+    ) -> LoanReport | None:
+        """Queue loans for a client. If this node owns them, return a refusal instead of sending it."""
+        account = self._account(owner, queue, client)
+        if account.is_refusing:
+            return None
+        ids = [job.id for job in jobs]
+        known = self._loans.keys(), self._recently_finished, self._earlier_finished
+        new_jobs = jobs
+        if not all(table.isdisjoint(ids) for table in known):
+            new_jobs = [job for job in jobs if not self._merge(account, job)]
+        desk = self._desk_of(client) if is_member and not self._post.is_closing else None
+        count = desk.put(new_jobs, goes_first=goes_first) if desk and new_jobs else 0
+        taken = {job.id: job for job in new_jobs[:count]}
+        account.jobs.update(taken)
+        self._loans.update(dict.fromkeys(taken, (account,)))
+        self._engine.counters["jobs_received"] += count
+        self._watched_accounts[account] = None
+        self.watch(account.desk)
+        refused = new_jobs[count].id if count < len(new_jobs) else None
+        if owner == self._post.me:
+            return None if refused is None else _refusal(account, refused, is_gone=desk is None)
+        if refused is not None:
+            account.is_refusing = True
+        if wants_answer or refused is not None:
+            accepted = tuple(ids if refused is None else ids[: ids.index(refused)])
+            self._report(
+                account,
+                accepted=accepted if wants_answer else (),
+                refused=refused,
+                is_gone=desk is None,
+            )
+        return None
+
+    def _merge(self, account: Account, job: Job) -> bool:
+        """Return whether this node has the job already, or has finished it."""
+        accounts = self._loans.get(job.id)
+        if accounts is None:
+            if job.id not in self._recently_finished and job.id not in self._earlier_finished:
+                return False
+            account.finished.append(job.id)
+            self._to_report[account] = None
+        elif account not in accounts:
+            first = accounts[0]
+            holder = self._holder(account.owner, first)
+            holder.jobs[job.id] = job
+            self._loans[job.id] = (*[x for x in accounts if x is not holder], holder)
+            own = [x for x in accounts if x.owner == self._post.me != account.owner]
+            if own:
+                self._detach(job.id, own[0])
+                self.on_owner_found(job.id)
+        return True
+
+    def _holder(self, owner: NodeId, like: Account) -> Account:
+        """Return an account of another owner for the desk of `like`, which may be closed."""
+        account = self._account(owner, like.queue, like.client)
+        return (
+            account
+            if account.desk is like.desk
+            else Account(owner, like.queue, like.client, like.desk)
+        )
+
+    def _detach(self, job_id: int, account: Account) -> None:
+        account.jobs.pop(job_id, None)
+        self._loans[job_id] = tuple([x for x in self._loans[job_id] if x is not account])
+        self._prune(account)
+
+    def on_recall(self, owner: NodeId, recall: Recall) -> None:
+        self._collect_finished()
+        mine = [x for x in recall.ids if any(a.owner == owner for a in self._loans.get(x, ()))]
+        account = self._account(owner, recall.queue, recall.client)
+        self._give_back(self._take_back(mine), "returned")
+        started = tuple([job_id for job_id in mine if job_id in self._loans])
+        self._report(account, started=started, answers_recall=True)
+
+    def _take_back(self, ids: Iterable[int]) -> list[int]:
+        by_desk: dict[Desk, set[int]] = {}
+        for job_id in ids:
+            desk = self._loans[job_id][0].desk
+            if desk is not None and job_id not in desk.running:
+                by_desk.setdefault(desk, set()).add(job_id)
+        return [job_id for desk, unread in by_desk.items() for job_id in desk.take_back(unread)]
+
+    def end(self, ids: Iterable[int], ending: Ending) -> None:
+        """Report the jobs whose runs have failed, or were stopped."""
+        self._give_back(ids, "failed" if ending is Ending.FAILED else "stopped")
+
+    def _give_back(self, ids: Iterable[int], field: str) -> None:
+        """Remove loans, and name them in this field of a report."""
+        by_account: dict[Account, list[Job]] = {}
+        for job_id in ids:
+            for account in self._loans.pop(job_id, ()):
+                by_account.setdefault(account, []).append(account.jobs.pop(job_id))
+        for account, jobs in by_account.items():
+            returned = tuple([job.id for job in jobs])
+            assert account.desk is not None
+            account.desk.reported.difference_update(returned)
+            if account.owner != self._post.me:
+                copies = [job.copy() for job in jobs]
+                for copy in copies:
+                    copy.redelivered |= field != "returned"
+                    copy.failures += field == "failed"
+                self.on_returned(account.owner, copies)
+            account.is_behind = False  # until the next look
+            self._watched_accounts[account] = None
+            self.watch(account.desk)
+            self._report(account, **{field: returned})
+
+    def give_all_back(self) -> None:
+        """End all loans, because this node closes."""
+        self.report_finished()
+        self._give_back(self._take_back(self._loans), "returned")
+        self._give_back([*self._loans], "stopped")
+
+    # ---------------------------------------------------------------- changes of the owner
+
+    def loans_of(self, owner: NodeId) -> dict[int, QueueName]:
+        self._collect_finished()
+        return {
+            x: a.queue for x, accounts in self._loans.items() for a in accounts if a.owner == owner
+        }
+
+    def adopt(self, owner: NodeId, job_id: int) -> tuple[Job, str] | None:
+        """Make this node the owner of a loan; return it with its client, unless another owns it."""
+        account = next(x for x in self._loans[job_id] if x.owner == owner)
+        job = account.jobs[job_id]
+        self._detach(job_id, account)
+        if self._loans[job_id]:
+            return None
+        own = self._holder(self._post.me, account)
+        own.jobs[job_id] = job
+        self._loans[job_id] = (own,)
+        assert own.desk is not None
+        own.desk.reported.discard(job_id)
+        self._watched_accounts[own] = None
+        self.watch(own.desk)
+        return job.copy(), account.client
+
+    def has_loan(self, owner: NodeId, job_id: int) -> bool:
+        return any(account.owner == owner for account in self._loans.get(job_id, ()))
+
+    def finished_ids(self) -> tuple[int, ...]:
+        self._collect_finished()
+        return tuple(sorted(self._recently_finished | self._earlier_finished))
+
+    def start_over(self, owner: NodeId, lent: Container[int]) -> None:
+        """Drop an owner's demands, and the unread loans that it has since given to others."""
+        for job_id in self._take_back([x for x in self.loans_of(owner) if x not in lent]):
+            accounts = self._loans[job_id]
+            self._detach(job_id, next(x for x in accounts if x.owner == owner))
+            self._give_back([job_id], "returned")
+        self.forget_demands(owner)
+        for account in [x for x in self._accounts.values() if x.owner == owner and x.desk]:
+            assert account.desk is not None
+            account.is_behind = False
+            account.desk.reported.difference_update(account.jobs)
+            self._watched_accounts[account] = None
+            self.watch(account.desk)
+
+    def forget_demands(self, owner: NodeId) -> None:
+        for account in [x for x in self._accounts.values() if x.owner == owner]:
+            account.is_refusing = False
+            if (desk := account.desk) is not None:
+                for table in (desk.demands, desk.idle_demands, desk.credits):
+                    table.pop(account, None)
+                self._grant(desk)
+            self._prune(account)
+
+    # ---------------------------------------------------------------- reports
+
+    def on_read(self, desk: Desk) -> None:
+        """Handle a reader that has taken or finished a job, or that begins to wait."""
+        self.watch(desk)
+        desk.report_at = self._post.clock() + REPORT_S
+        self.report_finished()
+        self._grant(desk)
+
+    def watch(self, desk: Desk | None) -> None:
+        if desk is not None:
+            self._watched_desks[desk] = None
+            desk.is_watched = True
+        if self._look_at == inf:
+            self._look_at = self._post.clock() + LOOK_S
+            self._engine.set_alarm(self._look_at)
+
+    def _collect_finished(self) -> None:
+        count = len(self.finished)
+        if not count:
+            return
+        ids = self.finished[:count]
+        if len(self._recently_finished) >= FINISHED_MAX:
+            self._earlier_finished = self._recently_finished
+            self._recently_finished = set()
+        self._recently_finished.update(ids)
+        loans = self._loans
+        to_report = self._to_report
+        for job_id in ids:
+            for account in loans.pop(job_id, ()):
+                to_report[account] = None
+                account.finished.append(job_id)
+                del account.jobs[job_id]
+        del self.finished[:count]
+
+    def report_finished(self) -> None:
+        self._collect_finished()
+        for account in [*self._to_report]:
+            self._report(account)
+
+    def _report(self, account: Account, **fields: Any) -> None:
+        finished = tuple(account.finished)
+        account.progress += len(finished)
+        if account.desk is not None:
+            account.desk.progress += len(finished)
+        if not account.jobs:
+            account.is_behind = False
+        elif finished:
+            self._watched_accounts[account] = None
+        report = LoanReport(account.queue, account.client, finished, account.is_behind, **fields)
+        self._post.send(account.owner, report, since=self._post.clock())
+        account.finished.clear()
+        self._to_report.pop(account, None)
+        self._prune(account)
+
+    def tick(self, now: float) -> None:
+        if now >= self._look_at:
+            self._look()
+        if now >= self._lapse_at:
+            self._lapse_credits(now)
+        self._engine.set_alarm(min(self._look_at, self._lapse_at))
+
+    def _look(self) -> None:
+        self._look_at = inf
+        desks, self._watched_desks = self._watched_desks, {}
+        for desk in desks:
+            desk.is_watched = False  # first: a reader changes its jobs, and then checks this
+        self.report_finished()
+        for desk in desks:
+            # The running job of a fast worker would be outdated before its report arrives.
+            if desk.progress > len(desk.running):
+                self.watch(desk)
+            else:
+                self._report_started(desk)
+            desk.progress = 0
+            self._grant(desk)
+        accounts, self._watched_accounts = self._watched_accounts, {}
+        for account in accounts:
+            self._check_pace(account)
+
+    def _report_started(self, desk: Desk) -> None:
+        running = {*desk.running}
+        started: dict[Account, list[int]] = {}
+        for job_id in sorted(running - desk.reported):
+            for account in self._loans.get(job_id, ()):
+                started.setdefault(account, []).append(job_id)
+        desk.reported = running
+        for account, ids in started.items():
+            self._watched_accounts[account] = None
+            self._report(account, started=tuple(ids))
+
+    def _check_pace(self, account: Account) -> None:
+        running = () if account.desk is None else [*account.desk.running]
+        unread = len(account.jobs) - len(account.jobs.keys() & running)
+        is_behind = unread > BEHIND_LOOKS * account.progress
+        if unread and not is_behind:  # its worker may get stuck in the next job
+            self._watched_accounts[account] = None
+            self.watch(account.desk)
+        if is_behind != account.is_behind:
+            account.is_behind = is_behind
+            self._report(account)
+        account.progress = 0
+        self._prune(account)
+
+    # ---------------------------------------------------------------- credit
+
+    def on_demand(self, owner: NodeId, demand: Demand) -> None:
+        account = self._account(owner, demand.queue, demand.client)
+        if demand.ends_refusal:
+            account.is_refusing = False
+        if (desk := account.desk) is not None:
+            wanted = desk.idle_demands if demand.needs_idle else desk.demands
+            other = desk.demands if demand.needs_idle else desk.idle_demands
+            other.pop(account, None)
+            if demand.ends_credit:
+                desk.credits.pop(account, None)
+            # Without `ends_credit`, it has crossed the credit, whose answer will replace it.
+            if demand.jobs and account not in desk.credits and self._desk_of(desk.client) is desk:
+                wanted[account] = demand
+            else:
+                wanted.pop(account, None)
+            self._grant(desk)
+        self._prune(account)
+
+    def on_closed(self, desk: Desk) -> None:
+        accounts = [*desk.demands, *desk.idle_demands]
+        desk.demands.clear()
+        desk.idle_demands.clear()
+        for account in accounts:
+            self._prune(account)
+
+    def _grant(self, desk: Desk) -> None:
+        while desk.demands:
+            account, demand = next(iter(desk.demands.items()))
+            jobs, size_bytes = desk.room(demand.size_bytes)
+            jobs -= sum([reserved for reserved, _ in desk.credits.values()])
+            if jobs <= 0:
+                break
+            del desk.demands[account]
+            jobs = min(jobs, demand.jobs)
+            self._send_credit(desk, account, jobs, size_bytes, reserved=jobs)
+        if desk.idle_demands and not desk.credits and desk.is_idle():
+            account, _ = desk.idle_demands.popitem(last=False)
+            self._report_started(desk)  # so that the owner can tell whether more are on their way
+            jobs, size_bytes = desk.room(0)
+            # Another owner's waiting jobs go before those that may be recalled for this worker.
+            self._send_credit(desk, account, max(jobs, 1), size_bytes, reserved=0)
+
+    def _send_credit(
+        self, desk: Desk, account: Account, jobs: int, size_bytes: int, *, reserved: int
+    ) -> None:
+        until = self._post.clock() + CREDIT_S + self._post.answer_s(account.owner)
+        desk.credits[account] = reserved, until
+        self._with_credits[desk] = None
+        self._lapse_at = min(self._lapse_at, until)
+        self._engine.set_alarm(until)
+        self.report_finished()
+        credit = Credit(account.queue, account.client, jobs, size_bytes, desk.is_idle())
+        self._post.send(account.owner, credit)
+
+    def _lapse_credits(self, now: float) -> None:
+        self._lapse_at = inf
+        desks, self._with_credits = self._with_credits, {}
+        for desk in desks:
+            for account, (_, until) in [*desk.credits.items()]:
+                if until > now:
+                    self._with_credits[desk] = None
+                    self._lapse_at = min(self._lapse_at, until)
+                else:
+                    del desk.credits[account]
+                    self._engine.counters["credits_lapsed"] += 1
+                    self._prune(account)
+            self._grant(desk)
+
+    def recover(self) -> None:
+        for account in self._accounts.values():
+            for job_id in account.jobs.keys() - self._loans.keys():
+                del account.jobs[job_id]
+        self._look_at = inf
+        for desk in [None, *self._watched_desks]:
+            self.watch(desk)
+
+
+def _refusal(account: Account, job_id: int, *, is_gone: bool) -> LoanReport:
+    return LoanReport(account.queue, account.client, refused=job_id, is_gone=is_gone)

@@ -1,0 +1,138 @@
+"""One job, as its owner, its borrower and its keeper have it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from enum import Enum, auto
+from math import inf
+from typing import TYPE_CHECKING, Final, Protocol
+
+from msgspec import Struct
+
+from crdtpubsub._crdt.delta import Delta
+from crdtpubsub._protocol.delivery.buffers.batch import BATCH_BYTES_MAX, headers_bytes
+from crdtpubsub._protocol.engine.messaging.outcome import Outcome
+from crdtpubsub._protocol.engine.messaging.queue_groups import GroupMember
+from crdtpubsub._protocol.wire.messages import JobRecord, QueueName
+from crdtpubsub.names import NodeId
+
+if TYPE_CHECKING:
+    from crdtpubsub._protocol.delivery.jobs.post import Partner
+    from crdtpubsub._protocol.delivery.jobs.queue import Lane, Worker
+
+JOB_BYTES: Final = 512
+"""The memory that a node needs for a job, besides its payload and headers."""
+
+NO_KEY: Final = b""
+
+
+class Ending(Enum):
+    """How the run of a job has ended."""
+
+    FINISHED = auto()
+    FAILED = auto()
+    STOPPED = auto()  # by something that the job has not caused, such as a cancellation
+
+
+class Caller(Protocol):
+    """Waits until a worker has a confirmed job, or until a member is free for a request."""
+
+    deadline: float
+    refused_by: set[GroupMember]
+
+    def on_settled(self, outcome: Outcome, node_id: NodeId) -> None:
+        """End the wait. After a refusal, no worker gets the job."""
+
+    def on_member_free(self, member: GroupMember, since: float) -> None:
+        """Send the request, which was made at `since`."""
+
+
+class Job(Struct, eq=False):
+    """Up to `promised_to`, the fields are those of `JobRecord`."""
+
+    id: int
+    payload: bytes
+    headers: dict[str, str]
+    key_digest: bytes
+    size_bytes: int  # of the payload and the headers
+    since: float  # when it was published, on this node's clock
+    origin: NodeId
+    queue: QueueName
+    is_named: bool = False
+    max_age_ms: int = 0
+    excluded: frozenset[GroupMember] = frozenset()
+    failures: int = 0
+    redelivered: bool = False
+    promised_to: GroupMember | None = None
+
+    # Only the owner uses these.
+    is_saved: bool = False  # it is on this node's disk too
+    after: tuple[Delta, ...] = ()  # the membership changes of its token
+    caller: Caller | None = None
+    rank: float = inf  # waiting jobs leave in the order of rank and id
+    worker: Worker | None = None  # while it is lent
+    lane: Lane | None = None  # while it waits
+    retry_at: float = inf  # while it is delayed
+    keeper: Partner | None = None
+
+    @property
+    def expires_at(self) -> float:
+        return self.since + self.max_age_ms / 1000 if self.max_age_ms else inf
+
+    def copy(self) -> Job:
+        """Return the job without the fields of its owner."""
+        return job_of(self.as_record(self.since), self.queue, self.since)
+
+    def as_record(self, now: float) -> JobRecord:
+        return JobRecord(
+            self.id,
+            self.origin,
+            self.payload,
+            self.headers,
+            max(int(1000 * (now - self.since)), 0),
+            self.key_digest,
+            self.is_named,
+            self.max_age_ms,
+            next(iter(self.excluded), None),
+            self.failures,
+            self.redelivered,
+            self.promised_to,
+        )
+
+
+def size_of(payload: bytes, headers: dict[str, str]) -> int:
+    return len(payload) + headers_bytes(headers) if headers else len(payload)
+
+
+def job_of(record: JobRecord, queue: QueueName, written_at: float) -> Job:
+    return Job(
+        record.id,
+        record.payload,
+        record.headers,
+        record.key_digest,
+        size_of(record.payload, record.headers),
+        written_at - record.age_ms / 1000,
+        record.origin,
+        queue,
+        record.is_named,
+        record.max_age_ms,
+        frozenset(() if record.excluded is None else (record.excluded,)),
+        record.failures,
+        record.redelivered,
+        record.promised_to,
+    )
+
+
+def in_records(jobs: Iterable[Job], now: float) -> Iterator[tuple[JobRecord, ...]]:
+    """Split jobs into parts that each fit into one record."""
+    part: list[JobRecord] = []
+    part_bytes = 0
+    for job in jobs:
+        if part and part_bytes + job.size_bytes > BATCH_BYTES_MAX:
+            yield tuple(part)
+            part = []
+            part_bytes = 0
+        part.append(job.as_record(now))
+        part_bytes += job.size_bytes + JOB_BYTES
+    if part:
+        yield tuple(part)

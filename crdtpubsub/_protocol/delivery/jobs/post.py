@@ -1,0 +1,139 @@
+"""Sends the records about jobs, and tracks what each node has confirmed.
+
+An acknowledged frame proves little, since the node may still refuse the jobs in it. So an owner
+sends a `Sync`, which the node answers behind its reports on all earlier jobs.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from math import inf
+from typing import TYPE_CHECKING, Final
+
+from crdtpubsub._protocol.delivery.buffers.entry import MESSAGES, QueueEntry
+from crdtpubsub._protocol.delivery.buffers.sender import Sender
+from crdtpubsub._protocol.delivery.jobs.job import Job
+from crdtpubsub._protocol.engine.engine import Engine
+from crdtpubsub._protocol.engine.membership.discovery import patience_s
+from crdtpubsub._protocol.trips import ANSWER_TRIPS
+from crdtpubsub._protocol.wire.encode import encode_record
+from crdtpubsub._protocol.wire.messages import AboutJobs, Sync
+from crdtpubsub.names import NodeId
+
+if TYPE_CHECKING:
+    from crdtpubsub._protocol.delivery.jobs.queue import Worker
+
+RESYNC_AFTER_S: Final = 0.25
+"""The state is repeated this long after a loss. A buffer that is still full would drop it again."""
+
+
+@dataclass(eq=False, repr=False, slots=True)
+class Shipment:
+    """The jobs that were sent to a node between two `Sync` records."""
+
+    id: int
+    oldest_since: float = inf  # of those that no other node has
+    backup_bytes: int = 0
+    has_drops: bool = False
+    with_keeper: list[Job] = field(default_factory=list)  # loans whose backup can go afterwards
+
+
+class Partner:
+    """A node that this one exchanges jobs with. That may be this node itself."""
+
+    def __init__(self, node_id: NodeId) -> None:
+        self.node = node_id
+        self.workers: dict[Worker, None] = {}
+        self.backups: dict[int, Job] = {}  # of this node's jobs
+        self.to_drop: dict[int, None] = {}  # the next `Sync` names these backups
+        self.shipment = Shipment(id=1)
+        self.unconfirmed: deque[Shipment] = deque()
+        self.asked_at = inf  # since then, it has not answered
+        self.refuses_until = -inf  # it keeps no further backups
+        self.is_closing = False
+        self.resync_at = inf
+
+    @property
+    def oldest_unconfirmed(self) -> float:
+        return min([x.oldest_since for x in (self.shipment, *self.unconfirmed)])
+
+    @property
+    def needs_sync(self) -> bool:
+        shipment = self.shipment
+        return bool(self.to_drop or shipment.with_keeper or shipment.backup_bytes)
+
+    @property
+    def may_have_outdated_backups(self) -> bool:
+        return bool(self.to_drop) or any(x.has_drops for x in self.unconfirmed)
+
+    def forget_shipments(self) -> None:
+        self.shipment = Shipment(self.shipment.id)
+        self.unconfirmed.clear()
+        self.to_drop.clear()
+
+    def on_answered(self, now: float) -> None:
+        self.asked_at = now if self.unconfirmed else inf
+
+
+class Post:
+    def __init__(
+        self, engine: Engine, sender: Sender, push_changes: Callable[[str], object]
+    ) -> None:
+        self.me = engine.me
+        self.clock = sender.clock
+        self.push_changes = push_changes  # of a scope's members; no job may overtake them
+        self.partners: dict[NodeId, Partner] = {}
+        self.to_self: deque[AboutJobs] = deque()
+        self.is_closing = False
+        self._engine = engine
+        self._sender = sender
+        self._patience_s = patience_s(engine.config)
+
+    def partner(self, node_id: NodeId) -> Partner:
+        if (partner := self.partners.get(node_id)) is None:
+            partner = self.partners[node_id] = Partner(node_id)
+        return partner
+
+    def is_linked(self, node_id: NodeId) -> bool:
+        return node_id == self.me or node_id in self._sender.bound
+
+    def is_silent(self, partner: Partner) -> bool:
+        """Return whether a node that closes should stop waiting for this one."""
+        cluster = self._engine.cluster
+        if not cluster.is_visible(partner.node) or cluster.has_refused(partner.node):
+            return True
+        return self.clock() > partner.asked_at + self._patience_s
+
+    def answer_s(self, node_id: NodeId) -> float:
+        """Return how much longer than on one host the answer of a node may take."""
+        return ANSWER_TRIPS * self._engine.cluster.round_trips.to(node_id)
+
+    def send(self, node_id: NodeId, record: AboutJobs, since: float = inf) -> None:
+        """Queue a record, even in a full buffer. With `since`, a closing node awaits its arrival."""
+        sender = self._sender
+        if node_id == self.me:
+            self.to_self.append(record)
+        elif sender.has_buffer(node_id):
+            sender.seal()
+            entry = QueueEntry(encode_record(record), MESSAGES, since, messages=1, has_jobs=True)
+            sender.add_unlimited(node_id, entry)
+        else:
+            self.on_dropped(node_id)
+
+    def on_dropped(self, node_id: NodeId) -> None:
+        if (partner := self.partners.get(node_id)) is not None:
+            partner.resync_at = min(partner.resync_at, self.clock() + RESYNC_AFTER_S)
+            self._engine.set_alarm(partner.resync_at)
+
+    def sync(self, partner: Partner) -> None:
+        self._sender.seal()  # the open batch may have loans, which belong to this shipment
+        shipment = partner.shipment
+        partner.unconfirmed.append(shipment)
+        partner.shipment = Shipment(shipment.id + 1)
+        partner.asked_at = min(partner.asked_at, self.clock())
+        dropped = tuple(partner.to_drop)
+        shipment.has_drops = bool(dropped)
+        partner.to_drop.clear()
+        self.send(partner.node, Sync(shipment.id, dropped, self.is_closing))

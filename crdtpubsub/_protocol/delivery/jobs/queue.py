@@ -1,0 +1,212 @@
+"""An owner's view of one queue group in one channel: its workers, and the jobs that wait for them.
+
+Waiting jobs stand in *lanes*, so that a job which a worker may not take never blocks that worker:
+
+    `JobQueue.lanes`     the jobs without a key, by the members that they exclude
+    `Worker.keyed`       the jobs whose key belongs to that worker
+    `JobQueue.unowned`   the jobs with a key, while no worker is listed for it
+    `JobQueue.suspects`  the jobs that have failed twice, and run alone
+
+The requests that wait for a member with a prefetch have a queue too, whose group is `NO_GROUP`.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable
+from enum import Enum, auto
+from heapq import heapify, heappop, heappush
+from math import inf
+
+from crdtpubsub._protocol.delivery.buffers.batch import ROW_BYTES, OpenBatch
+from crdtpubsub._protocol.delivery.jobs.job import Job
+from crdtpubsub._protocol.delivery.jobs.post import Partner
+from crdtpubsub._protocol.delivery.receipt import Receipt
+from crdtpubsub._protocol.engine.messaging.outcome import Outcome
+from crdtpubsub._protocol.engine.messaging.queue_groups import GroupMember
+from crdtpubsub._protocol.engine.messaging.routes import Route, Router
+from crdtpubsub._protocol.wire.envelope import envelope_of
+from crdtpubsub._protocol.wire.messages import JOB, Credit, QueueName
+from crdtpubsub._util.rendezvous import Rendezvous
+
+
+class Lane:
+    """Waiting jobs, the oldest first."""
+
+    __slots__ = ("_heap", "count")
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._heap: list[tuple[float, int, Job]] = []  # also has jobs that have left the lane
+
+    def add(self, job: Job) -> None:
+        heappush(self._heap, (job.rank, job.id, job))
+        self.count += 1
+        job.lane = self
+
+    def remove(self, job: Job) -> None:
+        job.lane = None
+        self.count -= 1
+        heap = self._heap
+        while heap and heap[0][-1].lane is not self:
+            heappop(heap)
+        if len(heap) > 2 * self.count:
+            self._heap = [(x.rank, x.id, x) for x in self.jobs()]
+            heapify(self._heap)
+
+    @property
+    def first(self) -> Job:
+        _, _, job = self._heap[0]
+        return job
+
+    def jobs(self) -> list[Job]:
+        return [*{job: None for _, _, job in self._heap if job.lane is self}]
+
+
+class Asked(Enum):
+    """The demand that stands at a worker's node."""
+
+    NOTHING = auto()
+    IF_IDLE = auto()
+    FOR_ROOM = auto()
+
+
+class Worker:
+    """A member of the group that is listed, or that still has loans."""
+
+    def __init__(self, queue: JobQueue, member: GroupMember, partner: Partner) -> None:
+        self.queue = queue
+        self.member = member
+        self.client, self.node = member
+        self.partner = partner
+        self.seq = 0  # of its membership; 0 while it is not listed
+        self.has_prefetch = False
+        self.keyed = Lane()
+
+        self.loans: OrderedDict[int, Job] = OrderedDict()  # in the order of their sending
+        self.started: dict[int, float] = {}  # the loans that are known to run, and since when
+        self.trial: Job | None = None  # a suspect, beside which it gets no other job
+
+        self.asked = Asked.NOTHING
+        self.credit: Credit | None = None  # until this node answers it
+        self.awaits_recall_until = -inf  # that answer waits for the jobs of another worker
+        self.is_recalled = False  # it has yet to answer a recall
+        self.recalled_for: Worker | None = None
+        self.spared_until = -inf  # none of its unread jobs could move
+
+        # For `Publisher.append`, which lends further jobs while `batch` is the open batch.
+        scope, channel, group = queue.name
+        self.batch: OpenBatch | None = None
+        self.receivers = frozenset((self.node,))
+        self.envelope = envelope_of(JOB, scope, channel, self.client, group)
+        self.named_envelope = envelope_of(JOB, scope, channel, self.client, group, is_named=True)
+        self.row_bytes = ROW_BYTES + len(self.envelope.packed)
+        self.receipt = Receipt(1, {self.node: Outcome.QUEUED}, groups={group: Outcome.QUEUED})
+
+    @property
+    def load(self) -> int:
+        """A job that is reported as started runs for long, and so counts twice."""
+        return len(self.loans) + len(self.started)
+
+    def forget_loan(self, job: Job) -> None:
+        job.worker = None
+        self.loans.pop(job.id, None)
+        self.started.pop(job.id, None)
+        if self.trial is job:
+            self.trial = None
+
+
+class JobQueue:
+    def __init__(self, name: QueueName, turn: int) -> None:
+        self.name = name
+        self.count = 0
+        self.size_bytes = 0  # with `JOB_BYTES` for each job
+        self.waiting = 0  # the jobs in all lanes
+        self.lanes: dict[frozenset[GroupMember], Lane] = {}
+        self.unowned = Lane()
+        self.suspects = Lane()
+        self.unprotected: OrderedDict[int, Job] = OrderedDict()  # no other node has these
+        self.keeper: Partner | None = None
+        self.rank_by_origin: dict[str, float] = {}  # of adopted jobs
+
+        # What `JobTable.refresh` derives from the channel's route.
+        self.route: Route | None = None
+        self.router: Router | None = None  # None while the scope is closed
+        self.workers: dict[GroupMember, Worker] = {}
+        self.listed: list[Worker] = []
+        self.without_prefetch: list[Worker] = []
+        self.departed: list[Worker] = []  # they have left, and may have unread jobs
+        self.has_hidden = False
+        self.served_since = inf  # since then, a listed worker has had a link
+        self.unserved_since = inf  # since then, it has had no worker, not even a hidden one
+        self.keys: tuple[tuple[GroupMember, ...], Rendezvous] | None = None
+
+        self.turn = turn  # of round robin
+        self.batch: OpenBatch | None = None  # the last one that got a job
+        self.to_ask: dict[Worker, None] = {}  # they have an unanswered credit, or new keyed jobs
+        self.not_asked_for_room: dict[Worker, None] = {}  # in turn
+        self.not_asked: dict[Worker, None] = {}
+        self.new_jobs = 0  # they wait, and have caused no demand yet
+        self.asks_all_at = inf
+        self.behind: dict[Worker, None] = {}  # these have unread jobs that they will not reach soon
+        self.compare_at = -inf
+        self.follow_at = -inf
+        self.review_at = inf
+
+    def key_owner(self, digest: bytes, excluded: Iterable[GroupMember] = ()) -> Worker | None:
+        if self.keys is None:
+            if self.router is None:
+                return None
+            self.keys = self.router.key_table(self.name.channel, self.name.group)
+        members, table = self.keys
+        index = table.owner_of_digest(digest, excluded)
+        return None if index is None else self.workers.get(members[index])
+
+    def next_in_batch(self, batch: OpenBatch, key_digest: bytes) -> Worker | None:
+        """Choose the worker of a job in a burst, if it may get one without the lock."""
+        workers = self.without_prefetch
+        if key_digest:
+            worker = None if self.keys is None else self.key_owner(key_digest)
+        else:
+            worker = workers[self.turn % len(workers)] if workers and not self.lanes else None
+        if worker is None or worker.batch is not batch:
+            return None
+        self.turn += 1
+        return worker
+
+    def lanes_of(self, worker: Worker) -> list[Lane]:
+        """Return the lanes whose jobs a worker may take."""
+        if not worker.seq or worker.trial is not None:
+            return []
+        lanes = [lane for excluded, lane in self.lanes.items() if worker.member not in excluded]
+        return [*lanes, worker.keyed] if worker.keyed.count else lanes
+
+    def first_for(self, worker: Worker) -> Job | None:
+        firsts = [lane.first for lane in self.lanes_of(worker)]
+        return firsts[0] if len(firsts) == 1 else min(firsts, key=_order, default=None)
+
+    def take_from_lane(self, job: Job) -> None:
+        lane = job.lane
+        assert lane is not None
+        lane.remove(job)
+        self.waiting -= 1
+        if not lane.count and self.lanes.get(job.excluded) is lane:
+            del self.lanes[job.excluded]
+
+    def waiting_jobs(self) -> list[Job]:
+        keyed = [worker.keyed for worker in self.workers.values()]
+        lanes = [*self.lanes.values(), *keyed, self.unowned, self.suspects]
+        return sorted([job for lane in lanes for job in lane.jobs()], key=_order)
+
+    def set_asked(self, worker: Worker, asked: Asked) -> None:
+        worker.asked = asked
+        self.not_asked.pop(worker, None)
+        self.not_asked_for_room.pop(worker, None)
+        if worker.seq and asked is not Asked.FOR_ROOM:
+            self.not_asked_for_room[worker] = None
+            if asked is Asked.NOTHING:
+                self.not_asked[worker] = None
+
+
+def _order(job: Job) -> tuple[float, int]:
+    return job.rank, job.id

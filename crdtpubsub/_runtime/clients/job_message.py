@@ -1,0 +1,83 @@
+"""The message that delivers a job."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from math import inf
+from typing import Protocol
+
+from crdtpubsub._protocol.delivery.jobs.job import Ending, Job
+from crdtpubsub._protocol.wire.payload import ObjectHook
+from crdtpubsub._runtime.clients.message import PACKED, CodedMessage, Message
+from crdtpubsub._util.pickles import pickled_by_name
+from crdtpubsub.errors import ConfigError
+
+
+class _Desk(Protocol):
+    def end(self, ids: Iterable[int], ending: Ending) -> None: ...
+
+
+class JobMessage(CodedMessage):
+    __slots__ = ("desk", "job")
+
+    desk: _Desk | None  # None once `ack` or `nack` was called
+    job: Job
+
+    def __reduce__(self) -> tuple[Callable[..., object], tuple[object, ...]]:
+        _, arguments = super().__reduce__()
+        return JobCopy, (*arguments, self.redelivered)
+
+    @property
+    def redelivered(self) -> bool:
+        return self.job.redelivered
+
+    def ack(self) -> None:
+        self._end(Ending.FINISHED)
+
+    def nack(self) -> None:
+        self._end(Ending.FAILED)
+
+    def _end(self, ending: Ending) -> None:
+        desk, self.desk = self.desk, None
+        if desk is not None:
+            desk.end((self.job.id,), ending)
+
+
+@pickled_by_name
+class JobCopy(CodedMessage):
+    """A pickled job. It cannot be acknowledged, because it may be in another process."""
+
+    __slots__ = ("redelivered",)
+
+    def __init__(self, *arguments: object) -> None:
+        super().__init__(*arguments[:-1])  # type: ignore[arg-type]
+        self.redelivered = bool(arguments[-1])  # type: ignore[misc]
+
+    def __reduce__(self) -> tuple[Callable[..., object], tuple[object, ...]]:
+        _, arguments = super().__reduce__()
+        return JobCopy, (*arguments, self.redelivered)
+
+    def ack(self) -> None:
+        raise ConfigError("this is a copy of a job; call ack() or nack() on the original")
+
+    nack = ack
+
+
+def build_job_messages(jobs: Sequence[Job], desk: _Desk, hook: ObjectHook | None) -> list[Message]:
+    """Bypassing `Message.__init__` halves the cost."""
+    built = [*map(JobMessage.__new__, [JobMessage] * len(jobs))]
+    channel = jobs[0].queue.channel
+    for message, job in zip(built, jobs, strict=True):
+        message.channel = channel
+        message.payload = job.payload
+        message.sender = job.origin
+        message.size_bytes = job.size_bytes
+        message.job = job
+        message.desk = desk
+        message._headers = job.headers  # noqa: SLF001
+        message._since = job.since  # noqa: SLF001
+        message._until = job.expires_at if job.max_age_ms else inf  # noqa: SLF001
+        message._data = PACKED  # noqa: SLF001
+        message._is_shared = False  # noqa: SLF001
+        message._object_hook = hook  # noqa: SLF001
+    return built  # type: ignore[return-value]
