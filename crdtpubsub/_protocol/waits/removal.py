@@ -302,7 +302,7 @@ class RemovalCall:
                 yield owner, [*dict.fromkeys(filter(None, found))]
 
     def _lend_waiting_jobs(self) -> Steps:
-        """If a group loses all its workers, they first get its jobs, so that those precede the exits."""
+        """If a group loses all its workers, they get its jobs ahead of their exits."""
         dispatcher = self._dispatcher
         jobs = dispatcher.jobs
         if not jobs.is_in_use:

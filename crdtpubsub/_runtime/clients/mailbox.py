@@ -258,7 +258,7 @@ class Mailbox(Inbox):
         self.logs_overflow = False
 
     def direct_lister(self) -> Callable[[], list[Message]]:
-        """Return a function that lists the direct messages, even after this mailbox was collected."""
+        """Return a function that lists the direct messages, even once this mailbox is gone."""
         return partial(_direct_in, self._items)
 
     def forget(self) -> None:
@@ -495,7 +495,7 @@ class Mailbox(Inbox):
             self._items.rotate()
 
     def remove_jobs(self, ids: Collection[int]) -> list[int]:
-        """Remove those of these jobs that are queued, and return their ids. Most are near the head."""
+        """Remove these jobs if they are queued, and return their ids. Most are near the head."""
         kept: list[Any] = []
         removed: list[Any] = []
         scanned = 0

@@ -233,8 +233,8 @@ class FinalFlush:
         """Return the linked peers that owe nothing, and so can get their goodbye.
 
         Return () while this node may still need its peers: for discovery, jobs, removals or
-        returns, or to pass on a gap to a peer that has no link. Also return () if the same peers owe as at the last
-        result, which has named the others already.
+        returns, or to pass on a gap to a peer that has no link. Also return () if the same peers
+        owe as at the last result, which has named the others already.
         """
         are_linked = all(map(self._core.engine.link_of, self._owed))
         needs_peers = self._discovering or self._has_jobs or self._replicating or self._unconfirmed

@@ -109,7 +109,7 @@ class Reporter:
     ) -> None:
         """Count a report of a frequent kind, for its notice and its warning. Requires the lock.
 
-        `direct` is how many of `count` lost messages were for one client; they get their own warning.
+        `direct` is how many of `count` lost messages were for one client. Those are named apart.
         """
         if kind in notices.TALLIED:
             self.tallies.add(kind, subject, count, text)

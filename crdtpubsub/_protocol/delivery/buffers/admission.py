@@ -3,9 +3,9 @@
 A *line* has the messages that wait for room in one peer's buffer, and a *turn* is one of them.
 
 The rule: while a peer has a line, later messages for that peer join it or are refused. Only answers
-and records about jobs bypass it. A peer that acknowledges nothing for `publish_stall_s` is *stalled*,
-and the rest of its line is refused. A line does not count against the memory limit of the buffers,
-because it has only messages that their waiting callers would otherwise keep.
+and records about jobs bypass it. A peer that acknowledges nothing for `publish_stall_s` is
+*stalled*, and the rest of its line is refused. A line does not count against the memory limit of
+the buffers, because it has only messages that their waiting callers would otherwise keep.
 
 A *publication* is an unconfirmed message or a reply. A refused publication is a loss, so its
 receiver gets a gap in its place. While earlier messages are still in line, the turn before it

@@ -257,8 +257,8 @@ class Outbound:
 
         The `unknown` entries were sent, and may have arrived. A `harmless` loss is not reported,
         such as that of replies to a node that has left. With `counts_direct`, the report says how
-        many of the messages are direct. That decodes the entries, which is too slow for a buffer that
-        keeps overflowing.
+        many of the messages are direct. That decodes the entries, which is too slow for a buffer
+        that keeps overflowing.
         """
         unsent_count = publications_in(unsent)
         unknown_count = publications_in(unknown)

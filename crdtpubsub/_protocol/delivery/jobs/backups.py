@@ -1,4 +1,4 @@
-"""Gives each job a second node. A borrower on another node is one; otherwise a *keeper* gets a copy.
+"""Gives each job a second node: a borrower on another node, or else a *keeper* with a copy.
 
 The backups of a queue go to one keeper, so that they keep their order if it adopts them. Unlike
 lending, this ignores keys and prefetch. A backup is dropped when its job ends, or once a borrower
@@ -32,19 +32,38 @@ class BackupSender:
         self._engine = engine
         self._post = post
         self._table = table
+        self._without_keeper: dict[JobQueue, None] = {}
+        self._retry_at = inf
+
+    def on_peers_changed(self) -> None:
+        if self._without_keeper or self._table.to_protect:
+            self._seek_keepers_again()
+            self._table.schedule_backups()
+
+    def _seek_keepers_again(self) -> None:
+        self._table.to_protect.update(self._without_keeper)
+        self._without_keeper.clear()
+        self._retry_at = inf
 
     def send(self, until: float = -inf) -> None:
         """Send the backups that are due. Have the loans of jobs up to `until` confirmed too."""
         table = self._table
         post = self._post
         table.backups_due_at = inf
+        now = post.clock()
+        if now >= self._retry_at:
+            self._seek_keepers_again()
         for queue in [*table.to_protect]:
-            if queue.unprotected and (keeper := self.keeper_of(queue)) is not None:
+            keeper = self.keeper_of(queue) if queue.unprotected else None
+            if keeper is not None:
                 self._send_to(keeper, queue)
-            if queue.unprotected:
-                table.schedule_backups(RETRY_S)
-            else:
+            elif queue.unprotected:
+                self._without_keeper[queue] = None
+                self._retry_at = min(self._retry_at, now + RETRY_S)
+            if keeper is None or not queue.unprotected:
                 del table.to_protect[queue]
+        if table.to_protect or self._without_keeper:
+            table.schedule_backups(min(self._retry_at - now, RETRY_S))
         for partner in post.partners.values():
             is_due = partner.needs_sync or _is_by(partner.shipment.oldest_since, until)
             if is_due and not partner.unconfirmed and partner.node != post.me:
@@ -61,7 +80,7 @@ class BackupSender:
         return not has_refused and not self._post.is_silent(partner)
 
     def keeper_of(self, queue: JobQueue) -> Partner | None:
-        """Prefer a node with a worker, and then the oldest peer: a short script would pass them on."""
+        """Prefer a node with a worker, and then the oldest peer, which is no short script."""
         scope = queue.name.scope
         if queue.keeper is None or not self.can_keep(queue.keeper.node, scope):
             workers = [worker.node for worker in self._table.queue(queue.name).listed]

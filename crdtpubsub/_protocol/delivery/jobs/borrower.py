@@ -142,7 +142,7 @@ class Borrower:
         wants_answer: bool = False,
         goes_first: bool = False,
     ) -> LoanReport | None:
-        """Queue loans for a client. If this node owns them, return a refusal instead of sending it."""
+        """Queue loans for a client. A refusal of this node's own jobs is returned, not sent."""
         account = self._account(owner, queue, client)
         if account.is_refusing:
             return None

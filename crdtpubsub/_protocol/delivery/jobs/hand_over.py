@@ -84,6 +84,10 @@ class HandOver:
         if jobs:
             self._backups.on_refused(partner, jobs)
 
+    def is_due(self) -> bool:
+        """`advance` visits all jobs, so it does not run for each of many answers."""
+        return (self._post.is_closing and not self._asked) or self._post.clock() >= self.check_at
+
     def advance(self) -> None:
         post = self._post
         table = self._table

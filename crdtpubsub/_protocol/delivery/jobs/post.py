@@ -111,7 +111,7 @@ class Post:
         return ANSWER_TRIPS * self._engine.cluster.round_trips.to(node_id)
 
     def send(self, node_id: NodeId, record: AboutJobs, since: float = inf) -> None:
-        """Queue a record, even in a full buffer. With `since`, a closing node awaits its arrival."""
+        """Queue a record, even in a full buffer. With `since`, a closing node waits for it."""
         sender = self._sender
         if node_id == self.me:
             self.to_self.append(record)

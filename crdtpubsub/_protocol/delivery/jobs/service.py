@@ -127,7 +127,7 @@ class Jobs:
         return queue.has_hidden or [worker.member for worker in queue.listed] != [*message.excluded]
 
     def pick_of(self, job: Job) -> tuple[str, NodeId | None, Outcome]:
-        """Return what a receipt says of a new job. For one that waits, it names any worker's node."""
+        """Return what a receipt says of a new job. If it waits, that names any worker's node."""
         group = job.queue.group
         if (worker := job.worker) is not None:
             is_local = worker.node == self.post.me
@@ -157,7 +157,7 @@ class Jobs:
     def before_removal(
         self, scope: str, channel: str, members: Collection[GroupMember] | None
     ) -> bool:
-        """Lend the waiting jobs of the groups that lose all workers, so that they precede the exits.
+        """Lend the waiting jobs of the groups that lose all workers, ahead of the exits.
 
         None stands for all members. Return False if recalled jobs are on their way back; the caller
         should then repeat the call.
@@ -289,8 +289,7 @@ class Jobs:
                 self.backups.replace(self.hand_over.not_asked(partner))
             if partner.resync_at < inf and self.post.is_linked(partner.node):
                 self._engine.set_alarm(self.post.clock())
-        if self.table.to_protect:
-            self.table.schedule_backups()
+        self.backups.on_peers_changed()
 
     def _check_absent(self, node_id: NodeId) -> bool:
         """Take over the jobs of an absent peer that are due; return whether any remain."""
@@ -356,7 +355,7 @@ class Jobs:
         hand_over = self.hand_over
         if self.keeper.answers:
             self.keeper.send_answers()
-        if self.post.is_closing or self.post.clock() >= hand_over.check_at:
+        if hand_over.is_due():
             hand_over.advance()
         self._engine.set_alarm(hand_over.check_at)
         if flushes := self._sender.outbound.backlogs:

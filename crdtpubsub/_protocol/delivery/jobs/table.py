@@ -170,7 +170,7 @@ class JobTable:
     def add(self, queue: JobQueue, job: Job) -> None:
         """Own a job. The caller then lends it, or lets it wait."""
         if job.origin != self._me:
-            # The jobs of one publisher share a rank. Their ages are too inexact to keep their order.
+            # The jobs of one publisher share a rank. Their ages are too inexact for an order.
             job.rank = queue.rank_by_origin.get(job.origin, job.since)
             put_bounded(queue.rank_by_origin, job.origin, job.rank, ORIGINS_MAX)
         self.jobs[job.id] = job
