@@ -33,6 +33,7 @@ from crdtpubsub._protocol.engine.events import LinkDown, LinkRefused, LinkUp
 from crdtpubsub._protocol.trips import SIMULATED_DIAL_TRIPS
 from crdtpubsub._protocol.wire.decode import cached_bodies
 from crdtpubsub.sim.cpu import Cpu
+from crdtpubsub.sim.disk import Disk
 from crdtpubsub.sim.faults import CutMode, Weather
 from crdtpubsub.sim.process import REDIAL_MIN_S, Flight, Observer, Process, SimulatedLink
 
@@ -61,6 +62,7 @@ class Medium:
         self.now = 0.0
         self.rng = Random(seed)
         self.network = Network(Random(self.rng.getrandbits(64)), weather)
+        self.disks: dict[int, Disk] = {}  # by node number
         self.slots: list[Process] = []  # the newest process of each node, running or not
         self.processes: list[Process] = []  # all that have ever started
         self.listening: dict[str, Process] = {}  # by endpoint

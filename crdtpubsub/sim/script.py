@@ -24,11 +24,10 @@ from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.sim.checks import Violation
 from crdtpubsub.sim.fault_injector import SIDE, FaultInjector
 from crdtpubsub.sim.faults import CutMode, Fault, Weather
-from crdtpubsub.sim.jobs import Work
 from crdtpubsub.sim.listeners import Listeners
-from crdtpubsub.sim.prefetch.workload import PrefetchWork, has_prefetch
 from crdtpubsub.sim.shards import Shards
 from crdtpubsub.sim.summary import Summary
+from crdtpubsub.sim.work import Work
 from crdtpubsub.sim.world import World
 
 _OPS_MIN: Final = 200
@@ -38,7 +37,7 @@ _QUIET_MAX_S: Final = 150.0
 # One seed in each period gets a feature. Which remainder selects that seed is arbitrary.
 _PART_PERIOD: Final = 6  # one seed adds `Work`, and another adds `Shards`
 
-_Part = Listeners | Work | Shards | PrefetchWork
+_Part = Listeners | Work | Shards
 
 
 def _draw_config(rng: Random) -> Config:
@@ -261,7 +260,6 @@ def run_world(  # noqa: PLR0913  (what `crdtpubsub sim` can choose)
     summary.replay = _replay_command(seed, nodes, loss, until, switches)
     world: World | None = None
     has_work = work or seed % _PART_PERIOD == 2
-    has_workers_with_prefetch = has_work and has_prefetch(seed)
     try:
         world = world_type(seed, summary.nodes, weather=weather, config=config, trace=trace)
         script = _Script(world, rng, summary)
@@ -270,8 +268,7 @@ def run_world(  # noqa: PLR0913  (what `crdtpubsub sim` can choose)
         workload = Work(world, seed) if has_work else None
         shards = Shards(world, seed) if sharded or seed % _PART_PERIOD == 4 else None
         listeners = Listeners(world, seed)
-        prefetch = PrefetchWork(world, seed) if has_workers_with_prefetch else None
-        parts = [x for x in (listeners, workload, shards, prefetch) if x is not None]
+        parts = [x for x in (listeners, workload, shards) if x is not None]
         script.act(ops, faults, parts)
         if partition and Fault.PARTITION not in summary.faults:
             script.fault(Fault.PARTITION)

@@ -79,6 +79,7 @@ class _Call:
     at: float
     losses_before: int  # the length of `process.losses` at the call
     listed: dict[NodeId, int]  # the number of ungrouped members that the caller knew, by node
+    finds_jobs_waiting: bool = False  # after the call; its own may be among them
     receipt: Receipt | None = None  # of an unconfirmed message
     owed: list[tuple[NodeId | None, str]] = field(default_factory=list)  # see `_owed`
     ticket: Ticket | None = None  # of a confirmed message
@@ -182,7 +183,7 @@ class Work:
             process.feed(lambda writer: writer.leave(_SCOPE, _CHANNEL, client))
         elif roll < 0.95 or self._drained:  # at most one node drains
             # Choose the clients whose queues are full from now on, so that they refuse messages.
-            process.full = set(rng.sample(tuple(_GROUP_OF), rng.choice((0, 0, 1, 3))))
+            process.set_full(rng.sample(tuple(_GROUP_OF), rng.choice((0, 0, 1, 3))))
         else:
             self._drain(process)
 
@@ -252,6 +253,7 @@ class Work:
             self._confirm(call, wait_s)
         else:
             self._request(call, wait_s)
+        call.finds_jobs_waiting = process.dispatcher.jobs.count_waiting() > 0
 
     def _confirm(self, call: _Call, wait_s: float) -> None:
         with suppress(QueueFullError):
@@ -322,7 +324,7 @@ class Work:
         # 1. Make room in all queues, and answer the open requests.
         for process in active:
             self._open(process)
-            process.full = set()
+            process.set_full(())
         self._advance(reply_chance=1.0)
         self._requests.clear()
         world.run_for(4.0)
@@ -476,7 +478,8 @@ class Work:
                 continue  # a message of another workload
             sender, number = self._order[payload]
             call = self._calls.get(payload)  # None for a reply
-            if call and _may_have_moved(call, client):
+            is_repeated = (_GROUP_OF.get(client), payload) in receiver.redelivered
+            if is_repeated or (call and _may_have_moved(call, client)):
                 continue
             if number < latest.get(sender, 0):
                 pair = f"node {receiver.index}, of node {sender.index}"
@@ -557,14 +560,12 @@ def _may_have_moved(call: _Call, client: str) -> bool:
     """Return whether the message may have gone to another member first, and so arrive late."""
     if call.attempts:
         return len(call.attempts) > 1
-    # No record says which job has moved, so any move by this publisher excuses all its jobs. A
-    # confirmed job moves after a refusal, and an unconfirmed one before it is sent.
-    counters = call.process.engine.counters
-    moves = counters["picked_again" if call.ticket else "jobs_rerouted"]
-    if call.learning:  # a group that is found later gets even a confirmed message from the log
-        moves += counters["jobs_rerouted"]
-    is_job = bool(_GROUP_OF.get(client) or call.message.key)
-    return is_job and moves > 0
+    if not _GROUP_OF.get(client):
+        has_moved = call.ticket is not None and call.process.engine.counters["picked_again"] > 0
+        return bool(call.message.key) and (has_moved or call.learning)
+    # No record says which job has moved, so any move by this publisher excuses all its jobs.
+    has_refusals = call.process.engine.counters["jobs_refused"] > 0
+    return call.finds_jobs_waiting or call.learning or has_refusals
 
 
 def _owed(call: _Call, receipt: Receipt) -> list[tuple[NodeId | None, str]]:
