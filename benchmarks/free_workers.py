@@ -4,11 +4,10 @@ Setup     One process publishes jobs at random times (Poisson) to four worker pr
           sleep of 1 ms to 1 s (log-uniform), and the workers are busy 70 % of the time. In each
           round, the systems take turns with the same schedule, and with new processes.
           Empty jobs are published as fast as the workers take them, with 4,000 outstanding at most.
-          The publisher stays open and never flushes, since that would hand its waiting jobs over.
 Measures  The wait from publishing a job until its work begins, over the jobs of all rounds. Empty
           jobs a second until all are done, as the median of the rounds. Lost jobs.
 Excludes  Starting the processes.
-Compares  `ours-0` and `ours-100` have that prefetch, and `ours` has none: round robin. `nats` is a
+Compares  `ours-0` and `ours-100` have that prefetch, and `ours` has default settings. `nats` is a
           queue group of nats-py. `redis` is redis-py with one `BRPOP` for each job; it pushes empty
           jobs 100 at a time. All use msgpack and the event loop of asyncio. `ideal` is computed
           from the schedule: one queue that costs no time.

@@ -61,6 +61,7 @@ PARTS: Final = {
     "browsers": "browsers --repeat 5 --beside",
     "election": "election --samples 10",
     "free_workers": "free_workers",
+    "acked_jobs": "acked_jobs",
     "streams": "streams --kept",
     "keys": "micro --keys",
     "detection": "detection --kills 20 --silences 8",

@@ -69,6 +69,7 @@ BENCHMARKS: Final = {
     "free_workers": Benchmark(
         "--repeat 1 --jobs 40 --longest-s 0.05 --empty-s 0.05", standard=False
     ),
+    "acked_jobs": Benchmark("--repeat 1 --jobs 250", standard=False),
     "slow_worker": Benchmark("--seconds 1 --repeat 1 --over tcp", standard=False),
     "channel_map": Benchmark("--repeat 1 --memberships 100 1000", standard=False),
     "state_dir": Benchmark("--repeat 1 --channels 100 1000 --adds 10", standard=False),
