@@ -278,6 +278,11 @@ class Borrower:
         self.watch(own.desk)
         return job.copy(), account.client
 
+    def mark_redelivered(self, ids: Iterable[int]) -> None:
+        for job_id in ids:
+            for account in self._loans[job_id]:
+                account.jobs[job_id].redelivered = True
+
     def has_loan(self, owner: NodeId, job_id: int) -> bool:
         return any(account.owner == owner for account in self._loans.get(job_id, ()))
 

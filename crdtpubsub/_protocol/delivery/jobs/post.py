@@ -122,9 +122,9 @@ class Post:
         else:
             self.on_dropped(node_id)
 
-    def on_dropped(self, node_id: NodeId) -> None:
+    def on_dropped(self, node_id: NodeId, after_s: float = RESYNC_AFTER_S) -> None:
         if (partner := self.partners.get(node_id)) is not None:
-            partner.resync_at = min(partner.resync_at, self.clock() + RESYNC_AFTER_S)
+            partner.resync_at = min(partner.resync_at, self.clock() + after_s)
             self._engine.set_alarm(partner.resync_at)
 
     def sync(self, partner: Partner) -> None:

@@ -280,7 +280,15 @@ class Jobs:
         if node_id in self.post.partners:
             self._absent[node_id] = None
             self._absent_check_at = -inf
-            self.post.on_dropped(node_id)
+            self.post.on_dropped(node_id, after_s=0.0)  # it may have jobs that others finish now
+            if self._engine.cluster.may_run(node_id):  # and may lend its jobs elsewhere
+                self.borrower.mark_redelivered(self.borrower.loans_of(node_id))
+
+    def on_gap(self) -> None:
+        """After a long pause of this node, the owners may have lent its unread jobs elsewhere."""
+        if self._engine.cluster.clock.recent_pause_s > self._engine.config.resume_s / 2:
+            for node_id in self.post.partners:
+                self.borrower.mark_redelivered(self.borrower.loans_of(node_id))
 
     def on_peers_changed(self) -> None:
         self._has_news = True
