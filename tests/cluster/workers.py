@@ -48,6 +48,14 @@ class Worker:
         with self._process:
             assert self._process.wait(30) == 0
 
+    def wait(self) -> int:
+        """Return the exit code, once the process has ended by itself."""
+        return self._process.wait(30)
+
+    @property
+    def pid(self) -> int:
+        return self._process.pid
+
     def signal(self, number: int) -> None:
         self._process.send_signal(number)
 

@@ -215,7 +215,7 @@ def test_drain_in_the_background_logs_what_was_not_acknowledged(caplog):
 
 
 PAUSED_PUBLISHER: Final = """
-import ctypes, sys, time
+import ctypes, json, sys, time
 from crdtpubsub import SyncNode
 
 libc = ctypes.PyDLL(None)  # its calls keep the GIL, so the I/O thread is paused too
@@ -227,28 +227,27 @@ with SyncNode(seeds=["{seed}"], wait_for_peers=False) as node:
     members = node.publish_nowait("jobs", "too late")
     while any(peer.state != "down" for peer in node.peers()):
         time.sleep(0.01)
-print(members)
+    with node.subscribe("jobs", queue="workers") as jobs:
+        job = jobs.get(timeout=20)
+print(json.dumps([members, job.data]))
 """
 
 
 def publish_after_a_drain():
-    """Return how many workers the paused publisher still saw, and its stderr."""
+    """Return how many workers the paused publisher still saw, and the job that it got back."""
     with (
         SyncNode("tcp://127.0.0.1:*") as worker,
         worker.subscribe("jobs", queue="workers"),
         script(PAUSED_PUBLISHER.format(seed=worker.endpoint)) as publisher,
     ):
         worker.drain(timeout=20)
-        members, stderr = publisher.communicate("\n", timeout=60)
-    return int(members), stderr
+        stdout, stderr = publisher.communicate("\n", timeout=60)
+    assert stderr == ""
+    return json.loads(stdout)
 
 
 @pytest.mark.slow
-def test_publisher_that_was_paused_during_a_drain_warns_of_its_lost_job():
+def test_publisher_that_was_paused_during_a_drain_keeps_its_job():
     # An I/O thread that was paused with the node's lock runs first, and learns of the drain.
     runs = (publish_after_a_drain() for _ in range(10))
-    stderr = next(stderr for members, stderr in runs if members)
-    # The worker's last frames, which return the job, may be read before or after its link ends.
-    assert stderr.count("1 message(s) for channel 'jobs'") + stderr.count("1 job(s) for") == 1, (
-        stderr
-    )
+    assert next(job for members, job in runs if members) == "too late"

@@ -3,7 +3,7 @@
 import asyncio
 import signal
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from contextlib import ExitStack, asynccontextmanager
 
 import pytest
@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.net, pytest.mark.timeout(90), pytest.mark.slow]
 SHARDED = pytest.mark.parametrize("sharded", [False, True], ids=["full", "sharded"])
 
 WORKER = """
-import ctypes, sys
+import ctypes, sys, time
 from crdtpubsub import SyncNode
 
 with SyncNode() as node:
@@ -45,6 +45,9 @@ with SyncNode() as node:
                 unanswered.pop().reply("done")
         elif job.data == "hold the GIL":
             ctypes.PyDLL(None).sleep(4)
+        elif isinstance(job.data, dict):
+            time.sleep(job.data["takes_s"])
+            seen.append(job.data["number"])
         elif job.data == "ask back":
             seen.append(scope.request("questions", None, timeout=60).data)
         else:
@@ -138,7 +141,7 @@ async def test_unsent_work_moves_to_the_first_available_worker(start_worker, sha
             receipt = await scope.publish("jobs", number)
             assert (receipt.held, receipt.groups) == ((hidden.node,), {"workers": Outcome.QUEUED})
             await scope.publish("jobs", number + 1, key="k")
-            await scope.publish("room", number + 2, key="k")
+            await scope.publish("room", number + 2, key="k")  # no job: it stays with its member
         await scope.publish("room", "broadcast")
         calls = asyncio.gather(
             scope.publish("jobs", 30, confirm=WAIT_S),
@@ -148,14 +151,15 @@ async def test_unsent_work_moves_to_the_first_available_worker(start_worker, sha
         )
         await asyncio.to_thread(start_worker, sharded)
         assert all(receipt.complete for receipt in (await calls)[:2])
+        direct = [*range(2, 30, 3)]
         moved = []
         async with asyncio.timeout(WAIT_S):
-            while len(moved) < 34:
+            while len(moved) < 34 - len(direct):
                 moved += (await scope.request("jobs", "report", timeout=WAIT_S)).data
-        assert sorted(moved) == [*range(34)]
-        for kind in range(3):
+        assert sorted(moved + direct) == [*range(34)]
+        for kind in range(2):
             assert [n for n in moved if n < 30 and n % 3 == kind] == [*range(kind, 30, 3)]
-        assert await resume(scope, process, hidden) == ["sent", "broadcast"]
+        assert await resume(scope, process, hidden) == ["sent", *direct, "broadcast"]
 
 
 @pytest.mark.usefixtures("fixed_timeouts")
@@ -169,6 +173,19 @@ async def test_receipts_for_a_hidden_worker_say_what_arrives(start_worker):
             (await scope.publish("room", "held", confirm=0.1)).check()
         assert (await scope.publish("jobs", "refused", confirm=0.1)).groups["workers"].refused
         assert await resume(scope, process, member) == ["held"]
+
+
+async def collect_shares(scope, count):
+    """Return the jobs of each worker, once they have done that many."""
+    shares = defaultdict(list)
+
+    async def are_done():
+        for member, reply in (await request_all(scope, "jobs", "report", timeout=WAIT_S)).items():
+            shares[member] += reply.data
+        return sum(map(len, shares.values())) >= count
+
+    await until(are_done)
+    return [*shares.values()]
 
 
 @SHARDED
@@ -190,9 +207,9 @@ async def test_new_node_spreads_its_first_jobs_and_requests(start_worker, sharde
                     await scope.publish("room", "answer now")
                     await replied
                 else:
+                    # One worker may rightly do all jobs that take no time.
                     for number in range(90):
-                        await scope.publish("jobs", number)
-            replies = await request_all(observed, "jobs", "report", timeout=WAIT_S)
-            shares = [reply.data for reply in replies.values()]
+                        await scope.publish("jobs", {"number": number, "takes_s": 0.02})
+            shares = await collect_shares(observed, 90)
             assert Counter(job for share in shares for job in share) == Counter(range(90))
             assert min(map(len, shares)) >= 15, how

@@ -8,7 +8,7 @@ from typing import Final
 import pytest
 
 from tests.cluster.cluster import assert_fast
-from tests.cluster.prefetch import (
+from tests.cluster.team import (
     LONG,
     Team,
     running_team,
@@ -28,6 +28,11 @@ JOBS: Final = [*range(100)]
 def team(request, tmp_path) -> Iterator[Team]:
     with running_team(tmp_path, request.param) as team:
         yield team
+
+
+def repeats_after_a_kill(team: Team) -> int:
+    """Over a broker, a killed worker's job is repeated only after `resume_s`, so after the test."""
+    return 0 if team.has_broker else 1
 
 
 def test_short_jobs_pass_a_long_one(team):
@@ -63,7 +68,7 @@ def test_new_worker_gets_a_waiting_job_at_once(team):
     wait_for_waiting_jobs(len(JOBS) - len(taken), publisher)
 
 
-def test_killed_worker_loses_only_the_job_that_it_had_begun(team):
+def test_killed_worker_loses_no_job(team):
     """Over a broker, the victim is still listed when the later jobs are published."""
     publisher = team.start("publisher")
     survivor = team.start_busy_worker("survivor", publisher)
@@ -73,7 +78,8 @@ def test_killed_worker_loses_only_the_job_that_it_had_begun(team):
     victim.kill()
     publisher.ask("publish", JOBS[50:])
     survivor.ask("release")
-    assert wait_for_jobs(1 + len(JOBS), survivor) == [LONG, *JOBS]
+    begun = wait_for_jobs(1 + len(JOBS) + repeats_after_a_kill(team), survivor)
+    assert (short_jobs(begun), begun.count(LONG)) == (JOBS, 1 + repeats_after_a_kill(team))
     assert team.warnings() == []
 
 
@@ -94,7 +100,11 @@ def test_jobs_outlast_their_only_worker(team):
     publisher.ask("publish", JOBS)
     wait_for_waiting_jobs(len(JOBS), publisher)
     victim.kill()
-    assert wait_for_jobs(len(JOBS), team.start_worker("successor")) == JOBS
+    successor = team.start("successor")
+    successor.ask("release")
+    successor.ask("work", {"prefetch": 0})
+    begun = wait_for_jobs(len(JOBS) + repeats_after_a_kill(team), successor)
+    assert (short_jobs(begun), begun.count(LONG)) == (JOBS, repeats_after_a_kill(team))
     assert team.warnings() == []
 
 
@@ -111,11 +121,9 @@ def test_script_exits_beside_busy_workers_and_loses_nothing(team, ending, do_job
         wait_for_waiting_jobs(early, script)
     script.ask("publish_and_exit", JOBS[early:], ending)
     script.close()
-    shares = [worker.ask("jobs_queued") for worker in workers]
-    assert sum(shares) == len(JOBS)
-    if do_jobs_wait:
-        assert shares == [50, 50]
+    wait_for_waiting_jobs(len(JOBS), publisher, *workers)
+    assert [worker.ask("jobs_queued") for worker in workers] == [0, 0]
     for worker in workers:
         worker.ask("release")
-    assert short_jobs(wait_for_jobs(2 + len(JOBS), *workers)) == JOBS
+    assert sorted(short_jobs(wait_for_jobs(2 + len(JOBS), *workers))) == JOBS
     assert team.warnings() == []

@@ -1,4 +1,4 @@
-"""A publisher or a worker of any release: see `tests.cluster.prefetch`.
+"""A publisher or a worker: see `tests.cluster.team`.
 
 It calls the function that each line of stdin names, and exits as a plain script does.
 """
@@ -11,7 +11,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import crdtpubsub
-from crdtpubsub import SyncNode
+from crdtpubsub import Config, QueueFullError, SyncNode
 
 CHANNEL = "jobs"
 WAIT_S = 20
@@ -20,13 +20,12 @@ WAIT_S = 20
 class Program:
     def __init__(self, name):
         self.name = name
-        self.pool = ThreadPoolExecutor()
-        self.begun, self.calls = [], []
+        self.begun = []
         self.is_released = threading.Event()
 
-    def start(self, log_path, is_sharded, options):
+    def start(self, log_path, is_sharded, options, config):
         logging.basicConfig(filename=log_path, format="%(message)s")
-        self.node = SyncNode(name=self.name, **options).start()
+        self.node = SyncNode(name=self.name, config=Config(**config), **options).start()
         self.scope = self.node.scope("work", sharded=is_sharded)
 
     def counters(self):
@@ -51,19 +50,20 @@ class Program:
     def flush(self):
         self.node.flush(timeout=WAIT_S)
 
-    def begin_confirmed(self, job):
-        def publish():
-            return self.scope.publish(CHANNEL, job, confirm=WAIT_S).groups["workers"].name
+    def flood(self, count, size_bytes):
+        """Publish large jobs until one is rejected. Return how many were accepted."""
+        for job in range(count):
+            try:
+                self.scope.publish(CHANNEL, [job, bytes(size_bytes)])
+            except QueueFullError:
+                return job
+        return count
 
-        self.calls.append(self.pool.submit(publish))
+    def begin_flood(self, count, size_bytes):
+        self.flooding = ThreadPoolExecutor().submit(self.flood, count, size_bytes)
 
-    def begin_request(self, job):
-        self.calls.append(
-            self.pool.submit(lambda: self.scope.request(CHANNEL, job, timeout=WAIT_S).data)
-        )
-
-    def results(self):
-        return [call.result() for call in self.calls]
+    def end_flood(self):
+        return self.flooding.result()
 
     # ---------------------------------------------------------------- a worker
 
@@ -77,8 +77,6 @@ class Program:
             self.begun.append(job.data)
             if job.data == "long":
                 self.is_released.wait()
-            if job.wants_reply:
-                job.reply(self.name)
 
     def release(self):
         self.is_released.set()

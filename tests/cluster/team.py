@@ -1,4 +1,4 @@
-"""Publishers and workers with a prefetch, each in a process of its own."""
+"""Publishers and workers, each in a process of its own."""
 
 from __future__ import annotations
 
@@ -10,30 +10,38 @@ from typing import Any, Final
 from tests.cluster.cluster import ROOT, WAIT_S
 from tests.cluster.remote import network
 from tests.cluster.workers import Worker
+from tests.support.brokers import KINDS
+from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
-PROGRAM: Final = Path(__file__).with_name("prefetch_program.py").read_text("utf-8")
+PROGRAM: Final = Path(__file__).with_name("team_program.py").read_text("utf-8")
 LONG: Final = "long"
 """This job lasts until its worker gets the command `release`."""
 
 
 class Team:
-    """The first process is the seed of a mesh."""
+    """On a mesh, the seeds of a process are all earlier ones, so any of them may end."""
 
     def __init__(self, directory: Path, setup: str, stack: ExitStack) -> None:
-        self._directory = directory
-        self._is_sharded = "sharded" in setup
+        kind = setup.removeprefix("sharded ")
+        self.directory = directory
+        self.has_broker = kind in KINDS
+        self.config: dict[str, object] = {}
+        self._is_sharded = kind != setup
         self._stack = stack
-        self._options, self._later_options = stack.enter_context(
-            network(setup.removeprefix("sharded "))
-        )
+        self._seeds: list[str] | None = [] if kind == "seeds" else None
+        self._options, _ = stack.enter_context(network(kind))
 
-    def start(self, name: str) -> Worker:
-        process = Worker(ROOT, 0, name, [], PROGRAM)
+    def start(self, name: str, program: str = PROGRAM) -> Worker:
+        options = self._options
+        if self._seeds is not None:
+            self._seeds.append(f"tcp://127.0.0.1:{free_port()}")
+            options = {"bind": self._seeds[-1], "seeds": self._seeds}
+        process = Worker(ROOT, 0, name, [], program)
         self._stack.callback(process.kill)
         assert process.answer() == str(ROOT / "crdtpubsub" / "__init__.py")
-        process.ask("start", str(self._directory / name), self._is_sharded, self._options)
-        self._options = self._later_options
+        log_path = self.directory / f"{name}.log"
+        process.ask("start", str(log_path), self._is_sharded, options, self.config)
         return process
 
     def start_worker(self, name: str, prefetch: int | None = 0) -> Worker:
@@ -49,7 +57,7 @@ class Team:
         return worker
 
     def warnings(self) -> list[str]:
-        logs = sorted(self._directory.iterdir())
+        logs = sorted(self.directory.glob("*.log"))
         return [line for log in logs for line in log.read_text("utf-8").splitlines()]
 
 
@@ -70,12 +78,12 @@ def wait_for_jobs(count: int, *workers: Worker) -> list[Any]:
     return begun()
 
 
-def wait_for_waiting_jobs(count: int, publisher: Worker) -> None:
+def wait_for_waiting_jobs(count: int, *owners: Worker) -> None:
     def waiting() -> int:
-        return publisher.ask("counters")["jobs_waiting"]
+        return sum(owner.ask("counters")["jobs_waiting"] for owner in owners)
 
     wait_until(lambda: waiting() == count, lambda: f"{waiting()} jobs wait", timeout=WAIT_S)
 
 
 def short_jobs(begun: list[Any]) -> list[int]:
-    return sorted(job for job in begun if job != LONG)
+    return [job for job in begun if job != LONG]
