@@ -7,9 +7,9 @@ start_http_server(9000, addr="127.0.0.1")
 ```
 
 Names follow Prometheus conventions: `crdtpubsub_..._total` for counters, and bytes for sizes. No
-label names a channel, a topic, a user or a node of another host, so the number of series does not
-grow with the cluster. The only texts of the application in labels are the names of the cluster and
-of its elections.
+label names a topic, a user or a node of another host, so the number of series does not grow with
+the cluster. The only texts of the application in labels are the names of the cluster, of its
+elections, and of at most 100 queue groups with their channels and scopes.
 """
 
 from __future__ import annotations
@@ -25,12 +25,17 @@ from crdtpubsub._api.for_integrations import (
     BROWSER_FAMILIES,
     BROWSER_GAUGES,
     MEANINGS,
+    JobsAction,
+    JobsRequest,
     NodeReport,
+    QueueName,
+    QueueRow,
     StatsReply,
     asyncio_version,
     check_flag,
     leaderships,
     runtime_of,
+    survey_jobs,
     survey_nodes,
 )
 from crdtpubsub._util.concurrency.threads import run
@@ -79,6 +84,11 @@ COUNTERS: Final = {
     "publications_returned": "publications_returned",
     "publications_received": "publications_received",
     "publications_lost": "publications_lost",
+    "jobs_sent": "jobs_sent",
+    "jobs_received": "jobs_received",
+    "jobs_finished": "jobs_finished",
+    "jobs_failed": "jobs_failed",
+    "jobs_given_up": "jobs_given_up",
     "peers_crashed": "peers_crashed",
     "gaps_signalled": "gaps_signalled",
     "delivered": "messages_delivered",
@@ -112,6 +122,28 @@ LABELLED: Final = {
 REST: Final = "All other counters of this node, by their names in Stats.counters."
 """The help text of `crdtpubsub_counted_total`, which has the counters that no table above lists."""
 
+GROUP_GAUGES: Final[Mapping[str, tuple[str, Callable[[QueueRow], float]]]] = {
+    "group_jobs": (
+        "Unfinished jobs that this node has published or adopted, wherever they wait or run.",
+        attrgetter("unfinished"),
+    ),
+    "group_oldest_job_seconds": (
+        "The age of the oldest unfinished job that this node has published or adopted.",
+        lambda row: row.oldest_ms / 1000,
+    ),
+    "group_workers": ("Workers on this node.", attrgetter("workers")),
+    "group_running_jobs": ("Jobs that the workers on this node run.", attrgetter("running")),
+    "group_longest_run_seconds": (
+        "The longest time that a worker on this node has had a job which it still runs.",
+        lambda row: row.longest_ms / 1000,
+    ),
+}
+"""The name of each metric of a queue group, without prefix -> its help text and its value."""
+
+GROUPS_MAX: Final = 100
+"""The most series of such a metric for a node. The smallest groups share one with empty labels."""
+
+_ALL_GROUPS: Final = JobsRequest(JobsAction.LIST_LIVE, QueueName("", "", ""), GROUPS_MAX)
 
 WORKER_LABELS: Final = ("node", "pid", "program")
 
@@ -150,7 +182,13 @@ class NodeCollector(Collector):
     def describe(self) -> list[Metric]:
         """Return all metrics without values, so that the registry can find duplicate names."""
         workers = [_workers_up([])] if self._all_workers else []
-        return [_running(value=False), *workers, self._info((), {}), *_families((), {})]
+        return [
+            _running(value=False),
+            *workers,
+            self._info((), {}),
+            *_families((), {}),
+            *_groups((), {}),
+        ]
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics, from one snapshot of each node."""
@@ -167,9 +205,12 @@ class NodeCollector(Collector):
         families = _families(no_labels, {no_labels: self._node.stats()})
         # A stand-in for a node needs only `stats`.
         ids: dict[Labels, str] = {}
+        groups: dict[Labels, tuple[QueueRow, ...]] = {}
         if isinstance(self._node, Node | SyncNode):
             ids[no_labels] = self._node.id
-        return [self._info(no_labels, ids), *families]
+            surveys = runtime_of(asyncio_version(self._node)).surveys
+            groups[no_labels] = surveys.own_jobs(_ALL_GROUPS).live
+        return [self._info(no_labels, ids), *families, *_groups(no_labels, groups)]
 
     def _of_host(self) -> list[Metric]:
         node = asyncio_version(self._node)
@@ -183,10 +224,13 @@ class NodeCollector(Collector):
             if report.reply is not None
         }
         ids = {_labels(report): report.node for report in reports if report.reply is not None}
+        jobs = run(survey_jobs(node, _ALL_GROUPS, ANSWER_S, only={*ids.values()}))
+        groups = {labels: jobs[node_id].live for labels, node_id in ids.items() if node_id in jobs}
         return [
             _workers_up(reports),
             self._info(WORKER_LABELS, ids),
             *_families(WORKER_LABELS, stats),
+            *_groups(WORKER_LABELS, groups),
         ]
 
     def _info(self, label_names: Labels, node_ids: Mapping[Labels, str]) -> Metric:
@@ -274,6 +318,16 @@ def _families(label_names: Labels, nodes: dict[Labels, Stats]) -> Iterator[Metri
     yield from _labelled(label_names, nodes)
     yield _leader(label_names, nodes)
     yield rest
+
+
+def _groups(label_names: Labels, nodes: dict[Labels, tuple[QueueRow, ...]]) -> Iterator[Metric]:
+    names = [*label_names, *QueueName._fields]
+    for name, (about, read) in GROUP_GAUGES.items():
+        metric = GaugeMetricFamily(f"crdtpubsub_{name}", about, labels=names)
+        for labels, rows in nodes.items():
+            for row in rows:
+                metric.add_metric([*labels, *row.queue], read(row))
+        yield metric
 
 
 def _labelled(label_names: Labels, nodes: dict[Labels, Stats]) -> Iterator[Metric]:

@@ -56,6 +56,15 @@ groups:
         for: 5m
         annotations:
           summary: "A peer or a client does not read"
+      - alert: CrdtPubSubWorkerStuck
+        # Nothing limits the length of a job. Choose a time that your longest job never needs.
+        expr: crdtpubsub_group_longest_run_seconds > 900
+        annotations:
+          summary: "A worker of {{ $labels.group }} in {{ $labels.channel }} has had its job for {{ $value | humanizeDuration }}: run crdtpubsub jobs"
+      - alert: CrdtPubSubJobsGivenUp
+        expr: increase(crdtpubsub_jobs_given_up_total[5m]) > 0
+        annotations:
+          summary: "Jobs were given up: find the cause in the log, then run crdtpubsub jobs --retry"
       - alert: CrdtPubSubBrowserErrors
         expr: >
           increase(crdtpubsub_browser_joins_total{result="error"}[5m]) > 0

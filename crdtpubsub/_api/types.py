@@ -186,8 +186,8 @@ class Stats:
 
     Attributes:
         counters: name -> number of events since the node started; for `publications_held`,
-            `broker_disconnected`, `browser_sockets`, `browser_topics` and names that end in
-            `_bytes`, the current value. New releases can add names.
+            `jobs_waiting`, `broker_disconnected`, `browser_sockets`, `browser_topics` and names
+            that end in `_bytes`, the current value. New releases can add names.
         peers: state -> number of known peers: `alive`, `suspect` and `down`.
         channels: the number of channels in this scope.
         members: the number of members in this scope, on all reachable nodes.

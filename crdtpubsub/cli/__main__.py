@@ -24,8 +24,8 @@ from crdtpubsub.cli.output import notify, prepare_streams
 
 VERBS: Final = frozenset(
     {
-        "bench", "channels", "demo", "doctor", "keygen", "members", "node", "peers", "pub",
-        "request", "sim", "sub", "top", "watch",
+        "bench", "channels", "demo", "doctor", "jobs", "keygen", "members", "node", "peers",
+        "pub", "request", "sim", "sub", "top", "watch",
     }
 )  # fmt: skip
 """Each command, which is also the name of its module."""
@@ -129,6 +129,7 @@ def _import_verbs(first_argument: str) -> list[ModuleType]:
         channels,
         demo,
         doctor,
+        jobs,
         keygen,
         members,
         node,
@@ -142,8 +143,8 @@ def _import_verbs(first_argument: str) -> list[ModuleType]:
     )
 
     return [
-        demo, node, sub, pub, request, members, channels, peers, watch, top, doctor, bench, sim,
-        keygen,
+        demo, node, sub, pub, request, members, channels, peers, watch, top, jobs, doctor, bench,
+        sim, keygen,
     ]  # fmt: skip
 
 

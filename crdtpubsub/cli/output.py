@@ -95,6 +95,14 @@ def plural(number: int, what: str) -> str:
     return f"{number} {what}{'' if number == 1 else 's'}"
 
 
+def duration(seconds: float) -> str:
+    """Format a duration in the largest unit that fits twice: 90s, 2m, 47h, 2d."""
+    for unit, unit_s in (("d", 86_400), ("h", 3600), ("m", 60)):
+        if seconds >= 2 * unit_s:
+            return f"{seconds // unit_s:.0f}{unit}"
+    return f"{max(0, int(seconds))}s"
+
+
 def meta_of(member: Member) -> object:
     """Return the metadata of a member, as bytes if it cannot be unpacked."""
     try:

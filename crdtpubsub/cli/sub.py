@@ -72,7 +72,8 @@ def add_parser(subparsers: Subparsers) -> None:
         "--queue",
         type=valid_name,
         metavar="GROUP",
-        help="join queue group GROUP: each message goes to one member of the group",
+        help="join queue group GROUP: each message goes to one member of the group, and is "
+        "finished once that has printed it",
     )
     answers = parser.add_mutually_exclusive_group()
     answers.add_argument("--reply", metavar="TEXT", help="answer each request with TEXT")
@@ -155,7 +156,7 @@ async def _read(client: Client, args: argparse.Namespace) -> int:
             received += 1
             _answer(item, args)
         if args.count is not None and received >= args.count:
-            await client.close()  # returns the jobs that a publisher hands over from now on
+            await client.close()  # further jobs go to other workers
             await asyncio.sleep(ACKNOWLEDGED_S)  # let the acknowledgement reach the publisher
             if args.echo or args.reply is not None:
                 # Wait until the last reply has reached its caller.

@@ -51,8 +51,8 @@ _DROPS: Final = (
     "publications_returned",
 )
 RATES: Final = {
-    "messages_in_per_s": ("publications_received", "confirmed_received"),
-    "messages_out_per_s": ("publications_sent", "confirmed_delivered"),
+    "messages_in_per_s": ("publications_received", "confirmed_received", "jobs_received"),
+    "messages_out_per_s": ("publications_sent", "confirmed_delivered", "jobs_sent"),
     "bytes_in_per_s": ("transport_bytes_in",),
     "bytes_out_per_s": ("transport_bytes_out",),
     "dropped_per_s": _DROPS,

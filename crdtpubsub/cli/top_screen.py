@@ -23,7 +23,7 @@ from rich.cells import cell_len, set_cell_size
 from rich.console import Console
 from rich.text import Text
 
-from crdtpubsub.cli.output import align, plural, printable
+from crdtpubsub.cli.output import align, duration, plural, printable
 from crdtpubsub.names import DEFAULT_SCOPE
 
 Sample = dict[str, Any]
@@ -195,13 +195,13 @@ def _node_row(node: Sample, observers: int, width: int) -> Row:
         "PID": str(node["pid"] or "-"),
         "PROGRAM": _elide(node["program"] or "-", width // 8),
         "VERSION": _elide(node["version"] or "-", width // 8),
-        "UP": "-" if node["started_at"] is None else _age(time.time() - node["started_at"]),
+        "UP": "-" if node["started_at"] is None else duration(time.time() - node["started_at"]),
     }
     if node["answered"]:
         row |= {heading: _short(node[key]) for heading, key in FIGURES.items()}
         delay_ms = node["io_delay_ms"]
         # `_age` rounds down, so add half a second. From 999.5 on, the delay would print as 1000ms.
-        row["DELAY"] = f"{delay_ms:.0f}ms" if delay_ms < 999.5 else _age(delay_ms / 1000 + 0.5)
+        row["DELAY"] = f"{delay_ms:.0f}ms" if delay_ms < 999.5 else duration(delay_ms / 1000 + 0.5)
     return row
 
 
@@ -256,11 +256,3 @@ def _short(number: float | None) -> str:
             break
         number /= 1000
     return f"{round(number, 1):g}{unit}" if number < 9.95 else f"{number:.0f}{unit}"
-
-
-def _age(seconds: float) -> str:
-    """Format a duration in the largest unit that fits twice: 90s, 2m, 47h, 2d."""
-    for unit, unit_s in (("d", 86_400), ("h", 3600), ("m", 60)):
-        if seconds >= 2 * unit_s:
-            return f"{seconds // unit_s:.0f}{unit}"
-    return f"{max(0, int(seconds))}s"

@@ -23,6 +23,10 @@ from generator.markdown import anchor, heading
 TOO_LARGE: Final = "`PayloadTooLargeError`"
 EXCESS: Final = " of unsent data, plus one message"
 BUFFER_FULL: Final = "`publish` waits for space; new messages for a stalled peer are refused"
+GROUP_GAUGES_INTRO: Final = (
+    "Only Prometheus gets these, with the labels `scope`, `channel` and `group`. See\n"
+    "[autoscaling](../monitoring.md#autoscaling)."
+)
 SECTION: Final = re.compile(r"^([A-Z][\w ]*):\n((?:    .*\n)+)", re.MULTILINE)
 ENTRY: Final = re.compile(r"^    (\w+(?:, \w+)*):(.*(?:\n     .*)*)", re.MULTILINE)
 TERMS: Final = {
@@ -293,3 +297,7 @@ def counters_page() -> Iterator[str]:
             kind = " (gauge)" if name in metrics.GAUGES else ""
             yield f"| `{name}` | `{metrics.series_of(name)}`{kind} | {meanings[name]} |"
         yield ""
+    yield from ["## Queue groups", "", GROUP_GAUGES_INTRO, "", "| gauge | meaning |", "|---|---|"]
+    for name, (meaning, _) in metrics.GROUP_GAUGES.items():
+        yield f"| `crdtpubsub_{name}` | {meaning} |"
+    yield ""

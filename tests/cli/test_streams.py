@@ -117,10 +117,10 @@ def test_cli_sub_takes_only_the_jobs_that_it_counts(monkeypatch: pytest.MonkeyPa
 @pytest.mark.slow
 @net
 @pytest.mark.parametrize(
-    ("ending", "exit_code", "unread"), [("count", 0, 9), ("stdout", 1, 9), ("both pipes", 1, 0)]
+    ("ending", "exit_code", "printed"), [("count", 0, 1), ("stdout", 1, 0), ("both pipes", 1, 0)]
 )
-def test_cli_sub_warns_of_the_jobs_that_it_leaves_unread(
-    ending: str, exit_code: int, unread: int, monkeypatch: pytest.MonkeyPatch
+def test_cli_sub_finishes_only_the_jobs_that_it_has_printed(
+    ending: str, exit_code: int, printed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The jobs have a key and are in one batch, so they are all queued before the first is read."""
     options = ["--count", "1"] if ending == "count" else []
@@ -143,5 +143,6 @@ def test_cli_sub_warns_of_the_jobs_that_it_leaves_unread(
                 for number in range(10):
                     node.publish_nowait("jobs", number, key="k")
             assert sub.process.wait(WITHIN_S) == exit_code
-            if unread:
-                assert f"{unread} job(s) or direct message(s) for channel 'jobs'" in sub.word()
+            with node.subscribe("jobs", queue="w") as successor:
+                left = [successor.get(timeout=WAIT_S).data for _ in range(10 - printed)]
+            assert left == [*range(printed, 10)]

@@ -270,6 +270,26 @@ def test_each_kind_of_drop_is_counted_with_its_cause(counter: str, cause: str) -
     assert f"shop drops 5 messages/s: {cause}" in lines
 
 
+@net
+@pytest.mark.parametrize("confirm", [None, WITHIN_S])
+def test_rates_count_each_job_between_nodes_once(confirm: float | None) -> None:
+    def rates(node: SyncNode) -> tuple[float, float]:
+        """Return the rates in and out, as if the node had run for one second."""
+        reply = StatsReply(tuple(node.stats().counters.items()), (("clock_us", 10**6),), (), ())
+        report = NodeReport(node.id, node.name, "alive", True, None, reply)
+        row = _node(report, before=StatsReply((), (), (), ()))
+        return row["messages_in_per_s"], row["messages_out_per_s"]
+
+    with SyncNode() as publisher, SyncNode() as node, node.subscribe("mail", queue="w") as mail:
+        publisher.wait_for("mail", timeout=WITHIN_S)
+        for number in range(50):
+            publisher.publish("mail", number, confirm=confirm)
+        node.publish("mail", "a local job")
+        for _ in range(51):
+            mail.get(timeout=WITHIN_S)
+        assert (rates(publisher), rates(node)) == ((0, 50), (50, 0))
+
+
 @pytest.mark.parametrize(("name", "kept"), [("node-ffffffff", "PROGRAM"), ("web-1", "NODE")])
 def test_narrow_screen_keeps_the_program_instead_of_a_generated_name(name, kept):
     sample = crowded(name, "a-host-with-a-long-name")

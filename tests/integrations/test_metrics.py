@@ -12,7 +12,7 @@ from crdtpubsub import Config, Node, Stats, SyncNode
 from crdtpubsub._runtime.reports.counters import MEANINGS
 from tests.integrations.scraping import collectors, scraped
 from tests.support.coroutines import async_test
-from tests.support.nodes import message, nodes
+from tests.support.nodes import WAIT_S, message, nodes, wait_until
 
 WITHOUT = """
 import sys
@@ -147,3 +147,54 @@ async def test_stats_are_frozen_and_of_one_moment() -> None:
             stats.channels = 2  # type: ignore[misc]
         await ann.leave("lobby42")
         assert (stats.channels, node.stats().channels) == (1, 0)
+
+
+@pytest.mark.parametrize("all_workers", [False, True])
+def test_gauges_of_a_queue_group_count_each_job_once(all_workers: bool) -> None:
+    metrics = collectors()
+    with (
+        SyncNode() as publisher,
+        SyncNode() as node,
+        node.subscribe("mail", queue="senders") as worker,
+        scraped(metrics.NodeCollector(publisher, all_workers=all_workers)) as scrape_publisher,
+        scraped(metrics.NodeCollector(node)) as scrape_worker,
+    ):
+
+        def total(name: str) -> float:
+            samples = [
+                *scrape_publisher().items(),
+                *({} if all_workers else scrape_worker()).items(),
+            ]
+            return sum([value for (x, _), value in samples if x == f"crdtpubsub_{name}"])
+
+        publisher.wait_for("mail", timeout=WAIT_S)
+        for number in range(5):
+            publisher.publish("mail", number)
+        publisher.flush()
+        worker.get(timeout=WAIT_S)
+        labels = ("channel", "mail"), ("group", "senders"), ("scope", "default")
+        assert scrape_worker()["crdtpubsub_group_workers", labels] == 1
+        assert (total("group_jobs"), total("group_running_jobs")) == (5, 1)
+        assert total("jobs_sent_total") == total("jobs_received_total") == 5
+        wait_until(lambda: total("group_longest_run_seconds") > 0.05)
+        assert total("group_oldest_job_seconds") > 0.05
+
+        for _ in range(4):
+            job = worker.get(timeout=WAIT_S)
+        job.ack()
+        wait_until(lambda: total("jobs_finished_total") == 5)
+        assert (total("group_jobs"), total("group_longest_run_seconds")) == (0, 0)
+
+
+def test_smallest_queue_groups_share_one_series() -> None:
+    metrics = collectors()
+    with SyncNode() as node, scraped(metrics.NodeCollector(node)) as scrape:
+        for number in [*range(150), 149]:
+            node.publish(f"user {number}", "hello", queue="mail")
+        jobs = {
+            dict(labels)["channel"]: value
+            for (name, labels), value in scrape().items()
+            if name == "crdtpubsub_group_jobs"
+        }
+    assert (len(jobs), sum(jobs.values())) == (metrics.GROUPS_MAX, 151)
+    assert (jobs["user 149"], jobs[""]) == (2, 51)

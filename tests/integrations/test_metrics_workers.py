@@ -169,6 +169,8 @@ FAULTS: Final = {
     "crdtpubsub_publications_lost_total": ("0+1x10", "CrdtPubSubMessagesLost"),
     "crdtpubsub_outboxes_bytes": ("9000000x10", "CrdtPubSubBacklog"),
     "crdtpubsub_mailbox_bytes": ("9000000x10", "CrdtPubSubBacklog"),
+    "crdtpubsub_group_longest_run_seconds": ("600+60x10", "CrdtPubSubWorkerStuck"),
+    "crdtpubsub_jobs_given_up_total": ("0+1x10", "CrdtPubSubJobsGivenUp"),
     'result="error"': ("0+1x10", "CrdtPubSubBrowserErrors"),
     "crdtpubsub_browser_events_failed_total": ("0+1x10", "CrdtPubSubBrowserErrors"),
     'reason="invalid"': ("0+1x10", "CrdtPubSubBrowserMessageInvalid"),
@@ -190,6 +192,7 @@ async def test_promtool_accepts_a_scrape_and_each_fault_raises_its_alert(
 ) -> None:
     async with nodes(2) as (node, peer), Election(node, "cron") as election:
         await election.won(timeout=30)
+        await node.client().join("mail", queue="senders")
         text = exposition(node, all_workers=all_workers)
         while re.search(r"^crdtpubsub_worker_up.* 0.0$", text, re.MULTILINE):  # a busy machine
             text = exposition(node, all_workers=all_workers)

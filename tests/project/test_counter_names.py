@@ -14,7 +14,7 @@ import pytest
 import crdtpubsub
 from crdtpubsub import Node
 from crdtpubsub._api.for_integrations import CLOSE_CODES
-from crdtpubsub._protocol.delivery.responses.questions import _COUNTERS as OUTCOME_COUNTERS
+from crdtpubsub._protocol.delivery.responses.questions import COUNTERS as OUTCOME_COUNTERS
 from crdtpubsub._protocol.engine.effects import GapCause
 from crdtpubsub._protocol.wire.errors import Reason
 from crdtpubsub._runtime.reports.counters import COUNTED, MEANINGS, TOPICS
@@ -31,7 +31,7 @@ COMPUTED: Final = {
     # Parameters of the functions whose calls `_sites` reads.
     "kind", "label", "limit", "path", "what",
     # Families that `MEANINGS` derives from the same table or type.
-    "_COUNTERS[outcome]", "f'frames_malformed_{error.reason}'", "f'internal_errors_{what}'",
+    "COUNTERS[outcome]", "f'frames_malformed_{error.reason}'", "f'internal_errors_{what}'",
     "f'noted_{note.kind}'", "f'browser_closes_{closed_by}'", "f'browser_events_{result}'",
     "f'browser_joins_{result}'", "f'browser_rejoins_{cause}'",
 }  # fmt: skip

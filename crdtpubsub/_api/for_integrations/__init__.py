@@ -7,7 +7,7 @@ It is not public: any release may change it. Each name is described by its docst
     starting     sending from a node that has just started
     undelivered  warnings about messages that did not arrive
     scatter      one request to every member
-    survey       the statistics of other nodes
+    survey       the statistics and jobs of other nodes
 
 The other names come from the layers below.
 """
@@ -67,7 +67,7 @@ from crdtpubsub._api.for_integrations.starting import (
     wait_for_links,
     wait_until_known,
 )
-from crdtpubsub._api.for_integrations.survey import survey_nodes
+from crdtpubsub._api.for_integrations.survey import survey_jobs, survey_nodes
 from crdtpubsub._api.for_integrations.undelivered import (
     Reach,
     causes_of_isolation,
@@ -91,7 +91,13 @@ from crdtpubsub._api.validation import (
 )
 from crdtpubsub._protocol.trips import ANSWER_TRIPS, RECONNECT_TRIPS, TRANSFER_TRIPS
 from crdtpubsub._protocol.wire.limits import PAYLOAD_BYTES_MAX
-from crdtpubsub._protocol.wire.messages import StatsReply
+from crdtpubsub._protocol.wire.messages import (
+    JobsAction,
+    JobsRequest,
+    QueueName,
+    QueueRow,
+    StatsReply,
+)
 from crdtpubsub._protocol.wire.payload import check_payload, pack, unpack
 from crdtpubsub._runtime.clients.candidates import ELECTION_PREFIX, leaderships
 from crdtpubsub._runtime.clients.leader_jobs import LeaderJob

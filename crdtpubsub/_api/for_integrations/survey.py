@@ -3,15 +3,23 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Container
 from functools import partial
 from typing import Any, Final
 
 from crdtpubsub._api.for_integrations.access import runtime_of, with_round_trips
 from crdtpubsub._api.scope_base import ScopeBase
 from crdtpubsub._protocol.trips import RESEND_TRIPS
-from crdtpubsub._protocol.wire.messages import StatsReply, StatsRequest
+from crdtpubsub._protocol.wire.messages import (
+    JobsAction,
+    JobsReply,
+    JobsRequest,
+    StatsReply,
+    StatsRequest,
+)
 from crdtpubsub._runtime.operations.surveys import NodeReport, Survey
 from crdtpubsub._util.concurrency.conditions import wait_until
+from crdtpubsub.names import NodeId
 
 RESEND_S: Final = 0.4
 """The request is repeated at this interval. A reply is lost if the peer has no link to this node
@@ -42,6 +50,21 @@ async def survey_nodes(
     resend_s = with_round_trips(scope, RESEND_S, RESEND_TRIPS)
     await collect_replies(scope, survey, with_round_trips(scope, timeout_s), resend_s)
     return runtime_of(scope).surveys.reports(survey)
+
+
+async def survey_jobs(
+    scope: ScopeBase, request: JobsRequest, timeout_s: float, only: Container[NodeId] | None = None
+) -> dict[NodeId, JobsReply]:
+    """Return the replies of this node and its peers, or of `only` some of them."""
+    runtime = runtime_of(scope)
+    survey = Survey(request, JobsReply, only=only)
+    # An action is sent once, or the count in its reply would cover only the repetition.
+    is_action = request.action > JobsAction.LIST
+    resend_s = 2 * timeout_s if is_action else with_round_trips(scope, RESEND_S, RESEND_TRIPS)
+    await collect_replies(scope, survey, timeout_s, resend_s)
+    if only is None or runtime.status.id in only:
+        survey.replies[runtime.status.id] = runtime.surveys.own_jobs(request)
+    return survey.replies
 
 
 async def collect_replies(

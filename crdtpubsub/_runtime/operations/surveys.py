@@ -24,14 +24,19 @@ from typing import Any, Final, Generic, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from crdtpubsub._protocol.delivery.jobs import overview
 from crdtpubsub._protocol.engine.effects import Surveyed
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer, PeerState
 from crdtpubsub._protocol.wire.limits import STATS_ROWS_MAX
 from crdtpubsub._protocol.wire.messages import (
+    Answer,
     ChannelTraffic,
     Copies,
     Inspect,
     InspectReply,
+    JobsAction,
+    JobsReply,
+    JobsRequest,
     LinkReport,
     Opinion,
     Page,
@@ -59,7 +64,7 @@ ENDED_SHOWN_S: Final = 30.0
 
 _OPINIONS: Final = {PeerState.SUSPECT: Opinion.SUSPECT, PeerState.DOWN: Opinion.DOWN}
 
-_Reply = TypeVar("_Reply", StatsReply, Copies, Page)
+_Reply = TypeVar("_Reply", StatsReply, Copies, Page, JobsReply)
 
 
 class NodeReport(msgspec.Struct):
@@ -212,7 +217,9 @@ class Surveys:
             return
         core.engine.cluster.send([sender], InspectReply(record.id, self._answer(record, peer)))
 
-    def _answer(self, inspect: Inspect, asker: KnownPeer) -> StatsReply | Copies | Page:
+    def _answer(self, inspect: Inspect, asker: KnownPeer) -> Answer:
+        if isinstance(inspect.question, JobsRequest):
+            return self._jobs_reply(inspect.question)
         if not isinstance(inspect.question, StatsRequest):
             return member_copies.answer(self._core.engine, asker, inspect.question)
         reply = self._reply(inspect.question)
@@ -254,6 +261,29 @@ class Surveys:
             busiest=busiest,
             links=self._links() if request.links else None,
         )
+
+    def own_jobs(self, request: JobsRequest) -> JobsReply:
+        """Answer a request of this node itself. The caller does not hold the lock."""
+
+        def answer() -> JobsReply:
+            reply = self._jobs_reply(request)
+            self._core.perform()
+            return reply
+
+        return self._core.submit(answer, lambda: JobsReply(0, 0, ()), while_sealed=True)
+
+    def _jobs_reply(self, request: JobsRequest) -> JobsReply:
+        core = self._core
+        jobs = core.dispatcher.jobs
+        core.sender.seal()  # the node owns the jobs of a burst only then
+        jobs.borrower.report_finished()
+        purged = 0
+        if request.action is JobsAction.PURGE_WAITING:
+            purged = overview.purge(jobs, request.selection, request.until_us / 1e6)
+        jobs.advance()
+        rows = overview.live_rows(core.engine, jobs, request.selection)
+        live = overview.by_queue(rows, request.rows_max)
+        return JobsReply(int(1e6 * monotonic()), purged, tuple(live))
 
     def _links(self) -> LinkReport:
         cluster = self._core.engine.cluster

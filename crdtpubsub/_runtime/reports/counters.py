@@ -29,7 +29,9 @@ _MESSAGES: Final = {
         "Messages dropped because they were older than `max_age_s`, and requests that were still "
         "unread at their timeout."
     ),
-    "publications_received": "Messages without `confirm=`, and replies, received from peers.",
+    "publications_received": (
+        "Messages without `confirm=`, and replies, received from peers; jobs are not included."
+    ),
     "publications_lost": (
         "Messages that peers sent or held for this node and that were never delivered here."
     ),
@@ -46,8 +48,11 @@ _MESSAGES: Final = {
     ),
     "jobs_waiting": "Jobs and requests that this node owns, and has not lent to a worker.",
     "jobs_lent": "Times that this node gave a job to a worker, on any node.",
-    "jobs_received": "Jobs that this node put into the queues of its workers.",
-    "jobs_finished": "Jobs of this node that a worker has finished, or that expired in its queue.",
+    "jobs_sent": "Jobs without `confirm=` that this node lent to the workers of peers.",
+    "jobs_received": "Jobs from peers that this node put into the queues of its workers.",
+    "jobs_finished": (
+        "Jobs of this node that a worker has finished, or that expired or were purged in its queue."
+    ),
     "jobs_failed": "Runs of this node's jobs that have failed, or whose worker was lost.",
     "jobs_given_up": "Jobs that this node gave up, after three failures or for lack of a worker.",
     "jobs_recalled": "Unread jobs that came back to this node, for another worker.",
@@ -60,16 +65,14 @@ _MESSAGES: Final = {
         "so lost its turn."
     ),
     "publications_returned": (
-        "Jobs and direct messages that a peer returned, because their client had closed or left, "
-        "and that no other worker could take; also direct messages for such a client of this node. "
-        "They are lost."
+        "Direct messages of this node that are lost, because their client had closed or left."
     ),
 }
 
 _BUFFERS: Final = {
     "publications_sent": (
         "Messages without `confirm=`, and replies, sent to peers; a message for several peers "
-        "counts once for each."
+        "counts once for each, and jobs are not included."
     ),
     "publications_acknowledged": (
         "Messages of `publications_sent` that the peers have acknowledged."

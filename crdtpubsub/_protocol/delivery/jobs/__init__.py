@@ -28,6 +28,7 @@ so unasked. Two nodes may then own one job, so a borrower merges the loans by th
 
 The parts, each of which imports only those below it:
 
+    overview    counts and purges jobs, for `crdtpubsub jobs` and the metrics
     service     `Jobs`, the entry for records, timers and changes of peers
     limit       lets publishers wait while the jobs take too much memory
     hand_over   the owner: has its jobs adopted before it closes

@@ -55,6 +55,7 @@ class Desk:
         self.idle_demands: OrderedDict[Account, Demand] = OrderedDict()
         self.credits: dict[Account, tuple[int, float]] = {}  # the reserved room, and its end
         self.reported: set[int] = set()  # the running jobs that were reported as started
+        self.started_at: dict[int, float] = {}  # when a look first found each of them running
         self.progress = 0  # jobs finished since the last look
 
     @abstractmethod
@@ -156,12 +157,12 @@ class Borrower:
         taken = {job.id: job for job in new_jobs[:count]}
         account.jobs.update(taken)
         self._loans.update(dict.fromkeys(taken, (account,)))
-        self._engine.counters["jobs_received"] += count
         self._watched_accounts[account] = None
         self.watch(account.desk)
         refused = new_jobs[count].id if count < len(new_jobs) else None
         if owner == self._post.me:
             return None if refused is None else _refusal(account, refused, is_gone=desk is None)
+        self._engine.counters["jobs_received"] += count
         if refused is not None:
             account.is_refusing = True
         if wants_answer or refused is not None:
@@ -237,6 +238,8 @@ class Borrower:
             returned = tuple([job.id for job in jobs])
             assert account.desk is not None
             account.desk.reported.difference_update(returned)
+            for job_id in returned:
+                account.desk.started_at.pop(job_id, None)
             if account.owner != self._post.me:
                 copies = [job.copy() for job in jobs]
                 for copy in copies:
@@ -253,6 +256,28 @@ class Borrower:
         self.report_finished()
         self._give_back(self._take_back(self._loans), "returned")
         self._give_back([*self._loans], "stopped")
+
+    # ---------------------------------------------------------------- for operators
+
+    def runs(self) -> dict[tuple[QueueName, str], list[float]]:
+        """Return when each running job has started, by its queue and its client."""
+        now = self._post.clock()
+        runs: dict[tuple[QueueName, str], list[float]] = {}
+        for job_id, (account, *_) in self._loans.items():
+            if (desk := account.desk) is not None and job_id in desk.running:
+                started_at = desk.started_at.get(job_id, now)
+                runs.setdefault((account.queue, account.client), []).append(started_at)
+        return runs
+
+    def discard_unread(self, is_purged: Callable[[Job], bool]) -> int:
+        """Report these loans as finished, unless they run. Return their number."""
+        ids = [x for x, (account, *_) in self._loans.items() if is_purged(account.jobs[x])]
+        discarded = self._take_back(ids)
+        for job_id in discarded:
+            self.watch(self._loans[job_id][0].desk)  # it has room for others
+        self.finished += discarded
+        self.report_finished()
+        return len(discarded)
 
     # ---------------------------------------------------------------- changes of the owner
 
@@ -381,7 +406,9 @@ class Borrower:
         for desk in desks:
             desk.is_watched = False  # first: a reader changes its jobs, and then checks this
         self.report_finished()
+        now = self._post.clock()
         for desk in desks:
+            desk.started_at = {x: desk.started_at.get(x, now) for x in [*desk.running]}
             # The running job of a fast worker would be outdated before its report arrives.
             if desk.progress > len(desk.running):
                 self.watch(desk)

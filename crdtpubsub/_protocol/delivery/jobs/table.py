@@ -210,6 +210,7 @@ class JobTable:
             self.published_bytes += size + JOB_BYTES
             added += 1
         self._engine.counters["jobs_lent"] += added
+        self._engine.counters["jobs_sent"] += added
 
     def lend(self, job: Job, worker: Worker) -> None:
         queue = worker.queue
@@ -224,6 +225,8 @@ class JobTable:
             self.set_keeper(job, None)
         partner.to_drop.pop(job.id, None)
         self._engine.counters["jobs_lent"] += 1
+        if worker.node != self._me and job.caller is None:
+            self._engine.counters["jobs_sent"] += 1
         if worker.node == self._me:
             self.protect(job)
         elif job.keeper is None:

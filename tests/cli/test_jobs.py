@@ -1,0 +1,217 @@
+"""`crdtpubsub jobs`, and `pub` and `sub` with queue groups."""
+
+import os
+import signal
+from contextlib import ExitStack
+
+import pytest
+
+from crdtpubsub import SyncNode
+from crdtpubsub._util import system
+from tests.cli.helpers import WITHIN_S, records, run, running
+from tests.support.nodes import WAIT_S, wait_until
+from tests.support.systems import needs_unix
+
+pytestmark = pytest.mark.net
+
+PURGE = ("mail", "--queue", "senders", "--purge")
+
+
+@pytest.fixture
+def world():
+    return os.environ[system.RUNTIME_VARIABLE]
+
+
+def jobs(world, *options, **env):
+    done = run(world, "jobs", "--json", *options, **env)
+    assert (done.returncode, done.stderr) == (0, "")
+    return records(done)
+
+
+def counts(world, *options, **env):
+    """Return "scope/channel/group" -> the jobs that wait, run and were given up."""
+    return {
+        f"{x['scope']}/{x['channel']}/{x['group']}": (x["waiting"], x["running"], x["given_up"])
+        for x in jobs(world, *options, **env)
+    }
+
+
+def publish(scope, numbers, channel="mail", queue="senders"):
+    for number in numbers:
+        scope.publish(channel, number, queue=queue)
+
+
+@pytest.mark.parametrize("prefetch", [None, 0])
+def test_each_job_is_counted_once_wherever_it_is(world, prefetch):
+    with (
+        SyncNode() as first,
+        SyncNode() as second,
+        SyncNode(name="mailer") as node,
+        node.subscribe("mail", queue="senders", id="ann", prefetch=prefetch) as ann,
+        node.subscribe("idle", queue="sleepers"),
+    ):
+        for publisher in (first, second, node):
+            publisher.wait_for("mail", timeout=WAIT_S)
+            publish(publisher, range(3))
+            publisher.flush()
+        ann.get(timeout=WAIT_S)
+        idle, mail = jobs(world)
+        (busy,) = mail.pop("busy")
+        oldest_s = mail.pop("oldest_s")
+        assert mail == {
+            "scope": "default", "channel": "mail", "group": "senders", "waiting": 8, "running": 1,
+            "given_up": 0, "workers": 1,
+        }  # fmt: skip
+        assert 0 <= busy.pop("running_s") <= oldest_s < WITHIN_S
+        assert busy == {"id": "ann", "node": node.id, "name": "mailer", "jobs": 1}
+        assert (idle["workers"], idle["waiting"], idle["oldest_s"]) == (1, 0, None)
+
+        head, row, gap, worker_head, worker = run(world, "jobs", "mail").stdout.splitlines()
+        assert " ".join(head.split()) == "CHANNEL GROUP WAITING RUNNING GIVEN UP OLDEST WORKERS"
+        assert (row.split()[:5], gap) == (["mail", "senders", "8", "1", "0"], "")
+        assert " ".join(worker_head.split()) == "CHANNEL GROUP WORKER NODE JOBS RUNNING FOR"
+        assert worker.split()[:5] == ["mail", "senders", "ann", "mailer", "1"]
+
+
+def test_time_of_a_run_outlasts_the_publisher_and_ends_with_the_job(world):
+    def running_s():
+        return jobs(world)[0]["busy"][0]["running_s"]
+
+    with SyncNode() as node, node.subscribe("mail", queue="senders") as worker:
+        with SyncNode() as publisher:
+            publish(publisher, range(2))
+            worker.get(timeout=WAIT_S)
+            wait_until(lambda: running_s() > 0.5, timeout=WITHIN_S)
+        assert running_s() > 0.5
+        worker.get(timeout=WAIT_S)
+        (queue,) = jobs(world)
+        assert queue["busy"][0]["running_s"] < queue["oldest_s"] - 0.5
+
+
+def test_options_select_queues(world):
+    with SyncNode() as node:
+        publish(node, [1])
+        publish(node, [1], "news", "editors")
+        publish(node.scope("shop"), [1, 2])
+        mail, news, shop = "default/mail/senders", "default/news/editors", "shop/mail/senders"
+        assert counts(world) == {mail: (1, 0, 0), news: (1, 0, 0), shop: (2, 0, 0)}
+        assert [*counts(world, "mail")] == [mail]
+        assert [*counts(world, "--queue", "senders")] == [mail, shop]
+        assert [*counts(world, "--scope", "shop")] == [shop]
+        assert run(world, "jobs").stdout.startswith("SCOPE ")
+
+
+@pytest.mark.parametrize("prefetch", [None, 0, 3])
+def test_purge_deletes_only_the_waiting_jobs_of_the_named_group(world, prefetch):
+    with SyncNode() as node, node.subscribe("mail", queue="senders", prefetch=prefetch) as worker:
+        with SyncNode() as publisher, node.subscribe("mail", queue="audit"):
+            publisher.wait_for("mail", count=2, timeout=WAIT_S)
+            publish(publisher, range(500))
+            publish(publisher, [1], "news")
+            publish(publisher.scope("shop"), [1])
+            publisher.flush()
+            job = worker.get(timeout=WAIT_S)
+            assert jobs(world, *PURGE, "given-up") == [{"purged": 0}]
+            assert jobs(world, *PURGE, "waiting") == [{"purged": 499}]
+            assert counts(world) == {
+                "default/mail/audit": (500, 0, 0),
+                "default/mail/senders": (0, 1, 0),
+                "default/news/senders": (1, 0, 0),
+                "shop/mail/senders": (1, 0, 0),
+            }
+        job.nack()  # a running job is still protected, and no backup of the others is adopted
+        publish(node, ["new"])
+        assert {worker.get(timeout=WAIT_S).data for _ in range(2)} == {0, "new"}
+        assert counts(world)["default/mail/senders"] == (0, 1, 0)
+
+
+def test_purge_ends_while_jobs_are_published_and_spares_the_new_ones(world):
+    with SyncNode() as node:
+        published = 0
+        with running(world, "jobs", "--json", *PURGE, "waiting") as command:
+
+            def publish_until_it_ends():
+                nonlocal published
+                publish(node, [published])
+                published += 1
+                return command.process.poll() is not None
+
+            wait_until(publish_until_it_ends, timeout=WITHIN_S)
+            purged = command.record()["purged"]
+        assert 0 < purged < published - 1
+        with node.subscribe("mail", queue="senders") as worker:
+            left = [worker.get(timeout=WAIT_S).data for _ in range(published - purged)]
+        assert left == [*range(purged, published)]
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "--purge waiting",
+        "mail --purge waiting",
+        "--queue senders --purge given-up",
+        "mail --queue senders --purge",
+        "mail --queue senders --purge waiting --retry",
+        "mail --queue= --purge waiting",
+    ],
+)
+def test_purge_must_name_what_it_deletes(world, words):
+    done = run(world, "jobs", *words.split())
+    assert (done.returncode, done.stdout) == (2, "")
+
+
+@pytest.mark.slow
+@needs_unix("SIGSTOP")
+def test_paused_node_is_named_and_fails_the_command(world):
+    with SyncNode() as node, running(world, "node", "--name", "sleeper") as sleeper:
+        node.met(1, timeout=WITHIN_S)
+        publish(node, [1])
+        sleeper.process.send_signal(signal.SIGSTOP)
+        done = run(world, "jobs", "--json", "--timeout", "2")
+        sleeper.process.kill()
+    assert done.returncode == 1
+    assert "does not answer, so the result may be incomplete" in done.stderr
+    assert [queue["waiting"] for queue in records(done)] == [1]
+
+
+# -------------------------------------------------------------------- pub and sub
+
+
+@pytest.mark.parametrize("scope_name", ["default", "shop"])
+@pytest.mark.parametrize("group", ["named", "remembered", "busy"])
+def test_job_of_pub_waits_for_a_worker(world, group, scope_name):
+    options = ["--scope", scope_name, *(["--queue", "senders"] if group == "named" else [])]
+    with SyncNode() as node, ExitStack() as stack:
+        scope = node if scope_name == "default" else node.scope(scope_name)
+        if group != "named":
+            first = scope.client()
+            first.join("mail", queue="senders")
+            first.close()
+        if group == "busy":
+            stack.enter_context(scope.subscribe("mail", queue="senders", prefetch=0))
+        done = run(world, "pub", "mail", "one", *options)
+        assert (done.returncode, done.stdout, done.stderr) == (0, "mail: queued for senders\n", "")
+        done = run(world, "pub", "mail", "--lines", *options, stdin=b"two\nthree\n")
+        assert (done.returncode, done.stderr) == (0, "")
+        assert [*counts(world).values()] == [(3, 0, 0)]
+        with scope.subscribe("mail", queue="senders") as worker:
+            assert [worker.get(timeout=WAIT_S).data for _ in range(3)] == ["one", "two", "three"]
+
+
+def test_sub_with_a_count_finishes_exactly_that_many_jobs(world):
+    with SyncNode() as node:
+        publish(node, range(5))
+        for expected in ("0\n1\n", "2\n3\n"):
+            done = run(world, "sub", "mail", "--queue", "senders", "--count", "2")
+            assert (done.returncode, done.stdout) == (0, expected)
+        assert [*counts(world).values()] == [(1, 0, 0)]
+
+
+@pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGTERM])
+def test_sub_that_is_stopped_has_finished_the_jobs_that_it_has_printed(world, how):
+    with SyncNode() as node:
+        publish(node, range(3))
+        with running(world, "sub", "mail", "--queue", "senders") as sub:
+            assert [sub.line() for _ in range(3)] == ["0", "1", "2"]
+            sub.end(how)
+        assert counts(world) == {}
