@@ -84,7 +84,13 @@ class Callers:
         timer_is_pending = resume_at == call.resume_at and resume_at > self._clock()
         call.resume_at = resume_at
         if resume_at < inf and not timer_is_pending:
-            self._later(max(resume_at - self._clock(), 0.0) + TURN_S, self._resume, call)
+            self._later(
+                max(resume_at - self._clock(), 0.0) + TURN_S, self._on_timer, call, resume_at
+            )
+
+    def _on_timer(self, call: Operation, resume_at: float) -> None:
+        if call.resume_at == resume_at:  # otherwise it was woken early, and has a newer timer
+            self._resume(call)
 
     def wake_all(self) -> None:
         """Resume all operations in the next turn, because something may have changed for them."""

@@ -7,7 +7,7 @@
 
 Up to four *parts* add their own operations to the first phase, and their own checks to the second:
 `Listeners` (subscribers), `Work` (queue groups and requests), `Shards` (a sharded scope) and
-`PrefetchWork` (workers with a prefetch).
+`JobWork` (workers that take time, fail and close).
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.sim.checks import Violation
 from crdtpubsub.sim.fault_injector import SIDE, FaultInjector
 from crdtpubsub.sim.faults import CutMode, Fault, Weather
+from crdtpubsub.sim.jobs.workload import JobWork, has_job_work
 from crdtpubsub.sim.listeners import Listeners
 from crdtpubsub.sim.shards import Shards
 from crdtpubsub.sim.summary import Summary
@@ -37,7 +38,7 @@ _QUIET_MAX_S: Final = 150.0
 # One seed in each period gets a feature. Which remainder selects that seed is arbitrary.
 _PART_PERIOD: Final = 6  # one seed adds `Work`, and another adds `Shards`
 
-_Part = Listeners | Work | Shards
+_Part = Listeners | Work | Shards | JobWork
 
 
 def _draw_config(rng: Random) -> Config:
@@ -268,7 +269,8 @@ def run_world(  # noqa: PLR0913  (what `crdtpubsub sim` can choose)
         workload = Work(world, seed) if has_work else None
         shards = Shards(world, seed) if sharded or seed % _PART_PERIOD == 4 else None
         listeners = Listeners(world, seed)
-        parts = [x for x in (listeners, workload, shards) if x is not None]
+        jobs = JobWork(world, seed) if has_work and has_job_work(seed) else None
+        parts = [x for x in (listeners, workload, shards, jobs) if x is not None]
         script.act(ops, faults, parts)
         if partition and Fault.PARTITION not in summary.faults:
             script.fault(Fault.PARTITION)

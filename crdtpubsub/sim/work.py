@@ -270,8 +270,11 @@ class Work:
         # A peer is *lagging* if the send buffer for it has overflowed.
         healthy = {p.node for p in peers if p.state is PeerState.ALIVE and not p.lagging}
         suspects = {p.node for p in peers if p.state is PeerState.SUSPECT}
-        members = process.engine.members(_SCOPE, _CHANNEL)
-        owners = {owner for owner, client, *_ in members if (client, owner) not in excluded}
+        members = [
+            (client, owner) for owner, client, *_ in process.engine.members(_SCOPE, _CHANNEL)
+        ]
+        workers = [(client, owner) for client, owner in members if _GROUP_OF.get(client)]
+        owners = {owner for client, owner in workers or members if (client, owner) not in excluded}
         full_before = process.engine.counters["requests_full"]
         try:
             pending = process.request(message, wait_s, excluded)
@@ -347,7 +350,12 @@ class Work:
             for client, _, payload in process.delivered:
                 got[payload].append((client, process.node))
         for payload, call in self._calls.items():
-            for check in (_wrong_delivery, self._wrong_receipt, self._wrong_request):
+            for check in (
+                self._wrong_repeat,
+                _wrong_delivery,
+                self._wrong_receipt,
+                self._wrong_request,
+            ):
                 if wrong := check(call, got[payload]):
                     world.checks.fail(f"{payload.strip()!r} of node {call.process.index}: {wrong}")
         for process in world.processes:  # last, because a duplicate is also out of order
@@ -375,20 +383,26 @@ class Work:
                 settled_nodes = [node for node, its_group in settled if its_group == group]
                 if owner in settled_nodes or (owner is None and settled_nodes):
                     continue
-                if owner is None and call.message.key and found_nobody[payload]:
-                    continue  # a keyed job travels without the name of its group
-                if not self._is_explained(call, owner):
+                if not (
+                    self._is_kept(call, group) if owner is None else self._is_explained(call, owner)
+                ):
                     name = f"{payload.strip()!r} of node {call.process.index}"
                     self._world.checks.fail(f"{name}: lost without a report")
 
-    def _is_explained(self, call: _Call, owner: NodeId | None) -> bool:
-        """Return whether a missing message was reported, has expired, or is still buffered.
+    def _is_kept(self, call: _Call, group: str) -> bool:
+        """Return whether a missing job is still owned, was given up, or may have expired.
 
-        `owner` is the node that lacks it, or None for a job that any node could have got.
+        `jobs/ledger.py` also follows the jobs of a publisher that has ended.
         """
         publisher = call.process
-        receipt = call.receipt
-        assert receipt is not None
+        jobs = [*publisher.dispatcher.jobs.table.jobs.values(), *dict(publisher.given_up)]
+        is_known = any((x.payload, x.queue.group) == (call.message.payload, group) for x in jobs)
+        may_have_expired = call.message.max_age_ms and publisher.engine.counters["expired"]
+        return bool(is_known or may_have_expired or not publisher.running)
+
+    def _is_explained(self, call: _Call, owner: NodeId) -> bool:
+        """Return whether a message that `owner` lacks was reported, has expired, or is buffered."""
+        publisher = call.process
         if not publisher.running:
             return True
         if call.message.max_age_ms and publisher.publications.expired:
@@ -397,18 +411,7 @@ class Work:
             return True  # it still waits in the replay log
         if (owner, call.message.scope) in publisher.guessed and not call.message.owner:
             return True  # a broadcast to a node that ended before its members were known
-        # A job may be on a node that the receipt does not name, if the publisher found that node
-        # later, or has moved jobs to other members.
-        has_rerouted = publisher.engine.counters["jobs_rerouted"] > 0
-        may_be_anywhere = owner is None and (call.learning or has_rerouted)
-        chosen = {owner} if owner else {*receipt.owners, *receipt.held}
-        reported_lost = publisher.losses[call.losses_before :]
-        for there in self._world.processes:
-            if there is publisher or not (may_be_anywhere or there.node in chosen):
-                continue
-            if there.node in reported_lost or there.node in publisher.sender.held:
-                return True
-        return False
+        return owner in publisher.losses[call.losses_before :] or owner in publisher.sender.held
 
     def _check_drain(self, process: Process) -> None:
         """Check that the clients of a draining node got the messages that were meant for them."""
@@ -485,6 +488,16 @@ class Work:
                 pair = f"node {receiver.index}, of node {sender.index}"
                 self._world.checks.fail(f"{pair}: {payload.strip()!r} arrived out of order")
             latest[sender] = number
+
+    def _wrong_repeat(self, call: _Call, got: _Got) -> str | None:
+        runs = Counter(group for client, _ in got if (group := _GROUP_OF.get(client)))
+        for group in [group for group, count in runs.items() if count > 1]:
+            processes = self._world.processes
+            flagged = sum(x.redelivered.count((group, call.message.payload)) for x in processes)
+            is_interrupted = any(x.released or not x.running for x in processes)
+            if runs[group] - flagged > 1 or not is_interrupted:
+                return "a group got it twice"
+        return None
 
     def _wrong_receipt(self, call: _Call, got: _Got) -> str | None:
         ticket = call.ticket
@@ -574,25 +587,22 @@ def _owed(call: _Call, receipt: Receipt) -> list[tuple[NodeId | None, str]]:
     route = call.process.engine.route(_SCOPE, _CHANNEL)
     accepted = {node for node, outcome in receipt.owners.items() if not outcome.refused}
     accepted.update(receipt.held)  # the nodes without a link, for which the message is held
-    has_one_receiver = message.owner or (message.key and not route.group_names)
+    groups = [(None, group) for group, outcome in receipt.groups.items() if not outcome.refused]
+    has_one_receiver = message.owner or (message.key and not (route.groups or route.hidden))
     if has_one_receiver:
-        return [(message.owner, "")] if accepted else []
+        return [*[(node, "") for node in sorted(accepted)], *groups]
     # `links` has pairs `(node, endpoint)`, and `held` the unlinked nodes whose messages are held.
     nodes_with_ungrouped_members = {*dict(route.links), *route.held}
     ungrouped = sorted(accepted & nodes_with_ungrouped_members)
-    groups = [group for group, outcome in receipt.groups.items() if not outcome.refused]
-    return [*[(node, "") for node in ungrouped], *[(None, group) for group in groups]]
+    return [*[(node, "") for node in ungrouped], *groups]
 
 
 def _refused_turns(call: _Call) -> list[tuple[NodeId, str]]:
-    """Return the nodes and groups for which the message waited in line, and was then refused."""
-    return [(x.node_id, x.group) for x in call.blockers if isinstance(x, Turn) and x.refused]
+    """Return the nodes for which the message waited in line, and was then refused."""
+    return [(x.node_id, "") for x in call.blockers if isinstance(x, Turn) and x.refused]
 
 
 def _wrong_delivery(call: _Call, got: _Got) -> str | None:
-    groups = [group for client, _ in got if (group := _GROUP_OF.get(client))]
-    if len(groups) > len({*groups}):
-        return "a group got it twice"
     if {*got} & {*call.message.excluded}:
         return "the excluded member got it"
     if {(node, _GROUP_OF.get(client, "")) for client, node in got} & {*_refused_turns(call)}:

@@ -14,7 +14,7 @@ then performs the effects. After any other call to the engine, `process.perform(
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from random import Random
 from typing import Any, ClassVar, Final
 
@@ -23,6 +23,7 @@ from crdtpubsub._crdt.intervals import EMPTY, Ranges, union
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.engine.replication.writer import LocalWriter
 from crdtpubsub._protocol.waits.lasting import LastingCall
+from crdtpubsub._protocol.waits.steps import Steps
 from crdtpubsub._protocol.wire.payload import pack
 from crdtpubsub.config import Config
 from crdtpubsub.names import DECLARATION, DEFAULT_SCOPE, NodeId
@@ -101,6 +102,7 @@ class World(Medium):
         # The simulator's own counters, which show how often a run reaches each rare situation.
         self.rare: Counter[str] = Counter()
         self.intruders: dict[int, Process] = {}  # by the node whose endpoint they have taken
+        self.on_end: list[Callable[[Process], object]] = []  # called when a process has ended
         self._ports: list[int] = []  # by node number
         for _ in range(nodes):
             self.add_node()
@@ -161,12 +163,25 @@ class World(Medium):
         self.vanished.add(i)
 
     def goodbye(self, i: int) -> None:
-        """Close node `i`, which notifies its peers."""
+        """End node `i` at once. It notifies its peers, but does not hand its jobs over."""
         process = self.slots[i]
         if process.running and not process.paused:
             process.engine.say_goodbye(process.clock())
             process.perform()
         self.crash(i)
+
+    def close_node(self, i: int, first: Iterable[float] = ()) -> None:
+        """Begin to close node `i`: it runs the steps `first`, hands its jobs over, and ends."""
+        process = self.slots[i]
+        process.closing_since = self.now
+        self.say(i, "closes")
+
+        def steps() -> Steps:
+            yield from first
+            yield from process.close_steps()
+            self.later(0.0, lambda: process.running and self.goodbye(i))
+
+        process.call(steps())
 
     def restart(self, i: int, *, new_port: bool = False) -> None:
         """Start node `i` again as a new process, on the same endpoint or on a new port."""
@@ -191,6 +206,8 @@ class World(Medium):
         for link in process.links.values():
             link.closed = True  # frames in flight still arrive
         self.checks.gone(process)
+        for observer in self.on_end:
+            observer(process)
 
     def intrude(self, i: int) -> None:
         """Start another process at the endpoint of node `i`, which keeps running unreachably."""

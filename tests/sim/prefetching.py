@@ -1,16 +1,14 @@
-"""Simulated clusters whose workers have a prefetch."""
+"""Simulated clusters with workers, whose prefetch is 0 unless a test says otherwise."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any, Final
-from unittest.mock import patch
 
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.receipt import Receipt
+from crdtpubsub._protocol.wire.messages import QueueName
 from crdtpubsub.sim import Weather, World
-from crdtpubsub.sim.prefetch.worker import SimulatedWorker, job_payload
+from crdtpubsub.sim.jobs.worker import SimulatedWorker, job_payload
 from crdtpubsub.sim.process import Process
 
 SCOPE: Final = "shop"
@@ -43,29 +41,24 @@ def cluster(
 def add_worker(world: World, i: int, prefetch: int | None = 0, **options: Any) -> SimulatedWorker:
     """Subscribe on node `i`, and let the others learn of that."""
     process = world.slots[i]
-    client = f"worker-{len(process.queues)}"
+    client = f"worker-{len(process.request_queues)}"
     worker = SimulatedWorker(
-        process, SCOPE, CHANNEL, client, group=GROUP, prefetch=prefetch, **options
+        process, QueueName(SCOPE, CHANNEL, GROUP), client, prefetch=prefetch, **options
     )
     world.run_for(0.1 + 2 * world.network.weather.delay_s)
     return worker
 
 
-def job(name: object, work_s: float = 0.0, size_bytes: int = 0, **options: Any) -> Outgoing:
-    return Outgoing(SCOPE, CHANNEL, job_payload(str(name), work_s).ljust(size_bytes), **options)
+def job(
+    name: object, work_s: float = 0.0, size_bytes: int = 0, fails: int = 0, **options: Any
+) -> Outgoing:
+    return Outgoing(
+        SCOPE, CHANNEL, job_payload(str(name), work_s, fails).ljust(size_bytes), **options
+    )
 
 
 def publish(world: World, i: int, *jobs: Outgoing) -> list[Receipt]:
     return world.slots[i].publish(*jobs)
-
-
-@contextmanager
-def without_demand(process: Process) -> Iterator[None]:
-    """Send jobs at once, like those that were held for a hidden worker. Its node refuses them."""
-    router = process.engine.router(SCOPE)
-    with patch.object(router, "has_prefetch", return_value=False):
-        yield
-    router.drop_routes()
 
 
 def keep_busy(world: World, i: int, work_s: float) -> None:
@@ -75,13 +68,13 @@ def keep_busy(world: World, i: int, work_s: float) -> None:
 
 
 def names(worker: SimulatedWorker) -> list[str]:
-    """Return the names of the jobs that a worker has got, in order."""
-    return [delivery.payload.decode().split()[0] for delivery in worker.deliveries]
+    """Return the names of the jobs that a worker has started, and then of its unread ones."""
+    return [run.payload.decode().split()[0] for run in [*worker.runs, *worker.unread]]
 
 
 def waiting(process: Process) -> int:
-    return process.dispatcher.waiting.count()
+    return process.dispatcher.jobs.count_waiting()
 
 
-def busy_returns(process: Process) -> int:
-    return process.engine.counters["jobs_returned_busy"]
+def refusals(process: Process) -> int:
+    return process.engine.counters["jobs_refused"]

@@ -69,7 +69,7 @@ class SimulatedWorker(Desk):
         self.unread: list[Run] = []
         self.expired: list[bytes] = []
         self._max_pending = max_pending
-        self._on_start = on_start
+        self.on_start = on_start
         self._waiting_readers = readers
         self._has_stopped = False
         self._borrower = process.dispatcher.jobs.borrower
@@ -182,7 +182,7 @@ class SimulatedWorker(Desk):
         self.runs.append(run)
         if run.job is not None:
             self.running[run.job.id] = run
-        self._on_start(run)
+        self.on_start(run)
         *_, fails, _, work_s = run.payload.split()
         self._later(float(work_s), partial(self._end, run, int(fails)))
 

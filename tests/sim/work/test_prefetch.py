@@ -1,17 +1,16 @@
 """Jobs wait at their publisher for a free worker with a prefetch."""
 
 from collections import Counter
-from contextlib import nullcontext
 from itertools import pairwise
 
 import pytest
 
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
-from crdtpubsub.config import Config
+from crdtpubsub._protocol.waits.removal import RemovalCall
 from crdtpubsub.sim import Weather
-from crdtpubsub.sim.prefetch.progress import messages_sent
-from tests.sim.helpers import slow, transfers
+from crdtpubsub.sim.jobs.workload import messages_sent
+from tests.sim.helpers import QUICK, slow, transfers
 from tests.sim.prefetching import (
     CHANNEL,
     DELAY_S,
@@ -19,14 +18,13 @@ from tests.sim.prefetching import (
     SCOPE,
     Mesh,
     add_worker,
-    busy_returns,
     cluster,
     job,
     keep_busy,
     names,
     publish,
+    refusals,
     waiting,
-    without_demand,
 )
 
 PUBLISHER, WORKER, OTHER = range(3)
@@ -51,9 +49,9 @@ def test_jobs_of_one_publisher_and_group_keep_their_call_order(node, prefetch, s
         else:
             publish(world, PUBLISHER, job(number, 0.02))
         world.run_for(0.004)
+        assert len(worker.unread) <= prefetch + 1  # a reader may be about to wake
     world.run_for(2.0)
     assert names(worker) == numbered(30)
-    assert not any(delivery.exceeds_prefetch for delivery in worker.deliveries)
 
 
 @pytest.mark.parametrize("is_confirmed", [False, True])
@@ -69,7 +67,7 @@ def test_first_job_waits_without_being_sent(node, is_confirmed):
         publisher.publish(job("first"))
     assert waiting(publisher) == 1
     world.run_for(2.0)
-    assert (names(worker), busy_returns(publisher)) == (["long", "first"], 0)
+    assert (names(worker), refusals(publisher)) == (["long", "first"], 0)
 
 
 def test_jobs_stop_waiting_once_the_last_worker_with_a_prefetch_has_left():
@@ -81,7 +79,7 @@ def test_jobs_stop_waiting_once_the_last_worker_with_a_prefetch_has_left():
     limited.close()
     world.run_for(0.1)
     publisher.publish(job("a"))
-    assert (waiting(publisher), publisher.dispatcher.waiting.pools) == (0, {})
+    assert waiting(publisher) == 0
     world.run_for(0.1)
     assert names(unlimited) == ["a"]
 
@@ -103,26 +101,22 @@ def test_other_messages_overtake_a_waiting_job():
     (receipt, _, _) = publish(world, PUBLISHER, job("waits"), job("keyed", key=b"k"), direct)
     assert receipt.groups == {GROUP: Outcome.QUEUED}
     world.run_for(0.1)
-    assert names(worker) == ["long", "keyed", "direct"]
+    assert names(worker) == ["long", "keyed"]
+    assert ("", b"direct") in world.received(WORKER, worker.client)
     assert (CHANNEL, job("waits").payload) in world.received(WORKER, "listener")
     world.run_for(1.0)
-    assert names(worker)[3:] == ["waits"]
+    assert names(worker)[2:] == ["waits"]
 
 
-@pytest.mark.parametrize("is_returned", [False, True])
-def test_waiting_job_keeps_its_headers_and_age(is_returned):
+def test_waiting_job_keeps_its_headers_and_age():
     world = cluster(2)
     worker = add_worker(world, WORKER)
-    publisher = world.slots[PUBLISHER]
-    published_at = world.now
-    with without_demand(publisher) if is_returned else nullcontext():
-        publisher.publish(job("long", 2.0), job("a", headers={"trace": "1"}, max_age_ms=5000))
+    published_at = worker.process.clock()
+    publish(world, PUBLISHER, job("long", 2.0), job("a", headers={"trace": "1"}, max_age_ms=5000))
     world.run_for(3.0)
-    assert busy_returns(publisher) == (2 if is_returned else 0)
-    delivery = worker.deliveries[-1]
-    to, _, headers, _, _ = delivery.row
-    assert (names(worker), headers, to.max_age_ms) == (["long", "a"], {"trace": "1"}, 5000)
-    assert delivery.age_ms / 1000 == pytest.approx(delivery.at - published_at, abs=2 * DELAY_S)
+    got = worker.runs[-1].job
+    assert (names(worker), got.headers, got.max_age_ms) == (["long", "a"], {"trace": "1"}, 5000)
+    assert got.since == pytest.approx(published_at, abs=2 * DELAY_S)
 
 
 def test_waiting_job_expires_at_its_publisher():
@@ -155,29 +149,29 @@ def test_waiting_job_keeps_its_token():
     world.run_for(4 * DELAY_S)
     token = world.slots[OTHER].engine.seen_tokens.token(SCOPE)
     members_at_delivery = []
-    worker.process.on_delivery = lambda _payload: members_at_delivery.append(
+    worker.on_start = lambda _run: members_at_delivery.append(
         world.members(WORKER, "room", scope=SCOPE)
     )
     publish(world, PUBLISHER, job("a", after=token))
     world.run_for(3 * DELAY_S)
-    (pool,) = world.slots[PUBLISHER].dispatcher.waiting.pools[SCOPE, CHANNEL].values()
-    assert [bool(x.after) for x in pool.jobs] == [True]
+    jobs = world.slots[PUBLISHER].dispatcher.jobs.table.jobs.values()
+    assert [bool(x.after) for x in jobs if x.lane] == [True]
     world.run_for(0.3)
     assert members_at_delivery == [{"ann@2"}]
 
 
-def test_waiting_jobs_are_lost_after_resume_s_without_a_worker():
-    world = cluster(2, config=Config(resume_s=5.0))
+def test_waiting_jobs_are_given_up_after_forget_after_s_without_a_worker():
+    world = cluster(2, config=QUICK)
     publisher = world.slots[PUBLISHER]
     worker = add_worker(world, WORKER)
-    publish(world, PUBLISHER, job("long", 60.0), job("a"), job("b"))
-    world.run_for(8.0)  # a busy worker is no reason to give up
+    publish(world, PUBLISHER, job("long", 600.0), job("a"), job("b"), job("c", queue=GROUP))
+    world.run_for(QUICK.forget_after_s + 1.0)  # a busy worker is no reason to give up
     worker.close()
-    world.run_for(4.9)
-    assert (waiting(publisher), publisher.losses) == (2, [])
+    world.run_for(QUICK.forget_after_s - 0.1)
+    assert (waiting(publisher), publisher.losses) == (3, [])
     world.run_for(0.3)
-    assert (waiting(publisher), publisher.losses) == (0, [worker.process.node] * 2)
-    assert publisher.sender.budget.bytes == 0
+    assert (waiting(publisher), len(publisher.losses)) == (1, 2)
+    assert [x.payload for x, _ in publisher.given_up] == [job("a").payload, job("b").payload]
 
 
 @pytest.mark.parametrize("sharded", [*slow(False), True])
@@ -205,7 +199,7 @@ def test_paused_publisher_loses_its_turn_and_gets_a_later_one():
     world.pause(PUBLISHER)
     world.run_for(0.6)
     assert names(worker) == ["long", *numbered(5)]
-    assert worker.process.engine.counters["offers_lapsed"] == 1
+    assert worker.process.engine.counters["credits_lapsed"] == 1
     world.resume(PUBLISHER)
     world.run_for(0.1)
     assert names(worker)[6:] == ["paused"]
@@ -235,7 +229,7 @@ class CountingMesh(Mesh):
 
 @pytest.mark.parametrize("prefetch", [0, *slow(5)])
 @pytest.mark.parametrize("interval_s", [0.0, *slow(0.04, 0.1)])
-def test_eight_publishers_take_turns_and_send_each_payload_once(interval_s, prefetch):
+def test_eight_publishers_take_turns_and_send_each_payload_at_most_twice(interval_s, prefetch):
     world = cluster(10, world_type=CountingMesh)
     workers = [add_worker(world, i, prefetch) for i in (8, 9)]
     for _ in range(20):
@@ -243,12 +237,12 @@ def test_eight_publishers_take_turns_and_send_each_payload_once(interval_s, pref
             publish(world, i, job(i, 0.02))
         world.run_for(interval_s)
     world.run_for(4.0)
-    deliveries = sorted([x for worker in workers for x in worker.deliveries], key=lambda x: x.at)
+    deliveries = sorted([x for worker in workers for x in worker.runs], key=lambda x: x.started_at)
     assert len(deliveries) == 160
-    first_half = Counter([delivery.sender for delivery in deliveries[:80]])
+    first_half = Counter([delivery.job.origin for delivery in deliveries[:80]])
     assert len(first_half) == 8
     assert min(first_half.values()) >= 7
-    assert world.crossings == 160
+    assert 160 <= world.crossings <= 2 * 160  # as a loan, and as a backup
 
 
 # ---------------------------------------------------------------- costs
@@ -270,21 +264,21 @@ def test_nothing_polls_while_jobs_wait_and_no_job_changes_a_membership(sharded):
     assert messages_sent(world) == sent_before
     assert world.run_until_idle() == 0
     world.run_for(5.0)
-    assert sum([len(worker.deliveries) for worker in workers]) == 13
+    assert sum([len(worker.runs) for worker in workers]) == 13
     assert [len(process.changes) for process in world.slots] == changes_before
     assert transfers(world) == transfers_before
 
 
-def test_job_costs_one_round_trip_of_300_ms_and_no_offer_lapses():
+def test_job_costs_one_round_trip_of_300_ms_and_no_credit_lapses():
     world = cluster(2, weather=Weather(delay_s=0.15, jitter_s=0.002))
     worker = add_worker(world, WORKER)
     publish(world, PUBLISHER, *[job(number, 0.1) for number in range(10)])
     world.run_for(6.0)
     assert names(worker) == numbered(10)
-    intervals_s = [b.at - a.at for a, b in pairwise(worker.deliveries[1:])]
+    intervals_s = [b.started_at - a.started_at for a, b in pairwise(worker.runs[1:])]
     assert intervals_s == pytest.approx([0.1 + 0.3] * 8, abs=0.01)
-    assert worker.process.engine.counters["offers_lapsed"] == 0
-    assert busy_returns(world.slots[PUBLISHER]) == 0
+    assert worker.process.engine.counters["credits_lapsed"] == 0
+    assert refusals(world.slots[PUBLISHER]) == 0
 
 
 # ---------------------------------------------------------------- mixed groups
@@ -300,3 +294,38 @@ def test_worker_without_a_prefetch_takes_the_jobs_that_the_others_refuse():
     publish(world, PUBLISHER, *[job(number, 1.0) for number in range(5, 10)])
     world.run_for(0.1)
     assert (names(limited), names(unlimited)) == (["long"], numbered(10))
+
+
+# ---------------------------------------------------------------- flush and removal
+
+
+@pytest.mark.parametrize("sharded", [False, True])
+@pytest.mark.parametrize("after_s", [0.0, 0.007, 1.0])
+def test_flush_ends_once_another_node_has_the_waiting_jobs(after_s, sharded):
+    world = cluster(2, sharded=sharded)
+    worker = add_worker(world, WORKER)
+    publisher = world.slots[PUBLISHER]
+    publish(world, PUBLISHER, *[job(number, 2.0) for number in range(5)])
+    world.run_for(after_s)
+    flush = publisher.call(publisher.flush_steps(10.0))
+    for _ in range(100):
+        if not flush.is_done:
+            world.run_for(DELAY_S)
+    assert flush.is_done
+    assert not worker.unread
+    world.crash(PUBLISHER)
+    world.run_for(15.0)
+    assert names(worker) == numbered(5)
+
+
+@pytest.mark.parametrize("sharded", [False, True])
+@pytest.mark.parametrize("after_s", [0.0, 0.007, 1.0])
+def test_removed_worker_gets_the_earlier_jobs_before_its_exit(after_s, sharded):
+    world = cluster(2, sharded=sharded)
+    worker = add_worker(world, WORKER)
+    publisher = world.slots[PUBLISHER]
+    publish(world, PUBLISHER, *[job(number, 60.0) for number in range(5)])
+    world.run_for(after_s)
+    publisher.call(RemovalCall(publisher.dispatcher, SCOPE, CHANNEL).steps())
+    world.run_for(1.0)
+    assert (names(worker), world.exits(CHANNEL)) == (numbered(5), [f"{worker.client}@{WORKER}"])

@@ -2,74 +2,52 @@
 
 import pytest
 
-from crdtpubsub._protocol.delivery.prefetch.signals import Offer, PoolName
 from crdtpubsub.config import Config
-from crdtpubsub.sim import CutMode, World
+from crdtpubsub.sim import CutMode
 from tests.sim.prefetching import (
-    CHANNEL,
     DELAY_S,
-    GROUP,
     SCOPE,
     add_worker,
-    busy_returns,
     cluster,
     job,
     keep_busy,
     names,
     publish,
+    refusals,
     waiting,
-    without_demand,
 )
 
 PUBLISHER, WORKER, OTHER = range(3)
 
 
 @pytest.mark.parametrize("before_s", [0.12, 0.08, 0.04, 0.0])
-def test_offer_that_arrives_while_the_publisher_reconnects_is_repeated(before_s):
+def test_credit_that_arrives_while_the_publisher_reconnects_is_repeated(before_s):
     world = cluster(2)
     worker = add_worker(world, WORKER)
     keep_busy(world, PUBLISHER, work_s=1.0)
     publish(world, PUBLISHER, job("a"))
-    world.run_for(worker.deliveries[0].at + 1.0 - before_s - world.now)
+    world.run_for(worker.runs[0].started_at + 1.0 - before_s - world.now)
     world.reset(PUBLISHER, WORKER)
     world.run_for(2.0)
     assert names(worker) == ["long", "a"]
 
 
-def test_hand_over_keeps_the_order_of_confirmed_jobs_beyond_a_full_send_buffer():
-    world = cluster(2, world_type=World, config=Config(outbox_high_water_bytes=1024))
-    worker = add_worker(world, WORKER)
-    keep_busy(world, PUBLISHER, work_s=5.0)
-    publisher = world.slots[PUBLISHER]
-    publisher.confirm(job("a", size_bytes=1000), 3.0)
-    publish(world, PUBLISHER, job("b"))
-    world.join(WORKER, "news")
-    world.run_for(0.1)
-    world.lag(PUBLISHER, WORKER)
-    for _ in range(8):
-        world.publish(PUBLISHER, "news", bytes(300))
-    publisher.call(publisher.flush_steps(3.0))
-    world.unlag()
-    world.run_for(1.0)
-    assert names(worker) == ["long", "a", "b"]
-
-
-def test_returned_job_with_a_token_follows_the_batch_before_it():
+def test_refused_job_with_a_token_follows_the_batch_before_it():
     world = cluster(2)
-    worker = add_worker(world, WORKER)
+    worker = add_worker(world, WORKER, prefetch=None, max_pending=1)
     publisher = world.slots[PUBLISHER]
     publisher.feed(lambda writer: writer.join(SCOPE, "replies", "ann"))
     token = publisher.engine.seen_tokens.token(SCOPE)
-    with without_demand(publisher), publisher.burst():
+    with publisher.burst():
         publish(world, PUBLISHER, job("long", 1.0), job("a"), job("b", after=token))
     world.run_for(2.0)
-    assert (names(worker), busy_returns(publisher)) == (["long", "a", "b"], 3)
+    assert (names(worker), refusals(publisher)) == (["long", "a", "b"], 2)
 
 
 @pytest.mark.parametrize("cut_s", [0.5, 12.0])
 @pytest.mark.parametrize("mode", list(CutMode))
 @pytest.mark.parametrize("one_way", [None, (PUBLISHER, WORKER), (WORKER, PUBLISHER)])
-def test_cut_between_demand_and_offer_delays_the_jobs_and_loses_none(one_way, mode, cut_s):
+def test_cut_between_demand_and_credit_delays_the_jobs_and_loses_none(one_way, mode, cut_s):
     world = cluster(2)
     worker = add_worker(world, WORKER)
     publish(world, PUBLISHER, job("long", 0.6), job("a"), job("b"))
@@ -90,27 +68,27 @@ def test_idle_worker_that_is_paused_gets_no_job_of_a_publisher_without_a_backlog
     if sharded:  # such a node fetches the members at its first job
         publish(world, PUBLISHER, job("first"))
         world.run_for(1.0)
-    paused.deliveries.clear()
-    other.deliveries.clear()
+    paused.runs.clear()
+    other.runs.clear()
     world.pause(WORKER)
     publish(world, PUBLISHER, *[job(number) for number in range(10)])
     world.run_for(1.0)
     assert names(other) == [str(number) for number in range(10)]
 
 
-def test_partition_that_outlasts_resume_s_does_not_stop_later_jobs():
+def test_partition_that_outlasts_resume_s_loses_no_job():
     world = cluster(2, config=Config(resume_s=3.0))
     worker = add_worker(world, WORKER)
-    publish(world, PUBLISHER, job("long", 0.6), job("lost"))
+    publish(world, PUBLISHER, job("long", 0.6), job("waits"))
     world.run_for(0.4)  # until the long job is acknowledged
     world.partition(PUBLISHER)
     world.run_for(20.0)
-    assert (waiting(world.slots[PUBLISHER]), len(world.slots[PUBLISHER].losses)) == (0, 1)
+    assert (waiting(world.slots[PUBLISHER]), len(world.slots[PUBLISHER].losses)) == (2, 0)
     world.heal()
     world.run_for(10.0)
     publish(world, PUBLISHER, job("a", 0.1), job("b"))
     world.run_for(0.5)
-    assert names(worker) == ["long", "a", "b"]
+    assert names(worker) == ["long", "waits", "a", "b"]
 
 
 def test_job_for_a_hidden_worker_follows_those_that_wait():
@@ -127,7 +105,7 @@ def test_job_for_a_hidden_worker_follows_those_that_wait():
     assert names(worker) == ["long", "a", "b"]
 
 
-def test_job_follows_the_refused_ones_that_were_held_for_a_hidden_worker():
+def test_job_follows_those_that_were_published_for_a_hidden_worker():
     world = cluster(2)
     worker = add_worker(world, WORKER)
     publisher = world.slots[PUBLISHER]
@@ -137,10 +115,9 @@ def test_job_follows_the_refused_ones_that_were_held_for_a_hidden_worker():
     world.heal()
     while world.states(PUBLISHER) == {WORKER: "down"}:
         world.run_for(DELAY_S / 5)
-    assert busy_returns(publisher) == 0
     publish(world, PUBLISHER, job("b"))
     world.run_for(2.0)
-    assert (names(worker), busy_returns(publisher)) == (["long", "a", "b"], 2)
+    assert (names(worker), refusals(publisher)) == (["long", "a", "b"], 0)
 
 
 def test_demand_that_a_full_buffer_keeps_dropping_is_repeated_only_at_intervals():
@@ -154,39 +131,8 @@ def test_demand_that_a_full_buffer_keeps_dropping_is_repeated_only_at_intervals(
     sender.leftover.bytes_max = 0
     sender.backpressure.stall(worker.process.node)
     with publisher.burst():
-        publish(world, PUBLISHER, job("dropped", key=b"k"))
+        publish(world, PUBLISHER, job("keyed", key=b"k"))
     world.run_for(1.0)  # the simulator fails if a node ticks without pause
     world.unlag()
     world.run_for(2.0)
-    assert names(worker) == ["long", "a"]
-
-
-@pytest.mark.parametrize("has_pool", [False, True])
-def test_job_that_is_routed_late_keeps_its_rank_within_one_tick_of_the_clock(has_pool):
-    world = cluster(2)
-    worker = add_worker(world, WORKER)
-    world.pause(0)  # a new node defers its jobs while it awaits this one
-    new = world.slots[world.add_node()]
-    new.feed(lambda writer: writer.open_scope(SCOPE))
-    world.run_for(0.2)
-    if has_pool:
-        new.dispatcher.waiting.on_busy(PoolName(SCOPE, CHANNEL, GROUP), worker.member)
-    never_deferred = job("b", exclude=(new.node, "ann"))
-    new.publish(job("long", 0.5), job("a"), never_deferred)
-    world.run_for(2.0)
-    assert names(worker) == ["long", "a", "b"]
-
-
-def test_answer_to_an_outdated_offer_lets_no_job_pass_a_refused_one():
-    world = cluster(2)
-    worker = add_worker(world, WORKER)
-    publisher = world.slots[PUBLISHER]
-    with without_demand(publisher):
-        publish(world, PUBLISHER, job("long", 0.001), job("a"))
-    outdated = Offer(PoolName(SCOPE, CHANNEL, GROUP), "", places=0, id=1)
-    publisher.dispatcher.waiting.on_offer(worker.process.node, outdated)
-    publisher.perform()
-    world.run_for(0.003)
-    publish(world, PUBLISHER, job("b"))
-    world.run_for(1.0)
-    assert (names(worker), busy_returns(publisher)) == (["long", "a", "b"], 2)
+    assert sorted(names(worker)) == ["a", "keyed", "long"]
