@@ -337,6 +337,7 @@ class JobTable:
         named = job.worker or next(iter(self.queues[job.queue].listed), None)
         caller.on_settled(outcome, self._me if named is None else named.node)
         job.caller = None
+        self.protect(job)
         if job.retry_at == inf and not (job.max_age_ms and job.lane):
             self._timed.pop(job, None)
 
@@ -360,9 +361,12 @@ class JobTable:
     # ---------------------------------------------------------------- backups
 
     def protect(self, job: Job) -> None:
-        """Note that a job needs a backup, unless another node has it."""
+        """Note that a job needs a backup, unless another node has it.
+
+        It gets none while its caller waits: a keeper might run it although it was withdrawn.
+        """
         is_lent_out = job.worker is not None and job.worker.node != self._me
-        if job.keeper is None and not is_lent_out and job.queue.group:
+        if job.keeper is None and job.caller is None and not is_lent_out and job.queue.group:
             queue = self.queues[job.queue]
             queue.unprotected[job.id] = job
             self.to_protect[queue] = None
