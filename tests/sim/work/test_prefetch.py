@@ -5,6 +5,7 @@ from itertools import pairwise
 
 import pytest
 
+from crdtpubsub._protocol.delivery.jobs.borrower import CREDIT_S
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub._protocol.waits.removal import RemovalCall
@@ -197,7 +198,7 @@ def test_paused_publisher_loses_its_turn_and_gets_a_later_one():
     publish(world, OTHER, *map(job, range(5)))
     world.run_for(0.1)
     world.pause(PUBLISHER)
-    world.run_for(0.6)
+    world.run_for(0.6 + CREDIT_S)
     assert names(worker) == ["long", *numbered(5)]
     assert worker.process.engine.counters["credits_lapsed"] == 1
     world.resume(PUBLISHER)

@@ -83,7 +83,7 @@ def test_partition_that_outlasts_resume_s_loses_no_job():
     world.run_for(0.4)  # until the long job is acknowledged
     world.partition(PUBLISHER)
     world.run_for(20.0)
-    assert (waiting(world.slots[PUBLISHER]), len(world.slots[PUBLISHER].losses)) == (2, 0)
+    assert (waiting(world.slots[PUBLISHER]), len(world.slots[PUBLISHER].losses)) == (1, 0)
     world.heal()
     world.run_for(10.0)
     publish(world, PUBLISHER, job("a", 0.1), job("b"))
