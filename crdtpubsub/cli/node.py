@@ -19,7 +19,8 @@ def add_parser(subparsers: Subparsers) -> None:
         description="Run a node until Ctrl-C or SIGTERM. Other nodes can use it as a seed that is "
         "always there. The command prints the node's address, and then every event that "
         "`Node.events` yields, such as the arrival of another node. It saves the lasting channels "
-        "of the default scope; with an address, only if CRDTPUBSUB_STATE_DIR names a directory.",
+        "of the default scope; with an address, only if CRDTPUBSUB_STATE_DIR names a directory. "
+        "It also adopts, saves and takes up the jobs of all queue groups of that scope.",
         examples="node\nnode --bind tcp://127.0.0.1:7400\n"
         "node --bind tcp://0.0.0.0:7400 --advertise tcp://10.0.0.5:7400 --secret-file key",
     )  # fmt: skip

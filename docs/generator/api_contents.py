@@ -106,7 +106,8 @@ PAGES: Final = (
         "Errors",
         "CrdtPubSubError BindError StorageError ClosedError ConfigError DrainError "
         "ForkedError InvalidNameError NoMembersError NotSeenError PayloadError "
-        "PayloadTooLargeError QueueFullError RemoteError UnreachableError WouldBlockError",
+        "PayloadTooLargeError QueueFullError RemoteError UnreachableError UnsavedJobsError "
+        "WouldBlockError",
     ),
     Page(
         "api/blocking.md",

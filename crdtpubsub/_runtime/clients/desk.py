@@ -30,7 +30,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from crdtpubsub._protocol.delivery.jobs import borrower
 from crdtpubsub._protocol.delivery.jobs.job import Ending, Job
+from crdtpubsub._protocol.delivery.jobs.table import FAILURES_MAX
 from crdtpubsub._protocol.wire.payload import unpack_many
+from crdtpubsub._runtime.claim import FINISHED
 from crdtpubsub._runtime.clients.job_message import JobMessage, build_job_messages
 from crdtpubsub._runtime.clients.loops import ReadLoop
 from crdtpubsub._runtime.clients.mailbox import MAX_PENDING_BYTES, Mailbox, messages_max
@@ -57,6 +59,7 @@ class Desk(borrower.Desk):
         self._core = core
         self._borrower = core.dispatcher.jobs.borrower
         self._finished = self._borrower.finished
+        self._claimed = core.claim.ids
         self._hook = None if core.codec is None else core.codec.object_hook
         self._is_hungry = False  # the last read has found the queue empty
         self._last_loops: dict[Hashable, ReadLoop] = {}  # by reader
@@ -151,7 +154,7 @@ class Desk(borrower.Desk):
 
     def on_job_taken(self, message: JobMessage, loop: ReadLoop | None) -> None:
         """A shortcut for `on_taken`, which halves its cost in a loop."""
-        if loop is None or not loop.holds_jobs:
+        if loop is None or not loop.holds_jobs or self._claimed:
             self.on_taken((message,), loop)
             return
         job_id = message.job.id
@@ -171,6 +174,9 @@ class Desk(borrower.Desk):
         ids = [item.job.id for item in items if item.__class__ is JobMessage]
         if not ids:
             return
+        if self._claimed:
+            jobs = [item.job for item in items if item.__class__ is JobMessage]
+            self._core.claim.note([(job.id, min(job.failures + 1, FAILURES_MAX)) for job in jobs])
         holder = None if not self.mailbox.auto_ack else self._holder_for(loop)
         if holder is not None:
             holder.job_ids = ids
@@ -200,6 +206,10 @@ class Desk(borrower.Desk):
 
     def finish(self, holder: ReadLoop) -> None:
         running = self.running
+        if self._claimed:
+            self._core.claim.note(
+                [(x, FINISHED) for x in holder.job_ids if running.get(x) is holder]
+            )
         for job_id in holder.job_ids:
             if running.get(job_id) is holder:  # otherwise `ack` or `nack` has ended it
                 self._finished.append(job_id)
@@ -236,6 +246,8 @@ class Desk(borrower.Desk):
     def end(self, ids: Iterable[int], ending: Ending) -> None:
         ids = [job_id for job_id in ids if self.running.pop(job_id, self) is not self]
         if ids and ending is Ending.FINISHED:
+            if self._claimed:
+                self._core.claim.note([(job_id, FINISHED) for job_id in ids])
             self._finished += ids
             if not self.is_watched or monotonic() >= self.report_at:
                 self.notify()

@@ -63,7 +63,9 @@ class JobCopy(CodedMessage):
     nack = ack
 
 
-def build_job_messages(jobs: Sequence[Job], desk: _Desk, hook: ObjectHook | None) -> list[Message]:
+def build_job_messages(
+    jobs: Sequence[Job], desk: _Desk | None, hook: ObjectHook | None
+) -> list[Message]:
     """Bypassing `Message.__init__` halves the cost."""
     built = [*map(JobMessage.__new__, [JobMessage] * len(jobs))]
     channel = jobs[0].queue.channel

@@ -20,8 +20,11 @@ from crdtpubsub._util.system import monotonic
 
 
 class Scopes:
-    def __init__(self, core: Core, readiness: Readiness) -> None:
+    def __init__(
+        self, core: Core, readiness: Readiness, before_close: Callable[[str], object]
+    ) -> None:
         self._core = core
+        self._before_close = before_close
         self._readiness = readiness
 
     def needed_until(self, since: float) -> float:
@@ -78,6 +81,8 @@ class Scopes:
         core = self._core
         memberships_max = core.config.slice_births
         with core.lock as reentrant:
+            if not reentrant:
+                self._before_close(scope)
             state = None if reentrant else core.engine.replication.scopes.get(scope)
             if state is not None and state.members.size(core.engine.me) > memberships_max:
                 return ScopeCloser(core, scope)

@@ -431,7 +431,7 @@ _PRECAUTIONS: Final = {
     "noted_postponed_call_failed": (
         "Calls from a signal handler or a finalizer that had to run later, and then failed."
     ),
-    "noted_state_dir_failed": "Times that the lasting channels could not be loaded or saved.",
+    "noted_state_dir_failed": "Times that lasting channels or jobs could not be loaded or saved.",
     "noted_receive_interrupted": (
         "Times that an exception interrupted the processing of a frame, so clients may have missed "
         "messages."
@@ -469,7 +469,7 @@ _STEPS: Final = {
     "requests": "discarding expired or abandoned requests",
     "seeds": "refreshing the seeds and the address of this node",
     "send": "sending frames",
-    "state_dir": "starting to use the default state directory",
+    "state_dir": "checking the state directory",
     "taken": "acknowledging received frames",
     "tick": "running timers",
     "transport": "running the transport",

@@ -121,7 +121,7 @@ class Reporter:
 
     def warn(self, kind: str, text: str) -> None:
         name = self._status.name
-        level = logging.ERROR if kind in GIVEN_UP else logging.WARNING
+        level = logging.ERROR if kind in (*GIVEN_UP, "jobs_unsaved") else logging.WARNING
         log.log(level, "%s: %s", name, text, extra=log_fields(kind, name))
 
     def report_due(self, now: float, transport: Mapping[str, int]) -> None:

@@ -1,4 +1,4 @@
-"""Transactions on the SQLite file of a state directory. Every function here may block on the disk.
+"""Transactions on the SQLite files of a state directory. Every function here may block on the disk.
 
 The rule: a connection exists for one transaction, and a fork waits for it. SQLite keeps the locks
 of a process in memory, so a child would inherit those of an open connection, and never get its own.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
+from math import inf
 from pathlib import Path
 from random import SystemRandom
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -76,7 +77,7 @@ _DAMAGE_CODES: Final = ("SQLITE_CORRUPT", "SQLITE_ERROR", "SQLITE_NOTADB", "SQLI
 _REMEDIES: Final = {
     "SQLITE_FULL": "free some space on that disk",
     "SQLITE_IOERR": "check that disk, its free space, and this user's quota",
-    "SQLITE_READONLY": f"if no sandbox forbids writing it, its header is damaged: {DAMAGED}",
+    "SQLITE_READONLY": "if no sandbox forbids writing it, its header is damaged: {damaged}",
 }
 """For the failures whose cause `find_cause` does not find."""
 _UNKNOWN_REMEDY: Final = "check that this process can create and write files there"
@@ -90,8 +91,16 @@ _locked_by_parent: set[str] = set()
 
 
 class Database:
+    """The file of the lasting channels. A subclass sets these attributes for another format."""
+
+    file_name = FILE_NAME
+    application_id = APPLICATION_ID
+    version = VERSION
+    schema: tuple[tuple[str, str, str, str | None], ...] = SCHEMA
+    damaged = DAMAGED
+
     def __init__(self, directory: Path) -> None:
-        self.path = directory / FILE_NAME
+        self.path = directory / self.file_name
 
     def create_directory(self, create: Callable[[], object]) -> None:
         """Call `create`, and raise its `OSError` as a `StorageError`."""
@@ -100,7 +109,7 @@ class Database:
         except OSError as error:
             raise self.unusable(*self._explain(error)) from error
 
-    def run(self, work: Callable[[Connection], T]) -> T:
+    def run(self, work: Callable[[Connection], T], locked_max_s: float = inf) -> T:
         """Call `work` in a transaction that excludes other writers. Create the file if necessary.
 
         Raises:
@@ -127,7 +136,7 @@ class Database:
                 raise
             except (sqlite3.Error, OSError, UnicodeDecodeError) as error:
                 waited_s = monotonic() - began_at
-                if _code_of(error) != "SQLITE_BUSY" or waited_s >= LOCKED_MAX_S:
+                if _code_of(error) != "SQLITE_BUSY" or waited_s >= min(locked_max_s, LOCKED_MAX_S):
                     raise self.unusable(*self._explain(error)) from error
                 if waited_s >= LOCK_TEST_AFTER_S and not has_tested_locks:
                     has_tested_locks = True
@@ -137,26 +146,27 @@ class Database:
 
     def _explain(self, error: Exception) -> Cause:
         if isinstance(error, UnicodeDecodeError):  # SQLite's message quotes the schema
-            return Cause("its schema is damaged", DAMAGED)
+            return Cause("its schema is damaged", self.damaged)
         if isinstance(error, OSError):
             unknown = Cause(error.strerror or str(error), _UNKNOWN_REMEDY)
             return find_cause(self.path) or cause_of(error) or unknown
         code = _code_of(error)
         if code in _DAMAGE_CODES:
-            return Cause(str(error), DAMAGED)
+            return Cause(str(error), self.damaged)
         if code == "SQLITE_BUSY":
             locked = Cause(str(error), "resume or end the process that has locked it")
             return find_missing_locks(self.path) or locked
-        return find_cause(self.path) or Cause(str(error), _REMEDIES.get(code, _UNKNOWN_REMEDY))
+        remedy = _REMEDIES.get(code, _UNKNOWN_REMEDY).format(damaged=self.damaged)
+        return find_cause(self.path) or Cause(str(error), remedy)
 
     def check_structure(self, connection: Connection) -> None:
         """Raise `StorageError` unless the schema is ours, and the indexes match their tables."""
-        if not _has_our_schema(connection):
-            raise self.unusable("its schema is damaged", DAMAGED)
+        if not self._has_our_schema(connection):
+            raise self.unusable("its schema is damaged", self.damaged)
         # `quick_check` would not compare the indexes, through which the rows are read.
         (verdict,) = connection.execute("PRAGMA integrity_check(1)").fetchone()
         if verdict != "ok":
-            raise self.unusable(" ".join(verdict.split()), DAMAGED)
+            raise self.unusable(" ".join(verdict.split()), self.damaged)
 
     def check_writable(self) -> None:
         """Raise `StorageError` unless the file can be written.
@@ -167,7 +177,7 @@ class Database:
         if seems_writable(self.path):
             statement = "DELETE FROM deltas WHERE 0"  # fails if SQLite could open it only to read
         else:
-            statement = f"PRAGMA user_version = {VERSION}"
+            statement = f"PRAGMA user_version = {self.version}"
         self.run(lambda connection: connection.execute(statement).rowcount)
 
     @contextmanager
@@ -176,7 +186,7 @@ class Database:
         try:
             yield
         except (PayloadError, TypeError) as error:
-            raise self.unusable(f"a row is damaged ({error})", DAMAGED) from error
+            raise self.unusable(f"a row is damaged ({error})", self.damaged) from error
 
     def unusable(self, reason: str, remedy: str) -> StorageError:
         return StorageError(path=str(self.path), reason=reason, advice=remedy)
@@ -203,29 +213,28 @@ class Database:
     def _check_or_create_tables(self, connection: Connection) -> None:
         (application_id,) = connection.execute("PRAGMA application_id").fetchone()
         (version,) = connection.execute("PRAGMA user_version").fetchone()
-        if application_id == APPLICATION_ID and version == VERSION:
+        if application_id == self.application_id and version == self.version:
             return
-        if application_id == APPLICATION_ID:
-            reason = f"it has format version {version}, and this release reads only {VERSION}"
+        if application_id == self.application_id:
+            reason = f"it has format version {version}, and this release reads only {self.version}"
             raise self.unusable(reason, "upgrade crdtpubsub, or use another directory")
-        if _has_our_schema(connection):
+        if self._has_our_schema(connection):
             reason = (
                 "its header is damaged, or it is a copy from SQLite's `.dump`, which omits that"
             )
-            raise self.unusable(reason, DAMAGED)
+            raise self.unusable(reason, self.damaged)
         if application_id or connection.execute("SELECT 1 FROM sqlite_master").fetchone():
             raise self.unusable("it is the database of another program", "use another directory")
-        for _, _, _, statement in SCHEMA:
+        for _, _, _, statement in self.schema:
             if statement is not None:
                 connection.execute(statement)
-        connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
-        connection.execute(f"PRAGMA user_version = {VERSION}")
+        connection.execute(f"PRAGMA application_id = {self.application_id}")
+        connection.execute(f"PRAGMA user_version = {self.version}")
 
-
-def _has_our_schema(connection: Connection) -> bool:
-    """Tools may have added tables of their own, as `ANALYZE` does."""
-    found = connection.execute("SELECT type, name, tbl_name, sql FROM sqlite_master").fetchall()
-    return set(SCHEMA) <= set(found)
+    def _has_our_schema(self, connection: Connection) -> bool:
+        """Tools may have added tables of their own, as `ANALYZE` does."""
+        found = connection.execute("SELECT type, name, tbl_name, sql FROM sqlite_master").fetchall()
+        return set(self.schema) <= set(found)
 
 
 def _code_of(error: Exception) -> str:

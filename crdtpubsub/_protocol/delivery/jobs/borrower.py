@@ -179,7 +179,7 @@ class Borrower:
         """Return whether this node has the job already, or has finished it."""
         accounts = self._loans.get(job.id)
         if accounts is None:
-            if job.id not in self._recently_finished and job.id not in self._earlier_finished:
+            if not self.has_finished(job.id):
                 return False
             account.finished.append(job.id)
             self._to_report[account] = None
@@ -310,6 +310,9 @@ class Borrower:
 
     def has_loan(self, owner: NodeId, job_id: int) -> bool:
         return any(account.owner == owner for account in self._loans.get(job_id, ()))
+
+    def has_finished(self, job_id: int) -> bool:
+        return job_id in self._recently_finished or job_id in self._earlier_finished
 
     def finished_ids(self) -> tuple[int, ...]:
         self._collect_finished()

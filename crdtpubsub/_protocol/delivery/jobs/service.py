@@ -146,6 +146,7 @@ class Jobs:
         self.is_in_use = True
         for job in jobs:
             self.keeper.own(job)
+        self.lender.on_finished([job.id for job in jobs if self.borrower.has_finished(job.id)])
 
     def count_waiting(self) -> int:
         """Count the jobs and requests that are not lent."""

@@ -1,0 +1,351 @@
+"""The file of a state directory that has the saved jobs and the remembered queue groups.
+
+    a job is   `claim`       `cause`   until
+    saved      ''            ''        a node takes it up
+    taken up   that node's   ''        it is finished or adopted; or the claim ends: then saved
+    given up   ''            why       an operator retries or purges it, or the limit evicts it
+
+Each method is one transaction: it blocks, and raises `StorageError`. The format is described in
+docs/dev/stored-format.md.
+"""
+
+# ruff: noqa: S608  (only constants are formatted into statements)
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterable, Mapping
+from math import inf
+from pathlib import Path
+from random import SystemRandom
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from crdtpubsub._protocol.delivery.jobs.job import JOB_BYTES, Job, size_of
+from crdtpubsub._protocol.wire.messages import QueueName
+from crdtpubsub._runtime.claim import FINISHED, Claim, journal_if_ended
+from crdtpubsub._runtime.storage.database import Database
+from crdtpubsub._util.system import monotonic
+from crdtpubsub.names import NodeId
+
+if TYPE_CHECKING:
+    from sqlite3 import Connection
+
+FILE_NAME: Final = "jobs.sqlite3"
+CLAIMS: Final = "claims"
+
+_CREATE_JOBS: Final = """CREATE TABLE jobs (
+        position INTEGER PRIMARY KEY,
+        id INTEGER NOT NULL UNIQUE,
+        scope TEXT NOT NULL,
+        channel TEXT NOT NULL,
+        queue_group TEXT NOT NULL,
+        claim TEXT NOT NULL,
+        cause TEXT NOT NULL,
+        bytes INTEGER NOT NULL,
+        published_at_ms INTEGER NOT NULL,
+        failures INTEGER NOT NULL,
+        redelivered INTEGER NOT NULL,
+        details BLOB NOT NULL,
+        payload BLOB NOT NULL
+    )"""
+_CREATE_INDEX: Final = (
+    "CREATE INDEX jobs_by_state ON jobs (claim, cause, scope, channel, queue_group)"
+)
+_CREATE_GROUPS: Final = """CREATE TABLE remembered_groups (
+        scope TEXT NOT NULL,
+        channel TEXT NOT NULL,
+        queue_group TEXT NOT NULL,
+        forget_at_ms INTEGER NOT NULL,
+        PRIMARY KEY (scope, channel, queue_group)
+    ) WITHOUT ROWID"""
+
+_UNCLAIMED_OF_QUEUE: Final = "claim = '' AND scope = ? AND channel = ? AND queue_group = ?"
+
+# The copy that is saved last is unclaimed: the claimant may have just passed the job to its writer.
+_SAVE: Final = """INSERT INTO jobs VALUES (NULL, ?, ?, ?, ?, '', ?, ?, ?, ?, ?, ?, ?)
+    ON CONFLICT (id) DO UPDATE SET claim = '', cause = excluded.cause,
+        failures = max(failures, excluded.failures),
+        redelivered = redelivered OR excluded.redelivered"""
+
+
+class _Details(msgspec.Struct, omit_defaults=True):
+    """The JSON in the column `details`."""
+
+    origin: str
+    headers: dict[str, str] = {}
+    key_digest: bytes = b""
+    is_named: bool = False
+    max_age_ms: int = 0
+    excluded: list[tuple[str, str]] = []
+    promised_to: tuple[str, str] | None = None
+
+
+class _Row(msgspec.Struct, array_like=True):
+    id: int
+    published_at_ms: int
+    failures: int
+    redelivered: int
+    details: bytes
+    payload: bytes
+
+
+class Changes(msgspec.Struct):
+    """What a node has yet to write."""
+
+    to_save: list[tuple[Job, str]] = []  # each with why it was given up, or ''
+    failures: dict[int, int] = {}  # of claimed jobs
+    removed: list[int] = []  # claimed jobs that are finished, expired or adopted
+    groups: dict[QueueName, float] = {}  # when each is forgotten, on the wall clock
+
+    def __bool__(self) -> bool:
+        return bool(self.to_save or self.failures or self.removed or self.groups)
+
+
+class Contents(NamedTuple):
+    saved: list[QueueName]
+    given_up: list[QueueName]
+    has_other_claims: bool
+
+
+class Summary(NamedTuple):
+    queue: QueueName
+    saved: int
+    taken_up: int
+    given_up: int
+    oldest_saved_s: float
+    oldest_given_up_s: float
+
+
+def existing_stores(directories: Iterable[Path]) -> list[JobStore]:
+    return [JobStore(x) for x in directories if os.path.exists(x / FILE_NAME)]  # noqa: PTH110
+
+
+class JobStore(Database):
+    file_name = FILE_NAME
+    application_id = int.from_bytes(b"CRDJ")
+    version = 1
+    schema = (
+        ("table", "jobs", "jobs", _CREATE_JOBS),
+        ("index", "jobs_by_state", "jobs", _CREATE_INDEX),
+        ("table", "remembered_groups", "remembered_groups", _CREATE_GROUPS),
+    )
+    damaged = "move it away to go on without its jobs"
+
+    # ---------------------------------------------------------------- for nodes
+
+    def write(
+        self, changes: Changes, claim: Claim, given_up_bytes_max: int, locked_max_s: float = inf
+    ) -> None:
+        def work(connection: Connection) -> None:
+            now = time.time()
+            connection.executemany(
+                "UPDATE jobs SET failures = ? WHERE id = ? AND claim = ?",
+                [(count, job_id, claim.name) for job_id, count in changes.failures.items()],
+            )
+            # A job may have left this node and come back, so this precedes the saves.
+            connection.executemany(
+                "DELETE FROM jobs WHERE id = ? AND claim = ?",
+                [(job_id, claim.name) for job_id in changes.removed],
+            )
+            wall_offset_s = now - monotonic()
+            connection.executemany(
+                _SAVE, (_values_of(job, cause, wall_offset_s) for job, cause in changes.to_save)
+            )
+            if any(cause for _, cause in changes.to_save):
+                _evict_given_up(connection, given_up_bytes_max)
+            connection.execute("DELETE FROM remembered_groups WHERE forget_at_ms < ?", [_ms(now)])
+            connection.executemany(
+                """INSERT INTO remembered_groups VALUES (?, ?, ?, ?)
+                ON CONFLICT (scope, channel, queue_group)
+                DO UPDATE SET forget_at_ms = max(forget_at_ms, excluded.forget_at_ms)""",
+                [(*name, _ms(forget_at)) for name, forget_at in changes.groups.items()],
+            )
+
+        self.run(work, locked_max_s)
+
+    def groups(self, locked_max_s: float = inf) -> dict[QueueName, float]:
+        """Return when each remembered group is forgotten, on the wall clock."""
+        query = "SELECT * FROM remembered_groups WHERE forget_at_ms > ?"
+        rows = self.run(lambda x: x.execute(query, [_ms(time.time())]).fetchall(), locked_max_s)
+        with self.decoding():
+            return {QueueName(*name): forget_at_ms / 1000 for *name, forget_at_ms in rows}
+
+    def contents(self, claim: Claim, locked_max_s: float = inf) -> Contents:
+        """Release the claims that have ended, and list the unclaimed jobs' queues."""
+
+        def work(connection: Connection) -> Contents:
+            held = self._release_ended_claims(connection)
+            query = "SELECT DISTINCT cause, scope, channel, queue_group FROM jobs WHERE claim = ''"
+            rows = connection.execute(query).fetchall()
+            return Contents(
+                saved=[QueueName(*name) for cause, *name in rows if not cause],
+                given_up=[QueueName(*name) for cause, *name in rows if cause],
+                has_other_claims=bool(held - {claim.name}),
+            )
+
+        return self.run(work, locked_max_s)
+
+    def _release_ended_claims(self, connection: Connection) -> set[str]:
+        """Return the held claims with jobs. The transaction keeps two nodes from testing one."""
+        paths = [*self.path.with_name(CLAIMS).glob("*")]
+        with_jobs = {x for (x,) in connection.execute("SELECT DISTINCT claim FROM jobs") if x}
+        journals: dict[str, Mapping[int, int] | None] = {name: {} for name in with_jobs}
+        journals |= {path.name: journal_if_ended(path) for path in paths}
+        for name, journal in journals.items():
+            if journal is None:
+                continue
+            connection.executemany(
+                "DELETE FROM jobs WHERE id = ?",
+                [(job_id,) for job_id, entry in journal.items() if entry == FINISHED],
+            )
+            connection.executemany(
+                "UPDATE jobs SET failures = max(failures, ?) WHERE id = ? AND claim = ?",
+                [(entry, job_id, name) for job_id, entry in journal.items() if entry != FINISHED],
+            )
+            # Its node may have lent any of them to another.
+            connection.execute(
+                "UPDATE jobs SET claim = '', redelivered = 1 WHERE claim = ?", [name]
+            )
+        for path in paths:
+            if journals[path.name] is not None:
+                path.unlink()
+        return {name for name in with_jobs if journals[name] is None}
+
+    def take(
+        self, queue: QueueName, claim: Claim, room_bytes: int, locked_max_s: float = inf
+    ) -> list[Job]:
+        """Claim the oldest saved jobs of a queue, until they fill the room."""
+
+        def work(connection: Connection) -> list[Job]:
+            claim.hold(self.path.with_name(CLAIMS))
+            query = f"""SELECT id, published_at_ms, failures, redelivered, details, payload
+                FROM jobs WHERE {_UNCLAIMED_OF_QUEUE} AND cause = '' ORDER BY position"""
+            wall_offset_s = time.time() - monotonic()
+            jobs: list[Job] = []
+            damaged = []
+            taken_bytes = 0
+            for values in connection.execute(query, queue):
+                try:
+                    jobs.append(_job_of(msgspec.convert(values, _Row), queue, wall_offset_s))
+                except (msgspec.MsgspecError, UnicodeDecodeError):
+                    damaged.append(values[:1])
+                    continue
+                taken_bytes += jobs[-1].size_bytes + JOB_BYTES
+                if taken_bytes >= room_bytes:
+                    break
+            connection.executemany("UPDATE jobs SET cause = 'damaged' WHERE id = ?", damaged)
+            connection.executemany(
+                "UPDATE jobs SET claim = ? WHERE id = ?", [(claim.name, job.id) for job in jobs]
+            )
+            return jobs
+
+        return self.run(work, locked_max_s)
+
+    def move(self, queue: QueueName, target: JobStore, locked_max_s: float = inf) -> None:
+        """Move a queue's unclaimed jobs. They are deleted here after the target has committed."""
+
+        def work(connection: Connection) -> None:
+            query = f"""SELECT id, scope, channel, queue_group, cause, bytes, published_at_ms,
+                    failures, redelivered, details, payload
+                FROM jobs WHERE {_UNCLAIMED_OF_QUEUE} ORDER BY position"""
+            # A node that moves jobs the other way holds the target. The random wait lets one win.
+            target.run(
+                lambda x: x.executemany(_SAVE, connection.execute(query, queue)).rowcount,
+                locked_max_s * SystemRandom().uniform(0.1, 0.5),
+            )
+            connection.execute(f"DELETE FROM jobs WHERE {_UNCLAIMED_OF_QUEUE}", queue)
+
+        self.run(work, locked_max_s)
+
+    # ---------------------------------------------------------------- for operators
+
+    def summaries(self, locked_max_s: float = inf) -> list[Summary]:
+        def work(connection: Connection) -> list[Summary]:
+            self._release_ended_claims(connection)
+            rows = connection.execute(
+                """SELECT scope, channel, queue_group,
+                    sum(claim = '' AND cause = ''), sum(claim != ''), sum(cause != ''),
+                    max(0, max((claim = '' AND cause = '') * (:now - published_at_ms))) / 1000.0,
+                    max(0, max((cause != '') * (:now - published_at_ms))) / 1000.0
+                FROM jobs GROUP BY 1, 2, 3 ORDER BY 1, 2, 3""",
+                {"now": _ms(time.time())},
+            )
+            return [Summary(QueueName(*row[:3]), *row[3:]) for row in rows]
+
+        return self.run(work, locked_max_s)
+
+    def retry(self, queue: QueueName) -> int:
+        """Turn the given-up jobs of a queue into saved ones; return their number."""
+        statement = f"""UPDATE jobs SET cause = '', failures = 0
+            WHERE {_UNCLAIMED_OF_QUEUE} AND cause != ''"""
+        return self.run(lambda connection: connection.execute(statement, queue).rowcount)
+
+    def purge(self, queue: QueueName, *, saved: bool = False) -> int:
+        """Delete the given-up jobs of a queue, and maybe the saved ones; return their number."""
+        statement = f"DELETE FROM jobs WHERE {_UNCLAIMED_OF_QUEUE} AND (cause != '' OR ?)"
+        return self.run(lambda connection: connection.execute(statement, [*queue, saved]).rowcount)
+
+
+def _evict_given_up(connection: Connection, bytes_max: int) -> None:
+    """Delete the oldest given-up jobs, but never the one that reaches the limit."""
+    connection.execute(
+        """DELETE FROM jobs WHERE position IN (
+            SELECT position FROM (
+                SELECT position, sum(bytes) OVER (ORDER BY position DESC) - bytes AS newer_bytes
+                FROM jobs WHERE claim = '' AND cause > ''
+            ) WHERE newer_bytes >= ?
+        )""",
+        [bytes_max],
+    )
+
+
+def _ms(seconds: float) -> int:
+    return int(1000 * seconds)
+
+
+def _values_of(job: Job, cause: str, wall_offset_s: float) -> tuple[object, ...]:
+    details = _Details(
+        origin=job.origin,
+        headers=job.headers,
+        key_digest=job.key_digest,
+        is_named=job.is_named,
+        max_age_ms=job.max_age_ms,
+        excluded=sorted(job.excluded),
+        promised_to=job.promised_to,
+    )
+    return (
+        job.id,
+        *job.queue,
+        cause,
+        job.size_bytes + JOB_BYTES,
+        _ms(job.since + wall_offset_s),
+        job.failures,
+        job.redelivered,
+        msgspec.json.encode(details),
+        job.payload,
+    )
+
+
+def _job_of(row: _Row, queue: QueueName, wall_offset_s: float) -> Job:
+    details = msgspec.json.decode(row.details, type=_Details)
+    promised = details.promised_to
+    return Job(
+        id=row.id,
+        payload=row.payload,
+        headers=details.headers,
+        key_digest=details.key_digest,
+        size_bytes=size_of(row.payload, details.headers),
+        since=min(row.published_at_ms / 1000 - wall_offset_s, monotonic()),
+        origin=NodeId(details.origin),
+        queue=queue,
+        is_named=details.is_named,
+        max_age_ms=details.max_age_ms,
+        excluded=frozenset([(client, NodeId(node)) for client, node in details.excluded]),
+        failures=row.failures,
+        redelivered=bool(row.redelivered),
+        promised_to=None if promised is None else (promised[0], NodeId(promised[1])),
+        is_saved=True,
+    )

@@ -1,0 +1,421 @@
+"""Saves the jobs that a closing node is left with, and takes up those that others have saved.
+
+The rule: a job that was taken up stays on the disk, under this node's `Claim`, until it is finished
+or another node has adopted it.
+
+A node takes up the jobs of a group that it publishes to, or in which it knows a worker, which may
+run on another host. A *round* writes this node's changes, and then takes up what it can. Rounds run
+in a thread that exists only while one is due. The I/O thread starts it after a change, or if `poll`
+finds that the file has changed. A closing node's I/O thread uses the disk itself.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from math import inf
+from pathlib import Path
+from typing import Final
+
+from crdtpubsub._protocol.delivery.jobs.job import JOB_BYTES, Job
+from crdtpubsub._protocol.delivery.jobs.table import describe_queue
+from crdtpubsub._protocol.wire.messages import QueueName
+from crdtpubsub._runtime.clients.job_message import build_job_messages
+from crdtpubsub._runtime.core import Core
+from crdtpubsub._runtime.reports.logs import log, log_fields
+from crdtpubsub._runtime.storage.directory import StateDirectory
+from crdtpubsub._runtime.storage.job_store import FILE_NAME, Changes, JobStore, existing_stores
+from crdtpubsub._runtime.storage.saved_groups import SavedGroups
+from crdtpubsub._util.concurrency.native import Thread, sleep, thread
+from crdtpubsub._util.system import monotonic
+from crdtpubsub.errors import StorageError, UnsavedJobsError
+
+POLL_S: Final = 1.0
+BATCH_S: Final = 0.02
+"""The pause between two rounds, in which changes collect and other processes get the file."""
+
+LOCKED_MAX_S: Final = 2.0
+"""How long a round waits for another process. The last one waits longer if it has jobs to save."""
+RECENT_S: Final = 2.0
+"""A file that was written this recently may change again without getting a new time."""
+
+SLICE_JOBS: Final = 1000
+"""This many jobs are taken up at a time under the node's lock."""
+
+SHORT_LIFE_S: Final = 10.0
+"""Nodes that close together each take another for the last one. So all save the remembered groups,
+except those that have had no worker, and have run for less than this: scripts would be slowed."""
+
+
+class SavedJobs:
+    _directory: StateDirectory
+
+    def __init__(self, core: Core) -> None:
+        self.groups = SavedGroups(core)
+        self.takes_all = False  # also the jobs of groups without a worker
+        self.is_watching = False  # `poll` is needed, even if this node has no jobs
+        self._core = core
+        self._claim = core.claim
+        self._is_on = False
+        self._started_at = inf
+        self._has_had_worker = False
+        self._unsaved: UnsavedJobsError | None = None
+        # Guarded by the node's lock.
+        self._changes = Changes()
+        self._given_up = deque[tuple[Job, str]]()
+        self._given_up_bytes = 0
+        self._is_due = False  # a round must begin
+        self._is_running = False  # a thread runs, or is about to, and will see `_is_due`
+        # Only the I/O thread uses these.
+        self._thread: Thread | None = None
+        self._poll_at = -inf
+        self._is_closing = self._is_closed = False
+        # What the last round has found.
+        self._seen: list[tuple[int, int]] | None = []  # None if the next poll needs a round anyway
+        self._left: list[QueueName] = []  # these queues have saved jobs
+        self._moved: set[Path] = set()  # the files whose content was moved whole once
+        self._has_checked_environments = False
+
+    def start(self, directory: StateDirectory) -> None:
+        """Restore the remembered groups, so that they get this node's first jobs."""
+        self._directory = directory
+        self._is_on = directory.is_on
+        self._started_at = monotonic()
+        self.is_watching = self.takes_all
+        for store in existing_stores(directory.sources()):
+            self.is_watching = True
+            with suppress(StorageError):  # the first round reports it
+                groups = store.groups(LOCKED_MAX_S)
+                self._core.mutate(partial(self.groups.on_loaded, groups))
+        if self.is_watching:
+            self.look_soon()
+
+    # ---------------------------------------------------------------- under the node's lock
+
+    def on_given_up(self, jobs: Sequence[Job], cause: str) -> None:
+        if not self._is_on:
+            return
+        self._given_up += [(job.copy(), cause) for job in jobs]
+        self._given_up_bytes += sum([job.size_bytes + JOB_BYTES for job in jobs])
+        while self._given_up_bytes > self._core.config.jobs_bytes_max and len(self._given_up) > 1:
+            evicted, _ = self._given_up.popleft()
+            self._given_up_bytes -= evicted.size_bytes + JOB_BYTES
+        self._request_round()
+
+    def on_failed(self, jobs: Sequence[Job]) -> None:
+        self._changes.failures |= {job.id: job.failures for job in jobs}
+        self._request_round()
+
+    def on_removed(self, jobs: Sequence[Job]) -> None:
+        ids = [job.id for job in jobs]
+        self._claim.ids.difference_update(ids)
+        self._changes.removed += ids
+        self._request_round()
+
+    def on_worker_joined(self) -> None:
+        if self._left or not self._has_had_worker:
+            self.look_soon()
+        self.is_watching = self._has_had_worker = True
+
+    def _request_round(self) -> None:
+        self._is_due = True
+        if not self._is_running:
+            self._is_running = True
+            self._core.wakeups.call_soon("state_dir", self._start_thread)
+
+    def _take_changes(self) -> Changes:
+        changes, self._changes = self._changes, Changes()
+        changes.to_save += self._given_up
+        self._given_up.clear()
+        self._given_up_bytes = 0
+        return changes
+
+    def _is_wanted(self, name: QueueName) -> bool:
+        core = self._core
+        state = core.scopes.get(name.scope)
+        if state is None or core.engine.cluster.is_observer or core.status.draining:
+            return False
+        if self.takes_all or name in core.dispatcher.jobs.table.queues:
+            return True
+        if core.engine.sharded_state(name.scope) is not None:
+            return (name.channel, name.group) in state.group_gossip.groups_with_workers()
+        return bool(state.router.workers(name.channel, name.group))
+
+    def _has_remote_worker(self, name: QueueName) -> bool:
+        table = self._core.dispatcher.jobs.table
+        workers = table.queue(name).listed if name in table.queues else []
+        return any(worker.node != self._core.engine.me for worker in workers)
+
+    def _room_bytes(self) -> int:
+        return self._core.config.jobs_bytes_max - self._core.dispatcher.jobs.table.adopted_bytes
+
+    def _can_take_more(self) -> bool:
+        return self._room_bytes() > 0 and any(map(self._is_wanted, self._left))
+
+    # ---------------------------------------------------------------- the I/O thread
+
+    def look_soon(self) -> None:
+        """Poll at once. Any thread may call this."""
+        self._core.wakeups.call_soon("state_dir", self._look)
+
+    def poll(self, now: float) -> None:
+        if now >= self._poll_at:
+            self._poll_at = now + POLL_S
+            self._look()
+
+    def _look(self) -> None:
+        core = self._core
+        if not self._is_on or self._is_closing or core.engine.cluster.is_observer:
+            return
+        uses_jobs = self._has_had_worker or core.dispatcher.jobs.is_in_use
+        if uses_jobs and not self._has_checked_environments:
+            self._has_checked_environments = True
+            if others := existing_stores(self._directory.of_other_environments()):
+                self._log_other_environments(others)
+        if self._file_versions() != self._seen or (self._left and core.read(self._can_take_more)):
+            core.mutate(self._request_round)
+
+    def _file_versions(self) -> list[tuple[int, int]]:
+        versions = []
+        for directory in self._directory.sources():
+            with suppress(OSError):
+                status = os.stat(directory / FILE_NAME)  # noqa: PTH116  (this is cheaper)
+                versions.append((status.st_mtime_ns, status.st_size))
+        return versions
+
+    def _log_other_environments(self, stores: list[JobStore]) -> None:
+        environments = self._directory.of_other_environments()
+        for store in stores:
+            with suppress(StorageError):
+                if count := sum([x.saved for x in store.summaries(locked_max_s=0.1)]):
+                    self._core.reporter.warn(
+                        "jobs_of_other_environment",
+                        f"this node has no cluster name, so it ignores the {count} job(s) that the "
+                        f"Python environment {environments.get(store.path.parent)} saved in "
+                        f"{store.path}; to take them up, set CRDTPUBSUB_CLUSTER=default",
+                    )
+
+    def _start_thread(self) -> None:
+        if self._is_closing:
+            return
+        created = thread(self._run, f"crdtpubsub-{self._core.status.name}-jobs")
+        try:
+            created.start()
+        except RuntimeError:  # the process is out of threads, or is exiting
+            self._seen = None
+            self._is_running = False
+        else:
+            self._thread = created
+
+    def begin_close(self) -> None:
+        """End the thread, and take up jobs for running workers: a script has not polled yet."""
+        core = self._core
+        self._end_thread()
+        if not self._is_on or core.engine.cluster.is_observer:
+            return
+        has_jobs = bool(core.dispatcher.jobs.table.queues)
+        has_other_sources = any(x != self._directory.path for x in self._directory.sources())
+        if (has_jobs or has_other_sources) and (self._left or self._file_versions() != self._seen):
+            self._try_round(self._has_remote_worker)
+
+    def _end_thread(self) -> None:
+        self._is_closing = True
+        if self._thread is not None:
+            self._thread.join()
+
+    def close(self) -> None:
+        """Save the jobs that no other node has adopted, and end the claim. Idempotent."""
+        core = self._core
+        self._end_thread()
+        jobs = _in_order(core.run_locked(core.dispatcher.jobs.take_remaining))
+        changes = core.mutate(self._take_changes)
+        changes.to_save += [(job, "") for job in jobs]
+        if not self._is_closed and core.read(self._should_save_groups):
+            changes.groups = core.run_locked(self.groups.to_save)
+        self._is_closed = True
+        try:
+            if self._is_on and changes:
+                self._write(changes, inf if changes.to_save or changes.removed else LOCKED_MAX_S)
+                self._log_saved(jobs)
+            elif jobs:
+                self._on_unsaved(jobs, "saving is off; set state_dir= or CRDTPUBSUB_STATE_DIR")
+        except StorageError as error:
+            if unsaved := [job for job in jobs if not job.is_saved]:
+                self._on_unsaved(unsaved, str(error))
+            elif changes.to_save or changes.removed or self._directory.named is not None:
+                self._report(error)  # not for the groups alone: many containers have no home
+        finally:
+            self._claim.end()
+
+    def _should_save_groups(self) -> bool:
+        cluster = self._core.engine.cluster
+        if cluster.is_observer:
+            return False
+        is_lasting = self._has_had_worker or monotonic() > self._started_at + SHORT_LIFE_S
+        return is_lasting or not any(cluster.up())
+
+    def _log_saved(self, jobs: list[Job]) -> None:
+        if jobs:
+            name = self._core.status.name
+            text = "%s: saved %d unfinished job(s) in %s, because no other node could take them"
+            path = self._directory.path / FILE_NAME
+            log.info(text, name, len(jobs), path, extra=log_fields("jobs_saved", name))
+
+    def _on_unsaved(self, jobs: list[Job], reason: str) -> None:
+        core = self._core
+        hook = None if core.codec is None else core.codec.object_hook
+        by_queue: dict[QueueName, list[Job]] = {}
+        for job in jobs:
+            by_queue.setdefault(job.queue, []).append(job)
+        self._unsaved = UnsavedJobsError(
+            by_group={x[:]: build_job_messages(y, None, hook) for x, y in by_queue.items()},
+            reason=reason,
+            node_id=core.status.id,
+            node_name=core.status.name,
+        )
+        core.reporter.warn("jobs_unsaved", str(self._unsaved))
+
+    def raise_if_unsaved(self) -> None:
+        error, self._unsaved = self._unsaved, None
+        if error is not None:
+            raise error
+
+    # ---------------------------------------------------------------- rounds
+
+    def _run(self) -> None:
+        while self._core.mutate(self._begin_round):
+            try:
+                self._try_round(self._is_wanted)
+            except Exception:  # noqa: BLE001  (the next poll tries again)
+                name = self._core.status.name
+                text = "%s: could not save or take up jobs"
+                log.exception(text, name, extra=log_fields("internal_error", name))
+            if self._is_due:
+                sleep(BATCH_S)
+
+    def _begin_round(self) -> bool:
+        self._is_running = self._is_due and not self._is_closing
+        self._is_due = False
+        return self._is_running
+
+    def _try_round(self, is_wanted: Callable[[QueueName], bool]) -> None:
+        self._seen = None
+        try:
+            self._write_pending()
+            self._take_up_all(is_wanted)
+        except StorageError as error:
+            self._report(error)
+
+    def _report(self, error: StorageError) -> None:
+        self._core.report("state_dir_failed", error.path, text=str(error))
+
+    def _write_pending(self) -> None:
+        if not (changes := self._core.mutate(self._take_changes)):
+            return
+        try:
+            self._write(changes, LOCKED_MAX_S)
+        except StorageError:
+            self._core.mutate(partial(self._put_back, changes))
+            raise
+
+    def _put_back(self, changes: Changes) -> None:
+        self._changes.failures = changes.failures | self._changes.failures
+        self._changes.removed += changes.removed
+        self._given_up.extendleft(reversed(changes.to_save))
+        self._given_up_bytes += sum([job.size_bytes + JOB_BYTES for job, _ in changes.to_save])
+
+    def _write(self, changes: Changes, locked_max_s: float) -> None:
+        bytes_max = self._core.config.jobs_bytes_max
+        self._own_store().write(changes, self._claim, bytes_max, locked_max_s)
+
+    def _own_store(self) -> JobStore:
+        store = JobStore(self._directory.path)
+        store.create_directory(self._directory.create)
+        return store
+
+    def _take_up_all(self, is_wanted: Callable[[QueueName], bool]) -> None:
+        core = self._core
+        directory = self._directory
+        versions = self._file_versions()
+        is_settled = all(abs(time.time() - at_ns / 1e9) > RECENT_S for at_ns, _ in versions)
+        left = []
+        for store in existing_stores([x for x in directory.sources() if x != directory.path]):
+            try:
+                contents = store.contents(self._claim, LOCKED_MAX_S)
+                is_settled &= not contents.has_other_claims
+                left += self._move(store, contents.saved, contents.given_up, is_wanted)
+            except StorageError as error:  # it must not block this node's own jobs
+                is_settled = False
+                self._report(error)
+        for store in existing_stores([x for x in directory.sources() if x == directory.path]):
+            core.transaction(self._restore_groups, lambda _: None, store.groups(LOCKED_MAX_S))
+            contents = store.contents(self._claim, LOCKED_MAX_S)
+            is_settled &= not contents.has_other_claims
+            left += [x for x in contents.saved if not self._take_up(store, x, is_wanted)]
+        self._left = left
+        self._seen = versions if is_settled else None
+
+    def _restore_groups(self, groups: dict[QueueName, float]) -> None:
+        self.groups.on_loaded(groups)
+        self._core.perform()
+
+    def _move(
+        self,
+        source: JobStore,
+        saved: list[QueueName],
+        given_up: list[QueueName],
+        is_wanted: Callable[[QueueName], bool],
+    ) -> list[QueueName]:
+        """Move jobs from the directory of another secret or environment; return the queues left.
+
+        Only the first round moves all: nodes with the same secrets in another order move them back.
+        """
+        core = self._core
+        if source.path in self._moved:
+            queues = core.read(lambda: [*filter(is_wanted, saved)])
+        else:
+            queues = [*dict.fromkeys([*saved, *given_up])]
+            if groups := source.groups(LOCKED_MAX_S):
+                self._write(Changes(groups=groups), LOCKED_MAX_S)
+        for queue in queues:
+            source.move(queue, self._own_store(), LOCKED_MAX_S)
+        self._moved.add(source.path)
+        return [queue for queue in saved if queue not in queues]
+
+    def _take_up(
+        self, store: JobStore, queue: QueueName, is_wanted: Callable[[QueueName], bool]
+    ) -> bool:
+        """Return whether no job of this queue is left on the disk."""
+        core = self._core
+        room_bytes = core.read(lambda: self._room_bytes() if is_wanted(queue) else 0)
+        if room_bytes <= 0:
+            return False
+        jobs = store.take(queue, self._claim, room_bytes, LOCKED_MAX_S)
+        if not jobs:
+            return True
+        core.reporter.warn(
+            "jobs_taken_up",
+            f"took up {len(jobs)} saved job(s) of {describe_queue(queue)} from {store.path}; the "
+            f"oldest was published {monotonic() - min([job.since for job in jobs]):.0f} s ago",
+        )
+        self._claim.ids.update([job.id for job in jobs])
+        self._claim.note([(job.id, 0) for job in jobs])  # a retried job has older entries
+        for at in range(0, len(jobs), SLICE_JOBS):
+            core.transaction(self._own, lambda _: None, jobs[at : at + SLICE_JOBS])
+        return sum([job.size_bytes + JOB_BYTES for job in jobs]) < room_bytes
+
+    def _own(self, jobs: list[Job]) -> None:
+        self._core.dispatcher.jobs.take_up(jobs)
+        self._core.dispatcher.advance_jobs()
+
+
+def _in_order(jobs: list[Job]) -> list[Job]:
+    """Sort by publisher, the oldest first, and then by id: ages are too inexact for that."""
+    oldest: dict[str, float] = {}
+    for job in jobs:
+        oldest[job.origin] = min(oldest.get(job.origin, inf), job.since)
+    return sorted(jobs, key=lambda job: (oldest[job.origin], job.id))
