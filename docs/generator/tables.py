@@ -223,9 +223,14 @@ def limits_page() -> Iterator[str]:
                 BUFFER_FULL,
             ),
             (
-                "jobs that wait for a [free worker](../guide/work-queues.md)",
-                "as a send buffer, for each queue group of a channel",
-                "the job is refused, with a `Refused` event and a warning",
+                "unfinished [jobs](../guide/work-queues.md) that a node has published",
+                f"{default.jobs_bytes_max // mib} MiB (`Config.jobs_bytes_max`)",
+                "[`publish` waits or raises](../guide/work-queues.md#too-many-jobs)",
+            ),
+            (
+                "copies and adopted jobs of other nodes",
+                "twice that",
+                "the node refuses further copies, and their owner tries another",
             ),
             (
                 "all send buffers together",
