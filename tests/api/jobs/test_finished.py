@@ -1,0 +1,416 @@
+"""When a job counts as finished, and what becomes of it if its worker ends before that."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from crdtpubsub import ConfigError, Message
+from tests.api.adapters import scopes
+from tests.api.helpers import pair
+from tests.api.jobs.helpers import (
+    JobError,
+    both_apis,
+    counter,
+    each_kind,
+    fresh,
+    node_of,
+    nothing_else,
+    publish,
+    take,
+    until_counted,
+    until_queued,
+    worker,
+)
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S, until, wait_until
+
+pytestmark = pytest.mark.net
+
+anywhere = pytest.mark.parametrize("at", [0, 1], ids=["local", "remote"])
+
+FINISHED = fresh("b", "c"), 0
+STOPPED = [("a", True), *fresh("b", "c")], 0
+FAILED = [("a", True), *fresh("b", "c")], 1
+"""If a worker ends in job "a": the jobs that its successor gets, and the number of failures."""
+
+ENDINGS = [
+    (None, FINISHED),
+    (SystemExit(0), FINISHED),
+    (SystemExit(1), FAILED),
+    (JobError(), FAILED),
+    (KeyboardInterrupt(), STOPPED),
+]
+
+
+async def check_successor(publisher: Any, home: Any, fate: tuple[list[Any], int]) -> None:
+    expected, failures = fate
+    async with await worker(home) as successor:
+        assert await take(successor, len(expected)) == expected
+    await until_counted(publisher, jobs_finished=3, jobs_failed=failures)
+
+
+async def fail(jobs: Any) -> None:
+    with suppress(JobError):
+        async with jobs:
+            raise JobError
+
+
+# ---------------------------------------------------------------- single reads
+
+
+@each_kind
+@anywhere
+@async_test
+async def test_next_read_finishes_a_job(kind: str, at: int) -> None:
+    async with scopes(kind, 2) as homes:
+        jobs = await worker(homes[at])
+        await publish(homes[0], "earlier", "a")
+        assert await take(jobs, 2) == fresh("earlier", "a")
+        await until_counted(homes[0], jobs_finished=1)
+        with pytest.raises(TimeoutError):
+            await jobs.get(timeout=0)
+        await until_counted(homes[0], jobs_finished=2)
+
+
+@each_kind
+@anywhere
+@async_test
+async def test_clean_close_finishes_a_job_and_unread_ones_move(kind: str, at: int) -> None:
+    async with scopes(kind, 2) as homes:
+        jobs = await worker(homes[at])
+        await publish(homes[0], *"abc")
+        assert await take(jobs) == fresh("a")
+        await jobs.close()
+        await check_successor(homes[0], homes[1], FINISHED)
+
+
+@both_apis
+@pytest.mark.parametrize("how", ["close", "drain"])
+@async_test
+async def test_clean_end_of_the_node_finishes_a_job(kind: str, how: str) -> None:
+    async with scopes(kind, 2) as (publisher, home):
+        jobs = await worker(home)
+        await publish(publisher, *"abc")
+        assert await take(jobs) == fresh("a")
+        await getattr(home, how)()
+        await check_successor(publisher, publisher, FINISHED)
+
+
+@pytest.mark.parametrize("how", ["wait_for", "gather", "task", "to_thread"])
+@pytest.mark.parametrize("fate", [FINISHED, FAILED], ids=["finished", "failed"])
+@async_test
+async def test_end_of_the_reading_task_finishes_no_job(how: str, fate: Any) -> None:
+    async with scopes("blocking node" if how == "to_thread" else "node", 2) as (publisher, home):
+        jobs = await worker(home)
+        await publish(publisher, *"abc")
+        if how == "wait_for":
+            job = await asyncio.wait_for(jobs.get(), WAIT_S)
+        elif how == "gather":
+            (job,) = await asyncio.gather(jobs.get())
+        elif how == "task":
+            job = await asyncio.create_task(anext(jobs))
+        else:
+            job = await asyncio.to_thread(jobs.blocking.get)
+        assert job.data == "a"
+        await node_of(home).flush()
+        await (fail(jobs) if fate is FAILED else jobs.close())
+        await check_successor(publisher, home, fate)
+
+
+@each_kind
+@async_test
+async def test_batch_fails_as_a_whole(kind: str) -> None:
+    async with scopes(kind, 2) as (publisher, home):
+        jobs = await worker(home)
+        await publish(publisher, *"abc")
+        await until_queued(jobs, 3)
+        assert len(await jobs.get_many(2)) == 2
+        await fail(jobs)
+        await check_successor(publisher, home, ([("a", True), ("b", True), ("c", False)], 2))
+
+
+# ---------------------------------------------------------------- loops
+
+
+@anywhere
+@pytest.mark.parametrize(("error", "fate"), ENDINGS, ids=repr)
+@async_test
+async def test_end_of_an_async_loop(at: int, error: BaseException | None, fate: Any) -> None:
+    async with scopes("node", 2) as homes:
+        jobs = await worker(homes[at])
+        await publish(homes[0], *"abc")
+        with suppress(type(error)) if error else suppress():
+            async with jobs:
+                async for _ in jobs:
+                    if error is None:
+                        break
+                    raise error
+        await check_successor(homes[0], homes[1], fate)
+
+
+@pytest.mark.parametrize("block", ["subscription", "node"])
+@pytest.mark.parametrize(("error", "fate"), ENDINGS, ids=repr)
+def test_end_of_a_blocking_loop(block: str, error: BaseException | None, fate: Any) -> None:
+    expected, failures = fate
+    with pair() as (publisher, home):
+        jobs = home.subscribe("jobs", queue="workers")
+        for data in "abc":
+            publisher.publish("jobs", data)
+        with suppress(type(error)) if error else suppress():
+            try:
+                for _ in jobs:
+                    if error is None:
+                        break
+                    raise error
+            finally:
+                (jobs if block == "subscription" else home).close()
+        with publisher.subscribe("jobs", queue="workers") as successor:
+            read = [successor.get(timeout=WAIT_S) for _ in expected]
+        assert [(job.data, job.redelivered) for job in read] == expected
+        wait_until(lambda: counter(publisher, "jobs_finished") == 3)
+        assert counter(publisher, "jobs_failed") == failures
+
+
+@pytest.mark.parametrize("has_block", [True, False])
+@pytest.mark.parametrize("fate", [STOPPED, FAILED], ids=["cancelled", "raises"])
+@async_test
+async def test_job_is_repeated_if_its_task_ends_in_it(has_block: bool, fate: Any) -> None:
+    async with scopes("node", 2) as (publisher, home):
+        jobs = await worker(home)
+        started = asyncio.Event()
+
+        async def loop() -> None:
+            async for _ in jobs:
+                started.set()
+                if fate is FAILED:
+                    raise JobError
+                await asyncio.Event().wait()
+
+        async def block() -> None:
+            async with jobs:
+                await loop()
+
+        await publish(publisher, *"abc")
+        task = asyncio.create_task(block() if has_block else loop())
+        await started.wait()
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+        await jobs.close()
+        async with await worker(publisher) as successor:
+            assert sorted(await take(successor, 3)) == fate[0]
+        await until_counted(publisher, jobs_finished=3, jobs_failed=fate[1])
+
+
+@async_test
+async def test_job_is_repeated_if_drain_times_out_in_it() -> None:
+    async with scopes("node", 2) as (publisher, home):
+        jobs = await worker(home)
+        started = asyncio.Event()
+
+        async def loop() -> None:
+            async for _ in jobs:
+                started.set()
+                await asyncio.Event().wait()
+
+        await publish(publisher, *"abc")
+        task = asyncio.create_task(loop())
+        await started.wait()
+        await home.drain(timeout=0.2)
+        task.cancel()
+        await check_successor(publisher, publisher, STOPPED)
+
+
+@async_test
+async def test_cancelling_a_loop_that_waits_repeats_nothing() -> None:
+    async with scopes("node", 2) as (publisher, home):
+        jobs = await worker(home)
+        done = []
+
+        async def work() -> None:
+            async with jobs:
+                async for job in jobs:
+                    done.append(job.data)  # noqa: PERF401
+
+        task = asyncio.create_task(work())
+        await publish(publisher, *"abc")
+        await until(lambda: len(done) == 3)
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+        await check_successor(publisher, home, ([], 0))
+
+
+@async_test
+async def test_loop_finishes_only_its_own_job() -> None:
+    async with scopes("node", 2) as (publisher, home):
+        jobs = await worker(home)
+        runs = []
+        may_fail = asyncio.Event()
+
+        async def loop() -> None:
+            async for job in jobs:
+                runs.append((job.data, job.redelivered))
+                if runs == fresh("a"):
+                    await may_fail.wait()
+                    raise JobError
+
+        tasks = [asyncio.create_task(loop()) for _ in range(2)]
+        await publish(publisher, *"abc")
+        await until_counted(publisher, jobs_finished=2)
+        may_fail.set()
+        await until_counted(publisher, jobs_finished=3, jobs_failed=1)
+        assert runs == [*fresh(*"abc"), ("a", True)]
+        await jobs.close()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+@async_test
+async def test_second_loop_finishes_the_job_at_which_the_first_broke() -> None:
+    async with scopes("node", 2) as (publisher, home), await worker(home) as jobs:
+        await publish(publisher, *"abc")
+        for finished, data in enumerate("abc"):
+            async for job in jobs:
+                assert (job.data, job.redelivered) == (data, False)
+                break
+            await until_counted(publisher, jobs_finished=finished)
+
+
+def test_exception_of_a_thread_is_seen_through_its_block() -> None:
+    with pair() as (publisher, home), ThreadPoolExecutor() as pool:
+        jobs = home.subscribe("jobs", queue="workers")
+
+        def work() -> None:
+            with jobs:
+                for _ in jobs:
+                    sys.exit(1)
+
+        publisher.publish("jobs", "a")
+        assert isinstance(pool.submit(work).exception(WAIT_S), SystemExit)
+        with home.subscribe("jobs", queue="workers") as successor:
+            job = successor.get(timeout=WAIT_S)
+        assert (job.data, job.redelivered) == ("a", True)
+
+
+# ---------------------------------------------------------------- handlers
+
+
+@async_test
+async def test_handler_finishes_its_jobs_by_returning() -> None:
+    async with scopes("node", 2) as (publisher, home):
+        jobs = await worker(home)
+        task = asyncio.create_task(jobs.handle(len))
+        await publish(publisher, *"abc")
+        await until_counted(publisher, jobs_finished=3)
+        task.cancel()
+        await jobs.close()
+        async with await worker(home) as successor:
+            await nothing_else(publisher, successor)
+
+
+@both_apis
+@async_test
+async def test_handler_that_raises_fails_its_batch(kind: str) -> None:
+    def handler(_: list[Message]) -> None:
+        raise JobError
+
+    async with scopes(kind, 2) as (publisher, home):
+        jobs = await worker(home)
+        await publish(publisher, *"abc")
+        await until_queued(jobs, 3)
+        with pytest.raises(JobError):
+            await jobs.handle(handler)
+        await jobs.close()
+        await check_successor(publisher, home, ([(data, True) for data in "abc"], 3))
+
+
+# ---------------------------------------------------------------- auto_ack=False
+
+
+@each_kind
+@anywhere
+@async_test
+async def test_without_auto_ack_only_ack_finishes_a_job(kind: str, at: int) -> None:
+    async with scopes(kind, 2) as homes:
+        jobs = await worker(homes[at], auto_ack=False)
+        await publish(homes[0], *"abc")
+        a, b, c = [await jobs.get(timeout=WAIT_S) for _ in range(3)]
+        await asyncio.to_thread(b.ack)
+        b.nack()  # it has ended already
+        await until_counted(homes[0], jobs_finished=1)
+        a.nack()
+        a.ack()
+        again = await jobs.get(timeout=WAIT_S)
+        assert (again.data, again.redelivered, a.redelivered) == ("a", True, False)
+        await jobs.close()
+        c.ack()
+        again.ack()
+        await until_counted(homes[0], jobs_finished=3, jobs_failed=1)
+
+
+@both_apis
+@async_test
+async def test_unacknowledged_job_is_repeated_after_its_node_closes(kind: str) -> None:
+    async with scopes(kind, 2) as (publisher, home):
+        jobs = await worker(home, auto_ack=False)
+        await publish(publisher, *"abc")
+        job = await jobs.get(timeout=WAIT_S)
+        await home.close()
+        job.ack()  # too late
+        await check_successor(publisher, publisher, STOPPED)
+
+
+@async_test
+async def test_drain_waits_for_the_ack_of_another_task() -> None:
+    async with scopes("node", 2) as (publisher, home):
+        jobs = await worker(home, auto_ack=False)
+        await publish(publisher, "a")
+        job = await jobs.get(timeout=WAIT_S)
+        drain = asyncio.create_task(home.drain(timeout=WAIT_S))
+        await until(lambda: not publisher.members("jobs"))
+        assert not (await asyncio.wait([drain], timeout=0.1))[0]
+        job.ack()
+        await drain
+        await until_counted(publisher, jobs_finished=1)
+
+
+@each_kind
+@async_test
+async def test_ack_and_nack_also_end_a_job_with_auto_ack(kind: str) -> None:
+    async with scopes(kind, 2) as (publisher, home):
+        jobs = await worker(home)
+        await publish(publisher, "a")
+        (await jobs.get(timeout=WAIT_S)).nack()
+        again = await jobs.get(timeout=WAIT_S)
+        assert (again.data, again.redelivered) == ("a", True)
+        again.ack()
+        await fail(jobs)
+        await until_counted(publisher, jobs_finished=1, jobs_failed=1)
+
+
+@async_test
+async def test_ack_of_a_message_that_is_no_job_does_nothing() -> None:
+    async with scopes("node", 1) as (node,), node.subscribe("jobs", auto_ack=False) as messages:
+        await publish(node, "a")
+        message = await messages.get(timeout=WAIT_S)
+        message.nack()
+        message.ack()
+        assert not message.redelivered
+        await nothing_else(node, messages)
+
+
+@async_test
+async def test_copy_of_a_job_cannot_be_acknowledged() -> None:
+    async with scopes("node", 1) as (node,), await worker(node) as jobs:
+        await publish(node, "a", headers={"trace": "7"})
+        (await jobs.get(timeout=WAIT_S)).nack()
+        copy = pickle.loads(pickle.dumps(await jobs.get(timeout=WAIT_S)))
+        assert (copy.data, copy.headers, copy.redelivered) == ("a", {"trace": "7"}, True)
+        for end in (copy.ack, copy.nack):
+            with pytest.raises(ConfigError, match="on the original"):
+                end()

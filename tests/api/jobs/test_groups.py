@@ -1,0 +1,173 @@
+"""Jobs for a queue group without a worker: one that it has lost, or one that `publish` names."""
+
+from __future__ import annotations
+
+import logging
+
+import pytest
+
+from crdtpubsub import Config, InvalidNameError, Lost, NoMembersError, Outcome
+from tests.api.adapters import create_node, scope_of, scopes
+from tests.api.jobs.helpers import (
+    both_apis,
+    counter,
+    dismiss,
+    each_kind,
+    fresh,
+    next_lost,
+    node_of,
+    nothing_else,
+    publish,
+    take,
+    until_counted,
+    worker,
+)
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S
+
+pytestmark = pytest.mark.net
+
+QUEUED = {"workers": Outcome.QUEUED}
+
+
+@each_kind
+@pytest.mark.parametrize("key", [None, "order-17"])
+@async_test
+async def test_group_outlives_its_last_worker(kind: str, key: str | None) -> None:
+    async with scopes(kind, 2) as (publisher, home):
+        await dismiss(home, await worker(home))
+        receipt = await publisher.publish("jobs", "a", key=key)
+        assert (receipt.members, receipt.owners, receipt.groups) == (0, {}, QUEUED)
+        await publish(publisher, *"bc", key=key)
+        assert counter(publisher, "jobs_waiting") == 3
+        async with await worker(home) as jobs:
+            assert await take(jobs, 3) == fresh(*"abc")
+
+
+@each_kind
+@async_test
+async def test_jobs_of_a_short_lived_publisher_wait_for_the_next_worker(kind: str) -> None:
+    async with scopes(kind, 2) as (witness, home):
+        await worker(home)
+        await node_of(home).close()
+        seeds = [node_of(witness).endpoint]
+        async with create_node(kind, seeds=seeds) as script:
+            await publish(scope_of(kind, script), *"abc")
+        async with create_node(kind, seeds=seeds) as late:
+            assert await take(await worker(scope_of(kind, late)), 3) == fresh(*"abc")
+
+
+@each_kind
+@async_test
+async def test_message_that_reaches_nobody_is_dropped(kind: str) -> None:
+    async with scopes(kind, 2) as (publisher, home):
+        assert (await publisher.publish("jobs", "dropped")).groups == {}
+        await node_of(publisher).flush()
+        async with await worker(home) as jobs:
+            await nothing_else(publisher, jobs)
+
+
+@each_kind
+@async_test
+async def test_group_without_a_worker_delays_no_confirmation(kind: str) -> None:
+    async with scopes(kind, 2) as (publisher, home):
+        await dismiss(home, await worker(home))
+        listener = await home.subscribe("jobs")
+        receipt = (await publisher.publish("jobs", "a", confirm=3600)).check()
+        assert (receipt.members, receipt.groups) == (1, QUEUED)
+        assert await take(listener) == fresh("a")
+        assert await take(await worker(home)) == fresh("a")
+
+
+@each_kind
+@async_test
+async def test_confirmed_job_for_a_channel_without_members_is_not_kept(kind: str) -> None:
+    async with scopes(kind, 2) as (publisher, home):
+        await dismiss(home, await worker(home))
+        with pytest.raises(NoMembersError):
+            (await publisher.publish("jobs", "withdrawn", confirm=WAIT_S)).check()
+        await nothing_else(publisher, await worker(home))
+
+
+@async_test
+async def test_job_whose_only_worker_is_excluded_is_dropped() -> None:
+    async with scopes("node", 1) as (node,), await worker(node) as jobs:
+        assert (await node.publish("jobs", "own", exclude=jobs.client)).groups == {}
+        assert counter(node, "jobs_waiting") == 0
+
+
+@pytest.mark.slow
+@async_test
+async def test_only_named_jobs_outlast_forget_after_s(caplog: pytest.LogCaptureFixture) -> None:
+    config = Config(
+        forget_after_s=1.0, probe_interval_s=0.1, suspicion_mult=1, suspicion_max_mult=1
+    )
+    async with scopes("node", 1, config=config) as (node,):
+        events = node.events()
+        await dismiss(node, await worker(node))
+        await publish(node, "given up")
+        await publish(node, "named", queue="workers")
+        assert await next_lost(events) == Lost(node.id, 1, "given up")
+        assert (await node.publish("jobs", "dropped")).groups == {}
+        async with await worker(node) as jobs:
+            assert await take(jobs) == fresh("named")
+            await nothing_else(node, jobs)
+    (error,) = [x.getMessage() for x in caplog.records if x.levelno >= logging.ERROR]
+    assert "has had no worker for Config.forget_after_s" in error
+
+
+# ---------------------------------------------------------------- publish(queue=)
+
+
+@each_kind
+@pytest.mark.parametrize("key", [None, "order-17"])
+@async_test
+async def test_named_group_gets_jobs_before_its_first_worker(kind: str, key: str | None) -> None:
+    async with scopes(kind, 2) as (publisher, home):
+        assert (await publisher.publish("jobs", "a", queue="workers", key=key)).groups == QUEUED
+        assert publisher.publish_nowait("jobs", "b", queue="workers", key=key) == 0
+        await node_of(publisher).close()
+        async with await worker(home) as jobs:
+            assert await take(jobs, 2) == fresh(*"ab")
+
+
+@each_kind
+@async_test
+async def test_named_group_is_added_to_the_other_receivers(kind: str) -> None:
+    async with scopes(kind, 2) as (publisher, home):
+        audit = await worker(home, "audit")
+        await publish(publisher, "a")  # later messages may join its batch
+        await publish(publisher, "b", queue="workers")
+        listener = await home.subscribe("jobs")
+        await publish(publisher, "c", queue="workers")
+        await publish(publisher, "d", queue="audit")
+        assert await take(audit, 4) == fresh(*"abcd")
+        assert await take(listener, 2) == fresh(*"cd")
+        async with await worker(home) as jobs:
+            assert await take(jobs, 2) == fresh(*"bc")
+            await nothing_else(publisher, jobs)
+
+
+@each_kind
+@async_test
+async def test_confirmed_job_for_a_named_group_is_withdrawn_at_its_timeout(kind: str) -> None:
+    async with scopes(kind, 2) as (publisher, home):
+        await publisher.wait_for("jobs", 0, timeout=WAIT_S)
+        receipt = await publisher.publish("jobs", "withdrawn", queue="workers", confirm=0.05)
+        assert (receipt.complete, receipt.groups) == (False, {"workers": Outcome.REFUSED_NOBODY})
+        await until_counted(publisher, jobs_waiting=0)
+        await nothing_else(publisher, await worker(home))
+
+
+@both_apis
+@pytest.mark.parametrize("queue", ["", 7, ["workers"]], ids=repr)
+@async_test
+async def test_invalid_name_of_a_group_is_rejected(kind: str, queue: object) -> None:
+    async with scopes(kind, 2) as (publisher, home), await worker(home) as jobs:
+        await publish(publisher, "a")
+        with pytest.raises(InvalidNameError):
+            await publisher.publish("jobs", "rejected", queue=queue)
+        with pytest.raises(InvalidNameError):
+            publisher.publish_nowait("jobs", "rejected", queue=queue)
+        assert await take(jobs) == fresh("a")
+        await nothing_else(publisher, jobs)
