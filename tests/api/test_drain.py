@@ -93,6 +93,17 @@ async def backlog(count):
         yield boss, results, worker, jobs
 
 
+async def jobs_of_successor(boss, drained):
+    """Return the jobs that a drained worker has left for the next one."""
+    assert [job async for job in drained] == []
+    async with boss.subscribe("jobs", queue="workers") as jobs:
+        await boss.publish("jobs", "end")
+        left = []
+        while (job := await jobs.get(timeout=WAIT_S)).data != "end":
+            left.append(job.data)
+    return left
+
+
 def received(subscription):
     return subscription.client.pending
 
@@ -221,7 +232,7 @@ async def test_drain_does_not_wait_for_a_loop_that_has_ended(end):
         if end != "task ends":
             await asyncio.Event().wait()
 
-    async with backlog(3) as (_, _, worker, jobs):
+    async with backlog(3) as (boss, _, worker, jobs):
         task = asyncio.create_task(work())
         await ended.wait()
         gc.disable()
@@ -230,7 +241,7 @@ async def test_drain_does_not_wait_for_a_loop_that_has_ended(end):
         finally:
             gc.enable()
             task.cancel()
-        assert [job.data async for job in jobs] == [1, 2], "still readable after the drain"
+        assert await jobs_of_successor(boss, jobs) == [1, 2]
 
 
 @async_test
@@ -320,8 +331,21 @@ async def test_loop_that_publishes_until_closed_leaves_time_for_the_flush(caplog
 
 @pytest.mark.parametrize("read", [0, 2, 5])
 @async_test
-async def test_jobs_that_get_has_not_read_are_logged_and_stay_readable(read, caplog):
-    async with backlog(5) as (_, _, worker, jobs):
+async def test_jobs_that_get_has_not_read_go_to_the_next_worker(read, caplog):
+    async with backlog(5) as (boss, _, worker, jobs):
+        for job in range(read):
+            assert (await jobs.get(timeout=WAIT_S)).data == job
+        await worker.drain(timeout=FOR_EVER_S)
+        assert await jobs_of_successor(boss, jobs) == [*range(read, 5)]
+    assert "unread" not in caplog.text
+
+
+@pytest.mark.parametrize("read", [0, 2, 5])
+@async_test
+async def test_direct_messages_that_get_has_not_read_are_logged_and_stay_readable(read, caplog):
+    async with nodes(2) as (boss, worker), worker.subscribe("jobs") as jobs:
+        for job in range(5):
+            (await boss.send(jobs.client.address, job, confirm=WAIT_S)).check()
         for job in range(read):
             assert (await jobs.get(timeout=WAIT_S)).data == job
         await worker.drain(timeout=FOR_EVER_S)

@@ -184,12 +184,11 @@ async def test_round_robin_follows_joins_and_leaves() -> None:
         await a.wait_for("jobs", 2, timeout=WAIT_S)
         owners = [next(iter((await a.publish("jobs", n)).owners)) for n in range(4)]
         assert set(owners) == {a.id, b.id}
-        theirs = owners.count(b.id)
         await first.leave("jobs")
         owners = [next(iter((await a.publish("jobs", n)).owners)) for n in range(4)]
         assert owners == [b.id] * 4
-        await until(lambda: second.pending == theirs + 4)
-        assert first.pending == 5 - theirs
+        await until(lambda: second.pending == 9)  # with the unread jobs of the first
+        assert first.pending == 0
 
 
 @async_test
@@ -211,12 +210,12 @@ async def test_joining_again_changes_the_queue_group_if_given() -> None:
             a.subscribe(queue="workers")
 
 
+@pytest.mark.parametrize("overflow", ["drop_oldest", "drop_newest", "close"])
 @async_test
-async def test_job_without_a_free_worker_is_refused() -> None:
+async def test_job_waits_for_a_full_worker_whatever_its_overflow(overflow: str) -> None:
     async with nodes(1) as (a,):
-        client = a.client("ann", max_pending=1, overflow="close")
+        client = a.client("ann", max_pending=1, overflow=overflow)
         await client.join("jobs", queue="workers")
-        assert a.publish_nowait("jobs", 1) == 1
-        assert a.publish_nowait("jobs", 2) == 1  # its full queue closes it, as it has chosen
-        await until(lambda: a.count("jobs") == 0)
-        assert a.publish_nowait("jobs", 3) == 0
+        assert [a.publish_nowait("jobs", n) for n in range(3)] == [1, 1, 1]
+        assert [(await message(client)).data for _ in range(3)] == [0, 1, 2]
+        assert (client.closed, client.dropped) == (False, 0)

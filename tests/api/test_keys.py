@@ -136,9 +136,11 @@ async def test_full_queue_is_refused_and_no_other_member_is_tried(queue: str | N
                 receipt.check()
             with pytest.raises(UnreachableError, match=f"{name}.*full queue$"):
                 await a.request("jobs", "refused", key=key, timeout=WAIT_S)
-            await a.publish("jobs", "evicts", key=key)
+            await a.publish("jobs", "last", key=key)
             await a.flush(timeout=WAIT_S)
-            assert (await read(workers, 1), worker.dropped) == ({name: ["evicts"]}, 1)
+            if queue:  # a job waits for room, whereas a direct message evicts the oldest
+                assert await read(workers, 1) == {name: ["first"]}
+            assert (await read(workers, 1), worker.dropped) == ({name: ["last"]}, 0 if queue else 1)
 
 
 @async_test
@@ -147,7 +149,7 @@ async def test_evicted_request_goes_to_no_other_member() -> None:
         workers = await hire([b], "workers", max_pending=1)
         asking = asyncio.ensure_future(a.request("jobs", 1, key=1, timeout=WAIT_S))
         await until(lambda: workers[owner_id(a, 1)].pending)
-        await a.publish("jobs", "evicts", key=1)
+        await a.send(workers[owner_id(a, 1)].address, "evicts")
         with pytest.raises(UnreachableError, match="discarded unread"):
             await asking
 

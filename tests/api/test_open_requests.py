@@ -180,7 +180,7 @@ async def test_request_times_out_if_its_failed_task_hides_the_exception(missing_
         with pytest.raises(ZeroDivisionError):
             await working
     (warning,) = missing_parts()
-    assert "asyncio.Task._exception, so a request whose handler task has failed" in warning
+    assert "asyncio.Task._exception, so a job or a request whose task has failed" in warning
 
 
 @pytest.mark.parametrize("handler", ["inline", "task group"])

@@ -339,7 +339,8 @@ async def test_successor_waits_for_the_job_of_a_leader_that_loses_its_membership
         await until(lambda: job.begun)
         second = await stack.enter_async_context(Election(there, "cron"))
         stack.callback(job.may_end.set)
-        await until(lambda: second.leader and second._thread.member.meta[0] == "standby")
+        await until(lambda: second.leader and second._thread.member)
+        await until(lambda: second._thread.member.meta[0] == "standby")
         calls = {
             "close scope": here.close,
             "leave": lambda: there.leave(CHANNEL, second.leader),

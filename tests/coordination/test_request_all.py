@@ -236,10 +236,12 @@ async def test_members_beyond_the_limits_wait_for_their_turn(
         clients = [await joined(here, f"a{n}", "work") for n in range(7)]
         silent = [await joined(hanging, f"h{n}", "work") for n in range(5)]
         async with echoing(*clients):
-            results = await request_all(here, "work", 1, timeout=2.0)
+            asking = asyncio.ensure_future(request_all(here, "work", 1, timeout=2.0))
+            # At the timeout, the requests expire in these queues.
+            await until(lambda: [client.pending for client in silent] == [1, 1, 1, 0, 0])
+            results = await asking
         expected = {c.id: 1 for c in clients} | {c.id: "TimeoutError" for c in silent}
         assert summary(results) == expected
-        assert [client.pending for client in silent] == [1, 1, 1, 0, 0]
         unsent = [m.id for m, result in results.items() if "nothing was sent" in str(result)]
         assert (unsent, open_questions(here)) == (["h3", "h4"], 0)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -23,7 +24,7 @@ from crdtpubsub.cli.demo.proxy import Proxy, ProxyNetwork
 from tests.api.adapters import create_node
 from tests.stateful.model import Client, Ended, Listing, Model, Place, Sent
 from tests.support.internals import runtime_of
-from tests.support.nodes import WAIT_S
+from tests.support.nodes import WAIT_S, until
 from tests.support.ports import free_port
 
 NODES: Final = range(3)
@@ -86,6 +87,7 @@ class Cluster:
     unsynced: dict[Place, None] = field(default_factory=dict)
     """The scopes with changes that other nodes may not know yet."""
     cut_off: int | None = None
+    _name: str = field(default_factory=secrets.token_hex)  # no other run takes up its saved jobs
     _network: ProxyNetwork = field(default_factory=ProxyNetwork)
     _proxies: dict[int, Proxy] = field(default_factory=dict)
     _numbers: dict[str, int] = field(default_factory=dict)
@@ -105,6 +107,7 @@ class Cluster:
             insecure=True,  # the proxies read the node ids
             seeds=[other.endpoint for other in self._proxies.values() if other is not proxy],
             name=f"n{number}",
+            cluster=self._name,
             config=CONFIG,
             codec=Codec.standard() if codec else None,
         )
@@ -214,7 +217,7 @@ class Cluster:
         return found
 
     async def check(self) -> None:
-        """Compare all queues, lists and watches with the model. Only watches are waited for."""
+        """Compare all queues, lists and watches with the model. Wait only for jobs and watches."""
         await self._check_clients()
         refs: dict[tuple[str, Member], str] = {}
         for place in self.scopes:
@@ -223,10 +226,30 @@ class Cluster:
         for mirror in self.mirrors:
             await self._check_mirror(mirror)
 
+    async def read(self, client: Client) -> list[Message | Exit]:
+        """Return what is queued for a client, except for `Model.jobs`. Finish all jobs."""
+        items = await self.readers[client].read()
+        messages = [item for item in items if isinstance(item, Message)]
+        for message in messages:
+            message.ack()
+        jobs = [x for x in messages if self.model.take_job(client, self.sent(x))]
+        return [item for item in items if item not in jobs]
+
     async def _check_clients(self) -> None:
+        read: dict[Client, list[Message | Exit]] = {client: [] for client in self.readers}
+
+        async def read_all() -> bool:
+            for client, items in read.items():
+                items.extend(await self.read(client))
+            return not self.model.due_jobs()
+
+        try:
+            await until(read_all)
+        except AssertionError:
+            raise AssertionError(f"no worker has got {self.model.due_jobs()}") from None
         received = {}
         for client, reader in self.readers.items():
-            items = await reader.read()
+            items = read[client]
             exits = [Ended(x.channel, x.reason, x.replaced) for x in items if isinstance(x, Exit)]
             received[client] = [self.sent(m) for m in items if isinstance(m, Message)], exits
             if reader.subscription and client.exits and not client.names:

@@ -512,7 +512,10 @@ class Machine(RuleBasedStateMachine):
     def _check_receipt(self, receipt: Receipt, place: Place, to: Audience, confirmed: bool) -> None:
         ids = {client: self.cluster.nodes[client.place.node].id for client in to.plain}
         sharded, members = self.model.sharded[place], len(to.plain) + len(to.groups)
-        assert receipt.groups.keys() == to.groups.keys(), receipt
+        assert receipt.groups.keys() - to.waiting.keys() == to.groups.keys(), receipt
+        for name, job in to.waiting.items():
+            job.is_certain |= name in receipt.groups
+            assert receipt.groups.get(name) is (Outcome.QUEUED if job.is_certain else None), receipt
         assert receipt.owners.keys() >= {*ids.values()}, receipt
         if not confirmed:
             assert sharded or receipt.members == members, receipt
@@ -520,7 +523,7 @@ class Machine(RuleBasedStateMachine):
             return
         assert receipt.members == sum(receipt.clients.values()) == members - len(to.full), receipt
         assert Counter(receipt.clients) >= Counter(ids[c] for c in ids if c not in to.full), receipt
-        assert all(outcome is Outcome.DELIVERED for outcome in receipt.groups.values()), receipt
+        assert all(receipt.groups[name] is Outcome.DELIVERED for name in to.groups), receipt
         if not (sharded and to.full):
             assert receipt.complete == (members > 0 and not to.full), receipt
 
@@ -533,7 +536,12 @@ class Machine(RuleBasedStateMachine):
         )
         confirmed = "confirm" in options
         audience = self.model.publish(
-            place.scope, message, exclude, confirmed=confirmed, key=options.get("key")
+            place.scope,
+            message,
+            exclude,
+            confirmed=confirmed,
+            key=options.get("key"),
+            queue=options.get("queue"),
         )
         self._check_receipt(receipt, place, audience, confirmed)
 
@@ -556,6 +564,7 @@ class Machine(RuleBasedStateMachine):
         exclude=excludes,
         headers=headers,
         age=ages,
+        queue=groups,
         times=among(1, 3),
         flush=flags,
     )
@@ -740,10 +749,15 @@ class Machine(RuleBasedStateMachine):
                 exclude=exclude,
             )
         )
-        readers = [self.cluster.readers[client] for client in able]
-        if readers:
-            await until(lambda: asking.done() or any(each.client.pending for each in readers))
-        asked = [(each.client, item) for each in readers for item in await each.read()]
+        asked: list[tuple[Any, Any]] = []
+
+        async def has_arrived() -> bool:
+            for client in able:
+                real = self.cluster.readers[client].client
+                asked.extend([(real, item) for item in await self.cluster.read(client)])
+            return asking.done() or bool(asked)
+
+        await until(has_arrived)
         if not asked:
             await asking  # raises the reason
         ((client, request),) = asked

@@ -106,12 +106,31 @@ class Client:
         self.channels, self.patterns, self.closed = {}, set(), True
 
 
+@dataclass(eq=False)
+class Job:
+    """A message that one of `takers` gets, but perhaps not at once: it may wait, or move."""
+
+    message: Sent
+    scope: str
+    group: str
+    takers: list[Client]
+    excluded: Client | None
+    is_certain: bool = True  # otherwise its publisher may not have remembered the group
+
+    def is_for(self, client: Client) -> bool:
+        group = client.channels.get(self.message.channel, Membership()).group
+        is_worker = (client.place.scope, group) == (self.scope, self.group)
+        return is_worker and client is not self.excluded
+
+
 class Audience(NamedTuple):
     """Who gets a publication: all of `plain`, except the `full` ones, and one of each group."""
 
     plain: list[Client]
     full: list[Client]
     groups: dict[str, list[Client]]
+    waiting: dict[str, Job]
+    """The jobs of the groups without a worker."""
 
 
 class Model:
@@ -122,8 +141,9 @@ class Model:
         """The open scopes."""
         self.clients: list[Client] = []
         self.kept: set[tuple[Place, str]] = set()
-        self.shares: list[tuple[Sent, list[Client]]] = []
-        """Messages that exactly one of these clients must have."""
+        self.jobs: list[Job] = []
+        self.groups: dict[tuple[str, str], set[str]] = {}
+        """Scope and channel -> the queue groups that have ever had a worker or a job."""
         self.partitioned = False
         """Whether links were cut since the last check. `Exit.replaced` is not promised then."""
         self.node_ids: dict[int, str] = {}
@@ -167,6 +187,11 @@ class Model:
         if meta is None:
             meta = known.meta
         client.channels[channel] = Membership(meta, group or known.group, known.visible)
+        if group:
+            self.groups.setdefault((client.place.scope, channel), set()).add(group)
+        for job in self.jobs:
+            if job.is_for(client):
+                job.takers.append(client)
         for other in self._replaced_by(client):
             other.remove(channel, replaced=True)
         return old is None
@@ -188,6 +213,9 @@ class Model:
 
     def close_scope(self, place: Place) -> None:
         del self.sharded[place]
+        if all(other.scope != place.scope for other in self.sharded):  # no node can adopt its jobs
+            for job in self.jobs:
+                job.is_certain &= job.scope != place.scope
         self.kept = {each for each in self.kept if each[0] != place}
         for client in self.clients:
             if client.place == place:
@@ -203,9 +231,22 @@ class Model:
     # ---------------------------------------------------------------- messages
 
     def publish(
-        self, scope: str, message: Sent, exclude: Client | None, *, confirmed: bool, key: Any = None
+        self,
+        scope: str,
+        message: Sent,
+        exclude: Client | None,
+        *,
+        confirmed: bool,
+        key: Any = None,
+        queue: str | None = None,
     ) -> Audience:
-        audience = Audience([], [], {})
+        audience = Audience([], [], {}, {})
+        known = self.groups.setdefault((scope, message.channel), set())
+        known.update([queue] if queue else [])
+        for name in sorted(known):
+            if not self.grouped(scope, message.channel, name):
+                audience.waiting[name] = Job(message, scope, name, [], exclude, name == queue)
+        self.jobs += audience.waiting.values()
         if key is not None and not self.grouped(scope, message.channel):
             for client in self.key_owners(scope, message.channel, key, exclude)[:1]:
                 audience.plain.append(client)
@@ -230,7 +271,11 @@ class Model:
             audience.groups[name] = owners[:1]
             if not owners:
                 del audience.groups[name]
-        self.shares += [(message, group) for group in audience.groups.values()]
+        for name, takers in audience.groups.items():
+            if len(takers) == 1:  # then the job keeps its place among the other messages
+                takers[0].put(message, confirmed=confirmed)
+            else:
+                self.jobs.append(Job(message, scope, name, [*takers], exclude))
         return audience
 
     def grouped(self, scope: str, channel: str, name: str | None = None) -> list[Client]:
@@ -250,23 +295,29 @@ class Model:
         self, scope: str, channel: str, key: Any, exclude: Client | None
     ) -> list[Client]:
         """Return the clients that a request with this key may go to, the owner first."""
-        listed, grouped = self.askable(scope, channel, None), self.grouped(scope, channel)
-        candidates = [each for each in listed if each in grouped] or listed
-        return self.ranked([each for each in candidates if each is not exclude], key)
+        return self.ranked(self.askable(scope, channel, exclude), key)
 
     def askable(self, scope: str, channel: str, exclude: Client | None) -> list[Client]:
         """Return the clients that a request to the channel may go to."""
         members = [each for each in self.clients_in(scope) if channel in each.channels]
-        return [each for each in members if each.channels[channel].visible and each is not exclude]
+        listed = [each for each in members if each.channels[channel].visible]
+        workers = [each for each in listed if each.channels[channel].group]
+        return [each for each in workers or listed if each is not exclude]
+
+    def take_job(self, client: Client, message: Sent) -> bool:
+        """Return whether a message that a client has read is one of `jobs`, and remove that."""
+        jobs = [job for job in self.jobs if job.message == message and client in job.takers]
+        if jobs:  # several, if the client has changed its group
+            self.jobs.remove(max(jobs, key=lambda job: job.is_for(client)))
+        return bool(jobs)
+
+    def due_jobs(self) -> list[Job]:
+        return [job for job in self.jobs if job.is_certain and any(map(job.is_for, self.clients))]
 
     def check_queues(self, received: Mapping[Client, tuple[list[Sent], list[Ended]]]) -> None:
         """Compare all that the clients have read since the last call with what they were owed."""
-        for message, group in self.shares:
-            takers = [client for client in group if message in received[client][0]]
-            assert len(takers) == 1, f"{takers} of the queue group {group} got {message}"
-            takers[0].messages.append(message)
         fields = slice(2 if self.partitioned else 3)
-        self.shares, self.partitioned = [], False
+        self.partitioned = False
         for client in self.clients:
             messages, exits = received[client]
             assert messages == sorted(client.messages), client

@@ -13,7 +13,8 @@ def task_without(name, coroutine, loop=None, **options):
     def missing(_task):
         raise AttributeError(name)
 
-    return type("Task", (asyncio.Task,), {name: property(missing)})(coroutine, loop=loop, **options)
+    members = {name: property(missing), "__repr__": object.__repr__}  # asyncio's own is in Python
+    return type("Task", (asyncio.Task,), members)(coroutine, loop=loop, **options)
 
 
 def renamed(function, old, new):

@@ -323,6 +323,7 @@ class Lender:
                 if not worker.has_prefetch or job.key_digest:
                     job.caller.refused_by.add(worker.member)
                 if any(self._push(x, job, None) for x in self._candidates(queue, job)):
+                    self._engine.counters["picked_again"] += 1
                     continue
             self._wait_or_refuse(queue, job, outcome)
 
