@@ -334,12 +334,18 @@ class JobTable:
         """End the wait of a job's caller, if it has one."""
         if (caller := job.caller) is None:
             return
-        named = job.worker or next(iter(self.queues[job.queue].listed), None)
+        named = job.worker or self._possible_worker(job)
         caller.on_settled(outcome, self._me if named is None else named.node)
         job.caller = None
         self.protect(job)
         if job.retry_at == inf and not (job.max_age_ms and job.lane):
             self._timed.pop(job, None)
+
+    def _possible_worker(self, job: Job) -> Worker | None:
+        queue = self.queues[job.queue]
+        if job.key_digest:
+            return queue.key_owner(job.key_digest, job.excluded)
+        return next((x for x in queue.listed if x.member not in job.excluded), None)
 
     def withdraw(self, job: Job, refusal: Outcome | None = None) -> bool:
         """End the wait of a caller. Remove its job and return True if no worker can have it."""
