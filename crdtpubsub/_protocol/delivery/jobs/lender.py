@@ -19,7 +19,7 @@ from crdtpubsub._protocol.delivery.buffers.sender import Sender
 from crdtpubsub._protocol.delivery.driver import Driver
 from crdtpubsub._protocol.delivery.jobs.balance import SPARED_S, Balance
 from crdtpubsub._protocol.delivery.jobs.borrower import CREDIT_BYTES_MAX, Borrower
-from crdtpubsub._protocol.delivery.jobs.job import Job, in_records
+from crdtpubsub._protocol.delivery.jobs.job import JOB_BYTES, Job, in_records
 from crdtpubsub._protocol.delivery.jobs.post import Partner, Post
 from crdtpubsub._protocol.delivery.jobs.queue import Asked, JobQueue, Worker
 from crdtpubsub._protocol.delivery.jobs.table import JobTable
@@ -152,7 +152,10 @@ class Lender:
             worker.queue.batch = batch
             assert worker.queue.router is not None
             is_good = worker.queue.router.round_robin.grade(worker.node) == Grade.GOOD
-            if is_good and not (worker.keyed.count or self._is_slow(worker)):
+            # `Publisher.append` does not check the limit, so a batch full of empty jobs must fit.
+            jobs_bytes = table.published_bytes + batch.room_bytes / worker.row_bytes * JOB_BYTES
+            fits = jobs_bytes < self._engine.config.jobs_bytes_max
+            if is_good and fits and not (worker.keyed.count or self._is_slow(worker)):
                 worker.batch = batch
         table.lend(job, worker)
         return True
@@ -484,7 +487,9 @@ class Lender:
         worker.awaits_recall_until = -inf
         queue.set_asked(worker, asked)
         size_bytes = 0 if first is None else first.size_bytes
-        needs_idle = asked is Asked.IF_IDLE
+        # A busy worker of this node may be the caller of a request, which would then time out.
+        may_be_caller = not queue.name.group and worker.node == self._post.me
+        needs_idle = asked is Asked.IF_IDLE or (may_be_caller and len(queue.listed) > 1)
         demand = Demand(
             queue.name, worker.client, jobs, size_bytes, needs_idle, ends_credit, ends_refusal
         )
