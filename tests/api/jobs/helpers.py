@@ -22,11 +22,20 @@ def node_of(scope: Any) -> Any:
     return getattr(scope, "node", scope)
 
 
-async def worker(home: Any, queue: str = "workers", channel: str = "jobs", **options: Any) -> Any:
+subscriptions: Final[list[Any]] = []
+"""Those of the running test. Their nodes close them, whereas the garbage collector would warn."""
+
+
+async def listener(home: Any, channel: str = "jobs", **options: Any) -> Any:
     """Return a subscription once all nodes know it."""
-    jobs = await home.subscribe(channel, queue=queue, **options)
+    subscription = await home.subscribe(channel, **options)
+    subscriptions.append(subscription)
     await home.synced(timeout=WAIT_S)
-    return jobs
+    return subscription
+
+
+async def worker(home: Any, queue: str = "workers", channel: str = "jobs", **options: Any) -> Any:
+    return await listener(home, channel, queue=queue, **options)
 
 
 async def dismiss(home: Any, jobs: Any) -> None:

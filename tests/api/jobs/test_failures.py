@@ -16,6 +16,7 @@ from tests.api.jobs.helpers import (
     dismiss,
     each_kind,
     fresh,
+    listener,
     next_lost,
     node_of,
     nothing_else,
@@ -133,12 +134,12 @@ async def test_failure_in_one_group_repeats_nothing_for_the_others() -> None:
     async with scopes("node", 2) as (publisher, home):
         mail = await worker(home, "mail")
         audit = await worker(home, "audit")
-        listener = await home.subscribe("jobs")
+        plain = await listener(home)
         await publish(publisher, "a")
         (await mail.get(timeout=WAIT_S)).nack()
         assert await take(mail) == [("a", True)]
         await publish(publisher, "b")
-        for other in (audit, listener):
+        for other in (audit, plain):
             assert await take(other, 2) == fresh(*"ab")
 
 

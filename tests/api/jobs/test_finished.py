@@ -94,13 +94,27 @@ async def test_clean_close_finishes_a_job_and_unread_ones_move(kind: str, at: in
 @both_apis
 @pytest.mark.parametrize("how", ["close", "drain"])
 @async_test
-async def test_clean_end_of_the_node_finishes_a_job(kind: str, how: str) -> None:
+async def test_reader_that_ends_its_node_finishes_its_job(kind: str, how: str) -> None:
     async with scopes(kind, 2) as (publisher, home):
         jobs = await worker(home)
         await publish(publisher, *"abc")
-        assert await take(jobs) == fresh("a")
-        await getattr(home, how)()
+        if kind == "node":
+            await jobs.get(timeout=WAIT_S)
+            await getattr(home, how)()
+        else:
+            jobs.blocking.get(timeout=WAIT_S)
+            getattr(home.blocking, how)()
         await check_successor(publisher, publisher, FINISHED)
+
+
+@async_test
+async def test_job_is_repeated_if_another_thread_closes_its_node() -> None:
+    async with scopes("blocking node", 2) as (publisher, home):
+        jobs = await worker(home)
+        await publish(publisher, *"abc")
+        jobs.blocking.get(timeout=WAIT_S)
+        await asyncio.to_thread(home.blocking.close)
+        await check_successor(publisher, publisher, STOPPED)
 
 
 @pytest.mark.parametrize("how", ["wait_for", "gather", "task", "to_thread"])

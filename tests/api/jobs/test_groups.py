@@ -14,6 +14,7 @@ from tests.api.jobs.helpers import (
     dismiss,
     each_kind,
     fresh,
+    listener,
     next_lost,
     node_of,
     nothing_else,
@@ -72,10 +73,10 @@ async def test_message_that_reaches_nobody_is_dropped(kind: str) -> None:
 async def test_group_without_a_worker_delays_no_confirmation(kind: str) -> None:
     async with scopes(kind, 2) as (publisher, home):
         await dismiss(home, await worker(home))
-        listener = await home.subscribe("jobs")
+        plain = await listener(home)
         receipt = (await publisher.publish("jobs", "a", confirm=3600)).check()
         assert (receipt.members, receipt.groups) == (1, QUEUED)
-        assert await take(listener) == fresh("a")
+        assert await take(plain) == fresh("a")
         assert await take(await worker(home)) == fresh("a")
 
 
@@ -99,9 +100,7 @@ async def test_job_whose_only_worker_is_excluded_is_dropped() -> None:
 @pytest.mark.slow
 @async_test
 async def test_only_named_jobs_outlast_forget_after_s(caplog: pytest.LogCaptureFixture) -> None:
-    config = Config(
-        forget_after_s=1.0, probe_interval_s=0.1, suspicion_mult=1, suspicion_max_mult=1
-    )
+    config = Config(forget_after_s=0.5, suspicion_mult=0.05, suspicion_max_mult=1)
     async with scopes("node", 1, config=config) as (node,):
         events = node.events()
         await dismiss(node, await worker(node))
@@ -138,11 +137,11 @@ async def test_named_group_is_added_to_the_other_receivers(kind: str) -> None:
         audit = await worker(home, "audit")
         await publish(publisher, "a")  # later messages may join its batch
         await publish(publisher, "b", queue="workers")
-        listener = await home.subscribe("jobs")
+        plain = await listener(home)
         await publish(publisher, "c", queue="workers")
         await publish(publisher, "d", queue="audit")
         assert await take(audit, 4) == fresh(*"abcd")
-        assert await take(listener, 2) == fresh(*"cd")
+        assert await take(plain, 2) == fresh(*"cd")
         async with await worker(home) as jobs:
             assert await take(jobs, 2) == fresh(*"bc")
             await nothing_else(publisher, jobs)

@@ -17,6 +17,7 @@ from tests.api.jobs.helpers import (
     dismiss,
     each_kind,
     fresh,
+    listener,
     next_lost,
     node_of,
     nothing_else,
@@ -76,16 +77,16 @@ async def test_publish_raises_after_resume_s_and_sends_to_nobody(kind: str) -> N
     config = replace(SMALL, resume_s=0.3)
     async with scopes(kind, 2, config=config) as (publisher, home):
         jobs = await worker(home)
-        listener = await home.subscribe("jobs")
+        plain = await listener(home)
         await fill(publisher)
         began_at = time.monotonic()
         with pytest.raises(QueueFullError, match="'workers' of channel 'jobs' has a backlog"):
             await publisher.publish("jobs", "refused")
         assert time.monotonic() - began_at >= config.resume_s
-        for reader in (jobs, listener):
+        for reader in (jobs, plain):
             assert await take(reader, FIT) == fresh(*range(FIT))
         await nothing_else(publisher, jobs)
-        assert await take(listener) == fresh("the next")
+        assert await take(plain) == fresh("the next")
 
 
 @each_kind
@@ -109,7 +110,7 @@ async def test_group_without_a_backlog_is_admitted(kind: str) -> None:
     async with scopes(kind, 2, config=SMALL) as (publisher, home):
         await worker(home)
         mail = await worker(home, channel="mail")
-        news = await home.subscribe("news")
+        news = await listener(home, "news")
         await fill(publisher)
         for channel, reader in (("mail", mail), ("news", news)):
             await publisher.publish(channel, "admitted")
@@ -134,7 +135,7 @@ async def test_group_without_a_worker_never_delays_other_receivers(
     async with scopes(kind, 2, config=SMALL) as (publisher, home):
         events = node_of(publisher).events()
         await dismiss(home, await worker(home))
-        other = await home.subscribe("jobs", queue=queue)
+        other = await (worker(home, queue) if queue else listener(home))
         for number in range(3 * FIT):
             await publish(publisher, number)
             job = await other.get(timeout=WAIT_S)
@@ -155,6 +156,7 @@ async def test_cancelled_publish_sends_nothing() -> None:
         await fill(publisher)
         call = await blocked(publisher, "cancelled")
         call.cancel()
+        await asyncio.gather(call, return_exceptions=True)
         assert await take(jobs, FIT) == fresh(*range(FIT))
         await nothing_else(publisher, jobs)
 

@@ -59,12 +59,22 @@ async def test_new_jobs_of_a_key_follow_those_that_have_waited(kind: str) -> Non
 
 @each_kind
 @async_test
+async def test_jobs_of_a_key_keep_their_order_when_the_only_worker_restarts(kind: str) -> None:
+    async with scopes(kind, 3) as (publisher, home, other_home):
+        await worker(home)
+        await publish(publisher, *range(10), key="order-17")
+        await node_of(home).close()
+        await publish(publisher, *range(10, 20), key="order-17")
+        assert await take(await worker(other_home), 20) == fresh(*range(20))
+
+
+@each_kind
+@async_test
 async def test_unread_jobs_of_a_key_move_in_order_to_its_next_owner(kind: str) -> None:
     async with scopes(kind, 3) as (publisher, home, other_home):
         first = await worker(home)
         await publish(publisher, *range(10), key="order-17")
         await until_queued(first, 10)
         await dismiss(home, first)
-        await publish(publisher, *range(10, 20), key="order-17")
         async with await worker(other_home) as second:
-            assert await take(second, 20) == fresh(*range(20))
+            assert await take(second, 10) == fresh(*range(10))

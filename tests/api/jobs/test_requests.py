@@ -14,6 +14,7 @@ from tests.api.jobs.helpers import (
     JobError,
     dismiss,
     each_kind,
+    listener,
     nothing_else,
     publish,
     take,
@@ -38,23 +39,23 @@ async def test_only_workers_get_requests_while_there_is_one(
     kind: str, prefetch: int | None
 ) -> None:
     async with scopes(kind, 2) as (caller, home):
-        listener = await home.subscribe("jobs")
+        plain = await listener(home)
         jobs = await worker(home, prefetch=prefetch)
         for _ in range(4):
             await check_asked(caller, jobs)
-        await check_asked(caller, listener, to=listener.client.address)
+        await check_asked(caller, plain, to=plain.client.address)
         await dismiss(home, jobs)
-        await check_asked(caller, listener)
+        await check_asked(caller, plain)
 
 
 @async_test
 async def test_request_all_also_asks_the_members_outside_the_group() -> None:
     async with scopes("node", 2) as (caller, home):
-        members = [await home.subscribe("jobs"), await worker(home), await worker(home)]
+        members = [await listener(home), await worker(home), await worker(home)]
         call = asyncio.ensure_future(request_all(caller, "jobs", "who", timeout=WAIT_S))
         for member in members:
             assert (await member.get(timeout=WAIT_S)).reply(None)
-        assert len((await call).replies) == 3
+        assert [reply.data for reply in (await call).values()] == [None] * 3
 
 
 @each_kind
@@ -74,7 +75,7 @@ async def test_own_request_of_a_worker_prefers_another(kind: str, prefetch: int 
 @async_test
 async def test_own_request_of_the_only_worker_goes_to_itself(kind: str) -> None:
     async with scopes(kind, 2) as (home, other_home):
-        await other_home.subscribe("jobs")
+        await listener(other_home)
         await check_asked(home, await worker(home))
 
 
