@@ -3,6 +3,8 @@
     python examples/work_queue.py work     # in as many terminals as you like
     python examples/work_queue.py 20       # in another one: has twenty jobs done
 
+Stop, kill or add workers at any time. Jobs also wait for a worker that has yet to start.
+
 Nodes of one user on one host find each other; `CRDTPUBSUB_SEEDS` and `CRDTPUBSUB_BIND` name others.
 """
 
@@ -10,55 +12,31 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections import Counter
 
-from crdtpubsub import Message, Node, NoMembersError, UnreachableError
-
-AT_A_TIME = 64  # so that no job waits long for its turn
-DONE_WITHIN_S = 60.0
+from crdtpubsub import Node
 
 
 async def work(node: Node) -> None:
-    """Do one job after the other. Workers can be started and stopped at any time."""
-    async with node.subscribe("jobs") as jobs:
+    """Do one job after the other. A job is finished when the loop asks for the next one."""
+    async with node.subscribe("jobs", queue="workers") as jobs:
         print("worker: ready", flush=True)
         async for job in jobs:
-            try:
-                print(f"worker: {job.data}", flush=True)
-                await asyncio.sleep(0.05)  # the work
-                await job.reply("done")  # only now, so that a job counts as done when it is
-            except Exception as error:  # noqa: BLE001  (a malformed job must not end the worker)
-                if job.wants_reply:
-                    await job.fail(error)
-
-
-async def do(node: Node, job: str) -> Message:
-    """Ask one worker after the other, until one answers that the job is done.
-
-    If a worker dies after its work and before its answer, another one does the job again.
-    """
-    while True:
-        try:
-            return await node.request("jobs", job, timeout=DONE_WITHIN_S)
-        except NoMembersError:
-            await node.wait_for("jobs")
-        except (UnreachableError, TimeoutError) as error:
-            print(f"{job} is tried again: {error}", flush=True)
-            await asyncio.sleep(0.1)
+            again = " (again)" if job.redelivered else ""
+            print(f"worker: {job.data}{again}", flush=True)
+            await asyncio.sleep(0.05)  # the work, which must be safe to repeat
+            await node.publish(f"done.{job.sender}", job.data)
 
 
 async def produce(node: Node, count: int) -> None:
     """Have the jobs done, and print how many nodes did them."""
-    await node.wait_for("jobs", 1, timeout=60)
-    places = asyncio.Semaphore(AT_A_TIME)
-
-    async def one(number: int) -> Message:
-        async with places:
-            return await do(node, f"job {number}")
-
-    answers = await asyncio.gather(*[one(number) for number in range(count)])
-    workers = Counter(answer.sender for answer in answers)
-    print(f"{workers.total()} of {count} jobs done, by {len(workers)} nodes", flush=True)
+    done_by: dict[str, str] = {}  # a job that ran twice counts once
+    async with node.subscribe(f"done.{node.id}") as results:
+        for number in range(count):
+            await node.publish("jobs", f"job {number}", queue="workers")
+        while len(done_by) < count:
+            result = await results.get()
+            done_by[result.data] = result.sender
+    print(f"{count} jobs done, by {len(set(done_by.values()))} nodes", flush=True)
 
 
 async def main() -> None:

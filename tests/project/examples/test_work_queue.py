@@ -62,7 +62,7 @@ def test_two_workers_share_the_jobs() -> None:
     with two_workers() as (workers, producer):
         out, err = producer.communicate(timeout=100)
         assert (producer.returncode, without_slowness(err)) == (0, "")
-        assert out in (f"20 of 20 jobs done, by {n} nodes\n" for n in (1, 2))
+        assert out in (f"20 jobs done, by {n} nodes\n" for n in (1, 2))
         assert sorted([line for worker in workers for line in said(worker)]) == sorted(JOBS)
 
 
@@ -73,6 +73,17 @@ def test_killed_worker_loses_no_job() -> None:
         workers[0].kill()
         out, err = producer.communicate(timeout=100)
         assert (producer.returncode, without_losses(err)) == (0, "")
-        assert f"{lost.removeprefix('worker: ')} is tried again: " in out
-        assert out.splitlines()[-1].startswith("20 of 20 jobs done, by ")
-        assert lost in said(workers[1])
+        assert out.startswith("20 jobs done, by ")
+        assert f"{lost} (again)" in said(workers[1])
+
+
+def test_jobs_wait_for_the_first_worker() -> None:
+    with tempfile.TemporaryDirectory(prefix="jobs-") as world:
+        producer, worker = start("20", world), start("work", world)
+        try:
+            out, _ = producer.communicate(timeout=100)
+        finally:
+            producer.kill()
+            lines = said(worker)
+        assert out == "20 jobs done, by 1 nodes\n"
+        assert lines == ["worker: ready", *JOBS]
