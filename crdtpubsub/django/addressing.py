@@ -47,6 +47,8 @@ GROUP_OF_LAPSED: Final = "lapsed."
 process can discard a listener from the group by removing its member here."""
 READERS: Final = "readers."
 """The readers of a normal channel are a queue group of this channel."""
+READERS_QUEUE: Final = "readers"
+"""The name of that queue group."""
 SERVERS: Final = "servers"
 """Each process that has had a consumer is a member, so a sender can warn if it reaches none."""
 

@@ -214,8 +214,8 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         """Send a message to one consumer, or to one reader of a normal channel.
 
         When this returns, the reading process has received the message. A normal channel may have
-        no reader: then this process logs a warning, and keeps the message until there is one, until
-        it expires, or until the process ends.
+        no reader: then this process logs a warning, and the message waits for one until it expires,
+        also if this process exits meanwhile. No message is received twice.
 
         Raises:
             ChannelFull: the channel has reached its `capacity`.
@@ -334,7 +334,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
     # ---------------------------------------------------------------- shutdown
 
     async def flush(self) -> None:
-        """Remove all members of all groups, on all servers, and all messages of this process."""
+        """Remove all members of all groups, on all servers, and all messages in this process."""
         local = await self._ready()
         await local.flush()
 

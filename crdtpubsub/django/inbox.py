@@ -45,9 +45,18 @@ class ChannelInbox:
         has ended  waits, and nobody awaits it      has failed; the reader is *forgotten*
     """
 
-    def __init__(self, channel: str, client: Client, capacity: int, *, joined: bool = True) -> None:
+    def __init__(
+        self,
+        channel: str,
+        client: Client,
+        capacity: int,
+        on_repeat: Callable[[str], object],
+        *,
+        joined: bool = True,
+    ) -> None:
         """Create the inbox, with the current task as its creator.
 
+        `on_repeat` gets the channel's name whenever `accept` drops a repeated message.
         `joined`: False until the reader of a normal channel has joined its queue group.
         """
         self.channel = channel
@@ -56,6 +65,7 @@ class ChannelInbox:
         self.joined = joined
         self.reported = (0, 0)
         """The result of `losses` that was last logged."""
+        self._on_repeat = on_repeat
         self._losses_at_end = (0, 0)  # the losses so far, when a read was last cancelled
         self._creator = _this_task()
         self.follows_creator = True
@@ -88,7 +98,7 @@ class ChannelInbox:
                 item = await self.client.get()
                 if item.__class__ is Exit:  # an Exit only reports removal from a group
                     continue
-                data = self.data_of(item)  # type: ignore[arg-type]
+                data = self.accept(item)  # type: ignore[arg-type]
                 if data is None:
                     continue
                 self._last_read = "got"
@@ -101,13 +111,20 @@ class ChannelInbox:
             self._reading -= 1
             self._idle_since = monotonic()
 
-    def data_of(self, message: Message) -> bytes | None:
-        """Return the serialized message, or None if this channel must skip it.
+    def accept(self, message: Message) -> bytes | None:
+        """Finish a message that was read. Return its data, or None if this channel must skip it.
+
+        Channels delivers at most once. So a job is acknowledged before it runs. If its process is
+        killed before that acknowledgement has left, the job is redelivered, and is skipped here.
 
         A normal channel can belong to a group. As a shortcut, one publication then reaches all such
         channels that have a single reader, through `GROUP_OF_DIRECT`. That publication also names
         the channels that must skip it, for example because they get a message of their own.
         """
+        message.ack()
+        if message.redelivered:
+            self._on_repeat(self.channel)
+            return None
         is_direct = message.channel.startswith(GROUP_OF_DIRECT)
         data, skipping = message.data if is_direct else (message.data, ())
         return None if self.channel in skipping else data

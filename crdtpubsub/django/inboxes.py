@@ -25,17 +25,26 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from crdtpubsub import Client, ClosedError, Message, Scope
-from crdtpubsub._api.for_integrations import Throttle, gap_warning, log_fields, open_client
+from crdtpubsub._api.for_integrations import (
+    MAX_PENDING_BYTES,
+    Throttle,
+    gap_warning,
+    log_fields,
+    max_age_of,
+    open_client,
+)
 from crdtpubsub._util.concurrency.native import RLock
 from crdtpubsub._util.concurrency.threads import run
-from crdtpubsub._util.system import monotonic
 from crdtpubsub.django.addressing import GROUP, GROUP_OF_LAPSED, SERVERS, lapsed_id
 from crdtpubsub.django.inbox import ChannelInbox
 from crdtpubsub.django.isolation import log
-from crdtpubsub.django.kept import Kept
+from crdtpubsub.django.worker_messages import enqueue
 
 LAPSED_MAX: Final = 10_000
 """The most listeners whose groups are remembered. Beyond that, the oldest is forgotten."""
+
+WORKER_BYTES_MAX: Final = MAX_PENDING_BYTES + 1
+"""The size of a normal channel's inbox. Of a client's default size, jobs may fill only a part."""
 
 
 class Inboxes:
@@ -96,11 +105,13 @@ class Inboxes:
             outlives_drain=is_specific and not scope.node.draining,
             logs_overflow=False,  # `report_losses` does, in the terms of Django
             max_pending=capacity,
+            max_pending_bytes=MAX_PENDING_BYTES if is_specific else WORKER_BYTES_MAX,
             overflow="drop_newest",
             max_age_s=self._expiry_s,
+            auto_ack=False,
         )
         # A shared inbox is `joined` only once the caller has added it to the workers' queue group.
-        inbox = ChannelInbox(channel, client, capacity, joined=is_specific)
+        inbox = ChannelInbox(channel, client, capacity, self._warn_of_repeat, joined=is_specific)
         if self._gap_monitor is None:
             monitor: Client = scope.client(max_pending=1, on_gap=lambda: self._on_gap(monitor))
             self._gap_monitor = monitor
@@ -152,28 +163,37 @@ class Inboxes:
                     run(self._lapsed.pop(oldest).close())
             self.close(channel)
 
-    def close_if_idle(self, channel: str, limit_s: float) -> list[Kept]:
-        """Close an inbox that nobody has used for so long, and return its unread messages."""
+    def close_if_idle(self, channel: str, limit_s: float) -> None:
+        """Close an inbox that nobody has used for so long."""
         with self._lock:
             inbox = self.by_name.get(channel)
-            return [] if inbox is None or inbox.idle_s() <= limit_s else self.close(channel)
+            if inbox is not None and inbox.idle_s() > limit_s:
+                self.close(channel)
 
-    def close(self, channel: str) -> list[Kept]:
-        """Close an inbox, and return its unread messages."""
+    def close(self, channel: str) -> None:
+        """Close an inbox. The unread messages of a normal channel go to its next reader."""
         with self._lock:
             inbox = self.by_name.pop(channel, None)
             if inbox is None:
-                return []
+                return
             self.specific_count -= "!" in channel
             run(inbox.client.close())
             if not self.by_name and self._gap_monitor is not None:
                 run(self._gap_monitor.close())
                 self._gap_monitor = None
-        until = monotonic() + self._expiry_s
-        unread = [(item.age_s, inbox.data_of(item)) for item in _take_all(inbox.client)]
-        # Each message expires when it would have expired in the inbox. `data` is None for a group's
-        # message that its sender has told this channel to skip.
-        return [Kept(until - age_s, data) for age_s, data in unread if data is not None]
+            # A draining node publishes nothing more, and returns the jobs to their senders.
+            if "!" not in channel and not self._scope.node.draining:
+                self._requeue_unread(inbox)
+
+    def _requeue_unread(self, inbox: ChannelInbox) -> None:
+        """The node would recall only the jobs, and not what has arrived as a direct member."""
+        for message in _take_all(inbox.client):
+            data = inbox.accept(message)
+            left_s = min(self._expiry_s, max_age_of(message)) - message.age_s
+            if data is None or left_s <= 0:
+                continue
+            if not enqueue(self._scope, inbox.channel, data, left_s):
+                self.warn_of_capacity(inbox.channel, inbox.capacity)
 
     def close_all(self) -> None:
         """Close all inboxes, and leave no member behind. A waiting reader gets a new inbox."""
@@ -189,7 +209,8 @@ class Inboxes:
     def empty(self) -> None:
         """Drop all unread messages. The inboxes stay open."""
         for inbox in [*self.by_name.values()]:
-            _take_all(inbox.client)
+            for message in _take_all(inbox.client):
+                message.ack()
 
     def report_losses(self) -> None:
         """Log a warning if an inbox has skipped messages, or let them expire.
@@ -225,6 +246,15 @@ class Inboxes:
                 capacity,
                 self._capacity_advice,
                 extra=log_fields("channel_full", self._scope.node.name),
+            )
+
+    def _warn_of_repeat(self, channel: str) -> None:
+        if self._throttle.allows("repeat", channel):
+            log.warning(
+                "dropped messages to channel %r that a worker may have received already: a process "
+                "that had them was killed or cut off, and Channels delivers at most once",
+                channel,
+                extra=log_fields("worker_messages_dropped", self._scope.node.name),
             )
 
     def report_gaps(self) -> None:

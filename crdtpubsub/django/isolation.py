@@ -69,12 +69,12 @@ class LayerWarnings:
             )
 
     def warn_of_absent_worker(self, channel: str, expiry_s: float) -> None:
-        """Warn that a channel has no reader. A warning at exit may never run."""
+        """Warn that a channel has no reader."""
         if self._throttle.allows("no_worker", channel):
             self._warn(
                 "no_worker",
-                f"no worker reads channel {channel!r}. Its messages wait in this process, and are "
-                f"lost when it ends or after {expiry_s:g} s: start `runworker {channel}`.",
+                f"no worker reads channel {channel!r}. Its messages wait for one, and expire after "
+                f"{expiry_s:g} s: start `runworker {channel}`.",
             )
 
     def _warn(self, kind: str, finding: str) -> None:

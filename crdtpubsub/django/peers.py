@@ -67,13 +67,13 @@ class Peers:
             self._skip([address.node], wait_s)
         return outcome or Outcome.UNKNOWN
 
-    async def publish(
-        self, channel: str, data: object, max_age_s: float | None = None
-    ) -> Receipt | None:
+    async def publish(self, channel: str, data: object, queue: str | None = None) -> Receipt | None:
         """Publish, and return when the processes of the members have the message.
 
         Return None if a process is silent. That process receives the message later and in order.
+        With `queue`, the message is a job for that group, and expires wherever it waits.
         """
+        max_age_s = None if queue is None else self._expiry_s
         scope = self._scope
         silent = self.silent()
         one_is_silent = bool(silent) and any(
@@ -82,10 +82,10 @@ class Peers:
         wait_s = SILENT_SEND_S if one_is_silent else self._patience_s()
         try:
             result = await confirmed_or_silent(
-                scope, channel, data, self._expiry_s, max_age_s, wait_s=wait_s
+                scope, channel, data, self._expiry_s, max_age_s, wait_s=wait_s, queue=queue
             )
         except QueueFullError:  # as in `send`
-            await scope.publish(channel, data, max_age_s=max_age_s)
+            await scope.publish(channel, data, max_age_s=max_age_s, queue=queue)
             return None
         if isinstance(result, Receipt):
             return result

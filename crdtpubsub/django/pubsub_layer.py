@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 from crdtpubsub import Receipt
-from crdtpubsub._api.for_integrations import MAX_PENDING_BYTES
 from crdtpubsub.django.addressing import GROUP
 from crdtpubsub.django.channel_layer import ChannelLayer
 from crdtpubsub.django.local import LocalLayer
@@ -13,7 +12,6 @@ from crdtpubsub.django.passwords import reject_password_in_settings
 
 
 class _LocalPubSubLayer(LocalLayer):
-    kept_bytes_max = MAX_PENDING_BYTES
     capacity_advice = "send less, or raise capacity in the CONFIG of CHANNEL_LAYERS if you set it"
 
     async def publish_to_consumers(self, group: str, data: bytes) -> Receipt | None:

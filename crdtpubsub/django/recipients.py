@@ -27,7 +27,7 @@ from typing import NamedTuple
 from crdtpubsub import Address, Scope
 from crdtpubsub._api.for_integrations import is_loading_members, runtime_of
 from crdtpubsub.django.addressing import GROUP_OF_DIRECT, GROUP_OF_NORMAL, READERS
-from crdtpubsub.django.kept import KeptMessages
+from crdtpubsub.django.worker_messages import count_waiting
 
 
 class Recipients(NamedTuple):
@@ -42,11 +42,8 @@ class Recipients(NamedTuple):
     count, as after the channel has left the group."""
 
 
-def find_recipients(scope: Scope, group: str, kept: KeptMessages) -> Recipients | None:
-    """Divide the normal channels of a group; return None if it is known to have none.
-
-    `kept` has the messages that wait in this process until their channel has a reader.
-    """
+def find_recipients(scope: Scope, group: str) -> Recipients | None:
+    """Divide the normal channels of a group; return None if it is known to have none."""
     listings = scope.members(GROUP_OF_NORMAL + group, include_down=True)
     listed = [(member, member.meta) for member in listings]
     if not listed and not may_lack_members(scope):
@@ -65,7 +62,7 @@ def find_recipients(scope: Scope, group: str, kept: KeptMessages) -> Recipients 
         # A direct member outlasts its listing if the process that discards has not seen it yet.
         and (member.node, channel) in listed_by_node
         # Earlier messages wait in this process for a reader, and must not be overtaken.
-        and channel not in kept
+        and not count_waiting(scope, channel)
         # Rely on a hidden member only as a last resort: a `live` channel gets its own message.
         and not (member.down and channel in live)
         # The member must be the only reader. `count` omits it while it is hidden.

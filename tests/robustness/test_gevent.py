@@ -137,21 +137,21 @@ from crdtpubsub import SyncNode
 from crdtpubsub.django import ChannelLayer, local
 
 threading.excepthook = lambda failed: (print(failed.exc_value, flush=True), os._exit(1))
-local.SWEEP_S = local.FORWARD_S = 0.001
+local.SWEEP_S = 0.001
 maintain, rounds = local.LocalLayer._maintain, []
 
-def slow_maintain(self):
-    asyncio.run(asyncio.sleep(0.002))  # as it does to forward messages
+def counted_maintain(self):
     maintain(self)
     rounds.append(None)
 
-local.LocalLayer._maintain = slow_maintain
+local.LocalLayer._maintain = counted_maintain
 layer = ChannelLayer(capacity=10**6)
 
 async def prefix():
     return layer.client_prefix  # starts the node, beside a running loop
 
 assert async_to_sync(prefix)().startswith(SyncNode.shared().id)
+async_to_sync(layer.group_add)("room", "jobs")  # starts the maintenance thread
 sent = 0
 while len(rounds) < 10:
     async_to_sync(layer.send)("jobs", {"number": sent})

@@ -3,6 +3,7 @@
 It is not public: any release may change it. Each name is described by its docstring.
 
     access       the private parts of nodes and scopes
+    jobs         the jobs that wait for a worker
     joining      joins and removals that wait for peers as `subscribe` does
     starting     sending from a node that has just started
     undelivered  warnings about messages that did not arrive
@@ -30,6 +31,12 @@ from crdtpubsub._api.for_integrations.access import (
     runtime_of,
     with_round_trips,
     without_first_wait,
+)
+from crdtpubsub._api.for_integrations.jobs import (
+    count_waiting_jobs,
+    discard_waiting_jobs,
+    max_age_of,
+    publish_job_nowait,
 )
 from crdtpubsub._api.for_integrations.joining import (
     ask_silent_peers,

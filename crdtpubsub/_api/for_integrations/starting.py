@@ -204,12 +204,15 @@ async def confirmed_or_silent(
     max_age_s: float | None,
     *,
     wait_s: float,
+    queue: str | None = None,
 ) -> Receipt | set[NodeId]:
     """Like `confirmed`, but after `wait_s` return the silent nodes. They get the message later."""
     sending = sending_of(scope)
     runtime = sending.runtime
     payload = sending.pack(data)
-    message = sending.outgoing(check_channel(channel), payload, headers={}, max_age_s=max_age_s)
+    message = sending.outgoing(
+        check_channel(channel), payload, {}, max_age_s=max_age_s, queue=queue
+    )
     limit_s = min(confirm_s, max_age_s) if max_age_s else confirm_s
     ticket = runtime.publisher.confirm(message, limit_s, wait_s)
     if ticket.ready:

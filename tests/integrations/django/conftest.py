@@ -20,7 +20,7 @@ from django.db import connections
 from django.test import override_settings
 
 from crdtpubsub._runtime.clients import message as message_module
-from crdtpubsub.django import forwarder, inbox, inboxes, kept, listings, local
+from crdtpubsub.django import inbox, listings, local
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.integrations.django.settings")
 
@@ -57,7 +57,7 @@ def later(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
     """Return a function that sets the clock of the layer ahead by some seconds."""
 
     def pass_by(seconds: float) -> None:
-        for module in (forwarder, inbox, inboxes, kept, listings, local, message_module):
+        for module in (inbox, listings, local, message_module):
             monkeypatch.setattr(module, "monotonic", lambda: monotonic() + seconds)
 
     return pass_by

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 import gc
 import threading
 from collections.abc import Callable
@@ -329,30 +328,6 @@ async def test_only_the_latest_lapsed_listeners_are_remembered(later, monkeypatc
     assert sorted(await layer.group_channels("room")) == sorted(channels[1:])
 
 
-@async_test
-async def test_jobs_that_no_worker_takes_are_reported(later, caplog) -> None:
-    layer = server()
-    for channel in ("mail", "mail", "sms"):
-        await layer.send(channel, HELLO)
-    assert [record.levelname for record in caplog.records] == ["WARNING"] * 2
-    for channel, text in zip(("mail", "sms"), caplog.messages, strict=True):
-        assert f"no worker reads channel '{channel}'" in text
-        assert "lost when it ends or after 60 s" in text
-    later(EXPIRY_S + 1)
-
-    async def expired() -> bool:
-        return len(caplog.messages) == 4
-
-    await until(expired)
-    await layer.send("mail", HELLO)
-    await layer.close()
-    assert sorted(caplog.messages[2:]) == [
-        "dropped messages to channel 'mail' that no worker received: the layer was closed",
-        "dropped messages to channel 'mail' that no worker received: they have expired",
-        "dropped messages to channel 'sms' that no worker received: they have expired",
-    ]
-
-
 @pytest.mark.parametrize("in_own_task", [False, True])
 @async_test
 async def test_reply_channels_do_not_leak_memory(
@@ -376,27 +351,22 @@ async def test_messages_expire_one_by_one(later: Callable[[float], None]) -> Non
     here, there = server(0, capacity=2), server(1, capacity=2)
     channel = await joined(here, "room")
     await there.send(channel, {"sent_at": 0})
-    await there.send("jobs", {"sent_at": 0})
     later(EXPIRY_S / 2)
     await there.group_send("room", {"sent_at": 30})
-    await there.send("jobs", {"sent_at": 30})
     later(EXPIRY_S + 1)
     await there.group_send("room", {"sent_at": 61})  # in the place of the first
-    await there.send("jobs", {"sent_at": 61})
     assert [(await got(here, channel))["sent_at"] for _ in range(2)] == [30, 61]
-    assert [(await got(here, "jobs"))["sent_at"] for _ in range(2)] == [30, 61]
     assert await here.group_channels("room") == [channel]
 
 
 @async_test
-async def test_jobs_of_a_worker_that_is_busy_go_to_others(later: Callable[[float], None]) -> None:
+async def test_jobs_of_a_worker_that_is_busy_go_to_others() -> None:
     sender, busy, idle = server(0), server(1), server(2)
     asked = asyncio.create_task(busy.receive("jobs"))
     await asyncio.sleep(0)
     for number in range(5):
         await sender.send("jobs", {"number": number})
     assert await asked == {"number": 0}
-    later(local.READER_IDLE_S)
     assert sorted([(await got(idle, "jobs"))["number"] for _ in range(4)]) == [1, 2, 3, 4]
 
 
@@ -434,7 +404,6 @@ async def test_new_layer_sees_no_member_of_a_half_closed_one(monkeypatch, normal
         close_layer(dropped)
 
     layer = server()
-    await layer.send("jobs", HELLO)  # starts the maintenance thread
     await layer.group_add("room", "jobs" if normal else await layer.new_channel())
     monkeypatch.setattr(Client, "close", stalled_close)
     monkeypatch.setattr(local.LocalLayer, "close", resume_when_main_thread_closes)
@@ -510,22 +479,6 @@ async def test_error_in_one_inbox_does_not_end_maintenance(error, later, caplog)
 
 
 @async_test
-async def test_kept_job_survives_a_lack_of_file_descriptors(monkeypatch) -> None:
-    command, worker = server(0), server(1)
-    new_event_loop, failures = asyncio.new_event_loop, [OSError(errno.EMFILE, "planted")] * 2
-
-    def fail_twice() -> asyncio.AbstractEventLoop:
-        if failures:
-            raise failures.pop()
-        return new_event_loop()
-
-    monkeypatch.setattr(asyncio.events, "new_event_loop", fail_twice)
-    await command.send("jobs", HELLO)
-    assert await got(worker, "jobs") == HELLO
-    assert not failures
-
-
-@async_test
 async def test_maintenance_ends_with_the_node(caplog) -> None:
     layer = server()
     await layer.new_channel()
@@ -543,12 +496,12 @@ async def test_channel_for_each_reply_does_not_flood_the_log(caplog) -> None:
     for number in range(3 * SUBJECTS_MAX):
         await layer.send(f"reply-{number}", HELLO)
     await layer.close()
-    assert len(caplog.messages) == 2 * SUBJECTS_MAX  # of the absent worker, and of the drop
+    assert len(caplog.messages) == SUBJECTS_MAX
 
 
 @pytest.mark.parametrize("call", ["group_add", "receive"])
 @async_test
-async def test_sweep_spares_an_inbox_that_is_about_to_join(call, later, monkeypatch) -> None:
+async def test_sweep_spares_an_inbox_that_is_about_to_join(call, monkeypatch) -> None:
     monkeypatch.setattr(local.LocalLayer, "_start_maintenance", lambda _: None)
     layer = server()
     channel = await asyncio.create_task(layer.new_channel())
@@ -561,7 +514,7 @@ async def test_sweep_spares_an_inbox_that_is_about_to_join(call, later, monkeypa
         await join(*arguments, **options)
 
     monkeypatch.setattr(local, "join_and_wait", sweep_and_join)
-    later(EXPIRY_S + 1)
+    monkeypatch.setattr(inbox, "monotonic", lambda: monotonic() + EXPIRY_S + 1)
     if call == "group_add":
         await layer.group_add("room", channel)
         await layer.group_send("room", HELLO)

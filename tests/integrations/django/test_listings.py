@@ -11,7 +11,7 @@ import pytest
 from channels.exceptions import ChannelFull
 
 from crdtpubsub import Node
-from crdtpubsub.django import ChannelLayer, channel_layer, forwarder, local
+from crdtpubsub.django import ChannelLayer, channel_layer, local, worker_messages
 from crdtpubsub.django.addressing import GROUP_OF_DIRECT, READERS
 from tests.integrations.django.helpers import (
     DAY_S,
@@ -64,7 +64,7 @@ async def test_group_send_costs_one_message_for_all_pages_of_a_process(monkeypat
     here, sender, pages = server(0), server(1), [f"page-{n}" for n in range(20)]
     await open_pages(here, *pages)
     await wait_for_count(sender, len(pages))
-    monkeypatch.delattr(forwarder.Forwarder, "_send_to_reader")
+    monkeypatch.delattr(worker_messages.WorkerMessages, "send")
     await sender.group_send("room", HELLO)
     monkeypatch.undo()
     for page in pages:

@@ -9,6 +9,7 @@ import signal
 import time
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
+from unittest.mock import Mock
 
 import pytest
 
@@ -345,7 +346,12 @@ async def test_loss_to_a_worker_that_is_killed_during_a_pause_is_logged(call: st
         else:
             await layer.send("jobs" if call == "job" else consumer, HELLO)
         victim.kill()
-        await until(lambda: re.search(r"1 message\(s\) for .* may be lost", caplog.text))
+        if call == "job":  # the next worker gets it, and cannot tell whether it has run
+            receiving = asyncio.create_task(layer.receive("jobs"))
+            await until(lambda: "dropped messages to channel 'jobs'" in caplog.text)
+            assert receiving.cancel()
+        else:
+            await until(lambda: re.search(r"1 message\(s\) for .* may be lost", caplog.text))
 
 
 @async_test
@@ -373,10 +379,11 @@ async def test_gaps_are_logged_once_for_all_consumers(
         await layer.group_send("room", HELLO)  # a full inbox is no gap
     here = layer._local
     assert here is not None
+    monkeypatch.setattr(here, "_sweep", sweep := Mock(wraps=here._sweep))
 
     async def two_sweeps() -> None:
-        for _ in range(2):
-            await until(lambda before=here._sweep_at: here._sweep_at != before)  # type: ignore[misc]
+        before = sweep.call_count
+        await until(lambda: sweep.call_count >= before + 3)  # the first may be under way
 
     await two_sweeps()
     assert "missed" not in caplog.text

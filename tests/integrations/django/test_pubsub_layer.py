@@ -8,7 +8,7 @@ import sys
 from contextlib import AsyncExitStack
 
 import pytest
-from channels.exceptions import ChannelFull, InvalidChannelLayerError
+from channels.exceptions import InvalidChannelLayerError
 
 from crdtpubsub import Config, Node
 from crdtpubsub.django import ChannelLayer, PubSubChannelLayer, local, peers
@@ -169,18 +169,6 @@ def test_overflow_just_before_the_exit_is_logged(start):
         [sys.executable, "-c", program], capture_output=True, text=True, check=True
     )
     assert ran.stderr.count("group_send skips") == 1
-
-
-@pytest.mark.parametrize(("layer_type", "count"), [(ChannelLayer, 30), (PubSubChannelLayer, 16)])
-@async_test
-async def test_messages_for_an_absent_worker_are_bounded(layer_type, count):
-    layer = layer_type(channel_capacity={"jobs": 30})
-    for _ in range(2):
-        for number in range(count):
-            await layer.send("jobs", {"number": number, **MEGABYTE})
-        with pytest.raises(ChannelFull):
-            await layer.send("jobs", MEGABYTE)
-        await layer.flush()
 
 
 @async_test

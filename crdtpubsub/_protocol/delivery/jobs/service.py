@@ -155,6 +155,13 @@ class Jobs:
             [x.count - sum([len(y.loans) for y in x.workers.values()]) for x in queues if x.count]
         )
 
+    def discard_waiting(self, scope: str, channel_prefix: str) -> None:
+        """Drop the waiting jobs of all channels with this prefix."""
+        table = self.table
+        for name, queue in [*table.queues.items()]:
+            if name.scope == scope and name.channel.startswith(channel_prefix):
+                table.remove([job for job in queue.waiting_jobs() if not table.withdraw(job)])
+
     def before_removal(
         self, scope: str, channel: str, members: Collection[GroupMember] | None
     ) -> bool:
