@@ -6,7 +6,7 @@ import asyncio
 import pickle
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any
 
 import pytest
@@ -160,7 +160,7 @@ async def test_end_of_an_async_loop(at: int, error: BaseException | None, fate: 
     async with scopes("node", 2) as homes:
         jobs = await worker(homes[at])
         await publish(homes[0], *"abc")
-        with suppress(type(error)) if error else suppress():
+        with suppress(type(error)) if error else nullcontext():
             async with jobs:
                 async for _ in jobs:
                     if error is None:
@@ -177,7 +177,7 @@ def test_end_of_a_blocking_loop(block: str, error: BaseException | None, fate: A
         jobs = home.subscribe("jobs", queue="workers")
         for data in "abc":
             publisher.publish("jobs", data)
-        with suppress(type(error)) if error else suppress():
+        with suppress(type(error)) if error else nullcontext():
             try:
                 for _ in jobs:
                     if error is None:
