@@ -176,3 +176,18 @@ async def test_flush_and_close_do_not_wait_for_jobs_to_run(kind: str, prefetch: 
         await node_of(publisher).close()
         assert jobs.client.pending == (5 if prefetch is None else 0)
         assert await take(jobs, 5) == fresh(*range(5))
+
+
+@async_test
+async def test_full_workers_adopt_the_jobs_that_they_refuse_during_the_close(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async with scopes("node", 3) as (publisher, *homes):
+        for home in homes:
+            await worker(home, max_pending=1)
+        with caplog.at_level("INFO", "crdtpubsub"):
+            for number in range(60):
+                publisher.publish_nowait("jobs", number)
+            await publisher.close()
+        assert "saved" not in caplog.text
+        assert sum(counter(home, "jobs_adopted") for home in homes) == 60

@@ -81,8 +81,10 @@ class HandOver:
                 job.promised_to = job.worker.member
                 job.redelivered = True
                 table.wait(job)
-        if jobs:
+        if jobs and is_silent:
             self._backups.on_refused(partner, jobs)
+        else:  # it may only have refused these loans. If it cannot keep backups, it reports that
+            self._backups.replace(jobs)
 
     def is_due(self) -> bool:
         """`advance` visits all jobs, so it does not run for each of many answers."""
