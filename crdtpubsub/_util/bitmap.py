@@ -26,12 +26,11 @@ class Bitmap:
 
     def discard_below(self, number: int) -> None:
         """Also advance `first` to the lowest number that remains."""
-        self.start_at(max(number, self.first))
+        self._start_at(max(number, self.first))
         zeros = max((self._bits & -self._bits).bit_length() - 1, 0)  # below the lowest set bit
-        self.start_at(self.first + zeros)
+        self._start_at(self.first + zeros)
 
-    def start_at(self, first: int) -> None:
-        """Advance `first`, and discard the numbers below it."""
+    def _start_at(self, first: int) -> None:
         self._bits >>= first - self.first
         self.first = first
 

@@ -58,7 +58,9 @@ def test_node_survives_hostile_messages(
     for path in ("late_frame", "claimed", "births_skipped", "fact_refused", "loopback_refused"):
         assert path in output, f"the fuzzer does not reach {path} any more"
     assert "frames in order" in output
-    assert all(f"rows of kind {kind}" in output for kind in (0, 1, 2, 4, 5, 6))
+    assert all(f"rows of kind {kind}" in output for kind in (0, 1, 2, 4, 5, 6, 7))
+    for answer in ("Loans", "LoanReport", "Demand", "Credit", "Backups", "Synced", "Adopted"):
+        assert f"said {answer}" in output, f"the fuzzer causes no {answer} any more"
 
 
 @pytest.mark.nightly

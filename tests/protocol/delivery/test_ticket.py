@@ -22,7 +22,7 @@ def ticket():
 
 @pytest.mark.parametrize("answered", [[], [None], ["workers"], [None, "workers"]])
 def test_caller_waits_unless_owner_and_worker_have_answered(ticket, answered):
-    ticket.on_worker_asked("workers", PEER)
+    ticket.on_group_asked("workers")
     for group in answered:
         ticket.settle(PEER, Outcome.DELIVERED, clients=1, group=group)
     assert not ticket.ready

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from unittest.mock import Mock
 
 from crdtpubsub._protocol.engine import effects as ef
 from crdtpubsub._protocol.engine import events as ev
@@ -110,8 +109,3 @@ def delivered(node: Engine) -> list[bytes]:
         if clients
         for payload in effect.batch.payloads[start:end]
     ]
-
-
-def dispatcher_without_workers(**parts) -> Mock:
-    """Return a stand-in for the `Dispatcher` of a node that has nothing to do with a prefetch."""
-    return Mock(offers=Mock(workers={}), waiting=Mock(has_work=False), **parts)

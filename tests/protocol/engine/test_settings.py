@@ -77,6 +77,7 @@ def test_suspicion_time_follows_its_formula(nodes: int) -> None:
     [
         ("assemblies_bytes_max", 17 * 2**20, None),
         ("link_credit_bytes", 2**18, None),
+        ("jobs_bytes_max", 1, None),
         ("sums_births", 1, 4096),
         ("payload_bytes_max", 0, 16 * 2**20),
         ("meta_bytes_max", 0, 4096),

@@ -10,11 +10,11 @@ from tests.protocol.wire.samples import HEADER, INVITATION, PRICES, raw, refused
 from tests.support.frames import header_bytes
 
 BAD_ENVELOPES = [
-    envelope_of(7),
+    envelope_of(msg.JOB + 1),
     envelope_of(msg.MESSAGE, "s"),
     envelope_of(msg.REPLY, "s"),
     envelope_of(msg.REQUEST, "s", "c"),
-    envelope_of(msg.MESSAGE, "s", "c", key=bytes(1025)),
+    envelope_of(msg.CONFIRMED, "s", "c", "ann", "workers"),
     INVITATION,
 ]
 

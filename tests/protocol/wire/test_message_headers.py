@@ -10,7 +10,6 @@ from crdtpubsub._protocol.wire.limits import (
     BAGGAGE_BYTES_MAX,
     HEADER_TEXT_BYTES_MAX,
     HEADERS_MAX,
-    KEY_BYTES_MAX,
     PAYLOAD_BYTES_MAX,
     RECORD_BYTES_MAX,
 )
@@ -22,7 +21,7 @@ CLUSTER = bytes(8)  # only the header of a frame names it
 
 def encoded(headers, payload=b""):
     name = "n" * 255
-    envelope = envelope_of(MESSAGE, name, name, name, name, key=bytes(KEY_BYTES_MAX))
+    envelope = envelope_of(MESSAGE, name, name, name)
     return ONE_RECORD + encode_record(Batch((envelope,), (payload,), (headers,), (), ()))
 
 

@@ -15,7 +15,6 @@ from crdtpubsub._protocol.engine.messaging.queue_groups import (
     Grade,
     GroupMember,
     RoundRobin,
-    rotated,
 )
 from crdtpubsub._protocol.engine.messaging.routes import Router
 from crdtpubsub._protocol.wire.envelope import envelope_of
@@ -103,10 +102,12 @@ def test_turns_are_bounded() -> None:
 
 
 def test_turn_passes_to_the_member_after_a_missing_one() -> None:
-    assert rotated(("u", "w", "x"), "w") == ("w", "x", "u")
-    assert rotated(("u", "w", "x"), "v") == ("w", "x", "u")
-    assert rotated(("u", "w", "x"), "z") == ("u", "w", "x")
-    assert rotated((), "z") == ()
+    members = (("u", A), ("w", A), ("x", A))
+    at = turns()
+    at.advance_past("jobs", "workers", ("v", A))
+    assert take(at, members) == ("w", A)
+    at.advance_past("jobs", "workers", ("z", A))
+    assert take(at, members) == ("u", A)
 
 
 def routed() -> tuple[MemberSet, Router]:

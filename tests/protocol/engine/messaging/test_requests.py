@@ -19,7 +19,6 @@ from tests.protocol.engine.helpers import (
     ME,
     OTHER,
     PEER,
-    dispatcher_without_workers,
     engine,
     frame_from,
     linked,
@@ -54,9 +53,7 @@ class Receiving:
         self.node.receive(frame, 100, 0.2)
         sender = Mock()
         driver = Mock(offer=self._offer, offer_request=self._offer)
-        receiver = Receiver(
-            self.node, sender, dispatcher_without_workers(requests=self.requests), driver
-        )
+        receiver = Receiver(self.node, sender, Mock(requests=self.requests), driver)
         for effect in self.node.take():
             if isinstance(effect, ef.Invited):
                 receiver.on_invited(effect)

@@ -40,7 +40,6 @@ from tests.protocol.engine.helpers import (
     ME,
     OTHER,
     PEER,
-    dispatcher_without_workers,
     engine,
     frame_from,
     linked,
@@ -173,7 +172,7 @@ def receive_in_order(node, frame, size_bytes, now):
     driver = Mock(deliver=lambda _sender, segment, *_: segments.append(segment))
     if isinstance(arrival := Decoder(header.cluster).read(data), Frame):
         return None
-    receiver = Receiver(node, Mock(), dispatcher_without_workers(), driver)
+    receiver = Receiver(node, Mock(), Mock(), driver)
     receiver._deliver = Mock(wraps=receiver._deliver)
     if not receiver.receive(arrival, size_bytes, now):
         return None

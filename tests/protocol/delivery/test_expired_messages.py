@@ -1,4 +1,4 @@
-"""A send buffer reports the jobs and direct messages that expire in it, unless a receipt does."""
+"""A send buffer reports the direct messages that expire in it, unless a receipt does."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ CONSUMER = f"specific.{'0' * 36}!inbox"
 
 def mixed_entries() -> list[QueueEntry]:
     receivers = [
-        (MESSAGE, "mails", "ann", "workers"),
-        (MESSAGE, "payments", "ann", "workers"),
-        (MESSAGE, "payments", "bob", "workers"),
-        (MESSAGE, "", "ann", ""),
-        (MESSAGE, "news", "", ""),
-        (MESSAGE, "", CONSUMER, ""),
-        (CONFIRMED, "mails", "ann", "workers"),
+        (MESSAGE, "mails", "ann"),
+        (MESSAGE, "payments", "ann"),
+        (MESSAGE, "payments", "bob"),
+        (MESSAGE, "", "ann"),
+        (MESSAGE, "news", ""),
+        (MESSAGE, "", CONSUMER),
+        (CONFIRMED, "mails", "ann"),
     ]
     envelopes = [envelope_of(kind, "default", *to, max_age_ms=100) for kind, *to in receivers]
     return entries_of([(to, b"1", NO_HEADERS, 0, 0) for to in envelopes], since=0.0)
 
 
 @pytest.mark.parametrize("buffer", ["outbox", "held"])
-def test_expired_jobs_are_reported_by_receiver(buffer: str) -> None:
+def test_expired_direct_messages_are_reported_by_receiver(buffer: str) -> None:
     reports: list[Report] = []
     box = unbound_outbox(MIB, MIB)
     box.outbound.report = reports.append
