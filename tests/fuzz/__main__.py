@@ -13,7 +13,7 @@ import traceback
 from collections import Counter
 from collections.abc import Callable
 
-from tests.fuzz import corpus, decoder, digest, handler, stored
+from tests.fuzz import corpus, decoder, digest, handler, jobs, stored
 
 Run = Callable[[int, int, int, int], Counter[str]]
 
@@ -23,18 +23,22 @@ def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.fuzz", description=__doc__)
     parser.add_argument("--decoder", type=int, default=0, help="inputs for the decoder")
     parser.add_argument("--handler", type=int, default=0, help="inputs for the whole node")
+    parser.add_argument("--jobs", type=int, default=0, help="records about jobs for the whole node")
     parser.add_argument("--stored", type=int, default=0, help="inputs for ChannelMap.merge")
     parser.add_argument("--digest", type=int, default=0, help="inputs for ChannelMap.delta_for")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--block", type=int, default=0, help="the first block")
     parser.add_argument("--examples", type=int, default=corpus.EXAMPLES, help="of each record kind")
     asked = parser.parse_args(arguments)
-    if asked.decoder + asked.handler + asked.stored + asked.digest < 1:
-        parser.error("say how many inputs: --decoder N, --handler N, --stored N or --digest N")
+    if asked.decoder + asked.handler + asked.jobs + asked.stored + asked.digest < 1:
+        parser.error(
+            "say how many inputs: N for --decoder, --handler, --jobs, --stored or --digest"
+        )
     held = True
     for name, run, size, inputs in (
         ("decoder", decoder.run, decoder.BLOCK, asked.decoder),
         ("handler", handler.run, handler.BLOCK, asked.handler),
+        ("jobs", jobs.run, jobs.BLOCK, asked.jobs),
         ("stored", stored.run, stored.BLOCK, asked.stored),
         ("digest", digest.run, digest.BLOCK, asked.digest),
     ):

@@ -59,7 +59,14 @@ def test_node_survives_hostile_messages(
         assert path in output, f"the fuzzer does not reach {path} any more"
     assert "frames in order" in output
     assert all(f"rows of kind {kind}" in output for kind in (0, 1, 2, 4, 5, 6, 7))
-    for answer in ("Loans", "LoanReport", "Demand", "Credit", "Backups", "Synced", "Adopted"):
+
+
+def test_node_survives_absurd_records_about_jobs(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["--jobs", str(HANDLER_INPUTS), *CORPUS]) == 0
+    output = capsys.readouterr().out
+    for path in ("adopted", "recalled", "refused", "failed", "given_up", "backed_up"):
+        assert f"jobs_{path}" in output, f"the fuzzer does not reach jobs_{path} any more"
+    for answer in ("Loans", "LoanReport", "Demand", "Credit", "Recall", "Adopted", "Resync"):
         assert f"said {answer}" in output, f"the fuzzer causes no {answer} any more"
 
 

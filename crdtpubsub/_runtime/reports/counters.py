@@ -58,6 +58,11 @@ _MESSAGES: Final = {
     "jobs_recalled": "Unread jobs that came back to this node, for another worker.",
     "jobs_refused": "Jobs that came back to this node, because their worker was full or had left.",
     "jobs_backed_up": "Copies of waiting jobs that this node sent to another node.",
+    "jobs_backups_refused": "Copies of other nodes' jobs that this node had no room or use for.",
+    "jobs_overflows": (
+        "Times that a peer's records about jobs exceeded a limit of this node. Both nodes then "
+        "repeat their state."
+    ),
     "jobs_adopted": "Jobs that this node took over from another node, or from the disk.",
     "jobs_limit_waits": "Times that a publisher waited at `Config.jobs_bytes_max`.",
     "credits_lapsed": (

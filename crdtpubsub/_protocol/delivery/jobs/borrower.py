@@ -16,13 +16,13 @@ timer, the *look*, reports the rest, the jobs that run for long, and the workers
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from math import inf
 from typing import Any, Final
 
 from crdtpubsub._protocol.delivery.jobs.job import Ending, Job
-from crdtpubsub._protocol.delivery.jobs.post import Post
+from crdtpubsub._protocol.delivery.jobs.post import ENTRIES_MAX, Post
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.wire.messages import Credit, Demand, LoanReport, QueueName, Recall
 from crdtpubsub.names import NodeId
@@ -121,6 +121,14 @@ class Borrower:
         account.is_refusing = old is not None and old.is_refusing  # a new client has reused the id
         return account
 
+    def _limit_accounts(self) -> None:
+        """Drop the demands and refusals of the owner with the most, if there are too many."""
+        if len(self._accounts) > ENTRIES_MAX + len(self._loans):
+            owners = Counter([x.owner for x in self._accounts.values() if not x.jobs])
+            for owner, _ in owners.most_common(1):
+                self.forget_demands(owner)
+                self._post.on_overflow(owner)
+
     def _prune(self, account: Account) -> None:
         desk = account.desk
         key = account.owner, account.queue, account.client
@@ -173,6 +181,7 @@ class Borrower:
                 refused=refused,
                 is_gone=desk is None,
             )
+            self._limit_accounts()
         return None
 
     def _merge(self, account: Account, job: Job) -> bool:
@@ -466,6 +475,7 @@ class Borrower:
                 wanted.pop(account, None)
             self._grant(desk)
         self._prune(account)
+        self._limit_accounts()
 
     def on_closed(self, desk: Desk) -> None:
         accounts = [*desk.demands, *desk.idle_demands]

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 JOB_BYTES: Final = 512
 """The memory that a node needs for a job, besides its payload and headers."""
 
+AGE_MS_MAX: Final = 2**63  # a peer may claim the largest age that the wire can express
+
 NO_KEY: Final = b""
 
 
@@ -89,7 +91,7 @@ class Job(Struct, eq=False):
             self.origin,
             self.payload,
             self.headers,
-            max(int(1000 * (now - self.since)), 0),
+            min(max(int(1000 * (now - self.since)), 0), AGE_MS_MAX),
             self.key_digest,
             self.is_named,
             self.max_age_ms,

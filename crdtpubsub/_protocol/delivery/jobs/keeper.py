@@ -13,7 +13,7 @@ from crdtpubsub._protocol.delivery.jobs.backups import BackupSender
 from crdtpubsub._protocol.delivery.jobs.borrower import Borrower
 from crdtpubsub._protocol.delivery.jobs.job import JOB_BYTES, Job
 from crdtpubsub._protocol.delivery.jobs.lender import Lender
-from crdtpubsub._protocol.delivery.jobs.post import Post
+from crdtpubsub._protocol.delivery.jobs.post import ENTRIES_MAX, Post
 from crdtpubsub._protocol.delivery.jobs.table import JobTable
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.wire.messages import Adopt, Adopted, QueueName, Sync, Synced
@@ -24,6 +24,8 @@ ANSWER_MAX_S: Final = 2.0
 
 FOREIGN_SHARE: Final = 2
 """Backups and adopted jobs may take this multiple of `Config.jobs_bytes_max`."""
+RETURNED_SHARE: Final = 4
+"""The same with the loans that were given back. Their owner may have ended, so they get more."""
 
 
 class Keeper:
@@ -47,20 +49,37 @@ class Keeper:
         self._backups = backups
         self._refused: dict[NodeId, list[int]] = {}  # until the next `Sync`
 
-    def keep(self, owner: NodeId, jobs: Iterable[Job]) -> None:
+    def on_returned(self, owner: NodeId, jobs: list[Job]) -> None:
+        if self._is_full(RETURNED_SHARE) and not self._post.is_closing:
+            self._refuse(owner, jobs)
+        else:
+            self._keep(owner, jobs)
+
+    def _keep(self, owner: NodeId, jobs: Iterable[Job]) -> None:
         kept = self.by_owner.setdefault(owner, {})
         for job in jobs:
-            if job.id not in kept:
-                self.size_bytes += job.size_bytes + JOB_BYTES
+            old = kept.get(job.id)
+            self.size_bytes += job.size_bytes + (JOB_BYTES if old is None else -old.size_bytes)
             kept[job.id] = job
 
     def on_backups(self, owner: NodeId, queue: QueueName, jobs: list[Job]) -> None:
-        limit_bytes = FOREIGN_SHARE * self._engine.config.jobs_bytes_max
-        is_full = self.size_bytes + self._table.adopted_bytes > limit_bytes
-        if is_full or self._engine.cluster.is_observer or not self._can_own(queue):
-            self._refused.setdefault(owner, []).extend([job.id for job in jobs])
+        is_observer = self._engine.cluster.is_observer
+        if self._is_full(FOREIGN_SHARE) or is_observer or not self._can_own(queue):
+            self._refuse(owner, jobs)
         else:
-            self.keep(owner, jobs)
+            self._keep(owner, jobs)
+
+    def _is_full(self, share: int) -> bool:
+        limit_bytes = share * self._engine.config.jobs_bytes_max
+        return self.size_bytes + self._table.adopted_bytes > limit_bytes
+
+    def _refuse(self, owner: NodeId, jobs: list[Job]) -> None:
+        self._engine.counters["jobs_backups_refused"] += len(jobs)
+        refused = self._refused.setdefault(owner, [])
+        refused += [job.id for job in jobs]
+        if len(refused) > ENTRIES_MAX:
+            del self._refused[owner]
+            self._post.on_overflow(owner)
 
     def _can_own(self, queue: QueueName) -> bool:
         return not self._post.is_closing and queue.scope in self._engine.replication.scopes
@@ -156,6 +175,8 @@ class Keeper:
             table.retry(job)
             return
         # That worker may have the job already. If so, its node merges the two loans.
+        if member not in queue.workers:
+            queue.forget_former_workers()
         worker = table.worker(queue, member)
         if not worker.seq and worker not in queue.departed:
             queue.departed.append(worker)

@@ -20,7 +20,7 @@ from crdtpubsub._protocol.delivery.driver import Driver
 from crdtpubsub._protocol.delivery.jobs.balance import SPARED_S, Balance
 from crdtpubsub._protocol.delivery.jobs.borrower import CREDIT_BYTES_MAX, Borrower
 from crdtpubsub._protocol.delivery.jobs.job import JOB_BYTES, Job, in_records
-from crdtpubsub._protocol.delivery.jobs.post import Partner, Post
+from crdtpubsub._protocol.delivery.jobs.post import ENTRIES_MAX, Partner, Post
 from crdtpubsub._protocol.delivery.jobs.queue import Asked, JobQueue, Worker
 from crdtpubsub._protocol.delivery.jobs.table import JobTable
 from crdtpubsub._protocol.engine.engine import Engine
@@ -298,6 +298,9 @@ class Lender:
             elif is_remote and job_id not in partner.backups:
                 partner.to_drop[job_id] = None
                 table.schedule_backups()
+                if len(partner.to_drop) > ENTRIES_MAX:
+                    partner.to_drop.clear()
+                    self._post.on_overflow(node_id)
         return jobs
 
     def _on_failed(self, job: Job) -> None:
@@ -331,10 +334,10 @@ class Lender:
             self._wait_or_refuse(queue, job, outcome)
 
     def on_credit(self, node_id: NodeId, credit: Credit) -> None:
-        if credit.queue not in self._table.queues:
+        queue = self._table.queue(credit.queue) if credit.queue in self._table.queues else None
+        if queue is None or (credit.client, node_id) not in queue.workers:
             self._post.send(node_id, Demand(credit.queue, credit.client, ends_credit=True))
             return
-        queue = self._table.queue(credit.queue)
         worker = self._table.worker(queue, (credit.client, node_id))
         worker.credit = credit
         queue.to_ask[worker] = None

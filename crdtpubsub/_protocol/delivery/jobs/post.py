@@ -13,7 +13,7 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from crdtpubsub._protocol.delivery.buffers.entry import MESSAGES, QueueEntry
-from crdtpubsub._protocol.delivery.buffers.sender import Sender
+from crdtpubsub._protocol.delivery.buffers.sender import ANSWERS_BYTES_MAX, Sender
 from crdtpubsub._protocol.delivery.jobs.job import Job
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.membership.discovery import patience_s
@@ -27,6 +27,13 @@ if TYPE_CHECKING:
 
 RESYNC_AFTER_S: Final = 0.25
 """The state is repeated this long after a loss. A buffer that is still full would drop it again."""
+
+ENTRIES_MAX: Final = 65_536
+"""The most job ids or demands that a node can make this one remember in a table, besides jobs."""
+
+BUFFER_SHARE: Final = 4
+"""Records may exceed the limit of a send buffer by this multiple of `Config.jobs_bytes_max`, which
+covers all jobs that a node can own."""
 
 
 @dataclass(eq=False, repr=False, slots=True)
@@ -90,6 +97,7 @@ class Post:
         self._engine = engine
         self._sender = sender
         self._patience_s = patience_s(engine.config)
+        self._excess_bytes_max = ANSWERS_BYTES_MAX + BUFFER_SHARE * engine.config.jobs_bytes_max
 
     def partner(self, node_id: NodeId) -> Partner:
         if (partner := self.partners.get(node_id)) is None:
@@ -115,12 +123,19 @@ class Post:
         sender = self._sender
         if node_id == self.me:
             self.to_self.append(record)
-        elif sender.has_buffer(node_id):
+        elif not sender.has_buffer(node_id):
+            self.on_dropped(node_id)
+        elif sender.queued_bytes(node_id) > sender.outbox_bytes_max + self._excess_bytes_max:
+            self.on_overflow(node_id)  # it keeps asking, but reads no answers
+        else:
             sender.seal()
             entry = QueueEntry(encode_record(record), MESSAGES, since, messages=1, has_jobs=True)
             sender.add_unlimited(node_id, entry)
-        else:
-            self.on_dropped(node_id)
+
+    def on_overflow(self, node_id: NodeId) -> None:
+        """Note that something was dropped because a node has exceeded a limit."""
+        self._engine.counters["jobs_overflows"] += 1
+        self.on_dropped(node_id)
 
     def on_dropped(self, node_id: NodeId, after_s: float = RESYNC_AFTER_S) -> None:
         if (partner := self.partners.get(node_id)) is not None:
@@ -134,6 +149,6 @@ class Post:
         partner.shipment = Shipment(shipment.id + 1)
         partner.asked_at = min(partner.asked_at, self.clock())
         dropped = tuple(partner.to_drop)
-        shipment.has_drops = bool(dropped)
+        shipment.has_drops |= bool(dropped)
         partner.to_drop.clear()
         self.send(partner.node, Sync(shipment.id, dropped, self.is_closing))

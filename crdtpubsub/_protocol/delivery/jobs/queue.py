@@ -198,6 +198,13 @@ class JobQueue:
         lanes = [*self.lanes.values(), *keyed, self.unowned, self.suspects]
         return sorted([job for lane in lanes for job in lane.jobs()], key=_order)
 
+    def forget_former_workers(self) -> None:
+        for worker in [x for x in self.workers.values() if not (x.seq or x.loans or x.credit)]:
+            del self.workers[worker.member]
+            self.behind.pop(worker, None)
+            worker.partner.workers.pop(worker, None)
+        self.departed = [worker for worker in self.departed if worker.loans]
+
     def set_asked(self, worker: Worker, asked: Asked) -> None:
         worker.asked = asked
         self.not_asked.pop(worker, None)

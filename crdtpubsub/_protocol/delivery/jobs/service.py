@@ -62,7 +62,7 @@ class Jobs:
         self.keeper = keeper = Keeper(engine, post, table, borrower, lender, backups)
         self.hand_over = HandOver(post, table, lender, backups, keeper)
         self.limit = Limit(engine, driver, post, table)
-        borrower.on_returned = keeper.keep
+        borrower.on_returned = keeper.on_returned
         borrower.on_owner_found = self._on_owner_found
         sender.on_jobs_sealed = table.on_sealed
         sender.outbound.on_jobs_dropped = post.on_dropped
@@ -270,10 +270,12 @@ class Jobs:
             self.borrower.start_over(post.me, {*lent})
         else:
             post.send(partner.node, resync)
+            partner.forget_shipments()  # the next one repeats their jobs
+            partner.shipment.has_drops = True
         self.backups.replace([*partner.backups.values()])
         self.lender.repeat(partner)
         if partner.node != post.me:
-            post.sync(partner)  # its answer confirms the earlier shipments too
+            post.sync(partner)
 
     def _on_resync(self, partner: Partner, resync: msg.Resync) -> None:
         held = {*resync.held}

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from hashlib import blake2b
 from heapq import heappop, heappush
-from itertools import count, islice
+from itertools import count
 from math import inf
 from typing import Final
 
@@ -38,7 +38,7 @@ SCAN_PAUSE_S: Final = 5e-6
 """A check of the deadlines visits all jobs that have one, so the next waits this long for each."""
 
 QUEUES_MAX: Final = 4096
-"""Beyond this many queues, those without jobs are deleted. Their next job creates them again."""
+"""Beyond this many queues, the older empty ones are deleted. A job creates them again."""
 ORIGINS_MAX: Final = 4096
 
 
@@ -86,7 +86,8 @@ class JobTable:
 
     def _prune(self) -> None:
         self._sender.seal()
-        for queue in [x for x in islice(self.queues.values(), QUEUES_MAX // 2) if not x.count]:
+        empty = [x for x in self.queues.values() if not x.count]
+        for queue in empty[: -QUEUES_MAX // 2]:
             scope, channel, group = queue.name
             del self.queues[queue.name]
             self.to_review.pop(queue, None)
@@ -97,7 +98,7 @@ class JobTable:
                 del self._by_channel[scope, channel]
             if queue.router is not None:  # its cached `Target` refers to the queue
                 queue.router.drop_routes_of([channel])
-        self._prune_above = len(self.queues) + QUEUES_MAX // 2
+        self._prune_above = max(QUEUES_MAX, 2 * len(self.queues))
 
     def _on_route_dropped(self, scope: str, channel: str) -> None:
         for queue in self.queues_of(scope, channel):
@@ -145,10 +146,7 @@ class JobTable:
         for lane in [queue.unowned, *[worker.keyed for worker in queue.workers.values()]]:
             for job in lane.jobs():
                 self.wait(job)
-        for worker in [x for x in queue.workers.values() if not (x.seq or x.loans or x.credit)]:
-            del queue.workers[worker.member]
-            queue.behind.pop(worker, None)
-            worker.partner.workers.pop(worker, None)
+        queue.forget_former_workers()
 
     def worker(self, queue: JobQueue, member: GroupMember) -> Worker:
         _, node_id = member
