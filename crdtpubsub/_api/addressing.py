@@ -10,6 +10,7 @@ from crdtpubsub._api.types import Address, Member, check_recipient
 from crdtpubsub._api.validation import check_seconds
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.wire.limits import U32_MAX
+from crdtpubsub._protocol.wire.messages import ANYBODY
 from crdtpubsub.errors import ConfigError, short_repr
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 
@@ -46,6 +47,8 @@ def excluded(who: Client | Member | None) -> tuple[NodeId, str] | None:
             f"exclude must be a Client or an item of members(), got {short_repr(who)}"
         )
     check_recipient(who)
+    if who.node == ANYBODY:  # no node has this id, and peers reject a frame that names it
+        return None
     return who.node, who.id
 
 

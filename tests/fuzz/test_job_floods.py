@@ -28,7 +28,7 @@ class Stage:
         self.peer = self._attacker.node_ids[0]
         self._attacker.introduce(self.peer)
         self.node.engine.writer(self.node.now).join(DEFAULT_SCOPE, "a", "c0", group=GROUP)
-        self.node.perform_effects()
+        self.receive(msg.Summary(DEFAULT_SCOPE, (), b""))
 
     def receive(self, *records):
         assert self._attacker.say_in_order(self.peer, *records)

@@ -114,6 +114,7 @@ RIGHT: Final[Mapping[str, Callable[[World], object]]] = {
     "advertise": lambda _: "tcp://127.0.0.1:9",
     "after": lambda w: w.home.token(),
     "at_most": lambda _: 5,
+    "auto_ack": lambda _: False,
     "bind": lambda _: "tcp://127.0.0.1:*",
     "channel": lambda _: "room",
     "channels": lambda _: "room",
@@ -126,6 +127,7 @@ RIGHT: Final[Mapping[str, Callable[[World], object]]] = {
     "exclude": lambda w: w.mate,
     "handler": lambda w: lambda _: w.end(),
     "headers": lambda _: {"a": "b"},
+    "jobs_bytes_max": lambda _: 2**20,
     "member": lambda w: w.mate,
     "memberships": lambda w: [("room", w.mate)],
     "meta": lambda _: {"a": 1},
@@ -256,7 +258,8 @@ class World:
                 continue  # they cannot be combined
             elif full or parameter.default is parameter.empty or name == "timeout":
                 assert name in RIGHT or parameter.default is not parameter.empty, f"RIGHT: {name}?"
-                listed = name in RIGHT and not isinstance(parameter.default, bool)  # two `wait`s
+                is_flag_wait = name == "wait" and isinstance(parameter.default, bool)
+                listed = name in RIGHT and not is_flag_wait
                 given[name] = RIGHT[name](self) if listed else parameter.default
         if flag:
             given[flag] = True

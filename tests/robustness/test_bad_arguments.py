@@ -9,12 +9,14 @@ New public calls are covered too; a new argument name may need a valid value in
 from __future__ import annotations
 
 import asyncio
+import pickle
 from typing import Final
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from crdtpubsub import ConfigError, Member
 from tests.conftest import NIGHTLY, scaled
 from tests.project.surface import Called
 from tests.robustness.bad_arguments import (
@@ -23,11 +25,12 @@ from tests.robustness.bad_arguments import (
     REFUSED,
     SOON_S,
     SPARED,
+    UNKNOWN_NODE,
     parameters,
     world,
 )
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, nodes
+from tests.support.nodes import WAIT_S, nodes, until
 
 CALLS: Final = {str(called): called for called in ASKED}
 CLASSES: Final = sorted({name.partition(".")[0] for name in CALLS})
@@ -96,6 +99,41 @@ async def test_rejected_subscribe_and_join_many_keep_the_members() -> None:
         with pytest.raises(REFUSED, match="channel"):
             await node.join_many([(None, old.client)])
         assert (old.client.channels, old.client.pending) == (("room",), 0)
+
+
+@pytest.mark.parametrize("queue", [None, "workers"])
+@async_test
+async def test_excluded_member_of_no_node_excludes_nobody(queue: str | None) -> None:
+    async with nodes(2) as (here, there), there.subscribe("room", queue=queue) as reader:
+        await here.publish("room", 1, exclude=Member("room", "ann", UNKNOWN_NODE))
+        assert (await reader.get(timeout=WAIT_S)).data == 1
+
+
+@pytest.mark.parametrize("call", ["ack", "nack"])
+@async_test
+async def test_only_the_first_acknowledgement_of_a_job_counts(call: str) -> None:
+    async with nodes(1) as (node,), node.subscribe("jobs", queue="g", auto_ack=False) as jobs:
+        await node.publish("jobs", 1)
+        job = await jobs.get(timeout=WAIT_S)
+        with pytest.raises(ConfigError, match="copy of a job"):
+            getattr(pickle.loads(pickle.dumps(job)), call)()
+        getattr(job, call)()
+        job.ack()
+        job.nack()
+        if call == "nack":
+            (await jobs.get(timeout=WAIT_S)).ack()
+        await until(lambda: node.stats().counters["jobs_finished"] == 1)
+        assert node.stats().counters["jobs_failed"] == (call == "nack")
+        assert jobs.client.pending == 0
+
+
+@pytest.mark.parametrize("label", ["None", "0", "a word", "an object"])
+@pytest.mark.parametrize("call", ["client", "subscribe"])
+@async_test
+async def test_auto_ack_must_be_a_bool(call: str, label: str) -> None:
+    async with nodes(1) as (node,):
+        with pytest.raises(ConfigError, match="auto_ack"):
+            getattr(node, call)("jobs", auto_ack=INVALID[label](None))
 
 
 @async_test

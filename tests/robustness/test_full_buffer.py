@@ -12,7 +12,7 @@ import pytest
 from crdtpubsub import ClosedError, ConfigError, Outcome
 from crdtpubsub.coordination import request_all
 from crdtpubsub.streams import Streams
-from tests.robustness.interrupting import SPARED, check, everywhere, started
+from tests.robustness.interrupting import SPARED, breaks, check, everywhere, started
 from tests.robustness.staging import BUFFER_BYTES, SMALL, staged
 from tests.runtime.gaps import GAP
 from tests.runtime.helpers import hold
@@ -32,7 +32,6 @@ NEVER_S = 3600.0
 
 CALLS = {
     "publish": lambda stage: stage.here.publish("room", "it"),
-    "job": lambda stage: stage.here.publish("jobs", "it"),
     "send": lambda stage: stage.here.send(stage.ann.address, "it"),
     "confirmed": lambda stage: stage.here.publish("room", "it", confirm=NEVER_S),
     "request": lambda stage: stage.here.request("room", "it", timeout=NEVER_S),
@@ -86,6 +85,30 @@ async def test_interrupt_anywhere_on_the_way_into_the_line(kind):
             assert broken or stage.lines
             assert await stage.arrived() in ([[], [GAP], ["it"]] if broken else [["it"]]), place
             call.close()
+            return broken
+
+        await everywhere(at)
+
+
+@async_test
+async def test_interrupt_anywhere_in_a_job_that_waits_at_its_owner_for_the_buffer():
+    async with staged() as stage:
+        jobs = core_of(stage.here).dispatcher.jobs.table.jobs
+
+        async def at(place):
+            stage.fill()
+            broken = breaks(place, stage.here.publish("jobs", "it"))
+            check(stage.here)
+            kept = ["it"] * len(jobs)
+            assert broken or kept
+            assert not stage.lines
+            arrived = await stage.arrived()
+            if kept and not arrived:  # a later message may overtake a job that has waited
+                arrived.append((await message(stage.ann)).data)
+                with pytest.raises(TimeoutError):
+                    await stage.ann.get(timeout=0)  # finishes the job
+            assert arrived == kept, place
+            await until(lambda: not jobs)
             return broken
 
         await everywhere(at)

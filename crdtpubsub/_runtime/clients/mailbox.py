@@ -817,7 +817,7 @@ class Mailbox(Inbox):
         with self._fan_out.lock:
             self._leading_exits = 0
             if self.desk is not None:
-                self.desk.on_given_back(_flatten_runs([x for x in taken if _has_jobs(x)]))
+                self.desk.on_given_back(_flatten_runs([*filter(_has_jobs, taken)]))
             for item in reversed(taken):
                 if isinstance(item, RequestMessage):
                     item.request.read = False

@@ -74,12 +74,14 @@ class Lines:
         """Unsubscribe the first waker of a line, and pass it to `wake`. Remove an empty line."""
         try:
             if not self._wake_one(self._lines.get(name), wake):
-                removed = self._lines.pop(name, None)
-                while self._wake_one(removed, call):  # those that have joined meanwhile
-                    pass
+                self._wake_rest(self._lines.pop(name, None))  # those that have joined meanwhile
         except BaseException:  # a waker may have left its line without being woken
             self.is_complete = False
             raise
+
+    def _wake_rest(self, line: _Line | None) -> None:
+        while self._wake_one(line, call):
+            pass
 
     def _wake_one(self, line: _Line | None, wake: Callable[[Any], object]) -> bool:
         while line:

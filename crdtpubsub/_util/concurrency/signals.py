@@ -273,9 +273,7 @@ class LoopSignals:
                 signal = due[0]
                 del due[0]
                 if signal.is_checking:
-                    signal.missed_wake_up = True
-                    if signal.bell.lines is not None:  # another reader may be free meanwhile
-                        signal.bell.lines.wake_first(self)
+                    self._pass_on(signal)
                     continue
                 context = signal.context
                 condition = signal.condition
@@ -296,6 +294,11 @@ class LoopSignals:
             raise
         _here.awake = None
         call = condition = None  # a task's traceback may keep this frame
+
+    def _pass_on(self, signal: Signal) -> None:
+        signal.missed_wake_up = True
+        if signal.bell.lines is not None:  # another reader may be free meanwhile
+            signal.bell.lines.wake_first(self)
 
     def resume_line(self, bell: Bell, ready: Callable[[], bool], at_most: int) -> None:
         """Resume this loop's waiters of `bell` one by one, for as long as `ready()` is true."""

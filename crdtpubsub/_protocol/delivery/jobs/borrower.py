@@ -155,14 +155,15 @@ class Borrower:
         account = self._account(owner, queue, client)
         if account.is_refusing:
             return None
-        ids = [job.id for job in jobs]
+        by_id = {job.id: job for job in jobs}  # a faulty owner may repeat an id
+        ids = [*by_id]
         known = self._loans.keys(), self._recently_finished, self._earlier_finished
-        new_jobs = jobs
+        new_jobs = [*by_id.values()]
         if not all(table.isdisjoint(ids) for table in known):
-            new_jobs = [job for job in jobs if not self._merge(account, job)]
+            new_jobs = [job for job in new_jobs if not self._merge(account, job)]
         desk = self._desk_of(client) if is_member and not self._post.is_closing else None
         count = desk.put(new_jobs, goes_first=goes_first) if desk and new_jobs else 0
-        taken = {job.id: job for job in new_jobs[:count]}
+        taken = by_id if count == len(ids) else {job.id: job for job in new_jobs[:count]}
         account.jobs.update(taken)
         self._loans.update(dict.fromkeys(taken, (account,)))
         self._watched_accounts[account] = None
