@@ -135,7 +135,7 @@ def test_route_separates_queue_groups_from_plain_members() -> None:
     assert (route.links, route.unlinked, route.clients) == ((), (), ("plain",))
     assert route.counts == ((A, 1),)
     assert route.groups == (("audit", (("v", A),)), ("workers", (("u", A), ("u", B))))
-    assert route.local_groups == (("audit", ("v",)), ("workers", ("u",)))
+    assert route.local_workers == {"u", "v"}
     assert route.members == 4
     assert router.clients_for(envelope_of(MESSAGE, "s", "jobs")) == ("plain",)
     members.check()
@@ -167,7 +167,7 @@ def test_route_without_queue_groups_has_all_members() -> None:
     members, router = routed()
     members.join("room", "ann", meta=b"m")
     route = router.route("room")
-    assert (route.groups, route.local_groups, route.members) == ((), (), 1)
+    assert (route.groups, route.local_workers, route.members) == ((), frozenset(), 1)
 
 
 @pytest.mark.parametrize(("before", "after"), [("", "g"), ("g", "h"), ("g", "g")])
