@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from copy import deepcopy
 from dataclasses import replace
 from itertools import pairwise
+from math import inf
 from typing import Final, TypeVar
 
 from tests.histories import records
@@ -78,12 +79,20 @@ def repeat_broadcast(history: History) -> None:
     _add(history, delivery.subscription.process, replace(delivery.received))
 
 
-@noticed_by("duplicate")
+@noticed_by("needless_repeat", without_faults=True)
 def give_job_to_two_workers(history: History) -> None:
     job = _last_delivery(history, JOBS)
     inboxes = [each for each in history.subscriptions() if JOBS in each.groups]
     other = next(each for each in inboxes if each is not job.subscription)
-    _add(history, other.process, replace(job.received, subscription=other.opened.subscription))
+    repeat = replace(job.received, subscription=other.opened.subscription, redelivered=True)
+    _add(history, other.process, repeat)
+
+
+@noticed_by("unmarked_repeat", without_faults=True)
+def repeat_interrupted_job_as_new(history: History) -> None:
+    job = _last_delivery(history, JOBS)
+    _add(history, job.subscription.process, replace(job.received, at=job.at + 0.001))
+    job.received.takes_time = True
 
 
 @noticed_by("wrong_message")
@@ -111,7 +120,17 @@ def swap_broadcasts(history: History) -> None:
 def overtake_first_job(history: History) -> None:
     job, broadcast = _last_pair(history, JOBS, ALL)
     job.call.returned.owners = {}  # as on a node that knows no worker yet
+    job.call.called.names_group = False
     _swap(job, broadcast)
+
+
+@noticed_by("wrong_key_order")
+def reverse_jobs_of_a_key(history: History) -> None:
+    job = _last_delivery(history, KEYS)
+    call = job.call
+    earlier = (replace(call.called, number=-1, at=0), replace(call.returned, number=-1, at=0))
+    _add(history, call.process, *earlier)
+    _add(history, job.subscription.process, replace(job.received, number=-1))
 
 
 @noticed_by("refused_but_arrived")
@@ -127,8 +146,19 @@ def deny_handled_request(history: History) -> None:
 
 
 @noticed_by("delivered_but_missing")
+def confirm_lost_broadcast(history: History) -> None:
+    delivery = _last_delivery(history, ALL)
+    node = delivery.subscription.process
+    delivery.call.returned.owners = {node.node_id: "delivered"}
+    for each in delivery.call.deliveries:
+        if each.subscription.process is node:
+            _drop(history, each)
+
+
+@noticed_by("silent_job_loss")
 def confirm_lost_job(history: History) -> None:
     job = _last_delivery(history, JOBS)
+    job.call.called.wait_s = 5
     job.call.returned.owners = {job.subscription.process.node_id: "delivered"}
     _drop(history, job)
 
@@ -202,6 +232,18 @@ def drop_job(history: History) -> None:
     _drop_silently(history, _last_delivery(history, JOBS))
 
 
+@noticed_by("silent_job_loss")
+def forget_interrupted_job(history: History) -> None:
+    _last_delivery(history, JOBS).received.takes_time = True
+
+
+@noticed_by("stranded_job", without_faults=True)
+def keep_job_until_it_is_saved(history: History) -> None:
+    job = _last_delivery(history, JOBS)
+    _drop(history, job)
+    history.records["recovery"] = [records.Recovered(job.received.origin, job.received.number)]
+
+
 @noticed_by("silent_job_loss", without_faults=True)
 def drop_sharded_job_without_receiver(history: History) -> None:
     job = _last_delivery(history, *TASKS.values(), before_s=5)  # later, its worker may have left
@@ -270,12 +312,12 @@ def drop_job_in_backlog_of_throttled_worker(history: History) -> None:
 
 
 @noticed_by("silent_job_loss", without_faults=True)
-def drop_returned_job(history: History) -> None:
+def drop_moved_job(history: History) -> None:
     _drop_silently(history, _last_moved_job(history))
 
 
 @noticed_by("needless_job_loss", without_faults=True)
-def report_returned_job_instead_of_moving_it(history: History) -> None:
+def report_job_instead_of_moving_it(history: History) -> None:
     job = _last_moved_job(history)
     _drop(history, job)
     lost = records.Event("Lost", job.call.chosen_workers[0].node_id, at=job.at)
@@ -291,7 +333,7 @@ def drop_waiting_job(history: History) -> None:
 
 
 @noticed_by("silent_job_loss", without_faults=True)
-def keep_waiting_job_beyond_flush_until_kill(history: History) -> None:
+def drop_flushed_job_when_its_publisher_is_killed(history: History) -> None:
     job = _last_pool_job(history)
     publisher, flushed_at = job.call.process, job.call.ended_at + 0.01
     _drop_silently(history, job)
@@ -305,18 +347,17 @@ def keep_waiting_job_beyond_flush_until_kill(history: History) -> None:
 def report_waiting_job_beside_a_worker(history: History) -> None:
     job = _last_pool_job(history)
     _drop(history, job)
-    lost = records.Event("Lost", job.subscription.process.node_id, at=job.at)
+    named, *_ = *job.call.addressees, job.subscription.process
+    lost = records.Event("Lost", named.node_id, at=job.at)
     _add(history, job.call.process, lost)
 
 
-@noticed_by("exceeded_prefetch")
+@noticed_by("exceeded_prefetch", without_faults=True)
 def queue_job_at_busy_worker(history: History) -> None:
     job = _last_pool_job(history)
     job.subscription.opened.prefetch = 0
-    job.received.queued = 1
-    for call in job.call.process.calls.values():
-        if call.operation == "flush":
-            call.called.operation = "synced"
+    job.received.queued = 2
+    _add(history, job.subscription.process, replace(job.received))
 
 
 @noticed_by("job_waits_for_free_worker", without_faults=True)
@@ -608,6 +649,7 @@ def _plain_deliveries(history: History) -> list[Delivery]:
         for inbox in node.subscriptions.values()
         for delivery in inbox.deliveries
         if inbox.groups and delivery.call.process is not node and not delivery.call.wait_s
+        if delivery.finished_at < inf and not delivery.received.redelivered
     ]
 
 

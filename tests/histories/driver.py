@@ -119,6 +119,12 @@ class _Driver:
         await self._ask_all("report")
         self._record(records.RunEnded())
         await asyncio.gather(*[self._finish(host, "drain") for host in HOSTS])
+        await self._recover_jobs((*self._plan.seed_hosts, *HOSTS)[0])
+
+    async def _recover_jobs(self, host: str) -> None:
+        await self._load(host)
+        await self._hosts[host].proxy.listen()
+        await self._finish(host, "recover_jobs")
 
     async def _has_no_backlog(self) -> bool:
         return False not in await self._ask_all("catch_up")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -71,6 +72,8 @@ class Call:
     outcomes: dict[Process, str]
     held: list[Process]
     deliveries: list[Delivery] = field(default_factory=list, repr=False)
+    is_on_disk: bool = False
+    """Whether the job was still saved when all processes had ended."""
 
     def __post_init__(self) -> None:
         self.at, self.ended_at = self.called.at, self.returned.at
@@ -151,6 +154,8 @@ class Delivery:
     received: records.Received
     call: Call
     subscription: Subscription
+    finished_at: float
+    """It is `inf` for the run of a job that was interrupted."""
 
     @property
     def at(self) -> float:
@@ -212,6 +217,8 @@ class History:
             self._add_calls(process)
         for process in self.processes.values():
             self._add_subscriptions(process)
+        for _, job in self.all(records.Recovered):
+            self.processes[job.origin].calls[job.number].is_on_disk = True
         for invite in self.calls("invite"):
             for guest in self._guests():
                 is_in_scope = scope_name(guest.opened.channels[0]) == scope_name(invite.target)
@@ -284,9 +291,14 @@ class History:
                 self.invented.append((process, received))
                 continue
             call, subscription = origin.calls[received.number], own[received.subscription]
-            delivery = Delivery(received, call, subscription)
+            finished_at = inf if received.takes_time else received.at
+            delivery = Delivery(received, call, subscription, finished_at)
             call.deliveries.append(delivery)
             subscription.deliveries.append(delivery)
+        for finished in process.all(records.Finished):
+            runs = own[finished.subscription].deliveries
+            if count := bisect_right(runs, finished.at, key=lambda run: run.at):
+                runs[count - 1].finished_at = finished.at
 
 
 def _by_type(own_records: list[Record]) -> dict[type, list]:

@@ -64,8 +64,10 @@ class Verdict:
         line += f"{len(self.short_outages)} short outages alone, "
         line += f"{deliveries} deliveries, {entries} stream entries, "
         line += f"{sum(call.has_moved for call in history.calls('job'))} moved jobs, "
-        busy_returns = sum(each.jobs_returned_busy for _, each in history.all(records.Closing))
-        line += f"{busy_returns} busy returns, "
+        adopted = sum(each.jobs_adopted for _, each in history.all(records.Closing))
+        repeated = sum(len(call.deliveries) > 1 for call in history.calls("job"))
+        saved = sum(call.is_on_disk for call in history.calls("job"))
+        line += f"{adopted} adopted, {repeated} repeated, {saved} left on disk, "
         line += f"{len(list(history.all(records.Exited)))} exits"
         if pipe_writes := sum(each.pipe_writes for _, each in history.all(records.Closing)):
             line += f", {pipe_writes} pipe writes"

@@ -1,4 +1,4 @@
-"""Bugs in returns and in the prefetch, which the processes of a run can plant in themselves."""
+"""Bugs in the keeping of jobs, which the processes of a run can plant in themselves."""
 
 from __future__ import annotations
 
@@ -6,47 +6,54 @@ from collections.abc import Callable
 from typing import Final
 from unittest.mock import patch
 
-from crdtpubsub._protocol.delivery.prefetch.offers import Offers
-from crdtpubsub._protocol.delivery.routing.jobs import Jobs
-from crdtpubsub._protocol.delivery.routing.returned import ReturnedMessages
-from crdtpubsub._protocol.engine.messaging.returns import PendingReturns
+from crdtpubsub._protocol.delivery.jobs.job import Ending
+from crdtpubsub._protocol.delivery.jobs.keeper import Keeper
+from crdtpubsub._protocol.delivery.jobs.lender import Lender
+from crdtpubsub._protocol.delivery.jobs.table import JobTable
+from crdtpubsub._runtime.clients.desk import Desk
+from crdtpubsub._runtime.clients.mailbox import Mailbox
 
 
-def _never_returned() -> None:
-    patch.object(PendingReturns, "add", lambda *_: False).start()
+def _drop_refused_jobs() -> None:
+    def faulty(self, queue, job, refusal):
+        self._table.remove([job])
+
+    patch.object(Lender, "_wait_or_refuse", faulty).start()
 
 
-def _never_moved() -> None:
-    patch.object(ReturnedMessages, "_may_move", lambda *_: False).start()
+def _finish_failed_jobs() -> None:
+    end = Desk.end
+    patch.object(Desk, "end", lambda self, ids, _: end(self, ids, Ending.FINISHED)).start()
 
 
-def _forward_returned_jobs(times: int) -> None:
-    forward = Jobs.forward
-
-    def faulty(self, row, group, since, after=(), returned_by=()):
-        if not returned_by:
-            return forward(self, row, group, since, after)
-        for _ in range(times):
-            forward(self, row, group, since, after, returned_by)
-        return True
-
-    patch.object(Jobs, "forward", faulty).start()
+def _drop_adopted_backups() -> None:
+    patch.object(Keeper, "own", lambda *_: None).start()
 
 
-def _never_waits() -> None:
-    patch.object(Jobs, "wait_again", lambda *_: None).start()
+def _leave_recalled_jobs_queued() -> None:
+    patch.object(Desk, "take_back", lambda _, ids: [*ids]).start()
 
 
-def _never_busy() -> None:
-    patch.object(Offers, "may_refuse", lambda *_: False).start()
+def _hide_repeats() -> None:
+    retry = JobTable.retry
+
+    def faulty(self, job):
+        job.redelivered = False
+        retry(self, job)
+
+    patch.object(JobTable, "retry", faulty).start()
+
+
+def _ignore_prefetch() -> None:
+    patch.object(Mailbox, "jobs_wanted", lambda _: 100).start()
 
 
 PLANTED: Final[dict[str, tuple[Callable[[], None], str]]] = {
-    "the receiver acknowledges without returning": (_never_returned, "silent_job_loss"),
-    "the publisher drops a returned job": (lambda: _forward_returned_jobs(0), "silent_job_loss"),
-    "the publisher repeats a returned job": (lambda: _forward_returned_jobs(2), "duplicate"),
-    "the publisher reports a job that could move": (_never_moved, "needless_job_loss"),
-    "the publisher drops a job that was refused as busy": (_never_waits, "silent_job_loss"),
-    "a busy worker accepts every job": (_never_busy, "exceeded_prefetch"),
+    "the owner drops a refused job": (_drop_refused_jobs, "silent_job_loss"),
+    "a failed job counts as finished": (_finish_failed_jobs, "silent_job_loss"),
+    "the keeper drops what it adopts": (_drop_adopted_backups, "silent_job_loss"),
+    "a recalled job stays in its queue": (_leave_recalled_jobs_queued, "needless_repeat"),
+    "a repeat is not marked": (_hide_repeats, "unmarked_repeat"),
+    "a busy worker asks for more jobs": (_ignore_prefetch, "exceeded_prefetch"),
 }
 """By name: the function that plants the bug, and the rule that must notice it."""

@@ -106,7 +106,7 @@ class Closing(Record):
     """The process is about to call `close` or `drain`."""
 
     pipe_writes: int = 0
-    jobs_returned_busy: int = 0
+    jobs_adopted: int = 0
 
 
 @dataclass
@@ -158,6 +158,8 @@ class Called(Record):
     token: str = ""
     """The name of the token in `after`."""
     key: int | None = None
+    names_group: bool = False
+    """Whether a job was published with `queue=`."""
 
 
 @dataclass
@@ -216,6 +218,24 @@ class Received(Record):
     """With a token: the addresses of the members of its channel, and whether each is up."""
     queued: int = 0
     """At a worker of `POOLS`: the length of its queue just before it began this read."""
+    redelivered: bool = False
+    takes_time: bool = False
+    """Whether this run of a job is interrupted unless a `Finished` follows."""
+
+
+@dataclass
+class Finished(Record):
+    """The worker has done the job that it received last, and is about to read again."""
+
+    subscription: int
+
+
+@dataclass
+class Recovered(Record):
+    """After the run, a new worker has taken up this job from the disk."""
+
+    origin: str
+    number: int
 
 
 @dataclass

@@ -78,6 +78,9 @@ STEADY_HOSTS: Final = HOSTS[:2]
 """Their inboxes stay in the groups of `SHIFTS`. The other hosts have the temporary workers."""
 POOLS: Final = {"pool": "pool_news", "sharded.pool": "sharded.pool_news"}
 """The queue groups whose workers have a prefetch, and the channel of each one's broadcasts."""
+GROUP: Final = "workers"
+"""The name of every queue group."""
+JOB_CHANNELS: Final = (JOBS, KEYS, *TASKS.values(), *SHIFTS, *POOLS)
 
 
 def kill_detection_s(round_trip_s: float) -> float:

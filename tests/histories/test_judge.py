@@ -202,17 +202,23 @@ def test_first_sharded_job_must_survive_a_short_pause() -> None:
 
 
 @pytest.mark.parametrize(
-    ("has_members", "joined_at", "expected"),
-    [(False, 30.1, set()), (True, 30.1, SILENT), (False, 20, SILENT)],
+    ("names_group", "has_members", "joined_at", "expected"),
+    [
+        (False, False, 30.1, set()),
+        (True, False, 30.1, SILENT),
+        (False, True, 30.1, SILENT),
+        (False, False, 20, SILENT),
+    ],
 )
-def test_receipt_without_members_promises_no_job_to_a_new_worker(has_members, joined_at, expected):
+def test_only_a_message_for_an_unknown_group_reaches_nobody(
+    names_group, has_members, joined_at, expected
+):
     builder = Builder()
-    for host in ("h0", "h1"):
-        builder.drain(host, 10)
-    builder.work_shift("h2", joined_at, 50)
+    worker = builder.work_shift("h2", joined_at, 50)
+    builder.add("h2", records.JoinedGroup(worker, "new", at=joined_at))
     builder.short_outage("h3", 30, 31)
-    owners = {"h2": "queued"}
-    builder.call("h3", "job", 31.1, {"target": SHIFT}, owners=owners, has_members=has_members)
+    called = {"target": "new", "names_group": names_group}
+    builder.call("h3", "job", 31.1, called, owners={"h2": "queued"}, has_members=has_members)
     assert broken_job_rules(builder) == expected
 
 
@@ -225,41 +231,40 @@ def test_refusal_in_the_receipt_reports_a_job_for_a_new_worker():
     assert not breaks("silent_job_loss", builder)
 
 
-def test_sharded_job_is_not_due_at_a_node_without_workers() -> None:
+@pytest.mark.parametrize(("killed", "expected"), [("h1", set()), ("h2", SILENT), ("h3", SILENT)])
+def test_job_may_die_only_with_its_publisher(killed: str, expected: set[str]) -> None:
     builder = Builder()
-    builder.add(DRIVER, records.Fault("kill", 30.005, "h2", at=30.1))
-    builder.send("h1", TASKS["h2"], 30, to=["h3"], lost_at=["h3"])
-    assert "silent_job_loss" not in broken_rules(builder)
+    lose_jobs(builder, 30)
+    builder.kill(killed, 30.005)
+    assert broken_job_rules(builder) == expected
 
 
-@pytest.mark.parametrize(("killed", "is_allowed"), [("h1", True), ("h2", True), ("h3", False)])
-def test_job_may_die_with_its_publisher_or_worker(killed: str, is_allowed: bool) -> None:
-    builder = Builder()
-    builder.send("h1", JOBS, 30, to=["h2"], lost_at=["h2"])
-    builder.add(DRIVER, records.Fault("kill", 30.005, killed, at=30.1))
-    assert ("silent_job_loss" not in broken_rules(builder)) == is_allowed
-
-
-@pytest.mark.parametrize("killed", ["h1", "h2"])
 @pytest.mark.parametrize(
     ("pause_s", "killed_after_s", "expected"),
     [(0, 0.5, set()), (0, 5, SILENT), (0, 32, SILENT), (8, 7, set()), (8, 32, SILENT)],
 )
-def test_kill_excuses_only_a_job_that_was_on_its_way(killed, pause_s, killed_after_s, expected):
+def test_kill_excuses_only_a_job_that_was_on_its_way(pause_s, killed_after_s, expected):
     builder = Builder()
     if pause_s:
         builder.pause("h2", 11, 11 + pause_s)
     lose_jobs(builder, 12)
-    builder.kill(killed, 12 + killed_after_s)
+    builder.kill("h1", 12 + killed_after_s)
     assert broken_job_rules(builder) == expected
 
 
-@pytest.mark.parametrize("killed", ["h1", "h2"])
-@pytest.mark.parametrize(("caught_up_at", "expected"), [(50, set()), (30, SILENT)])
-def test_kill_excuses_a_job_in_a_backlog_unless_it_was_overtaken(killed, caught_up_at, expected):
+def test_later_kill_of_the_publisher_excuses_no_job_even_without_other_messages():
     builder = Builder()
     lose_jobs(builder, 12)
-    builder.kill(killed, 45)
+    builder.kill("h1", 44)
+    assert breaks("silent_job_loss", builder)
+
+
+@pytest.mark.parametrize(("caught_up_at", "expected"), [(50, set()), (30, SILENT)])
+def test_kill_excuses_a_job_in_a_backlog_unless_it_was_overtaken(caught_up_at, expected):
+    builder = Builder()
+    builder.throttle("h2")
+    lose_jobs(builder, 12)
+    builder.kill("h1", 45)
     assert broken_job_rules(builder, lagging="h2", until=caught_up_at) == expected
 
 
@@ -269,6 +274,7 @@ def test_kill_excuses_a_job_in_a_backlog_unless_it_was_overtaken(killed, caught_
 )
 def test_flush_proves_that_a_job_had_left_its_killed_publisher(error, is_hidden, expected):
     builder = Builder()
+    builder.throttle("h2")
     lose_jobs(builder, 12)
     if is_hidden:
         builder.add("h1", records.Event("PeerDown", "h2", at=12.5))
@@ -277,120 +283,116 @@ def test_flush_proves_that_a_job_had_left_its_killed_publisher(error, is_hidden,
     assert broken_job_rules(builder, lagging="h2", until=50) == expected
 
 
-@pytest.mark.parametrize(("killed_at", "expected"), [(31, set()), (45, SILENT)])
-def test_exit_of_a_script_proves_that_its_job_had_arrived(killed_at, expected):
+@pytest.mark.parametrize(
+    ("kills", "expected"),
+    [
+        ({"h2": 31}, SILENT),
+        ({"h2": 31, "h3": 32}, set()),
+        ({"h2": 31, "h3": 45}, SILENT),
+        ({"h2": 45, "h3": 46}, SILENT),
+    ],
+)
+def test_job_of_a_script_dies_only_with_both_of_its_copies(kills, expected):
     builder = Builder()
     builder.start("script0", at=30)
     builder.call("script0", "job", 30.1, {"target": JOBS}, owners={"h2": "queued"})
     builder.add("script0", records.Closing(at=30.2))
-    builder.kill("h2", killed_at)
+    for host, at in kills.items():
+        builder.kill(host, at)
     assert broken_job_rules(builder) == expected
 
 
 @pytest.mark.parametrize(
-    ("reported_at", "publisher_killed_at", "expected"),
-    [(33, None, set()), (None, None, SILENT), (70, None, set()), (None, 20, set())],
+    ("transport", "killed_at", "expected"),
+    [("mesh", 15, set()), ("mesh", 25, SILENT), ("redis", 25, set()), ("redis", 50, SILENT)],
 )
-def test_job_for_a_dead_worker_needs_a_report(reported_at, publisher_killed_at, expected):
-    builder = Builder()
+def test_job_for_a_dead_worker_dies_with_a_publisher_that_had_not_noticed(
+    transport, killed_at, expected
+):
+    builder = Builder(transport=transport)
     builder.kill("h2", 11)
     lose_jobs(builder, 12)
-    if reported_at:
-        builder.add("h1", records.Event("Lost", "h2", at=reported_at))
-    if publisher_killed_at:
-        builder.kill("h1", publisher_killed_at)
+    builder.kill("h1", killed_at)
     assert broken_job_rules(builder) == expected
+
+
+WORKER_FAULTS = {
+    "drain before": lambda builder: builder.drain("h2", 11.9),
+    "drain after": lambda builder: builder.drain("h2", 12.1),
+    "kill before": lambda builder: builder.kill("h2", 11),
+    "kill after": lambda builder: builder.kill("h2", 12.1),
+    "long pause": lambda builder: builder.pause("h2", 10, 35),
+    "full buffer": lambda builder: builder.send("h1", ALL, 12, size_bytes=OUTBOX_BYTES, delay_s=1),
+}
 
 
 @pytest.mark.parametrize("channel", [KEYS, TASKS["h2"], JOBS])
-@pytest.mark.parametrize(
-    ("drains_after_s", "is_reported", "expected"),
-    [
-        (7, False, SILENT),
-        (5, False, SILENT),
-        (0.1, False, SILENT),
-        (0.1, True, NEEDLESS),
-        (-0.1, False, SILENT),
-        (-0.1, True, set()),
-        (-5, True, NEEDLESS),
-    ],
-)
-def test_drain_excuses_only_a_reported_job_just_after_it_that_cannot_move(
-    drains_after_s, is_reported, expected, channel
-):
+@pytest.mark.parametrize("fault", WORKER_FAULTS)
+@pytest.mark.parametrize(("is_reported", "expected"), [(False, SILENT), (True, NEEDLESS)])
+def test_no_fault_of_a_worker_and_no_report_excuses_a_job(is_reported, expected, fault, channel):
     builder = Builder()
     builder.send("h1", channel, 12, to=["h2"], lost_at=["h2"], key=7 if channel == KEYS else None)
-    if channel == JOBS:  # it has other workers
-        expected = expected or NEEDLESS
-    builder.drain("h2", 12 + drains_after_s)
+    WORKER_FAULTS[fault](builder)
     if is_reported:
-        builder.add("h1", records.Event("Lost", "h2", at=13))
+        builder.add("h1", records.Event("Lost", "h2", at=40))
     assert broken_job_rules(builder) == expected
 
 
-def lose_returned_job(is_reported: bool = False) -> Builder:
-    """The temporary worker of `h2` unsubscribes at 30 s, just as `h3` sends it a job."""
+@pytest.mark.parametrize("drained", [[], ["h0", "h1"]])
+def test_job_survives_a_worker_that_unsubscribes_also_without_another(drained):
     builder = Builder()
     builder.work_shift("h2", 20, 30)
     builder.send("h3", SHIFT, 30, to=["h2"], lost_at=["h2"])
-    if is_reported:
-        builder.add("h3", records.Event("Lost", "h2", at=30.1))
-    return builder
-
-
-@pytest.mark.parametrize(
-    ("drained", "is_reported", "expected"),
-    [
-        ([], False, SILENT),
-        ([], True, NEEDLESS),
-        (["h0"], True, NEEDLESS),
-        (["h0", "h1"], False, SILENT),
-        (["h0", "h1"], True, set()),
-    ],
-)
-def test_job_for_a_worker_that_unsubscribes_is_lost_only_without_another_and_with_a_report(
-    drained, is_reported, expected
-):
-    builder = lose_returned_job(is_reported)
     for host in drained:
         builder.drain(host, 25)
+    assert broken_job_rules(builder) == SILENT
+
+
+@pytest.mark.parametrize(("is_finished", "expected"), [(True, set()), (False, SILENT)])
+def test_job_that_was_started_must_also_be_finished(is_finished, expected):
+    builder = Builder()
+    number = builder.call("h3", "job", 30, {"target": POOL}, owners={"h1": "queued"})
+    builder.add("h1", records.Received(POOL_WORKER, "h3", number, takes_time=True, at=30.1))
+    if is_finished:
+        builder.add("h1", records.Finished(POOL_WORKER, at=30.2))
+    builder.kill("h1", 30.3)
     assert broken_job_rules(builder) == expected
 
 
-@pytest.mark.parametrize(("jobs", "expected"), [(1, set()), (2, SILENT)])
-def test_moved_job_leaves_a_report_about_its_first_worker_to_the_jobs_that_need_it(jobs, expected):
-    builder = lose_returned_job()
-    for host in ("h0", "h1"):
-        builder.drain(host, 25)
-    builder.work_shift("h4", 20, 30)
-    builder.add("h3", records.Event("Lost", "h4", at=30.1))
-    builder.drain("h2", 30.5)
-    for _ in range(jobs):
-        builder.send("h3", KEYS, 30.6, to=["h2"], lost_at=["h2"], key=7)
-    builder.add("h3", records.Event("Lost", "h2", at=30.7))
-    assert broken_job_rules(builder) == expected
+@pytest.mark.parametrize(("is_cut_off", "expected"), [(True, set()), (False, {"stranded_job"})])
+def test_job_stays_on_the_disk_only_if_its_owner_closed_in_an_outage(is_cut_off, expected):
+    builder = Builder()
+    number = builder.send("h1", JOBS, 30, to=["h2"], lost_at=["h2"])
+    if is_cut_off:
+        builder.add(DRIVER, records.Fault("broker_pause", 29, at=40))
+    builder.drain("h1", 31)
+    builder.add("recovery", records.Recovered("h1", number))
+    assert set(judge(builder.build(), ["stranded_job", *SILENT, *NEEDLESS]).violations) == expected
 
 
-@pytest.mark.parametrize(
-    ("killed", "pause_s", "killed_at", "expected"),
-    [
-        ("h0", 0, 31, set()),
-        ("h3", 0, 31, set()),
-        ("h4", 0, 31, SILENT),
-        ("h0", 0, 40, SILENT),
-        ("h3", 0, 40, SILENT),
-        ("h0", 9, 40, set()),
-        ("h0", 9, 60, SILENT),
-    ],
-)
-def test_returned_job_may_die_only_with_its_publisher_or_its_next_worker(
-    killed, pause_s, killed_at, expected
-):
-    builder = lose_returned_job()
-    if pause_s:
-        builder.pause("h2", 30, 30 + pause_s)
-    builder.kill(killed, killed_at)
-    assert broken_job_rules(builder) == expected
+REPEAT_CAUSES = {
+    "none": (lambda builder: None, False),
+    "kill of the worker": (lambda builder: builder.kill("h2", 30.5), True),
+    "kill of the publisher": (lambda builder: builder.kill("h1", 30.5), True),
+    "later kill": (lambda builder: builder.kill("h2", 40), False),
+    "earlier kill": (lambda builder: builder.kill("h4", 20), False),
+    "drain": (lambda builder: builder.drain("h2", 30.5), False),
+    "short outage": (lambda builder: builder.short_outage("h2", 30, 31), False),
+    "short pause": (lambda builder: builder.pause("h2", 30, 35), False),
+    "long pause": (lambda builder: builder.pause("h2", 30, 30 + RESUME_S), True),
+}
+
+
+@pytest.mark.parametrize("redelivered", [True, False])
+@pytest.mark.parametrize("cause", REPEAT_CAUSES)
+def test_repeat_needs_a_kill_or_a_long_silence_and_its_mark(cause, redelivered):
+    builder = Builder()
+    number = builder.send("h1", JOBS, 30, to=["h2"])
+    builder.add("h3", records.Received(INBOX, "h1", number, redelivered=redelivered, at=50))
+    inject, is_allowed = REPEAT_CAUSES[cause]
+    inject(builder)
+    assert breaks("needless_repeat", builder) != is_allowed
+    assert breaks("unmarked_repeat", builder) != redelivered
 
 
 @pytest.mark.parametrize(("drains", "is_allowed"), [(True, True), (False, False)])
@@ -412,23 +414,27 @@ def test_drain_misses_no_job_because_of_a_short_outage(disconnected):
     assert broken_job_rules(builder) == NEEDLESS
 
 
+def lose_messages_for_unknown_group(builder: Builder, at: float, count: int) -> None:
+    """Add messages that `h1` holds for `h2`, whose members it does not know yet."""
+    for index in range(count):
+        called = {"target": TASKS["h2"]}
+        builder.call("h1", "job", at + index / 100, called, held=["h2"], has_members=False)
+
+
 @pytest.mark.parametrize(
     ("reports", "expected"),
     [
         ([("Lost", 90, 1)], SILENT),
-        ([("Lost", 30, 1)], SILENT),
         ([("Lost", 30, 49)], SILENT),
         ([("Lost", 90, 50)], set()),
         ([("Lost", 10.5, 50)], SILENT),
-        ([("Refused", 30, 50)], SILENT),
-        ([("Lost", 30, 50)], set()),
         ([("Lost", 30, 20), ("Lost", 31, 30)], set()),
     ],
 )
-def test_events_must_count_the_lost_jobs(reports, expected):
+def test_events_must_count_the_messages_for_an_unknown_group(reports, expected):
     builder = Builder()
     builder.pause("h2", 10, 35)
-    lose_jobs(builder, 11, count=50)
+    lose_messages_for_unknown_group(builder, 11, count=50)
     builder.add("h1", *[records.Event(name, "h2", count, at=at) for name, at, count in reports])
     assert broken_job_rules(builder) == expected
 
@@ -441,16 +447,14 @@ def test_events_must_count_the_lost_jobs(reports, expected):
         (2, "closed, and dropped messages: 2 for h2", "", SILENT),
         (0, "a warning about something else", "", SILENT),
         (0, LOSSES["lost_jobs"].format(count=3, who="h2"), "", set()),
-        (0, LOSSES["returned"].format(count=3, who="channel 'jobs'"), "", set()),
-        (0, LOSSES["returned"].format(count=2, who="channel 'jobs'"), "", SILENT),
         (0, "", "messages not acknowledged after 5.0 s: 3 by h2; the node is closed", set()),
         (0, "", "messages not acknowledged after 5.0 s: 2 by h2; the node is closed", SILENT),
     ],
 )
-def test_reports_at_exit_must_count_the_lost_jobs(in_event, warning, drain_error, expected):
+def test_reports_at_exit_must_count_them_too(in_event, warning, drain_error, expected):
     builder = Builder()
     builder.pause("h2", 10, 18)
-    lose_jobs(builder, 11, count=3)
+    lose_messages_for_unknown_group(builder, 11, count=3)
     builder.drain("h1", 12)
     builder.add("h1", records.Event("Lost", "h2", in_event, at=16))
     builder.warn("h1", warning, 16)
@@ -458,12 +462,12 @@ def test_reports_at_exit_must_count_the_lost_jobs(in_event, warning, drain_error
     assert broken_job_rules(builder) == expected
 
 
-@pytest.mark.parametrize(("killed_at", "is_allowed"), [(12.5, True), (44, False)])
-def test_confirmed_job_dies_only_with_a_worker_that_had_no_time_to_read(killed_at, is_allowed):
+@pytest.mark.parametrize(("outcome", "expected"), [("delivered", SILENT), ("unknown", set())])
+def test_confirmed_job_survives_its_worker(outcome, expected):
     builder = Builder()
-    builder.call("h1", "job", 12, {"target": JOBS, "wait_s": 5}, owners={"h2": "delivered"})
-    builder.kill("h2", killed_at)
-    assert ("delivered_but_missing" not in broken_rules(builder)) == is_allowed
+    builder.call("h1", "job", 12, {"target": JOBS, "wait_s": 5}, owners={"h2": outcome})
+    builder.kill("h2", 12.5)
+    assert broken_job_rules(builder) == expected
 
 
 @pytest.mark.parametrize(
@@ -548,16 +552,6 @@ def test_confirmed_message_may_reach_nobody_while_no_seed_runs(wait_s, seed_runs
     builder.call("script0", "broadcast", 30.1, {"target": ALL, "wait_s": wait_s})
     builder.add("script0", records.Closing(at=90))
     assert ("silent_loss" not in broken_rules(builder)) == is_allowed
-
-
-@pytest.mark.parametrize(("found_at", "is_allowed"), [(30.05, False), (30.2, True), (39, False)])
-def test_first_job_may_die_with_the_worker_found_next(found_at: float, is_allowed: bool) -> None:
-    builder = Builder()
-    builder.start("script0", at=30)
-    builder.call("script0", "job", 30.1, {"target": JOBS}, owners={"h2": "queued"})
-    builder.add("script0", records.Event("PeerUp", "h3", at=found_at))
-    builder.add(DRIVER, records.Fault("kill", 31, "h3", at=31.1))
-    assert ("silent_job_loss" not in broken_rules(builder)) == is_allowed
 
 
 @pytest.mark.parametrize(("started_at", "is_late"), [(25, True), (29.9, False)])
@@ -829,53 +823,21 @@ def test_short_outage_of_a_distant_node_includes_its_reconnect(
 # ---------------------------------------------------------------- workers with a prefetch
 
 
-@pytest.mark.parametrize(
-    ("flush_error", "is_worker_paused", "expected"),
-    [(None, False, set()), ("DrainError", False, set()), ("", True, set()), ("", False, SILENT)],
-)
-def test_killed_publisher_loses_only_jobs_that_may_wait(flush_error, is_worker_paused, expected):
+@pytest.mark.parametrize(("killed_at", "expected"), [(30.5, set()), (35, SILENT)])
+def test_waiting_job_survives_its_publisher_without_a_flush(killed_at, expected):
     builder = Builder()
     builder.send_to_pool("h3", 30)
-    if flush_error is not None:
-        builder.call("h3", "flush", 31, error=flush_error)
-    if is_worker_paused:
-        builder.pause("h1", 29, 35)
-    builder.kill("h3", 50)
+    builder.kill("h3", killed_at)
     assert broken_job_rules(builder) == expected
 
 
-@pytest.mark.parametrize(("hidden_at", "expected"), [(26, SILENT), (30.5, set())])
-def test_killed_publisher_holds_no_job_for_a_worker_that_it_had_hidden(hidden_at, expected):
-    builder = Builder()
-    builder.kill("h1", 25)
-    builder.add("h3", records.Event("PeerDown", "h1", at=hidden_at))
-    builder.send_to_pool("h3", 30)
-    builder.call("h3", "flush", 31)
-    builder.kill("h3", 50)
-    assert broken_job_rules(builder) == expected
-
-
-@pytest.mark.parametrize(("killed_at", "expected"), [(29, SILENT), (39, set()), (50, SILENT)])
-def test_waiting_job_dies_only_with_a_worker_that_may_have_had_it(killed_at, expected):
+def test_waiting_job_survives_the_workers_of_its_group():
     builder = Builder()
     builder.send_to_pool("h3", 30)
-    builder.call("h3", "flush", 40)
-    builder.kill("h1", killed_at)
-    assert broken_job_rules(builder) == expected
-
-
-@pytest.mark.parametrize(
-    ("do_workers_end", "count", "expected"),
-    [(True, 2, set()), (True, 1, SILENT), (False, 2, NEEDLESS)],
-)
-def test_waiting_jobs_are_dropped_only_without_workers(do_workers_end, count, expected):
-    builder = Builder()
-    builder.send_to_pool("h3", 30)
-    builder.send_to_pool("h3", 30.1)
-    for worker in ("h0", "h1") if do_workers_end else ():
+    for worker in ("h0", "h1"):
         builder.drain(worker, 31)
-    builder.add("h3", records.Event("Lost", "h1", count, at=31 + RESUME_S))
-    assert broken_job_rules(builder) == expected
+    builder.add("h3", records.Event("Lost", "h0", at=31 + RESUME_S))
+    assert broken_job_rules(builder) == NEEDLESS
 
 
 @pytest.mark.parametrize(("first", "expected"), [("job", set()), ("broadcast", {"wrong_order"})])
@@ -889,14 +851,12 @@ def test_broadcast_overtakes_a_waiting_job_but_not_the_reverse(first, expected):
     assert broken_rules(builder) == expected
 
 
-@pytest.mark.parametrize(
-    ("flushed_at", "expected"),
-    [(29, {"exceeded_prefetch"}), (30.1, set()), (31, {"exceeded_prefetch"})],
-)
-def test_only_a_hand_over_exceeds_the_prefetch(flushed_at, expected):
+@pytest.mark.parametrize(("queued", "expected"), [(1, set()), (2, {"exceeded_prefetch"})])
+def test_not_even_a_flush_exceeds_the_prefetch(queued, expected):
     builder = Builder()
-    builder.send_to_pool("h3", 30, read_at=30.2, queued=1)
-    builder.call("h3", "flush", flushed_at)
+    builder.send_to_pool("h3", 30, read_at=30.2, queued=queued)
+    builder.send_to_pool("h3", 30.01, read_at=30.3)
+    builder.call("h3", "flush", 30.1)
     assert broken_rules(builder) == expected
 
 
@@ -909,14 +869,11 @@ def test_job_waits_beside_an_idle_worker_only_in_a_fault(has_fault):
     assert broken_rules(builder) == (set() if has_fault else {"job_waits_for_free_worker"})
 
 
-@pytest.mark.parametrize(
-    ("read_at", "expected"), [(30.5, set()), (30.05, NEEDLESS | {"needless_failure"})]
-)
-def test_job_is_refused_only_while_a_long_one_waits(read_at, expected):
+def test_job_is_not_refused_while_a_long_one_waits():
     builder = Builder()
-    builder.send_to_pool("h3", 30, read_at, size_bytes=OUTBOX_BYTES)
+    builder.send_to_pool("h3", 30, read_at=30.5, size_bytes=OUTBOX_BYTES)
     builder.call("h3", "job", 30.1, {"target": POOL}, owners={"h0": "refused: full queue"})
-    assert broken_rules(builder) == expected
+    assert broken_rules(builder) == NEEDLESS | {"needless_failure"}
 
 
 @pytest.mark.parametrize(
@@ -1028,7 +985,7 @@ def test_script_gives_up_on_a_peer_only_in_a_backlog_and_with_a_warning(warns, c
     builder = with_backlog(cause)
     builder.start("script0", at=35)
     builder.send("script0", ALL, 35.1, lost_at=["h2"])
-    builder.call("script0", "job", 35.1, {"target": JOBS}, owners={"h2": "queued"})
+    builder.call("script0", "job", 35.1, {"target": JOBS}, held=["h2"], has_members=False)
     builder.add("script0", records.Closing(at=35.2))
     if warns:
         builder.warn("script0", "closed, and dropped messages: 2 for h2", 39)
@@ -1037,28 +994,14 @@ def test_script_gives_up_on_a_peer_only_in_a_backlog_and_with_a_warning(warns, c
     assert found == (set() if warns and is_allowed else expected)
 
 
-@only_in_a_backlog
-@pytest.mark.parametrize("error", ["", "DrainError"])
-def test_drain_misses_a_job_only_if_it_times_out_in_a_backlog(error, cause, is_allowed):
+@pytest.mark.parametrize("cause", ["throttle", "starvation"])
+def test_drain_that_times_out_in_a_backlog_loses_no_job(cause):
     builder = with_backlog(cause, until=39)
     lose_jobs(builder, 35)
     builder.drain("h2", 40)
-    builder.call("h2", "drain", 40, error=error)
+    builder.call("h2", "drain", 40, error="DrainError")
     builder.add("h1", records.Event("Lost", "h2", at=45))
-    builder.call("h1", "flush", 46)
-    assert breaks("needless_job_loss", builder) != (is_allowed and bool(error))
-
-
-@only_in_a_backlog
-@pytest.mark.parametrize("was_routed", [False, True])
-def test_drain_misses_an_unrouted_sharded_job_only_in_a_backlog(was_routed, cause, is_allowed):
-    builder = with_backlog(cause, until=39)
-    receipt = {"owners": {"h2": "queued"}} if was_routed else {"held": ["h2"]}
-    builder.call("h1", "job", 35, {"target": TASKS["h2"]}, has_members=was_routed, **receipt)
-    builder.drain("h2", 40)
-    builder.add("h1", records.Event("Lost", "h2", at=45))
-    builder.call("h1", "flush", 46)
-    assert breaks("needless_job_loss", builder) != (is_allowed and not was_routed)
+    assert breaks("needless_job_loss", builder)
 
 
 @pytest.mark.parametrize(("caught_up_at", "is_allowed"), [(50, True), (20, False)])

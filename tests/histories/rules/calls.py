@@ -9,7 +9,6 @@ from tests.histories import records
 from tests.histories.history import MESSAGE_OPERATIONS, Call, History, Process
 from tests.histories.outages import IN_FLIGHT_S, Outages, is_global, near, sent_much
 from tests.histories.rules import Violations
-from tests.histories.rules.prefetch import may_find_full_buffer
 from tests.histories.settings import POOLS, RECONNECT_S, RESUME_S, SETTLE_S, UPLINK
 
 LATENESS_S: Final = 3.0
@@ -86,7 +85,7 @@ def needless_failure(history: History, outages: Outages) -> Violations:
             continue
         if call.called.limit_s < AMPLE_TIMEOUT_S or call.ended_at > history.ended_at:
             continue
-        if may_find_full_buffer(call) or _has_met_backlog(call, outages):
+        if _has_met_backlog(call, outages):
             continue
         if call.receiver is None:
             faults = outages.all + outages.endings

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import re
-from math import inf
 from typing import Final
 
 from tests.histories.history import MESSAGE_OPERATIONS, Call, Delivery, History
-from tests.histories.outages import Outages, near
+from tests.histories.outages import Outages, near, sent_much
 from tests.histories.rules import Violations
 from tests.histories.settings import (
     ALL,
     FORMING_ROUND_TRIPS,
+    IN_FLIGHT_S,
     NEWS,
     POOLS,
+    RECONNECT_S,
     SETTLE_S,
     SHIFTS,
     is_sharded,
@@ -29,10 +30,9 @@ NOT_SENT: Final = re.compile(
 def duplicate(history: History, outages: Outages) -> Violations:
     """Enforces "A client never receives a message twice, even after a long pause".
 
-    "One member of each queue group receives a message, never two."
-    guide/requests.md: "A request is handled at most once."
+    guide/requests.md: "A request is handled at most once." `jobs.py` has the rules for jobs.
     """
-    for call in history.calls():
+    for call in history.calls("broadcast", "send", "request"):
         subscriptions = {delivery.subscription for delivery in call.deliveries}
         allowed = len(subscriptions) if call.operation == "broadcast" else 1
         if len(call.deliveries) > allowed:
@@ -60,11 +60,29 @@ def wrong_order(history: History, outages: Outages) -> Violations:
         newest: dict[str, Call] = {}
         for delivery in subscription.deliveries:
             call = delivery.call
+            if delivery.received.redelivered or (call.operation == "job" and call.has_moved):
+                continue  # a recalled job may also go to the front of a queue
             previous = newest.setdefault(call.process.name, call)
             if precedes(call, previous, outages) and not _may_be_rerouted(delivery, outages):
                 yield delivery.at, f"{subscription} received {call} AFTER {previous}"
             if call.called.number > previous.called.number:
                 newest[call.process.name] = call
+
+
+def wrong_key_order(history: History, outages: Outages) -> Violations:
+    """Enforces that one publisher's jobs of one key start in order while the key does not move."""
+    for subscription in history.subscriptions():
+        newest: dict[tuple[str, int], Call] = {}
+        for delivery in subscription.deliveries:
+            call, key = delivery.call, delivery.call.called.key
+            if key is None or delivery.received.redelivered or call.has_moved:
+                continue
+            previous = newest.setdefault((call.process.name, key), call)
+            is_placed = call.returned.has_members and not call.wait_s
+            if is_placed and call.ended_at < previous.at:
+                yield delivery.at, f"{subscription} received {call} AFTER {previous}"
+            if call.called.number > previous.called.number:
+                newest[call.process.name, key] = call
 
 
 def precedes(first: Call, second: Call, outages: Outages) -> bool:
@@ -90,9 +108,7 @@ def precedes(first: Call, second: Call, outages: Outages) -> bool:
 
 
 def _may_be_rerouted(delivery: Delivery, outages: Outages) -> bool:
-    """rare-failures.md: "A job or request that moves to another worker joins the end of that
-    worker's queue." detailed-guarantees.md, on a waiting job: "Other messages overtake it".
-    """
+    """Other messages overtake a job or request that waits at its owner, or moves."""
     call, worker = delivery.call, delivery.subscription.process
     if call.operation not in ("job", "request") or call.receiver is not None:
         return False
@@ -100,8 +116,12 @@ def _may_be_rerouted(delivery: Delivery, outages: Outages) -> bool:
         return True
     if delivery.subscription.opened.is_temporary:  # its node may have returned the job before
         return True
-    if call.chosen_workers == [worker] and not call.wait_s:
-        return False
+    if call.chosen_workers == [worker] and not call.wait_s:  # it waits for a link, or for room
+        return not outages.is_calm(call.at, delivery.at, RECONNECT_S) or sent_much(
+            call.process, call.at - IN_FLIGHT_S, call.at
+        )
+    if call.called.names_group and not call.chosen_workers:  # it waits for a first worker
+        return True
     if call.has_moved or call.target in SHIFTS:
         return True
     # The receipt does not name the first choice. A fault must have affected another worker.
@@ -127,14 +147,11 @@ def refused_but_arrived(history: History, outages: Outages) -> Violations:
 
 def delivered_but_missing(history: History, outages: Outages) -> Violations:
     """Enforces guide/messages.md, on `DELIVERED`: "The message is in the queues of clients"."""
-    for call in history.calls(*MESSAGE_OPERATIONS):
+    for call in history.calls("broadcast", "send", "request"):
         if call.operation == "broadcast" and call.target not in (ALL, NEWS) and not call.wait_s:
             continue  # the receipt of a sharded room can count a member that has just left
         for node, outcome in call.outcomes.items():
-            # A job has one queue, whose reader does not lag. Other messages may have a slow one.
-            is_job = call.operation == "job"
-            read_by = outages.read_by(node, node, call.ended_at) if is_job else inf
-            is_reading = node.killed_at >= read_by and any(
+            is_reading = not node.was_killed and any(
                 each.is_addressed_by(call) or call.target in each.groups
                 for each in node.subscriptions.values()
             )
@@ -142,4 +159,11 @@ def delivered_but_missing(history: History, outages: Outages) -> Violations:
                 yield call.at, f"{node} lacks {call}"
 
 
-RULES: Final = (duplicate, wrong_message, wrong_order, refused_but_arrived, delivered_but_missing)
+RULES: Final = (
+    duplicate,
+    wrong_message,
+    wrong_order,
+    wrong_key_order,
+    refused_but_arrived,
+    delivered_but_missing,
+)

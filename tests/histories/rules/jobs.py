@@ -1,401 +1,259 @@
-"""Rules about the jobs of queue groups that no worker received."""
+"""Rules that account for each job: it is finished, and is repeated only for a reason.
+
+No pause, cut, drain, exit, full buffer or report excuses a lost job. Only these do:
+
+- Every node that had it was killed: its publisher before another node had received it, or its owner
+  while no second node had a copy.
+- It never became a job, because its publisher did not know the queue group.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from copy import copy
-from dataclasses import dataclass, field
-from functools import partial
+from itertools import pairwise
 from math import inf
 from typing import Final
 
-from tests.histories.history import Call, History, Process, Subscription
-from tests.histories.outages import Outages, is_short, near
+from tests.histories.history import Call, Delivery, History, Process
+from tests.histories.outages import READ_S, Outages, is_short, near
+from tests.histories.records import Fault
 from tests.histories.rules import Violations
 from tests.histories.rules.logs import REPEAT_S
 from tests.histories.rules.loss_reports import LossReports
 from tests.histories.rules.losses import was_hidden_at_start
-from tests.histories.rules.prefetch import may_find_full_buffer
-from tests.histories.settings import (
-    KEYS,
-    POOLS,
-    PROPAGATION_S,
-    RECONNECT_S,
-    RESUME_S,
-    SETTLE_S,
-    is_sharded,
-)
-
-MOVES_MAX: Final = 2
-"""How many moves of a job the judge allows time for. Each may meet an outage."""
-SENDING_STEP_S: Final = 1.0
-"""A waiting job may be sent at any time. The judge considers times that are this far apart."""
-
-
-@dataclass
-class LostJob:
-    """An unconfirmed job that was due at a worker, and never arrived."""
-
-    call: Call
-    workers: list[Process]
-    """The workers that should have received it."""
-    alternatives: list[Process]
-    """Further workers to which the publisher may have sent or moved it."""
-    members: list[Subscription]
-    """Those of its queue group, from shortly before the call."""
-    sendings: list[Call] = field(init=False)
-    """The call. If a worker may have returned the job, copies with the times of its moves."""
-    is_reported: bool = False
-
-    def __post_init__(self) -> None:
-        self.sendings = [self.call]
-
-    @property
-    def possible_workers(self) -> list[Process]:
-        return self.workers + self.alternatives
-
-    @property
-    def ways(self) -> list[tuple[Call, Process]]:
-        """Each possible time of sending, with each possible worker."""
-        return [(call, worker) for call in self.sendings for worker in self.possible_workers]
-
-    def __str__(self) -> str:
-        return f"{' or '.join(map(str, self.workers))} lacks {self.call}"
+from tests.histories.settings import KEYS, PROPAGATION_S, RECONNECT_S, RESUME_S
 
 
 def silent_job_loss(history: History, outages: Outages) -> Violations:
-    """Enforces "One member of each queue group receives a message", and "Losses are reported as
-    events: `Lost` or `Refused` at the publisher". The reports must count each job.
-
-    failures.md: if all workers are hidden, "jobs are held for the first worker that returns".
-    "A killed publisher loses its waiting jobs", but only those that it had not handed over.
+    """Enforces "A job is kept until a worker has finished it". If its publisher drops it for lack
+    of a known queue group, the reports must count it.
     """
-    for job in _lost_jobs(history, outages):
-        if not job.is_reported and not _had_no_reachable_worker(job, outages):
-            yield job.call.at, str(job)
+    for call, is_reported in _lost_jobs(history, outages):
+        if not is_reported and not _had_nobody_to_reach(call, history, outages):
+            yield call.at, f"no worker finished {call}"
 
 
 def needless_job_loss(history: History, outages: Outages) -> Violations:
-    """Enforces "Messages survive pauses, broken connections and partitions of up to `resume_s` (60
-    s), as long as they fit in the buffers", for jobs whose loss was reported.
-
-    "A job or a `send` whose receiver has closed or left comes back. The publisher gives a job to
-    another worker." guide/work-queues.md: "That loses no job while the publisher and another worker
-    run."
+    """Enforces "A job is kept until a worker has finished it", for jobs whose loss was reported.
+    That is right only for a message that waited in vain for its publisher to learn of the group.
     """
-    for job in _lost_jobs(history, outages):
-        if job.is_reported and not _has_cause(job, outages):
-            yield job.call.at, str(job)
+    for call, is_reported in _lost_jobs(history, outages):
+        if is_reported and not _has_waited_for_group(call, history, outages):
+            yield call.at, f"no worker finished {call}"
 
 
-def _lost_jobs(history: History, outages: Outages) -> list[LostJob]:
-    """Return the lost jobs. The oldest ones use up the counts in the publishers' reports first."""
-    jobs = sorted(_undelivered_jobs(history, outages), key=lambda job: job.call.at)
-    reports = LossReports(history)
-    for job in jobs:
-        outcomes = [job.call.outcomes.get(worker, "") for worker in job.workers]
-        is_refused = any(outcome.startswith("refused") for outcome in outcomes)
-        job.is_reported = is_refused or reports.claim(job.sendings[0], _named_nodes(job, history))
-    return jobs
-
-
-def _named_nodes(job: LostJob, history: History) -> list[Process]:
-    """A report about a waiting job names the node of any worker, which may have ended long ago."""
-    if job.call.target in POOLS:
-        return [x for x in history.processes.values() if x.is_service or x is job.call.process]
-    return job.possible_workers
-
-
-def _undelivered_jobs(history: History, outages: Outages) -> Iterator[LostJob]:
+def stranded_job(history: History, outages: Outages) -> Violations:
+    """Enforces "A closing node saves the jobs that no running node can take". At the end of a run,
+    each group has had a worker for long. So only a node that closed in an outage has left jobs.
+    """
     for call in history.calls("job"):
-        is_receipt_binding = call.succeeded and not call.wait_s
-        if call.deliveries or not is_receipt_binding or _had_no_owner(call, outages):
+        if not call.is_on_disk or _is_finished(call):
             continue
-        job = _with_workers(call, history, outages)
-        if call.target in POOLS:
-            _add_wait(job, outages)
-        else:
-            _add_moves(job, outages)
-        if job.workers and not any(
-            _was_unsent_at_kill(sent, worker, outages) or _may_have_died_with(worker, sent, outages)
-            for sent, worker in job.ways
-            if not _was_passed_over(worker, job, outages)
-        ):
-            yield job
+        closed = [x for x in history.processes.values() if call.at < x.ended_at < history.ended_at]
+        causes = outages.all + outages.backlogs + outages.seed_absences
+        if not any(near(causes, x.gone_at, x.ended_at, RECONNECT_S) for x in closed):
+            yield call.at, f"only the disk had {call}"
 
 
-def _with_workers(call: Call, history: History, outages: Outages) -> LostJob:
-    """`publish`: "The receipt of a delayed job may name another node than the one that gets the
-    job." If a receipt names no worker, the job was due at those that the publisher had to know.
+def needless_repeat(history: History, outages: Outages) -> Violations:
+    """Enforces "A job runs twice only if a run was interrupted, or a node was killed or cut
+    off."
     """
-    members = [
-        each
-        for each in history.subscriptions()
-        if call.target in each.groups and each.left_at > call.at - SETTLE_S
-    ]
-    joined_at = {x.process: x.groups[call.target] for x in members if not x.opened.is_temporary}
-    temporary = [
-        each.process
-        for each in members
-        if each.opened.is_temporary and each.opened.at < call.ended_at + RECONNECT_S
-    ]
-    candidates = [worker for worker in (*joined_at, *temporary) if _is_found_next(worker, call)]
-    workers = call.chosen_workers
-    is_refused = any(outcome.startswith("refused") for outcome in call.outcomes.values())
-    if not (call.returned.has_members or is_refused):  # it may name a node for unknown patterns
-        candidates += workers
-        workers = [
-            x.process
-            for x in members
-            if x.process in workers
-            and x.left_at > call.at
-            and _join_is_known(x.process, x.groups[call.target], call, outages)
-        ]
-    if not workers:
-        joined = [worker for worker, at in joined_at.items() if at < call.at + RECONNECT_S]
-        candidates += [worker for worker in joined if worker.gone_at > call.at]
-        workers = [
-            worker
-            for worker in candidates
-            if worker in joined_at
-            and _join_is_known(worker, joined_at[worker], call, outages)
-            and not _may_be_replaced_unseen(worker, call, outages)
-        ]
-        candidates += temporary
-    workers = list(dict.fromkeys(workers))
-    alternatives = [worker for worker in dict.fromkeys(candidates) if worker not in workers]
-    return LostJob(call, workers, alternatives, members)
+    for run, repeat in _repeats(history):
+        is_excused = (
+            _was_interrupted(run)
+            or _was_unreported_at_kill(run, repeat, history, outages)
+            or _was_cut_off(run, repeat, outages)
+        )
+        if not is_excused:
+            yield repeat.at, _describe(run, repeat)
 
 
-def _add_moves(job: LostJob, outages: Outages) -> None:
-    """If a worker may have returned the job, add the possible times and targets of its moves."""
-    call, publisher = job.call, job.call.process
-    moved_by = call.ended_at
-    for _ in range(MOVES_MAX):
-        arrived_by = partial(outages.arrived_by, publisher, at=moved_by)
-        returned_by = [
-            outages.arrived_by(worker, publisher, min(arrived_by(worker), worker.last_record_at))
-            for worker in job.possible_workers
-            if _has_left(worker, arrived_by(worker), job)
-        ]
-        if not returned_by:
-            return
-        moved_by = max(moved_by, min(max(returned_by), publisher.ended_at))
-        job.sendings = [_sent(call, call.at, moved_by), _sent(call, moved_by, moved_by)]
-        if call.called.key is not None:
-            return
-        joined = [x.process for x in job.members if x.groups[call.target] < moved_by]
-        job.alternatives += [x for x in dict.fromkeys(joined) if x not in job.possible_workers]
-
-
-def _add_wait(job: LostJob, outages: Outages) -> None:
-    """Add the possible times and targets of a job that may have waited for a free worker."""
-    call = job.call
-    sent_by = _handed_over_by(job, outages)
-    steps = range(int((sent_by - call.at) / SENDING_STEP_S) + 1)
-    times = [*[call.at + step * SENDING_STEP_S for step in steps], sent_by]
-    job.sendings = [_sent(call, call.at, sent_by), *[_sent(call, at, at) for at in times]]
-    joined = [x.process for x in job.members if x.groups[call.target] < sent_by]
-    job.alternatives += [x for x in dict.fromkeys(joined) if x not in job.possible_workers]
-
-
-def _handed_over_by(job: LostJob, outages: Outages) -> float:
-    """detailed-guarantees.md: "`flush`, `drain`, `close` and a normal exit hand the waiting jobs
-    over".
-
-    A flush skips a hidden worker. That may return the job later, which then needs another flush.
+def unmarked_repeat(history: History, outages: Outages) -> Violations:
+    """Enforces, for a repeat: "It then has `job.redelivered`." Only a worker that was cut off may
+    begin the original after the repeat.
     """
-    call, publisher = job.call, job.call.process
-    workers = {member.process for member in job.members} - {publisher}
-    faults = [fault for worker in workers for fault in outages.between(publisher, worker)]
-    flushed_at = _next_flush_end(publisher, call.ended_at)
-    for _ in range(MOVES_MAX):
-        if overlapping := near(faults, call.at, flushed_at, RECONNECT_S):
-            returned_by = max(fault.at for fault in overlapping) + RECONNECT_S
-            flushed_at = max(flushed_at, _next_flush_end(publisher, returned_by))
-    return max(call.ended_at, min(flushed_at, publisher.ended_at))
+    for run, repeat in _repeats(history):
+        originals = [each for each in run.call.deliveries if not each.received.redelivered]
+        is_late_original = originals == [repeat] and _was_cut_off(run, repeat, outages)
+        if repeat in originals and not is_late_original:
+            yield repeat.at, _describe(run, repeat)
 
 
-def _next_flush_end(publisher: Process, after: float) -> float:
-    flushes = [x for x in publisher.calls.values() if x.operation == "flush" and x.succeeded]
-    return min((flush.ended_at for flush in flushes if flush.at > after), default=inf)
+# ---------------------------------------------------------------- repeats
 
 
-def _has_left(worker: Process, by: float, job: LostJob) -> bool:
-    """Whether the node has closed, or has had a temporary worker that unsubscribed."""
-    return worker.closing_at < by or _has_unsubscribed(worker, by, job)
+def _repeats(history: History) -> Iterator[tuple[Delivery, Delivery]]:
+    for call in history.calls("job"):
+        yield from pairwise(sorted(call.deliveries, key=lambda run: run.at))
 
 
-def _has_unsubscribed(worker: Process, by: float, job: LostJob) -> bool:
-    own = [each for each in job.members if each.process is worker]
-    return any(each.left_at < min(by, worker.gone_at) for each in own)
+def _describe(run: Delivery, repeat: Delivery) -> str:
+    after_s = repeat.at - run.at
+    return f"{repeat.subscription} ran, {after_s:.2f} s after {run.subscription}, {run.call}"
 
 
-def _sent(call: Call, at: float, ended_at: float) -> Call:
-    sent = copy(call)
-    sent.at, sent.ended_at = at, ended_at
-    return sent
+def _was_interrupted(run: Delivery) -> bool:
+    """A drain that times out stops the jobs that still run."""
+    drains = [x for x in run.subscription.process.calls.values() if x.operation == "drain"]
+    return run.finished_at == inf or any(x.error and x.at < run.finished_at for x in drains)
 
 
-# ---------------------------------------------------------------- losses that need no report
-
-
-def _was_passed_over(worker: Process, job: LostJob, outages: Outages) -> bool:
-    """Whether the worker had ended and was hidden before the call, while another was listed."""
-    downs = job.call.process.events("PeerDown", about=worker)
-    return (
-        worker in job.alternatives
-        and any(worker.ended_at < down.at < job.call.at for down in downs)
-        and any(_can_take(job, member, outages) for member in job.members)
+def _was_unreported_at_kill(
+    run: Delivery, repeat: Delivery, history: History, outages: Outages
+) -> bool:
+    """Whether a node was killed before all that had the job knew that it was finished."""
+    known_by = _settled_at(run.finished_at, _delays(outages), history)
+    return any(
+        run.call.at < outages.dead_at(process) and process.killed_at < min(known_by, repeat.at)
+        for process in history.processes.values()
     )
 
 
-def _was_unsent_at_kill(call: Call, worker: Process, outages: Outages) -> bool:
-    """guarantees.md: "A killed publisher loses its unsent messages"."""
-    return call.process.killed_at < outages.read_by(call.process, worker, call.ended_at)
-
-
-def _may_have_died_with(worker: Process, call: Call, outages: Outages) -> bool:
-    """guide/work-queues.md: "A worker that dies loses its current job and its queued jobs".
-
-    A worker that was dead before the call has acknowledged nothing, so that loss needs a report.
-    """
-    read_by = outages.read_by(call.process, worker, call.ended_at)
-    return call.at < outages.dead_at(worker) and worker.killed_at < read_by
-
-
-def _had_no_owner(call: Call, outages: Outages) -> bool:
-    """failures.md: a new node "drops the message, and logs `key_without_owner`" if all seeds
-    refuse connections.
-    """
-    return (
-        call.target == KEYS
-        and not call.outcomes
-        and bool(near(outages.seed_absences, call.at, call.ended_at, RECONNECT_S))
-        and bool(call.process.warnings("key_without_owner", call.at - REPEAT_S, call.ended_at + 1))
-    )
-
-
-def _had_no_reachable_worker(job: LostJob, outages: Outages) -> bool:
-    """A receipt without members is true if no worker could be reached for long."""
-    call = job.call
-    return not call.chosen_workers and all(_may_be_unknown(x, call, outages) for x in job.workers)
-
-
-def _may_be_replaced_unseen(worker: Process, call: Call, outages: Outages) -> bool:
-    """rare-failures.md: if "You replace a group's only worker just as a publisher starts", the job
-    is lost without a report. A publisher also has no worker to name once that has begun to leave.
-    """
-    publisher = call.process
-    if worker.closing_at > outages.read_by(publisher, worker, call.ended_at):
+def _was_cut_off(run: Delivery, repeat: Delivery, outages: Outages) -> bool:
+    """Jobs change hands only if a silence lasts for `resume_s`, or a node ends during it."""
+    call = run.call
+    silences = [fault for fault in outages.all if not is_short(fault)] + outages.backlogs
+    cuts = near(silences, call.at, repeat.at, RECONNECT_S)
+    if not cuts:
         return False
-    is_new = not publisher.has_discovered(worker, call.at - PROPAGATION_S)
-    has_left = worker.closing_at < call.ended_at + PROPAGATION_S
-    return is_new or has_left or _has_drained_in_fault(worker, call, outages)
+    ends_at = min(call.process.gone_at, run.subscription.process.gone_at)
+    lasted_s = min(repeat.at, max(x.at for x in cuts)) - min(x.since for x in cuts)
+    return ends_at < repeat.at or lasted_s > RESUME_S - RECONNECT_S
 
 
-# ---------------------------------------------------------------- losses that need a report
+# ---------------------------------------------------------------- losses
 
 
-def _has_cause(job: LostJob, outages: Outages) -> bool:
-    publisher = job.call.process
-    if job.call.target in POOLS:
-        if "refused: full queue" in job.call.outcomes.values():
-            return may_find_full_buffer(job.call)
-        lacked_worker = _has_waited_without_worker(job, outages)
-    else:
-        lacked_worker = _had_nowhere_to_move(job, outages)
-    return lacked_worker or any(
-        outages.outlasts_resume(publisher, worker, call.at)
-        or (worker is not publisher and outages.may_overflow(publisher, worker, call.at))
-        or _has_ended_first(worker, call, outages)
-        or _exited_while_disconnected(call, worker, outages)
-        or (not call.chosen_workers and _may_be_unknown(worker, call, outages))
-        for call, worker in job.ways
+def _lost_jobs(history: History, outages: Outages) -> Iterator[tuple[Call, bool]]:
+    """Yield each with whether it was reported. The oldest ones use up the reports' counts first."""
+    reports = LossReports(history)
+    for call in sorted(history.calls("job"), key=lambda call: call.at):
+        if _is_finished(call) or call.is_on_disk or not _was_accepted(call):
+            continue
+        if _was_unsent_at_kill(call, history, outages) or _lost_all_copies(call, history, outages):
+            continue
+        is_refused = any(outcome.startswith("refused") for outcome in call.outcomes.values())
+        yield call, is_refused or reports.claim(call, _possible_receivers(call, history))
+
+
+def _possible_receivers(call: Call, history: History) -> list[Process]:
+    workers = [each.process for each in history.subscriptions() if call.target in each.groups]
+    return call.addressees or [*dict.fromkeys(workers)]
+
+
+def _is_finished(call: Call) -> bool:
+    return any(run.finished_at < inf for run in call.deliveries)
+
+
+def _was_accepted(call: Call) -> bool:
+    if call.deliveries:
+        return True
+    return call.succeeded and (not call.wait_s or "delivered" in call.outcomes.values())
+
+
+def _was_unsent_at_kill(call: Call, history: History, outages: Outages) -> bool:
+    """Whether the publisher was killed before another node surely had the job. Any may keep it."""
+    publisher = call.process
+    if not publisher.was_killed or any(x is not publisher for x in call.receivers):
+        return False
+    if publisher.killed_at < call.ended_at + READ_S:
+        return True
+    if outages.is_calm(call.at, call.ended_at + READ_S, RECONNECT_S):
+        return False
+    return any(
+        publisher.killed_at < outages.read_by(publisher, other, call.ended_at)
+        for other in history.processes.values()
+        if other.is_service and other is not publisher
+        if other.started.at < call.at + PROPAGATION_S and other.gone_at > publisher.killed_at
     )
 
 
-def _has_waited_without_worker(job: LostJob, outages: Outages) -> bool:
-    """detailed-guarantees.md: a publisher reports its waiting jobs "as `Lost` if their group has
-    had no worker for `resume_s`", or has none when it closes.
-    """
-    publisher, served_at = job.call.process, job.call.at
-    reports = [*publisher.events("Lost"), *publisher.warnings("waited", job.call.at)]
-    reported_by = max((report.at for report in reports), default=inf) + SENDING_STEP_S
-    for at in [sent.ended_at for sent in job.sendings[1:] if sent.ended_at <= reported_by]:
-        if any(_is_reachable(member, job.call, at, outages) for member in job.members):
-            served_at = at
-        elif at - served_at > RESUME_S - RECONNECT_S or publisher.closing_at <= at:
-            return True
+def _lost_all_copies(call: Call, history: History, outages: Outages) -> bool:
+    """Whether an owner was killed, and the second copy had gone with another kill, or a cut."""
+    publisher = call.process
+    all_faults = _delays(outages) + outages.endings
+    for owner in history.processes.values():
+        killed_at = owner.killed_at
+        may_own = publisher.ended_at <= killed_at < _settled_at(call.at, all_faults, history)
+        if may_own and call.at < killed_at:
+            kills = [x for x in outages.endings if x.name == "kill" and x.process != owner.name]
+            if near(kills, killed_at, killed_at, _takeover_s(history)):
+                return True
+            cuts = [fault for fault in outages.all if not is_short(fault)]
+            if near(cuts, killed_at, killed_at, READ_S) and publisher is not owner:
+                return True
     return False
 
 
-def _is_reachable(member: Subscription, job: Call, at: float, outages: Outages) -> bool:
-    has_joined = member.groups[job.target] + PROPAGATION_S < at < member.left_at
-    return has_joined and outages.long_outage_around(job.process, member.process, at) is None
+def _takeover_s(history: History) -> float:
+    """Over a broker, a kill looks like a silence."""
+    return RECONNECT_S + (RESUME_S if history.run.has_broker else 0)
 
 
-def _had_nowhere_to_move(job: LostJob, outages: Outages) -> bool:
-    """detailed-guarantees.md: "If there is none, or the message was for one client or had a key, it
-    reports `Lost`". A worker that drains returns only a job that was sent after it had begun to.
+def _delays(outages: Outages) -> list[Fault]:
+    return outages.all + outages.stalls + outages.backlogs
+
+
+def _settled_at(at: float, faults: list[Fault], history: History) -> float:
+    """Return when the work that was open `at` is done, after those faults that follow in a row."""
+    until = at + READ_S
+    for fault in sorted(faults, key=lambda fault: fault.since):
+        after_s = _takeover_s(history) if fault.name == "kill" else RECONNECT_S
+        if fault.since <= until:
+            until = max(until, fault.at + after_s)
+    return until
+
+
+# ---------------------------------------------------------------- groups that are not known yet
+
+
+def _may_lack_group(call: Call) -> bool:
+    """A node remembers a group, so one receipt with a worker settles that for all later jobs."""
+    return not call.called.names_group and not any(
+        other.target == call.target and other.returned.has_members and other.chosen_workers
+        for other in call.process.calls.values()
+        if other is call or (other.ended_at < call.at and not other.called.names_group)
+    )
+
+
+def _workers(call: Call, history: History, outages: Outages) -> list[Process]:
+    """Return the nodes that had joined the group so early that the publisher could know it."""
+    return [
+        each.process
+        for each in history.subscriptions()
+        if each.groups.get(call.target, inf) < call.at
+        and _join_is_known(each.process, each.groups[call.target], call, outages)
+    ]
+
+
+def _had_nobody_to_reach(call: Call, history: History, outages: Outages) -> bool:
+    """A message that reaches nobody is dropped. A new node also drops one with a key if all seeds
+    refuse connections, and logs `key_without_owner`.
     """
-    call = job.call
-    may_be_returned = any(
-        _has_unsubscribed(worker, job.sendings[0].ended_at, job)
-        or _has_just_begun_to_drain(worker, call, outages)
-        for worker in job.possible_workers
-    )
-    if not may_be_returned:
+    if not _may_lack_group(call):
         return False
-    return call.called.key is not None or not any(_can_take(job, x, outages) for x in job.members)
-
-
-def _has_just_begun_to_drain(worker: Process, call: Call, outages: Outages) -> bool:
-    closing_at = worker.closing_at
-    return closing_at < call.ended_at and call.at < outages.read_by(
-        worker, call.process, closing_at
-    )
-
-
-def _can_take(job: LostJob, member: Subscription, outages: Outages) -> bool:
-    """Whether the publisher had to list this member, from the call until the job's last move."""
-    call, worker, moved_by = job.call, member.process, job.sendings[0].ended_at
-    publisher = call.process
-    faults = [fault for fault in outages.between(publisher, worker) if not is_short(fault)]
-    return (
-        not member.opened.is_temporary
-        and member.left_at > moved_by
-        and (worker is publisher or publisher.has_discovered(worker, call.at - PROPAGATION_S))
-        and _join_is_known(worker, member.groups[call.target], call, outages)
-        and not near(faults, call.at, moved_by, RECONNECT_S)
-    )
-
-
-def _has_ended_first(worker: Process, call: Call, outages: Outages) -> bool:
-    """failures.md: "The worker's node dies while the job is on its way"."""
-    was_killed = worker.killed_at < outages.read_by(call.process, worker, call.ended_at)
-    return was_killed or _has_drained_in_fault(worker, call, outages)
-
-
-def _has_drained_in_fault(worker: Process, call: Call, outages: Outages) -> bool:
-    """Whether the worker may have drained without waiting for the job.
-
-    rare-failures.md allows that if its node drains "while it has no connection to the publisher". A
-    short outage of either node is no such case. A backlog is one only if `drain` has raised, or in
-    a sharded scope if the publisher "has not routed the job yet".
-    """
-    publisher, closing_at = call.process, worker.closing_at
-    if closing_at > outages.read_by(publisher, worker, call.ended_at):
-        return False
-    faults = outages.between(publisher, worker) + outages.of_discovery(publisher, worker)
-    faults = [fault for fault in faults if not is_short(fault)]
-    since = min(call.at, closing_at)
-    if near(faults + outages.stalls, since, worker.last_record_at, RECONNECT_S):
+    warnings = call.process.warnings("key_without_owner", call.at - REPEAT_S, call.ended_at + 1)
+    lacks_seed = near(outages.seed_absences, call.at, call.ended_at, RECONNECT_S)
+    if call.target == KEYS and warnings and lacks_seed:
         return True
-    has_timed_out = any(x.operation == "drain" and x.error for x in worker.calls.values())
-    is_unrouted = is_sharded(call.target) and not call.returned.has_members
-    is_behind = outages.is_behind(since, worker.last_record_at, publisher, worker)
-    return is_behind and (has_timed_out or is_unrouted)
+    workers = _workers(call, history, outages)
+    is_unheld = not call.chosen_workers
+    return all(is_unheld and _may_be_unknown(worker, call, outages) for worker in workers)
+
+
+def _has_waited_for_group(call: Call, history: History, outages: Outages) -> bool:
+    publisher = call.process
+    workers = _workers(call, history, outages)
+    return _may_lack_group(call) and (
+        not workers
+        or any(
+            _may_be_unknown(worker, call, outages)
+            or outages.may_overflow(publisher, worker, call.at)
+            or _exited_while_disconnected(call, worker, outages)
+            for worker in workers
+        )
+    )
 
 
 def _exited_while_disconnected(call: Call, worker: Process, outages: Outages) -> bool:
@@ -411,15 +269,6 @@ def _exited_while_disconnected(call: Call, worker: Process, outages: Outages) ->
     if near(outages.stalls, *period, 0) or outages.is_behind(*period, publisher, worker):
         return True
     return outages.long_outage_around(publisher, worker, call.at) is not None
-
-
-# ---------------------------------------------------------------- what the publisher knew
-
-
-def _is_found_next(worker: Process, call: Call) -> bool:
-    """`publish`: a new publisher spreads its first jobs "over the workers that it discovers"."""
-    is_known = partial(call.process.has_discovered, worker)
-    return not is_known(call.at) and is_known(call.at + PROPAGATION_S)
 
 
 def _join_is_known(worker: Process, joined_at: float, call: Call, outages: Outages) -> bool:
@@ -440,4 +289,4 @@ def _may_be_unknown(worker: Process, call: Call, outages: Outages) -> bool:
     )
 
 
-RULES: Final = (silent_job_loss, needless_job_loss)
+RULES: Final = (silent_job_loss, needless_job_loss, stranded_job, needless_repeat, unmarked_repeat)

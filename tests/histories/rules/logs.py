@@ -71,7 +71,7 @@ def _may_lack_owner(publisher: Process, at: float, history: History, outages: Ou
 
 
 def _is_about_closing_receiver(log: records.Logged, history: History) -> bool:
-    """A keyed job or a `send` may reach a service that has just closed, and then cannot move."""
+    """A `send` may reach a service that has just closed, and then cannot move."""
     return "their receiver had closed or left" in log.text and any(
         process.is_service and log.at - REPEAT_S < process.closing_at < log.at
         for process in history.processes.values()

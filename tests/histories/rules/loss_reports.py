@@ -8,15 +8,9 @@ from typing import Final
 
 from tests.histories.history import Call, History, Process
 
-COUNT_FOR_PEER: Final = re.compile(
-    r"(\d+) (?:(?:job\(s\) or direct )?message\(s\) for|for|by) ([^\s,;]+)"
-)
+COUNT_FOR_PEER: Final = re.compile(r"(\d+) (?:(?:direct )?message\(s\) for|for|by) ([^\s,;]+)")
 """A number of messages and their receiver, in a warning or a `DrainError`."""
-COUNTS_FOR_ANY_PEER: Final = (
-    re.compile(r"cluster missed (\d+) message"),
-    re.compile(r"(\d+) message\(s\) for channel \S+ are lost"),
-    re.compile(r"dropped (\d+) job\(s\) for channel \S+ that waited"),
-)
+COUNTS_FOR_ANY_PEER: Final = (re.compile(r"cluster missed (\d+) message"),)
 
 
 @dataclass(eq=False)
@@ -31,7 +25,7 @@ class Report:
 def _claim_one_of(reports: list[Report], tried: set[Report]) -> bool:
     """Use a report that has room, or make room by moving an earlier claim to another report.
 
-    A job that has moved may be in a report about any worker, so this is a bipartite matching.
+    A job for an unknown group may be in a report about any node, so this is a bipartite matching.
     """
     for report in reports:
         if len(report.claims) < report.count:

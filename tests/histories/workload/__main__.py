@@ -7,6 +7,7 @@ import os
 import sys
 
 from tests.histories.workload.actor import Actor
+from tests.histories.workload.recovery import recover_jobs
 from tests.histories.workload.script import run_script
 from tests.histories.workload.service import Service
 from tests.histories.workload.styles import AsyncioStyle, BlockingStyle
@@ -22,6 +23,8 @@ async def obey(actor):
                 result = None
             case "run_script":
                 result = await run_script(actor, command["node_ids"])
+            case "recover_jobs":
+                result = await recover_jobs(actor)
             case "send_work":
                 result = await service.send_work(command["to"], command["lasting_s"])
             case name:

@@ -40,7 +40,7 @@ class Actor:
         self._scopes = {}
         self._capture_logs(Path(directory, f"{process}.log"))
         options = {**node_options, "name": process, "config": Config(**settings.CONFIG)}
-        self.node = style.node_class(**options)
+        self.node = style.node_class(**options, state_dir=Path(directory, "state"))
 
     def rng(self, purpose):
         """Return a generator for one activity, whose choices the other threads do not change."""
@@ -86,7 +86,7 @@ class Actor:
     def _begin_closing(self):
         self.is_working, self.is_closing = False, True
         counters = self.node.stats().counters
-        self.record(records.Closing(counters["pipe_writes"], counters["jobs_returned_busy"]))
+        self.record(records.Closing(counters["pipe_writes"], counters["jobs_adopted"]))
 
     def spawn(self, coroutine):
         """Run a coroutine concurrently. An unexpected exception is recorded as an error."""

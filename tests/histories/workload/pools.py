@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final
 
 from tests.histories import records
-from tests.histories.settings import POOLS, STEADY_HOSTS
+from tests.histories.settings import GROUP, POOLS, STEADY_HOSTS
 from tests.histories.workload.receiving import describe_message
 from tests.histories.workload.sending import padding
 
@@ -20,6 +20,8 @@ JOB_LENGTHS_S: Final = (0, 0.01, 0.05, 0.1, 0.25)
 HURRY_ABOVE: Final = 3
 """With a longer queue, a job takes no time. So a worker lags by less than the judge's `READ_S`."""
 JOBS_PER_BURST: Final = 16
+FAILING_SHARE: Final = 0.02
+"""Of the first runs. No repeat fails, since the next one would wait for 30 s."""
 
 
 async def send_jobs_and_news(sender, channel, rng):
@@ -76,7 +78,7 @@ async def _join(actor, receiver, stack, channel, prefetch):
     )
     if is_temporary:  # the judge needs the earliest time of this join, and the latest of the other
         actor.record(records.JoinedGroup(number, channel))
-    await actor.style.result(worker.client.join(channel, queue="workers"))
+    await actor.style.result(worker.client.join(channel, queue=GROUP))
     if not is_temporary:
         actor.record(records.JoinedGroup(number, channel))
     return number
@@ -88,9 +90,19 @@ async def _read(actor, receiver, number, worker):
     async for message in actor.style.iterate(worker):
         received = describe_message(number, message)
         received.queued = queued
+        received.takes_time = message.channel in POOLS and not message.wants_reply
         actor.record(received)
         if message.wants_reply:
             actor.spawn(receiver.answer(message))
-        elif message.channel in POOLS and actor.is_working and worker.client.pending <= HURRY_ABOVE:
-            await actor.style.sleep(rng.choice(JOB_LENGTHS_S))
+        elif received.takes_time:
+            await _run_job(actor, number, worker, message, rng)
         queued = worker.client.pending
+
+
+async def _run_job(actor, number, worker, job, rng):
+    if actor.is_working and worker.client.pending <= HURRY_ABOVE:
+        await actor.style.sleep(rng.choice(JOB_LENGTHS_S))
+    if actor.is_working and not job.redelivered and rng.random() < FAILING_SHARE:
+        job.nack()
+    else:
+        actor.record(records.Finished(number))

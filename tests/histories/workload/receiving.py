@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from tests.histories import records, settings
-from tests.histories.settings import ALL, JOBS, KEYS, NEWS, RPC
+from tests.histories.settings import ALL, GROUP, JOBS, KEYS, NEWS, RPC
 from tests.histories.workload import tokens
 from tests.histories.workload.sending import padding
 
@@ -19,7 +19,8 @@ RELAY_SHARE: Final = 0.08
 
 def describe_message(subscription, message):
     origin, call, _sent_at, size_bytes, pad = message.data
-    return records.Received(subscription, origin, call, pad == b"x" * size_bytes)
+    is_intact = pad == b"x" * size_bytes
+    return records.Received(subscription, origin, call, is_intact, redelivered=message.redelivered)
 
 
 class Receiver:
@@ -39,7 +40,7 @@ class Receiver:
             member = {"id": actor.name if NEWS in channels else f"{actor.name}.inbox"}
             number, inbox = await self.subscribe(self.open, channels, meta=actor.host, **member)
             for channel in groups:
-                await actor.style.result(inbox.client.join(channel, queue="workers"))
+                await actor.style.result(inbox.client.join(channel, queue=GROUP))
                 actor.record(records.JoinedGroup(number, channel))
 
     async def open_slow_reader(self):

@@ -14,6 +14,8 @@ LONG_SHARE: Final = 0.008
 LONG_BYTES: Final = (70_000, 300_000, 1_200_000)
 FLOOD_MESSAGE_BYTES: Final = 50_000
 KEY_COUNT: Final = 20
+NAMED_SHARE: Final = 0.3
+"""Of the jobs: those that name their queue group."""
 WORK_INTERVAL_S: Final = 0.1
 UNCONFIRMED_LIMIT_S: Final = 10.0
 """`publish` waits this long for the members of a key, unless a send buffer is full."""
@@ -28,6 +30,7 @@ class Sender:
     def __init__(self, actor):
         self._actor = actor
         self._rng = actor.rng("sender")
+        self._naming_rng = actor.rng("named jobs")
         self._members = {}
         """The last inbox that was seen on each host, even if it is hidden or dead now."""
 
@@ -103,6 +106,8 @@ class Sender:
         scope = actor.scope_of(target) if is_channel else actor.node
         method = {"request": scope.request, "send": scope.send}.get(operation, scope.publish)
         options["timeout" if operation == "request" else "confirm"] = wait_s
+        if operation == "job" and self._naming_rng.random() < NAMED_SHARE:
+            options["queue"] = settings.GROUP
         await actor.call(
             operation,
             wait_s or UNCONFIRMED_LIMIT_S,
@@ -115,4 +120,5 @@ class Sender:
             size_bytes=len(pad),
             token=token,
             key=options.get("key"),
+            names_group="queue" in options,
         )

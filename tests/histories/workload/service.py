@@ -75,8 +75,9 @@ class Service:
         self._actor.is_working = False
 
     async def catch_up(self):
-        """Return whether the peers have acknowledged all earlier messages in time."""
-        return await self._actor.flush(timeout_s=CATCH_UP_STEP_S)
+        """Return whether the peers have acknowledged all earlier messages, and no job waits."""
+        is_flushed = await self._actor.flush(timeout_s=CATCH_UP_STEP_S)
+        return is_flushed and not self._actor.node.stats().counters["jobs_waiting"]
 
     async def report(self):
         return await membership.record_final_view(self._actor, self._election)

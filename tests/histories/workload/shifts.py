@@ -1,7 +1,7 @@
 """Temporary workers, which unsubscribe without a drain while jobs are on their way to them.
 
-Only a node without another worker of the group returns a job. So the services of `STEADY_HOSTS`
-stay in these groups, and each other service has at most one temporary worker in each.
+The services of `STEADY_HOSTS` stay in these groups, and each other service has at most one
+temporary worker in each.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final
 
 from crdtpubsub import ClosedError, Exit
 from tests.histories import records
-from tests.histories.settings import SHIFTS, STEADY_HOSTS
+from tests.histories.settings import GROUP, SHIFTS, STEADY_HOSTS
 from tests.histories.workload.receiving import describe_message
 
 FIRST_SHIFT_S: Final = 3.0
@@ -57,7 +57,7 @@ async def _work(actor, channel, jobs, leaves_first):
     )
     actor.record(records.Subscribed(number, time.monotonic(), [], is_temporary=True))
     actor.record(records.JoinedGroup(number, channel))
-    await actor.style.result(client.join(channel, queue="workers"))
+    await actor.style.result(client.join(channel, queue=GROUP))
     async for item in actor.style.iterate(client):
         if isinstance(item, Exit):
             continue
