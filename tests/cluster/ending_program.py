@@ -1,4 +1,4 @@
-"""A publisher or a worker of any release: see `tests.cluster.endings`.
+"""A publisher or a worker: see `tests.cluster.endings`.
 
 It calls the function that each line of stdin names. It never closes its node unless it is asked to,
 so at the end of stdin it exits as a plain script does.
@@ -13,7 +13,6 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from importlib import import_module
 from itertools import count
 
 import crdtpubsub
@@ -31,6 +30,7 @@ class Program:
         self.pool = ThreadPoolExecutor()
         self.numbers = count()
         self.accepted, self.read, self.losses = [], [], []
+        self.redelivered = []
         self.stops_sending, self.has_read_enough = threading.Event(), threading.Event()
 
     def start(self, log_path, is_sharded, options):
@@ -71,6 +71,18 @@ class Program:
         self.stops_sending.clear()
         self.sending = self.pool.submit(self._keep_sending, kind, members[worker])
 
+    def send(self, kind, count):
+        """Return the numbers, once another node has them."""
+        with self.scope.watch(CHANNEL) as changes:
+            next(x for x in changes if self.scope.members(CHANNEL))
+        for number in range(count):
+            self._send(kind, None, number)
+        self.node.flush(timeout=WAIT_S)
+        return [*range(count)]
+
+    def drain(self):
+        self.node.drain()
+
     def _keep_sending(self, kind, member):
         while not self.stops_sending.wait(0.001):
             for _ in range(BURST):
@@ -103,26 +115,32 @@ class Program:
 
     def subscribe(self, reads, prefetch):
         self.prefetch = prefetch
-        options = {} if prefetch is None else {"prefetch": prefetch}  # since 0.9.0
-        self.notes = self.node.subscribe("notes")
         self.jobs = self.scope.subscribe(
-            CHANNEL, id=self.name, queue="workers", max_pending=1_000_000, **options
+            CHANNEL, id=self.name, queue="workers", max_pending=1_000_000, prefetch=prefetch
         )
         if reads:
-            self.reading = threading.Thread(target=self._read_all, daemon=True)
-            self.reading.start()
+            self.start_reading()
+
+    def start_reading(self):
+        self.reading = threading.Thread(target=self._read_all, daemon=True)
+        self.reading.start()
 
     def _read_all(self):
         for job in self.jobs:
             if isinstance(job, Message):
-                self.read.append(job.data)
+                self._note_read(job)
             if len(self.read) == READ_BEFORE_ENDING:
                 self.has_read_enough.set()
 
+    def _note_read(self, job):
+        if job.redelivered:
+            self.redelivered.append(job.data)
+        self.read.append(job.data)
+
     def end(self, ending):
         """End in the midst of the messages."""
-        if ending == "block":
-            self._leave_block()
+        if ending in ("block", "raise"):
+            self._leave_block(raises=ending == "raise")
             return
         self.wait_for_messages()
         {
@@ -136,22 +154,18 @@ class Program:
     def wait_for_messages(self):
         assert self.has_read_enough.wait(WAIT_S)
 
-    def close_after_a_note(self):
-        """The close lasts until the other worker has acknowledged the note.
+    def _leave_block(self, raises):
+        with suppress(RuntimeError), self.jobs:
+            self.stop_in_a_job()
+            if raises:
+                raise RuntimeError
 
-        The publisher gets no early goodbye, as when the closing node still needs its peers.
-        Otherwise its jobs would have to arrive within a millisecond.
-        """
-        self.node.publish("notes", None)
-        flush = import_module("crdtpubsub._runtime.operations.flush")
-        flush.FinalFlush.peers_ready_for_goodbye = lambda _: ()
-        self.node.close()
-
-    def _leave_block(self):
-        with self.jobs as jobs:
-            self.read += [jobs.get(timeout=WAIT_S).data for _ in range(READ_BEFORE_ENDING)]
-            while self.prefetch != 0 and not jobs.client.pending:
-                time.sleep(0.001)
+    def stop_in_a_job(self):
+        """Return when one job runs, and others are unread."""
+        for _ in range(READ_BEFORE_ENDING):
+            self._note_read(self.jobs.get(timeout=WAIT_S))
+        while self.prefetch != 0 and not self.jobs.client.pending:
+            time.sleep(0.001)
 
     def forget_subscription(self):
         del self.jobs
@@ -160,7 +174,7 @@ class Program:
     def finish_reading(self):
         self.jobs.close()
         self.reading.join()
-        return self.read
+        return self.numbers_read()
 
     def close_and_exit(self):
         self.end("close")
@@ -168,7 +182,8 @@ class Program:
         sys.exit()
 
     def numbers_read(self):
-        return self.read
+        """Return all, and those that had `redelivered`."""
+        return self.read, self.redelivered
 
 
 if __name__ == "__main__":

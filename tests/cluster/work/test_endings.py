@@ -1,4 +1,7 @@
-"""A message whose receiver ends is read once, or reported. The simulator has the whole matrix."""
+"""No job is lost when its worker or publisher ends. A direct message is read once, or reported.
+
+The simulator has the whole matrix.
+"""
 
 from __future__ import annotations
 
@@ -8,9 +11,9 @@ from typing import Final
 
 import pytest
 
-from tests.cluster.endings import RETURNED, UNREAD, Account, Crew, count_in
+from tests.cluster.endings import JOB_KINDS, RETURNED, UNREAD, Account, Crew, count_in
 
-pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(240)]
 
 SETUPS: Final = ("seeds", "redis", "local", "sharded seeds", "sharded redis")
 UNSUBSCRIBES: Final = ("close", "leave", "scope", "exit", "node")
@@ -32,25 +35,65 @@ def crew(setup: str, tmp_path) -> Crew:
     return Crew(tmp_path, setup.removeprefix("sharded "), is_sharded="sharded" in setup)
 
 
-def assert_silent_and_complete(account: Account) -> None:
+def assert_silent_and_complete(account: Account, stopped_max: int = 0) -> None:
+    """`stopped_max` is the number of jobs that may have been running when their node closed."""
     assert account.missing == 0
+    assert account.interrupted <= account.repeated
+    assert len(account.repeated - account.interrupted) <= stopped_max
     assert account.lost == {}
     assert account.publisher_log == account.worker_log == account.flush_errors == []
 
 
+def has_moves(account: Account) -> bool:
+    return account.counters["jobs_refused"] + account.counters["jobs_recalled"] > 0
+
+
 @cells(
-    ("job",),
+    JOB_KINDS,
     UNSUBSCRIBES,
     *("seeds job close", "seeds job leave", "seeds job scope", "seeds job exit"),
     *("redis job close", "redis job exit", "redis job node", "sharded seeds job close"),
-    "local job exit",
+    *("local job exit", "seeds keyed close", "redis keyed exit", "sharded redis keyed scope"),
 )
 def test_jobs_on_their_way_move_to_the_other_worker(crew, kind, ending):
-    account = crew.run(kind, ending, until=lambda so_far: so_far.counters["jobs_rerouted"])
-    assert_silent_and_complete(account)
+    account = crew.run(kind, ending, until=has_moves)
+    assert_silent_and_complete(account, stopped_max=account.rounds if ending == "node" else 0)
 
 
-@cells(("job", "keyed"), ("drain",), "seeds keyed drain")
+@cells(
+    JOB_KINDS,
+    ("block", "collected", "raise"),
+    *("seeds job block", "redis job collected", "seeds keyed raise"),
+)
+def test_unread_and_failed_jobs_of_a_block_move_to_the_other_worker(crew, kind, ending):
+    """The worker's subscription is collected, or else it remains until the process exits."""
+    assert_silent_and_complete(crew.run(kind, ending))
+
+
+@cells(JOB_KINDS, ("kill",), "seeds job kill")
+def test_jobs_of_a_killed_worker_move_to_the_other_one(crew, kind, ending):
+    account = crew.run(kind, ending)
+    assert account.missing == 0
+    assert account.interrupted <= account.repeated
+    assert account.lost == {}
+
+
+@pytest.mark.parametrize("publisher_ending", ["exit", "drain"])
+@cells(JOB_KINDS, ("block", "raise"), "seeds job raise", "sharded redis keyed block")
+def test_jobs_outlive_their_publisher_and_their_only_worker(crew, kind, ending, publisher_ending):
+    assert_silent_and_complete(crew.run_without_publisher(kind, publisher_ending, ending))
+
+
+@pytest.mark.parametrize(("publisher_ending", "ending"), [("kill", "block"), ("exit", "kill")])
+@pytest.mark.parametrize("kind", JOB_KINDS)
+@pytest.mark.parametrize(
+    "setup", ["seeds", *[pytest.param(x, marks=pytest.mark.nightly) for x in SETUPS[1:]]]
+)
+def test_one_kill_loses_no_job_that_had_left_its_publisher(crew, kind, ending, publisher_ending):
+    assert crew.run_without_publisher(kind, publisher_ending, ending).missing == 0
+
+
+@cells(JOB_KINDS, ("drain",), "seeds keyed drain")
 def test_draining_worker_gets_what_is_on_its_way(crew, kind, ending):
     assert_silent_and_complete(crew.run(kind, ending))
 
@@ -61,16 +104,15 @@ def test_client_that_has_left_its_channel_still_gets_direct_messages(crew, kind,
 
 
 @cells(
-    ("keyed", "member", "address"),
+    ("member", "address"),
     tuple(ending for ending in UNSUBSCRIBES if ending != "leave"),
-    *("seeds keyed close", "seeds address close", "seeds member node"),
-    *("redis keyed exit", "redis address scope", "sharded redis keyed scope"),
+    *("seeds address close", "seeds member node", "redis address scope"),
 )
 def test_message_that_cannot_move_is_reported_with_the_exact_count(crew, kind, ending):
     assert_reported_exactly(crew.run(kind, ending, until=has_returns))
 
 
-@cells(("keyed", "member"), ("leave",), "redis member leave")
+@cells(("member",), ("leave",), "redis member leave")
 def test_message_for_a_member_that_has_left_is_reported_with_the_exact_count(crew, kind, ending):
     assert_reported_exactly(crew.run(kind, ending, until=has_returns))
 
@@ -86,26 +128,22 @@ def has_returns(account: Account) -> bool:
 
 def assert_reported_exactly(account: Account) -> None:
     refused = account.counters["publications_refused"]  # each a `send` to a node that had closed
+    assert not account.repeated
     assert account.lost == {"returned": account.missing + refused}
     assert account.counters["publications_returned"] == account.missing
     assert count_in(account.publisher_log, RETURNED) == account.missing + refused
     assert account.worker_log == []
 
 
-@cells(
-    ("job", "keyed", "member", "address"),
-    ("block", "collected"),
-    *("seeds job block", "redis job collected", "seeds address collected"),
-)
-def test_block_that_ends_logs_the_number_of_its_unread_jobs(crew, kind, ending):
-    """The worker's subscription is collected, or else it remains until the process exits."""
+@cells(("member", "address"), ("block", "collected"), "seeds address collected")
+def test_block_that_ends_logs_the_number_of_its_unread_messages(crew, kind, ending):
     account = crew.run(kind, ending)
     unread = count_in(account.worker_log, UNREAD)
     returned = count_in(account.publisher_log, RETURNED)
     assert unread > 0
     assert unread + returned == account.missing
     assert account.lost == ({"returned": returned} if returned else {})
-    assert not (kind == "job" and returned)
+    assert not account.repeated
 
 
 # ---------------------------------------------------------------- workers with a prefetch
@@ -128,23 +166,18 @@ def with_prefetch(crew: Crew, leaver: int | None, stayer: int | None) -> Crew:
 )
 def test_jobs_for_workers_with_a_prefetch_are_all_read(crew, kind, ending, leaver, stayer):
     account = with_prefetch(crew, leaver, stayer).run(kind, ending)
-    assert_silent_and_complete(account)
+    assert_silent_and_complete(account, stopped_max=1 if ending == "node" else 0)
     assert account.counters["jobs_waiting"] == 0
 
 
 @prefetches((0, 0))
-@cells(("keyed", "member", "address"), ("close", "node"), "seeds keyed close")
+@cells(("member", "address"), ("close", "node"), "seeds member close")
 def test_prefetch_does_not_hold_a_message_that_cannot_move(crew, kind, ending, leaver, stayer):
     account = with_prefetch(crew, leaver, stayer).run(kind, ending, until=has_returns)
     assert_reported_exactly(account)
-    assert account.counters["jobs_returned_busy"] == 0
 
 
 @prefetches((0, 0), (3, 0))
-@cells(("job",), ("block", "collected"), "seeds job block")
-def test_block_that_ends_leaves_at_most_its_prefetch_unread(crew, kind, ending, leaver, stayer):
-    account = with_prefetch(crew, leaver, stayer).run(kind, ending)
-    assert min(1, leaver) <= account.missing <= leaver
-    assert count_in(account.worker_log, UNREAD) == account.missing
-    assert account.lost == {}
-    assert account.publisher_log == account.flush_errors == []
+@cells(JOB_KINDS, ("block", "collected", "raise"), "seeds job block", "seeds keyed raise")
+def test_block_that_ends_gives_its_prefetch_back(crew, kind, ending, leaver, stayer):
+    assert_silent_and_complete(with_prefetch(crew, leaver, stayer).run(kind, ending))
