@@ -170,3 +170,14 @@ async def test_invalid_name_of_a_group_is_rejected(kind: str, queue: object) -> 
             publisher.publish_nowait("jobs", "rejected", queue=queue)
         assert await take(jobs) == fresh("a")
         await nothing_else(publisher, jobs)
+
+
+@pytest.mark.parametrize("kind", ["scope", "sharded"])
+@async_test
+async def test_waiting_jobs_outlive_the_scope_of_their_publisher(kind: str) -> None:
+    async with scopes(kind, 2) as (publisher, home):
+        jobs = await worker(home, prefetch=0)
+        await publish(publisher, *"abc", queue="workers")
+        await publisher.close()
+        assert await take(jobs, 3) == fresh(*"abc")
+        await node_of(publisher).flush(timeout=WAIT_S)
