@@ -359,17 +359,6 @@ def test_job_that_was_started_must_also_be_finished(is_finished, expected):
     assert broken_job_rules(builder) == expected
 
 
-@pytest.mark.parametrize(("is_cut_off", "expected"), [(True, set()), (False, {"stranded_job"})])
-def test_job_stays_on_the_disk_only_if_its_owner_closed_in_an_outage(is_cut_off, expected):
-    builder = Builder()
-    number = builder.send("h1", JOBS, 30, to=["h2"], lost_at=["h2"])
-    if is_cut_off:
-        builder.add(DRIVER, records.Fault("broker_pause", 29, at=40))
-    builder.drain("h1", 31)
-    builder.add("recovery", records.Recovered("h1", number))
-    assert set(judge(builder.build(), ["stranded_job", *SILENT, *NEEDLESS]).violations) == expected
-
-
 REPEAT_CAUSES = {
     "none": (lambda builder: None, False),
     "kill of the worker": (lambda builder: builder.kill("h2", 30.5), True),

@@ -43,16 +43,12 @@ def needless_job_loss(history: History, outages: Outages) -> Violations:
 
 
 def stranded_job(history: History, outages: Outages) -> Violations:
-    """Enforces "A closing node saves the jobs that no running node can take". At the end of a run,
-    each group has had a worker for long. So only a node that closed in an outage has left jobs.
+    """Enforces "A closing node saves the jobs that no running node can take". The nodes of a run
+    share one state directory, and at its end each group has had a worker for long.
     """
     for call in history.calls("job"):
-        if not call.is_on_disk or _is_finished(call):
-            continue
-        closed = [x for x in history.processes.values() if call.at < x.ended_at < history.ended_at]
-        causes = outages.all + outages.backlogs + outages.seed_absences
-        if not any(near(causes, x.gone_at, x.ended_at, RECONNECT_S) for x in closed):
-            yield call.at, f"only the disk had {call}"
+        if call.is_on_disk:
+            yield call.at, f"the disk still had {call}"
 
 
 def needless_repeat(history: History, outages: Outages) -> Violations:
@@ -162,7 +158,7 @@ def _was_unsent_at_kill(call: Call, history: History, outages: Outages) -> bool:
     if outages.is_calm(call.at, call.ended_at + READ_S, RECONNECT_S):
         return False
     return any(
-        publisher.killed_at < outages.read_by(publisher, other, call.ended_at)
+        publisher.killed_at < outages.arrived_by(publisher, other, call.ended_at) + READ_S
         for other in history.processes.values()
         if other.is_service and other is not publisher
         if other.started.at < call.at + PROPAGATION_S and other.gone_at > publisher.killed_at
