@@ -23,7 +23,16 @@ from tests.histories import records
 from tests.histories.arenas import create_arena
 from tests.histories.local import LocalCluster
 from tests.histories.plan import FAILOVERS, RESTART_MIN_S, Plan
-from tests.histories.settings import BROKERS, HOSTS, SCRIPTS, SETTLE_S, THROTTLED_CORES, UPLINK
+from tests.histories.settings import (
+    BROKERS,
+    HOSTS,
+    RECONNECT_S,
+    RESUME_S,
+    SCRIPTS,
+    SETTLE_S,
+    THROTTLED_CORES,
+    UPLINK,
+)
 
 PATIENCE_S: Final = 60.0
 """For the answer to a command, which may have to outlast a pause."""
@@ -118,6 +127,8 @@ class _Driver:
             await until(self._views_agree, timeout=AGREEMENT_S, poll_s=1)
         await self._ask_all("report")
         self._record(records.RunEnded())
+        # The jobs of a node that has ended without a goodbye move only after `resume_s`.
+        await asyncio.sleep(RESUME_S + 2 * RECONNECT_S - SETTLE_S)
         await asyncio.gather(*[self._finish(host, "drain") for host in HOSTS])
         await self._recover_jobs((*self._plan.seed_hosts, *HOSTS)[0])
 

@@ -87,7 +87,7 @@ class OtherLoad(Record):
 
 @dataclass
 class RunEnded(Record):
-    """The services have recorded their final views, and will now drain."""
+    """The services have recorded their final views, and will drain after the last jobs."""
 
 
 # ---------------------------------------------------------------- the life of a process
