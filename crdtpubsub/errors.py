@@ -200,7 +200,7 @@ class DrainError(CrdtPubSubError, RuntimeError):
     """Peers had not acknowledged all messages when `drain` or `flush` ended.
 
     Raised by `Node.drain` and `Node.flush` after the timeout, if the connection to a peer broke
-    while messages were in flight, or if a peer returned a job that no other worker could take.
+    while messages were in flight, or if a peer returned a message whose receiver had closed.
     After `drain` the node is closed; after `flush` it keeps running.
 
     The messages that `publications` counts may or may not have arrived; all others were
@@ -208,7 +208,7 @@ class DrainError(CrdtPubSubError, RuntimeError):
 
     Attributes:
         publications: node id of a peer -> (its name, the number of messages that it has not
-            acknowledged). Jobs that wait without any worker are listed under the caller's node.
+            acknowledged).
     """
 
     def __init__(
@@ -368,7 +368,8 @@ class PayloadTooLargeError(CrdtPubSubError, ValueError):
 class QueueFullError(CrdtPubSubError, RuntimeError):
     """A queue on this node is at its limit, and the call does not wait for space.
 
-    Raised by `publish_nowait` if no node accepted the message; by `publish` and `send` with
+    Raised by `publish` and `publish_nowait` at `Config.jobs_bytes_max`, by the former after a wait;
+    by `publish_nowait` if no node accepted the message; by `publish` and `send` with
     `confirm=`, `request`, and `join` of a remote client if all receivers are stalled and their send
     buffers are full; by `reply` if unsent replies pile up; by `token` after too many unconfirmed
     changes; by a stream's writer at `max_bytes`; and by `add_channel` at the limits of lasting

@@ -292,7 +292,7 @@ class Client:
             ConfigError: `handler` is not a function, or is a coroutine function.
             ForkedError: the client was created before `os.fork`, in the parent of this process.
             Exception: an error from `handler`, which is then not called again. Other clients are
-                not affected.
+                not affected. The jobs of that batch have failed, and are repeated.
 
         A cancelled `handle` loses nothing: items that `handler` did not get can still be read.
         """
@@ -348,8 +348,11 @@ class Client:
         forked child: the client belongs to the parent. If an exception ends the block, unread
         requests go to other members.
 
-        Messages in the queue can still be read; after them `get` raises `ClosedError`. If the
-        client leaves thousands of channels, other tasks run in between.
+        The job that was read last is finished, or repeated if an exception is being handled.
+
+        Messages in the queue can still be read, and jobs until they move to another worker; after
+        them `get` raises `ClosedError`. If the client leaves thousands of channels, other tasks run
+        in between.
         """
         if self._mailbox.desk is not None:  # an exception is being handled in a `finally` too
             self._mailbox.desk.on_close(sys.exception(), of_node=False)
@@ -559,6 +562,8 @@ class Subscription:
     async def get(self, *, timeout: float | None = None) -> Message:
         """Return the next message. Exits are added to `exits`.
 
+        The call finishes the jobs that earlier calls have returned, unless `auto_ack` is off.
+
         Args:
             timeout: seconds to wait; None waits forever.
 
@@ -637,7 +642,7 @@ class Subscription:
             ForkedError: the subscription was created before `os.fork`, in the parent of this
                 process.
             Exception: an error from `handler`, which is then not called again. Other subscriptions
-                are not affected.
+                are not affected. The jobs of that batch have failed, and are repeated.
 
         A cancelled `handle` loses nothing: messages that `handler` did not get can still be read.
         """
@@ -707,7 +712,8 @@ class Subscription:
     async def close(self) -> None:
         """Leave all channels, and receive no more messages. Idempotent.
 
-        Messages in the queue can still be read.
+        The job that was read last is finished, or repeated if an exception is being handled.
+        Messages in the queue can still be read, and jobs until they move to another worker.
         """
         await self.client.close()
 

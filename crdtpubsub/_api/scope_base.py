@@ -147,7 +147,7 @@ class ScopeBase:
         clients gets one `Exit`. Clients that join on other nodes at the same time stay members.
         `channel` is matched literally, and pattern subscriptions are not affected.
 
-        Jobs that wait on this node for a free worker of the channel are handed over first.
+        Jobs that wait on this node for the channel's workers are sent first, beyond any `prefetch`.
 
         Each client gets the messages that this node has published before the call, then the `Exit`,
         and no later ones. The call returns once the clients' nodes have applied the removal, so a
@@ -200,9 +200,8 @@ class ScopeBase:
             meta: metadata that all nodes can read as `Member.meta`, up to 4 KiB packed: None, bool,
                 int, float, str, bytes, and lists and dicts of these.
             queue: the name of a queue group, shown as `Member.group`. Each message goes to one
-                member of the group, round robin across all nodes. Leave the channel to leave the
-                group. A message counts as delivered when it is in the queue of that member, not
-                when the work is done: for work that must complete, retry with `request`.
+                member of the group, as a job that is kept until it is finished: see `subscribe`.
+                Leave the channel to leave the group.
             visible: if False, the client receives the messages of the channel, but it is not
                 listed in `members`, `count` and `watch`, gets no `request` for the channel, and has
                 no metadata. A second join must pass the same value: to change it, leave first.
@@ -473,7 +472,8 @@ class ScopeBase:
                 `overflow`. An empty queue accepts a message of any size. Each message has up to 200
                 bytes of additional memory overhead.
             overflow: the policy for a full queue: `drop_oldest` or `drop_newest` drops a message,
-                and `close` closes the client.
+                and `close` closes the client. It never applies to a job of a queue group, which
+                waits for room. `drop_oldest` drops the new message if the oldest one is a job.
             replace: replace an older client of the same id, for a user who reconnects. If it is
                 open on this node, it is closed. If it is on another node, its memberships end in
                 all channels that the new client joins. The old client gets an `Exit` for each, with
@@ -576,13 +576,19 @@ class ScopeBase:
         the subscription is closed. No other task runs during the joins: for thousands of channels,
         use `join_many`.
 
+        With `queue`, the subscription is a worker, and each message is a job. It is finished when
+        its loop asks for the next one, or its handler returns; after `get` or `get_many`, by the
+        subscription's next read. Closing the subscription without an exception finishes it too. If
+        the worker raises, is cancelled or is killed before that, a worker gets the job again, with
+        `Message.redelivered`, so jobs must be idempotent. Unread jobs move to idle workers.
+
         Args:
             channels: the channels to join, at least one unless there is a `pattern`. A `*` in a
                 name is matched literally and causes a warning; use `pattern` for wildcards.
             id: the id of the client, as for `client`.
             meta: the metadata of the member, as for `join`.
-            queue: a queue group, as for `join`. A message counts as delivered when it is in the
-                queue of one member of the group, not when the work is done.
+            queue: a queue group: each message goes to one of its members. The group outlives its
+                last member by `Config.forget_after_s`, and its jobs wait for the next one.
             pattern: a wildcard pattern, or a list of them: also receive the messages of all
                 matching channels, including those created later. `*` matches any characters,
                 including dots: `orders.*`. No other character is special, and the wildcards of
@@ -694,6 +700,11 @@ class ScopeBase:
         timeout, or if it is cancelled, a job that still waits is withdrawn, and the receipt reports
         a refusal. Other calls wait only at `Config.jobs_bytes_max`, before they send anything.
 
+        A group that has lost its last worker still gets jobs for `Config.forget_after_s`. It never
+        delays the channel's other receivers: `confirm` does not wait for it, and its jobs beyond
+        half of that limit are given up. If the channel has no other receiver, a call with `confirm`
+        keeps no job, and its receipt has no members.
+
         Args:
             channel: the channel, which need not have members.
             data: None, bool, int, float, str, bytes, and lists and dicts of these; up to 16 MiB
@@ -737,7 +748,8 @@ class ScopeBase:
                 Nothing was sent.
 
         If cancelled while it waits, the message is already queued for each node that had room,
-        unless it has a `key` and waits for the members. A confirmed message keeps its turn.
+        unless it has a `key` and waits for the members, or waits at `Config.jobs_bytes_max`. A
+        confirmed message keeps its turn.
         """
         sending = self._sending
         if after is not None or sending.waiting.shard is not None:  # a token, or a sharded scope
@@ -846,7 +858,8 @@ class ScopeBase:
         Raises:
             QueueFullError: the message was refused for all nodes, because the send buffers for them
                 are full or they are not connected. `Stats` counts it. Or it has a `key`, and
-                `publish` would wait for the members.
+                `publish` would wait for the members. Or a queue group has a backlog, and the jobs
+                have reached `Config.jobs_bytes_max`.
             PayloadError, PayloadTooLargeError, InvalidNameError: nothing was sent.
             ClosedError, ForkedError: nothing was sent.
         """
@@ -894,6 +907,9 @@ class ScopeBase:
         the client or its node was closed. If the member may have read the request, no other is
         asked: a request is handled at most once. To ask all members, use
         `coordination.request_all`.
+
+        If a queue group of the channel has a worker, only workers are asked. A busy worker of this
+        node is asked last, because it may be the caller.
 
         While all members are busy and have a `prefetch`, the request waits on this node for the
         first that becomes free. A timeout or a cancellation withdraws it, and no member gets it.

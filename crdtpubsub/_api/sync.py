@@ -209,7 +209,8 @@ class SyncClient:
         Raises:
             ConfigError: `handler` is not a function, or is a coroutine function.
             ForkedError: the client was created before `os.fork`, in the parent of this process.
-            Exception: an error from `handler`, which is then not called again.
+            Exception: an error from `handler`, which is then not called again. The jobs of that
+                batch have failed, and are repeated.
 
         An interrupted `handle` loses nothing: items that `handler` did not get can still be read.
         """
@@ -306,7 +307,8 @@ class SyncSubscription:
             ConfigError: `handler` is not a function, or is a coroutine function.
             ForkedError: the subscription was created before `os.fork`, in the parent of this
                 process.
-            Exception: an error from `handler`, which is then not called again.
+            Exception: an error from `handler`, which is then not called again. The jobs of that
+                batch have failed, and are repeated.
 
         An interrupted `handle` loses nothing: the remaining messages can still be read.
         """

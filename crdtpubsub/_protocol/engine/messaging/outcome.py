@@ -21,16 +21,16 @@ class Outcome(StrEnum):
 
     Attributes:
         QUEUED: it is in the send buffer for that node, or held for it, until it is acknowledged.
-            A job for workers with a `prefetch` may instead wait here, and then go to another node.
+            A job may instead wait here for a worker, and may later move to another node.
         DELIVERED: it is in the queues of clients on that node. If the full queue of another client
             there has refused it, `Receipt.complete` is False.
         REFUSED_NO_LINK: there is no connection to that node, and nothing is held for it.
         REFUSED_LAGGING: the send buffer for that node is full, and the node has stalled or the call
             could wait no longer.
         REFUSED_SILENT: never reported. It exists for programs and pickles that name it.
-        REFUSED_NOBODY: that node has no such member any more.
-        REFUSED_FULL: the queue of the client is full. With a `prefetch`: no worker became free in
-            time, or the buffer of the waiting jobs is full.
+        REFUSED_NOBODY: that node has no such member any more. For a job: its group had no worker.
+        REFUSED_FULL: the queue of the client is full. For a job: no worker had room, or became free
+            in time; or the job was given up, because its group has no worker and too many jobs.
         REFUSED_RESTARTED: that process ended before it was sent, and a new one has its endpoint.
         REFUSED_LEFT: that node was closed before it was sent.
         UNKNOWN: it was sent, but not answered in time, or before that node ended. It may have
