@@ -39,11 +39,11 @@ async def cut_off(broker, **options):
 
 
 @asynccontextmanager
-async def behind_a_line(broker):
+async def behind_a_line(broker, **options):
     """Yield a connected node, and its line to the broker."""
     async with (
         Line(broker.port) as line,
-        Node(broker=f"{broker.kind}://127.0.0.1:{line.port}") as node,
+        Node(broker=f"{broker.kind}://127.0.0.1:{line.port}", **options) as node,
     ):
         yield node, line
 
@@ -310,7 +310,7 @@ async def test_wait_for_delivery_outlasts_a_peer_that_is_hidden_meanwhile(broker
 
 
 @async_test
-async def test_draining_worker_waits_for_the_jobs_of_a_publisher_that_reconnects_later(
+async def test_drain_loses_no_job_of_a_publisher_that_reconnects_later(
     broker, monkeypatch
 ):
     monkeypatch.setattr(departure, "PAUSE_S", 0.02)
@@ -335,7 +335,10 @@ async def test_draining_worker_waits_for_the_jobs_of_a_publisher_that_reconnects
         await until(lambda: worker.connected or ending.done())
         await publishers_line.listen()
         await ending
-        assert await working == [*range(20)]
+        done = await working
+        async with publisher.subscribe("jobs", queue="workers") as successor:
+            done += [(await successor.get(timeout=WAIT_S)).data for _ in range(20 - len(done))]
+        assert done == [*range(20)]
 
 
 @async_test
@@ -366,9 +369,10 @@ async def test_sharded_worker_that_drains_in_an_outage_gets_a_publishers_first_j
 
 @pytest.mark.slow
 @async_test
-async def test_publisher_that_reconnects_after_the_drain_learns_of_its_lost_jobs(broker, caplog):
+async def test_publisher_that_reconnects_after_the_drain_keeps_its_jobs(broker):
+    """It has missed the goodbye, so the job stays lent to the silent worker for `resume_s`."""
     async with (
-        behind_a_line(broker) as (publisher, publishers_line),
+        behind_a_line(broker, config=Config(resume_s=2)) as (publisher, publishers_line),
         behind_a_line(broker) as (worker, workers_line),
         worker.subscribe("jobs", queue="workers"),
     ):
@@ -380,7 +384,8 @@ async def test_publisher_that_reconnects_after_the_drain_learns_of_its_lost_jobs
         await worker.drain(timeout=WAIT_S)
         await publishers_line.listen()
         await until(lambda: not publisher.count("jobs"))
-    assert f"1 for {worker.name}" in caplog.text
+        async with publisher.subscribe("jobs", queue="workers") as successor:
+            assert (await successor.get(timeout=WAIT_S)).data == "late"
 
 
 @pytest.mark.slow
