@@ -92,7 +92,6 @@ def test_job_that_waits_for_more_workers_hides_no_refusal():
     script.feed(lambda writer: writer.open_scope("app"))
     world.run_until(lambda: script.engine.route("app", "jobs").group_names, within=1)
     receipts = script.publish(*[job(n, 300) for n in range(20)])
-    assert script.dispatcher.late_routing.spreading
     world.resume(2)
     world.run_for(5)
     accepted = [n for n, x in enumerate(receipts) if not x.owners[worker.node].refused]
@@ -128,17 +127,16 @@ def test_request_outlasts_a_pause_but_not_a_lost_host():
     assert pending.gone
 
 
-def test_jobs_in_line_move_on_when_their_worker_dies():
-    world, caller, worker, other = crew(1, config=Config(outbox_high_water_bytes=1024))
+def test_jobs_beyond_a_full_buffer_move_on_when_their_worker_dies():
+    world, caller, _, other = crew(1, config=Config(outbox_high_water_bytes=1024))
     world.pause(1)
     caller.publish(*[job(n, 1500) for n in range(200)], blockers=[])
     hire(other)
     world.run_for(0.1)
-    assert len(caller.sender.lines[worker.node]) > 100
     world.crash(1)
     world.run_for(5)
-    assert numbers(other) == [*range(caller.publications.unknown, 200)]
-    assert caller.publications.unknown < 30
+    assert sorted(numbers(other)) == [*range(200)]
+    assert 0 < len(other.redelivered) < 30
 
 
 def test_refused_job_does_not_call_the_held_broadcast_refused():

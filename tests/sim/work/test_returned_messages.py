@@ -5,8 +5,8 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
+from crdtpubsub._protocol.delivery.jobs.lender import Lender
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
-from crdtpubsub._protocol.delivery.routing.jobs import Jobs
 from crdtpubsub._protocol.engine.messaging import returns
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub.sim import Weather, World
@@ -88,7 +88,7 @@ def remove(world):
 
 
 def close_node(world):
-    world.goodbye(LEAVER)
+    world.close_node(LEAVER)
 
 
 def drain(world):
@@ -130,8 +130,14 @@ def send_during(world, ending, send):
         results.append(send(number))
         world.run_for(0.002)
     world.run_for(12.0)
-    assert set(read(world).values()) == {1}
+    assert_only_redelivered_jobs_repeat(world)
+    assert ending is crash or set(read(world).values()) == {1}
     return results
+
+
+def assert_only_redelivered_jobs_repeat(world):
+    redelivered = Counter([int(payload) for x in world.processes for _, payload in x.redelivered])
+    assert set((read(world) - redelivered).values()) == {1}
 
 
 @pytest.mark.parametrize("world_type", [Mesh, *slow(Brokered)])
@@ -144,6 +150,11 @@ def test_unconfirmed_message_is_read_once_or_reported(kind, ending, world_type):
     accepted = {number for number, receipt in enumerate(receipts) if receipt.members}
     missing = accepted - read(world).keys()
     reported = len(world.slots[PUBLISHER].losses)
+    if "job" in kind:
+        assert (sorted(read(world)), reported) == ([*range(100)], 0)
+        assert_only_redelivered_jobs_repeat(world)
+        assert warnings(world, PUBLISHER) == warnings(world, LEAVER) == {}
+        return
     if ending is crash:  # the unacknowledged ones may have been read
         assert 0 < len(missing) <= reported
         return
@@ -151,9 +162,7 @@ def test_unconfirmed_message_is_read_once_or_reported(kind, ending, world_type):
         missing = set(range(100)) - read(world).keys()
     assert len(missing) == reported == sum(warnings(world, PUBLISHER).values())
     assert warnings(world, LEAVER) == {}
-    if kind == "job":
-        assert_each_read_once(world, 100)
-    elif ending is not drain and kind != "address":
+    if ending is not drain and kind != "address":
         assert missing
 
 
@@ -200,15 +209,15 @@ def test_broadcast_that_a_subscriber_has_left_is_no_loss(ending):
 # ---------------------------------------------------------------- a moved job
 
 
-def test_returned_job_moves_within_a_round_trip():
+def test_refused_job_moves_within_two_round_trips():
     world = crew()
     close_worker(world, LEAVER)
     publish(world, job(0), job(1))
-    world.run_for(3 * DELAY_S + 0.01)
+    world.run_for(5 * DELAY_S + 0.02)
     assert read(world, STAYER) == Counter([0, 1])
 
 
-def test_returned_job_moves_to_a_worker_of_the_publisher():
+def test_refused_job_moves_to_a_worker_of_the_publisher():
     world = crew(workers=(PUBLISHER, LEAVER))
     close_worker(world, LEAVER)
     publish(world, *map(job, range(10)))
@@ -221,72 +230,53 @@ def test_moved_job_keeps_its_headers_its_exclusion_its_token_and_its_age(monkeyp
     publisher, stayer = world.slots[PUBLISHER], world.slots[STAYER]
     world.join(PUBLISHER, "replies")
     token = publisher.engine.seen_tokens.token(SCOPE)
-    batches = []
-    receive = stayer.engine.arrivals.receive
-
-    def record(batch, *args, **options):
-        batches.append(batch)
-        receive(batch, *args, **options)
-
-    monkeypatch.setattr(stayer.engine.arrivals, "receive", record)
+    jobs = []
+    finish = stayer.finish_at_once
+    monkeypatch.setattr(stayer, "finish_at_once", lambda *x: (jobs.append(x[1]), finish(*x)))
     close_worker(world, LEAVER)
     options = {"headers": {"trace": "7"}, "exclude": (world.slots[3].node, "worker")}
     publish(world, *[job(n, **options, after=token, max_age_ms=9000) for n in range(6)])
+    assert all(x.after for x in publisher.dispatcher.jobs.table.jobs.values())
     world.run_for(1.0)
     assert read(world, STAYER) == Counter(range(6))
-    assert [(*x.headers, bool(x.after)) for x in batches] == [({"trace": "7"}, True)] * 6
-    assert {x.envelopes[0].max_age_ms for x in batches} == {9000}
+    assert [(x.headers, x.max_age_ms) for x in jobs] == [({"trace": "7"}, 9000)] * 6
     ages_ms = sorted(age_ms for _, age_ms in stayer.ages.values())
-    assert ages_ms[3:] == [pytest.approx(2000 * DELAY_S, abs=8)] * 3
+    assert min(ages_ms[3:]) >= 2000 * DELAY_S
 
 
-def test_returned_job_that_has_expired_is_no_loss():
+def test_refused_job_that_has_expired_is_no_loss():
     world = crew(workers=(LEAVER,))
     close_worker(world, LEAVER)
     publish(world, job(0, max_age_ms=30))
     world.run_for(1.0)
-    assert world.slots[PUBLISHER].publications.expired == 1
+    assert world.slots[PUBLISHER].engine.counters["expired"] == 1
     assert_each_read_once(world, 0)
 
 
-def test_job_visits_each_node_at_most_twice_if_all_workers_stay_listed():
+def test_job_visits_each_worker_at_most_once_if_all_stay_listed():
     world = crew(workers=(1, 2, 3))
     for i in (1, 2, 3):
-        for number in range(5):
-            world.join(i, "jobs", f"other-{number}", group="g")
-        world.slots[i].closed = {"worker", *[f"other-{number}" for number in range(5)]}
-    world.run_for(1.0)
+        close_worker(world, i)
     publish(world, job(0))
     world.run_for(5.0)
-    assert [len(world.slots[i].routed) for i in (1, 2, 3)] == [2, 2, 2]
-    assert warnings(world, PUBLISHER) == {("returned", "channel 'jobs'"): 1}
+    assert 1 <= world.slots[PUBLISHER].engine.counters["jobs_lent"] <= 3
+    assert world.slots[PUBLISHER].dispatcher.jobs.count_waiting() == 1
 
 
-def test_returned_job_reaches_a_later_worker_of_the_same_node():
-    world = crew(workers=(LEAVER,))
-    world.join(LEAVER, "jobs", "successor", group="g")
-    world.run_for(1.0)
-    world.slots[LEAVER].closed = {"worker", "successor"}
-    publish(world, job(0))
-    world.run_for(1.5 * DELAY_S)
-    world.slots[LEAVER].closed.clear()
-    world.run_for(1.0)
-    assert len(world.slots[LEAVER].routed) == 2
-    assert_each_read_once(world, 1)
-
-
-def test_returned_job_reaches_a_worker_that_has_reopened_under_its_id():
+def test_refused_job_reaches_a_worker_that_has_reopened_under_its_id():
     world = crew(workers=(LEAVER,))
     close_worker(world, LEAVER)
     publish(world, job(0))
+    leave(world)
     world.run_for(1.5 * DELAY_S)
     world.slots[LEAVER].closed.clear()
+    world.join(LEAVER, "jobs", "worker", group="g")
     world.run_for(1.0)
     assert_each_read_once(world, 1)
 
 
 @pytest.mark.parametrize("comes_first", [STAYER, 3])
-def test_returned_job_is_held_for_a_hidden_worker_and_flush_waits_for_it(comes_first):
+def test_refused_job_waits_for_a_hidden_worker_or_a_new_one(comes_first):
     world = crew()
     world.add_node()
     world.run_for(5.0)
@@ -294,22 +284,19 @@ def test_returned_job_is_held_for_a_hidden_worker_and_flush_waits_for_it(comes_f
     world.run_until(lambda: world.states(PUBLISHER)[STAYER] == "down", within=20)
     close_worker(world, LEAVER)
     publish(world, job(0))
-    backlog = world.slots[PUBLISHER].dispatcher.backlog(later=False)
     world.run_for(2.0)
-    assert not backlog.is_settled()
-    assert backlog.undelivered().total() == 1
+    assert not read(world)
     if comes_first == STAYER:
         world.resume(STAYER)
     else:
         world.join(comes_first, "jobs", "worker", group="g")
     world.run_for(8.0)
-    assert backlog.is_settled()
     assert read(world, comes_first) == Counter([0])
     assert_each_read_once(world, 1)
 
 
-def test_interrupt_while_jobs_move_reports_the_rest(monkeypatch):
-    def interrupt(*_args):
+def test_interrupt_while_jobs_move_loses_none(monkeypatch):
+    def interrupt(*_args, **_options):
         monkeypatch.undo()
         raise KeyboardInterrupt
 
@@ -318,29 +305,29 @@ def test_interrupt_while_jobs_move_reports_the_rest(monkeypatch):
     close_worker(world, LEAVER)
     with publisher.burst():
         publish(world, *map(job, range(40)))
-    monkeypatch.setattr(Jobs, "forward", interrupt)
+    monkeypatch.setattr(Lender, "_wait_or_refuse", interrupt)
     with pytest.raises(KeyboardInterrupt):
         world.run_for(1.0)
     publisher.feed(lambda _: publisher.dispatcher.recover())
     world.run_for(5.0)
-    assert len(publisher.losses) == 40 - len(read(world)) > 0
+    assert_each_read_once(world, 40)
 
 
-def test_flush_waits_for_a_moved_job():
+def test_flush_waits_until_another_node_has_a_refused_job():
     world = crew()
     close_worker(world, LEAVER)
     publish(world, job(0), job(1))
-    backlog = world.slots[PUBLISHER].dispatcher.backlog(later=False)
-    world.slots[PUBLISHER].feed(lambda _: world.slots[PUBLISHER].dispatcher.request_acks())
-    while not backlog.is_settled():
+    flush = world.slots[PUBLISHER].call(world.slots[PUBLISHER].flush_steps(10.0))
+    while not flush.is_done:
         world.run_for(0.001)
-    assert read(world, STAYER) == Counter([0, 1])
-    assert not backlog.undelivered()
+    world.crash(PUBLISHER)
+    world.run_for(10.0)
+    assert sorted(read(world, STAYER)) == [0, 1]
 
 
-@pytest.mark.parametrize(("kind", "missing"), [("job", 1), ("keyed", 1), ("address", 0)])
-def test_flush_fails_over_a_lost_job(kind, missing):
-    world = crew(workers=(LEAVER,), group="g" if kind == "job" else "")
+@pytest.mark.parametrize(("kind", "missing"), [("keyed", 1), ("address", 0)])
+def test_flush_fails_over_a_lost_message_with_a_key(kind, missing):
+    world = crew(workers=(LEAVER,), group="")
     close_worker(world, LEAVER)
     publish(world, message_of(world, kind, 0))
     backlog = world.slots[PUBLISHER].dispatcher.backlog(later=False)
@@ -369,16 +356,16 @@ def test_no_job_is_lost_or_repeated_on_bad_links(seed):
             world.reset(*rng.sample((PUBLISHER, rng.choice((1, 2, 3))), 2))
         world.run_for(rng.choice((0.001, 0.02)))
     world.run_for(20.0)
-    assert world.counters()["jobs_rerouted"] > 0
+    assert world.counters()["jobs_refused"] > 0
     assert_each_read_once(world, count)
     assert [process.engine.returns.by_publisher for process in world.slots] == [{}] * 4
 
 
 def test_returns_do_not_pile_up_while_messages_are_always_in_flight():
-    world = crew()
+    world = crew(group="")
     close_worker(world, LEAVER)
     for number in range(500):
-        publish(world, job(number))
+        publish(world, message_of(world, "keyed", number))
         world.run_for(0.002)
     (pending,) = world.slots[LEAVER].engine.returns.by_publisher.values()
     assert len(pending.numbers) < 25  # of 250: those of one round trip
@@ -388,9 +375,9 @@ def test_returns_do_not_pile_up_while_messages_are_always_in_flight():
 
 
 def test_receiver_logs_the_returns_of_a_publisher_that_has_ended():
-    world = crew(workers=(LEAVER,))
+    world = crew(workers=(LEAVER,), group="")
     close_worker(world, LEAVER)
-    publish(world, job(0), job(1))
+    publish(world, job(0, key=b"k"), job(1, key=b"k"))
     world.run_for(1.5 * DELAY_S)
     world.crash(PUBLISHER)
     world.run_for(10.0)
@@ -398,9 +385,9 @@ def test_receiver_logs_the_returns_of_a_publisher_that_has_ended():
 
 
 def test_receiver_is_silent_if_only_the_confirmation_was_lost():
-    world = crew()
+    world = crew(workers=(LEAVER,), group="")
     close_worker(world, LEAVER)
-    publish(world, job(0), job(1))
+    publish(world, job(0, key=b"k"), job(1, key=b"k"))
     world.run_for(1.5 * DELAY_S)
     world.cut(PUBLISHER, LEAVER, one_way=True)
     world.run_for(3 * DELAY_S)
@@ -409,14 +396,15 @@ def test_receiver_is_silent_if_only_the_confirmation_was_lost():
     world.run_for(5.0)
     world.crash(PUBLISHER)
     world.run_for(10.0)
-    assert_each_read_once(world, 2)
+    assert warnings(world, PUBLISHER) == {("returned", "channel 'jobs'"): 2}
+    assert warnings(world, LEAVER) == {}
 
 
 def test_receiver_logs_the_returns_beyond_its_budget(monkeypatch):
     monkeypatch.setattr(returns, "SPAN_MAX", 2)
-    world = crew(workers=(LEAVER,))
+    world = crew(workers=(LEAVER,), group="")
     leave(world)
-    publish(world, *map(job, range(10)))
+    publish(world, *[job(number, key=b"k") for number in range(10)])
     world.run_for(1.0)
     assert warnings(world, PUBLISHER) == {("returned", "channel 'jobs'"): 2}
     assert warnings(world, LEAVER) == {("not_returned", "channel 'jobs'"): 8}
