@@ -423,7 +423,9 @@ class Lender:
         """Use a worker's credit, if it has one, and renew the demand."""
         credit = worker.credit
         if credit is not None and self._can_lend(worker):
-            is_idle = credit.is_idle and len(worker.loans) <= len(worker.started)
+            has_unread = len(worker.loans) > len(worker.started)
+            is_outdated = has_unread and worker.last_loan != worker.last_loan_when_asked
+            is_idle = credit.is_idle and not is_outdated
             jobs = self._jobs_for(worker, credit, is_idle=is_idle)
             if jobs:
                 self.lend(worker, jobs)
@@ -497,6 +499,7 @@ class Lender:
             queue.name, worker.client, jobs, size_bytes, needs_idle, ends_credit, ends_refusal
         )
         self._post.send(worker.node, demand)
+        worker.last_loan_when_asked = worker.last_loan
 
     def _has_jobs_if_idle(self, worker: Worker) -> bool:
         queue = worker.queue

@@ -88,6 +88,7 @@ class Worker:
         self.trial: Job | None = None  # a suspect, beside which it gets no other job
 
         self.asked = Asked.NOTHING
+        self.last_loan_when_asked = 0  # a credit answers a demand, and so covers the loans before it
         self.credit: Credit | None = None  # until this node answers it
         self.awaits_recall_until = -inf  # that answer waits for the jobs of another worker
         self.is_recalled = False  # it has yet to answer a recall
@@ -107,6 +108,10 @@ class Worker:
     def load(self) -> int:
         """A job that is reported as started runs for long, and so counts twice."""
         return len(self.loans) + len(self.started)
+
+    @property
+    def last_loan(self) -> int:
+        return next(reversed(self.loans), 0)
 
     def forget_loan(self, job: Job) -> None:
         job.worker = None
