@@ -236,7 +236,7 @@ def test_direct_message_to_an_unsynced_peer_is_no_guess():
 
 
 def test_planted_bug_that_takes_a_direct_message_for_a_guess_hides_its_loss(monkeypatch):
-    monkeypatch.setattr(held, "_has_direct_message_or_job", lambda _: False)
+    monkeypatch.setattr(held, "_has_direct_message", lambda _: False)
     assert losses_to_an_unsynced_peer(is_direct=True) == 0
 
 

@@ -10,9 +10,9 @@ from crdtpubsub import Config
 from crdtpubsub._protocol.delivery.buffers.entry import Unrouted
 from crdtpubsub._protocol.delivery.buffers.queues import Queues
 from crdtpubsub._protocol.delivery.buffers.streams import Stream
+from crdtpubsub._protocol.delivery.jobs.backups import BackupSender
 from crdtpubsub._protocol.delivery.responses.backlog import Backlog
 from crdtpubsub._protocol.delivery.routing import late_routing
-from crdtpubsub._protocol.delivery.routing.jobs import Jobs
 from crdtpubsub._protocol.delivery.routing.late_routing import LateRouting
 from crdtpubsub._protocol.engine.membership.discovery import Discovery
 from crdtpubsub._protocol.engine.membership.holds import Holds
@@ -128,10 +128,10 @@ def scope_closes_at_once(patch):
 
 
 def closed_scope_drops_jobs_silently(patch):
-    def successors(plain, self, entry, node_ids, blocked):
+    def successors(plain, self, entry, node_id):
         if entry.audience.scope in self._scopes:
-            return plain(self, entry, node_ids, blocked)
-        return [(node_id, late_routing._broadcast(entry, node_id)) for node_id in node_ids]
+            return plain(self, entry, node_id)
+        return late_routing._broadcast(entry, node_id)
 
     scope_closes_at_once(patch)
     wrap(patch, LateRouting, "_successors", successors)
@@ -165,18 +165,10 @@ def flush_ignores_confirmations_that_timed_out(patch):
     patch.setattr(Backlog, "_count_covered", count)
 
 
-def flush_ignores_moved_jobs(patch):
-    def forward(plain, self, row, group, _since, *after):
-        return plain(self, row, group, self._sender.clock(), *after)
 
-    def with_jobs(plain, self, *args):
-        for node_id, entries in plain(self, *args):
-            for entry in entries:
-                entry.since = self._sender.clock()
-            yield node_id, entries
 
-    wrap(patch, Jobs, "forward", forward)
-    wrap(patch, LateRouting, "_with_jobs", with_jobs)
+def flush_ignores_jobs(patch):
+    patch.setattr(BackupSender, "awaited", lambda *_: [])
 
 
 def frame_parked_during_an_outage(patch):
@@ -204,7 +196,7 @@ PLANTED = [
     (responses_dropped_after_resume_s, "still waits"),
     (flush_ignores_undiscovered_nodes, "flush succeeded"),
     (flush_ignores_confirmations_that_timed_out, "flush succeeded"),
-    (flush_ignores_moved_jobs, "flush succeeded"),
+    (flush_ignores_jobs, "flush succeeded"),
     (frame_parked_during_an_outage, "as fresh"),
     (token_waits_for_dead_peers, "no small token"),
 ]

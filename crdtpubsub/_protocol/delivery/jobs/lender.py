@@ -15,6 +15,8 @@ from operator import attrgetter
 from typing import Final
 
 from crdtpubsub._protocol.delivery.buffers.admission import Blockers
+from crdtpubsub._protocol.delivery.buffers.batch import batch_in, entry_of
+from crdtpubsub._protocol.delivery.buffers.entry import QueueEntry
 from crdtpubsub._protocol.delivery.buffers.sender import Sender
 from crdtpubsub._protocol.delivery.driver import Driver
 from crdtpubsub._protocol.delivery.jobs.balance import SPARED_S, Balance
@@ -69,6 +71,29 @@ class Lender:
             if self._push(worker, job, blockers):
                 return
         self._wait_or_refuse(queue, job, Outcome.REFUSED_FULL)
+
+    def lend_in_place(self, job: Job, node_id: NodeId) -> list[QueueEntry]:
+        """Lend a job whose group was found late to a worker of that node, or else let it wait.
+
+        Return what takes the place of its message in the held ones. Then call `sort_loans`.
+        """
+        for worker in self._candidates(self._table.queue(job.queue), job):
+            if worker.node == node_id and worker.trial is None and self._post.is_linked(node_id):
+                self._table.lend(job, worker)
+                row = self._envelope(worker, job), job.payload, job.headers, job.id, job.key_digest
+                return [entry_of(row, job.since, job.after)]
+        self._table.wait(job)
+        return []
+
+    def sort_loans(self, node_id: NodeId, unsent: Iterable[QueueEntry]) -> None:
+        """Restore the order of sending, from which a refusal tells which loans came back."""
+        for entry in unsent:
+            batch = batch_in(entry) if entry.has_jobs else None
+            rows = () if batch is None else batch.rows()
+            ids = entry.loans or [number for to, _, _, number, _ in rows if to.kind == JOB]
+            for job in filter(None, map(self._table.jobs.get, ids)):
+                if job.worker is not None and job.worker.node == node_id:
+                    job.worker.loans.move_to_end(job.id)
 
     def _wait_or_refuse(self, queue: JobQueue, job: Job, refusal: Outcome) -> None:
         """A confirmed job waits for no room in a queue that has just refused it."""
@@ -136,8 +161,7 @@ class Lender:
             elif job.caller is not None:
                 job.caller.refused_by.add(worker.member)
             return is_taken
-        # Held messages may be older jobs, whose queue group was not known yet.
-        if worker.node not in sender.bound or worker.node in sender.held:
+        if worker.node not in sender.bound:
             return False
         to = self._envelope(worker, job)
         row = to, job.payload, job.headers, job.id, job.key_digest

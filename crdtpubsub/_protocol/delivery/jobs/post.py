@@ -19,7 +19,7 @@ from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.membership.discovery import patience_s
 from crdtpubsub._protocol.trips import ANSWER_TRIPS
 from crdtpubsub._protocol.wire.encode import encode_record
-from crdtpubsub._protocol.wire.messages import AboutJobs, Sync
+from crdtpubsub._protocol.wire.messages import AboutJobs, Loans, Sync
 from crdtpubsub.names import NodeId
 
 if TYPE_CHECKING:
@@ -130,6 +130,8 @@ class Post:
         else:
             sender.seal()
             entry = QueueEntry(encode_record(record), MESSAGES, since, messages=1, has_jobs=True)
+            if isinstance(record, Loans):
+                entry.loans = [job.id for job in record.jobs]
             sender.add_unlimited(node_id, entry)
 
     def on_overflow(self, node_id: NodeId) -> None:

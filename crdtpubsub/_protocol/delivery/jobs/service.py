@@ -88,7 +88,11 @@ class Jobs:
         excluded: Collection[GroupMember] = (),
         since: float | None = None,
     ) -> Job:
-        """Own a new job. `since` is the time of a message whose group was found only later."""
+        """Own a new job, and lend it or let it wait.
+
+        `since` is the time of a message whose group was found only later. The caller then passes
+        the job to `Lender.lend_in_place`, unless it was given up.
+        """
         self.is_in_use = True
         table = self.table
         queue = table.queue(QueueName(message.scope, message.channel, group))
@@ -115,8 +119,6 @@ class Jobs:
             table.give_up([job], "jobs_excess")
         elif since is None:
             self.lender.place(queue, job, blockers)
-        else:
-            table.wait(job)
         return job
 
     def has_taker(self, message: Outgoing, group: str) -> bool:

@@ -12,8 +12,8 @@ group gets one job for it, however many nodes have workers of that group.
 
 For example, a new node publishes a. It knows a worker of the group "mail" on A, which gets its job
 at once. B has not answered yet, so `Unrouted(a)` is held for it. B turns out to have an ungrouped
-member, and workers of "mail" and "audit". The entry is replaced by the broadcast, and a job for
-"audit" is created. All queues share the entry, and with it the served groups.
+member, and workers of "mail" and "audit". The entry is replaced by the broadcast, and by a job
+for "audit". All queues share the entry, and with it the served groups.
 
 A `Barrier` is an `Unrouted` entry without messages. It waits until its node has seen a token, and
 then leaves the queue.
@@ -185,6 +185,8 @@ class LateRouting:
             held = self._sender.held[node_id]
             if replaced:
                 held.replace(replaced)
+            if any(entry.has_jobs for successors in replaced.values() for entry in successors):
+                self._jobs.lender.sort_loans(node_id, held.unsent())
             # An overflow may also have removed the last unrouted entry of a node.
             if replaced or (held.follows_outbox and not held.unrouted):
                 self._sender.resume(node_id)
@@ -217,22 +219,29 @@ class LateRouting:
             # on that node may miss its job: report a possible loss, and flag a gap.
             self._sender.outbound.lose(self._sender.held[node_id].stream, unknown=[entry])
             return [*_broadcast(entry, node_id), GAP_ENTRY]
+        loans = []
         if state is not None and audience.channel and audience.owner is None:
             groups = {*state.members.grouped(node_id, audience.channel).values()}
             groups.update(state.remembered_groups.of_channel(audience.channel))
-            self._serve(entry, sorted(groups - entry.served_groups))
-        return _broadcast(entry, node_id)
+            loans = self._serve(entry, node_id, sorted(groups - entry.served_groups))
+        return [*_broadcast(entry, node_id), *loans]
 
-    def _serve(self, entry: Unrouted, groups: list[str]) -> None:
+    def _serve(self, entry: Unrouted, node_id: NodeId, groups: list[str]) -> list[QueueEntry]:
+        """Create the jobs for these groups, and return the loans to that node."""
         batch = batch_in(entry) if groups else None
         if batch is None:
-            return
+            return []
         entry.served_groups = entry.served_groups.union(groups)
+        jobs = self._jobs
+        loans = []
         for row in batch.rows():
             message = outgoing_of(row, entry.audience.key)
             for group in groups:
-                if self._jobs.has_taker(message, group):
-                    self._jobs.submit(message, group, batch.after, since=entry.since)
+                if jobs.has_taker(message, group):
+                    job = jobs.submit(message, group, batch.after, since=entry.since)
+                    if job.id in jobs.table.jobs:
+                        loans += jobs.lender.lend_in_place(job, node_id)
+        return loans
 
 
 def _broadcast(entry: Unrouted, node_id: NodeId) -> list[QueueEntry]:
