@@ -304,6 +304,7 @@ class Jobs:
 
     def on_peers_changed(self) -> None:
         self._has_news = True
+        self._absent = {x: None for x in self._absent if not self.post.is_linked(x)}
         for partner in self.post.partners.values():
             if partner.backups and not self._engine.is_visible(partner.node):
                 self.backups.replace(self.hand_over.not_asked(partner))
