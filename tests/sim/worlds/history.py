@@ -65,7 +65,7 @@ class History:
     calls: dict[bytes, Call] = field(default_factory=dict)  # by payload, in call order
     has_fault: bool = False
     exceeds_resume_s: bool = False  # messages may be lost, but not silently
-    has_kill: bool = False  # jobs may be lost with their worker, but not silently
+    has_kill: bool = False  # jobs may wait for the killed worker, or run twice
     new: set[Process] = field(default_factory=set)  # these may skip a peer in `subscribe`
     were_hidden: set[Process] = field(default_factory=set)
     cut_off: set[Process] = field(default_factory=set)  # started without their seed or broker
@@ -82,6 +82,19 @@ class History:
             return first.process.delivered.count((first.client, call.message.channel, payload))
         jobs = [job for process in self.world.processes for job in process.worked]
         return jobs.count((first.group, first.client, payload))
+
+    def _is_kept(self, call: Call, share: list[Subscription]) -> bool:
+        """Return whether another node has a backup of a job, or a killed one may have had it."""
+        name = call.message.payload, share[0].group
+        keepers = [x.dispatcher.jobs.keeper for x in self.world.processes]
+        jobs = [job for x in keepers for kept in x.by_owner.values() for job in kept.values()]
+        return name in [(x.payload, x.queue.group) for x in jobs] or self._is_with_dead(call, share)
+
+    def _repeats(self, call: Call, share: list[Subscription]) -> int:
+        """Count the runs of a job that a kill or a long outage allows besides one other."""
+        name = share[0].group, call.message.payload
+        flagged = sum(process.redelivered.count(name) for process in self.world.processes)
+        return flagged if self.has_kill or self.exceeds_resume_s else 0
 
     # ---------------------------------------------------------------- when a call returns
 
@@ -112,7 +125,7 @@ class History:
                     share
                 ):
                     continue
-                if not (self._arrivals(call, share) or self._is_with_dead(call, share)):
+                if not (self._arrivals(call, share) or self._is_kept(call, share)):
                     self._fail(f"flush succeeded, and {call} has not reached {_name(share)}")
 
     def check_list(self, reader: Process, members: list[Subscription]) -> None:
@@ -141,7 +154,7 @@ class History:
             if isinstance(call.result, Ticket | PendingRequest) and self._waits_in_vain(call):
                 return f"{call} still waits for an answer"
             for share in call.shares():
-                if (count := self._arrivals(call, share)) > 1:
+                if (count := self._arrivals(call, share)) > 1 + self._repeats(call, share):
                     return f"{call} reached {_name(share)} {count} times"
                 if not count and not self._may_be_lost(call, share):
                     return f"{call} is lost for {_name(share)}"
@@ -173,8 +186,8 @@ class History:
             return self.has_fault or sender in self.new or not isinstance(call.result, Receipt)
         if call.message.max_age_ms and (self.has_fault or sender.publications.expired):
             return True
-        is_at_risk = is_job and (self.has_kill or self.exceeds_resume_s or call.abandoned)
-        if (is_at_risk and sender.losses[call.losses :]) or self._is_with_dead(call, share):
+        is_abandoned = is_job and call.abandoned and sender.losses[call.losses :]
+        if is_abandoned or self._is_with_dead(call, share):
             return True
         has_gap = any(at >= call.at for x in nodes for at in x.gap_times[-1:])
         is_unknown = sender in self.cut_off or bool(nodes & self._unknown_to(sender))
@@ -187,9 +200,7 @@ class History:
         for _, _, payload in receiver.delivered:
             if (call := self.calls.get(payload)) is None or call.process is receiver:
                 continue
-            counters = call.process.engine.counters
-            has_moved = counters["jobs_rerouted"] or counters["picked_again"]
-            if payload in jobs and has_moved and self.has_fault:
+            if payload in jobs and self.has_fault:  # it may have waited for a link, or moved
                 continue
             if numbers[payload] < latest.get(call.process, 0):
                 self._fail(f"{call} arrived out of order on node {receiver.index}")

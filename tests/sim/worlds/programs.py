@@ -145,9 +145,6 @@ class Programs:
         first, routing = len(self.history.calls), process.dispatcher.late_routing
         yield from self._publish(process, _TENANT)
         calls = [*self.history.calls.values()][first:]
-        if routing.has_unrouted(_TENANT):
-            routing.end_spreading(_TENANT)
-            process.perform()
         since, discovery = process.clock(), process.engine.cluster.discovery
 
         def may_close() -> bool:
