@@ -208,8 +208,8 @@ class NodeCollector(Collector):
         groups: dict[Labels, tuple[QueueRow, ...]] = {}
         if isinstance(self._node, Node | SyncNode):
             ids[no_labels] = self._node.id
-            surveys = runtime_of(asyncio_version(self._node)).surveys
-            groups[no_labels] = surveys.own_jobs(_ALL_GROUPS).live
+            runtime = runtime_of(asyncio_version(self._node))
+            groups[no_labels] = runtime.job_requests.answer(_ALL_GROUPS).live
         return [self._info(no_labels, ids), *families, *_groups(no_labels, groups)]
 
     def _of_host(self) -> list[Metric]:

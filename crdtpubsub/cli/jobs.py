@@ -12,12 +12,13 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+from contextlib import suppress
 from typing import Any, Final
 
-from crdtpubsub import Node
-from crdtpubsub._api.for_integrations import finds_peers, with_round_trips
+from crdtpubsub import Node, StorageError
+from crdtpubsub._api.for_integrations import finds_peers, runtime_of, with_round_trips
 from crdtpubsub._api.for_integrations.survey import survey_jobs
-from crdtpubsub._protocol.delivery.jobs.overview import by_queue
+from crdtpubsub._protocol.delivery.jobs.overview import by_queue, is_selected
 from crdtpubsub._protocol.wire.messages import (
     OTHER_QUEUES,
     JobsAction,
@@ -25,6 +26,7 @@ from crdtpubsub._protocol.wire.messages import (
     JobsRequest,
     QueueName,
 )
+from crdtpubsub._runtime.storage.job_store import existing_stores
 from crdtpubsub.cli.cluster_options import expects_peers
 from crdtpubsub.cli.options import Subparsers, valid_name
 from crdtpubsub.cli.output import duration, notify, plural, print_json, print_line, table
@@ -92,6 +94,7 @@ async def _run(session: Session) -> int:
             _show_count("retried", _changed(replies), as_json=args.json)
         else:
             _show_queues(_queues(replies, peers), as_json=args.json)
+        _warn_of_other_environments(node, selection)
     for problem in sorted(problems):
         notify(f"jobs: {problem}, so the result may be incomplete")
     return 1 if problems or (expects_peers(args) and not peers) else 0
@@ -107,6 +110,19 @@ def _problems(node: Node, asked: dict[NodeId, str], replies: Replies) -> set[str
         if reply.disk_error:
             problems.add(f"node {asked.get(node_id, node.name)!r}: {reply.disk_error}")
     return problems
+
+
+def _warn_of_other_environments(node: Node, selection: QueueName) -> None:
+    """Those jobs may belong to another application, so the command leaves them alone."""
+    environments = runtime_of(node).state_directory.of_other_environments()
+    for store in existing_stores(environments):
+        with suppress(StorageError):
+            selected = [x for x in store.summaries() if is_selected(x.queue, selection)]
+            if count := sum([x.saved + x.given_up for x in selected]):
+                notify(
+                    f"jobs: the Python environment {environments[store.path.parent]} has saved "
+                    f"{plural(count, 'job')}; to include all environments, add --cluster default"
+                )
 
 
 def _changed(replies: Replies) -> int:
@@ -135,8 +151,8 @@ async def _purge(
 
 def _queues(replies: Replies, names: dict[NodeId, str]) -> list[dict[str, Any]]:
     """Return one record for each queue of the cluster, as `--json` prints it."""
-    by_disk = {reply.disk: reply.saved for reply in replies.values() if reply.saved}
-    rows = [row for saved in by_disk.values() for row in saved]
+    by_file = {saved.file: saved.rows for reply in replies.values() for saved in reply.saved}
+    rows = [row for saved_rows in by_file.values() for row in saved_rows]
     busy: dict[QueueName, list[dict[str, Any]]] = {}
     for node_id, reply in sorted(replies.items()):
         rows += reply.live

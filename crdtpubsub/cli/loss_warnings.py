@@ -20,6 +20,7 @@ LOSS_KINDS: Final = frozenset(
         *LOSSY_LIMITS,
         "close_dropped",
         "drain_unread_jobs",
+        "jobs_of_other_environment",
         "key_without_owner",
         "lasting_full",
         "lasting_lost",

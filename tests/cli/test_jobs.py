@@ -7,6 +7,8 @@ from contextlib import ExitStack
 import pytest
 
 from crdtpubsub import SyncNode
+from crdtpubsub._api.for_integrations import asyncio_version, runtime_of
+from crdtpubsub._runtime.storage.job_store import FILE_NAME
 from crdtpubsub._util import system
 from tests.cli.helpers import WITHIN_S, records, run, running
 from tests.support.nodes import WAIT_S, wait_until
@@ -174,7 +176,111 @@ def test_paused_node_is_named_and_fails_the_command(world):
     assert [queue["waiting"] for queue in records(done)] == [1]
 
 
+# -------------------------------------------------------------------- the disk
+
+
+@pytest.fixture
+def give_up(monkeypatch):
+    """Return a function that has a node give up some jobs of the group "senders"."""
+    monkeypatch.setattr("crdtpubsub._protocol.delivery.jobs.table.RETRY_DELAY_S", 0.0)
+
+    def give_up(node, numbers, channel="mail"):
+        with node.subscribe(channel, queue="senders") as worker:
+            for number in numbers:
+                publish(node, [number], channel)
+                for _ in range(3):
+                    worker.get(timeout=WAIT_S).nack()
+
+    return give_up
+
+
+def test_saved_jobs_are_listed_retried_and_purged_while_no_node_runs(world, give_up):
+    mail, news = "default/mail/senders", "default/news/senders"
+    assert run(world, "jobs").stdout.split()[:2] == ["CHANNEL", "GROUP"]
+    with SyncNode() as node:
+        give_up(node, range(2))
+        give_up(node, range(4), "news")
+        publish(node, range(3))
+        publish(node, range(5), "news")
+    assert counts(world) == {mail: (3, 0, 2), news: (5, 0, 4)}
+    assert 0 < jobs(world)[0]["oldest_s"] < WITHIN_S
+
+    assert jobs(world, *PURGE, "waiting") == [{"purged": 3}]
+    assert counts(world) == {mail: (0, 0, 2), news: (5, 0, 4)}
+    assert jobs(world, "news", *PURGE[1:], "given-up") == [{"purged": 4}]
+    assert jobs(world, "news", "--retry") == [{"retried": 0}]
+    assert counts(world) == {mail: (0, 0, 2), news: (5, 0, 0)}
+    assert run(world, "jobs", "--retry").stdout == "retried 2 jobs\n"
+    with SyncNode() as node, node.subscribe("mail", queue="senders") as worker:
+        assert [worker.get(timeout=WAIT_S).data for _ in range(2)] == [0, 1]
+
+
+def test_jobs_on_other_hosts_are_reached_through_their_nodes(world, give_up, tmp_path):
+    """Each state directory stands for a host. The command reads none of them itself."""
+    with (
+        SyncNode(state_dir=tmp_path / "a") as first,
+        SyncNode(state_dir=tmp_path / "a"),
+        SyncNode(state_dir=tmp_path / "b") as second,
+        SyncNode(state_dir=None) as diskless,
+    ):
+        give_up(first, [1, 2])
+        give_up(second, [3])
+        give_up(second, [4], "news")
+        assert counts(world, "mail") == {"default/mail/senders": (0, 0, 3)}
+        assert jobs(world, "news", *PURGE[1:], "given-up") == [{"purged": 1}]
+        with diskless.subscribe("mail", queue="senders") as worker:
+            assert jobs(world, "--retry") == [{"retried": 3}]
+            assert {worker.get(timeout=WAIT_S).data for _ in range(3)} == {1, 2, 3}
+        assert counts(world) == {}
+
+
+def test_node_that_has_never_seen_a_job_passes_on_those_that_are_retried(world, give_up, tmp_path):
+    with SyncNode(state_dir=tmp_path), SyncNode(state_dir=None) as node:
+        with SyncNode(state_dir=tmp_path) as script:
+            give_up(script, [1])
+        with node.subscribe("mail", queue="senders") as worker:
+            assert jobs(world, "--retry") == [{"retried": 1}]
+            assert worker.get(timeout=WAIT_S).data == 1
+
+
+def test_jobs_that_are_taken_up_count_once_and_stay_purged(world):
+    with SyncNode() as node:
+        publish(node, range(5))
+    with SyncNode() as node, node.subscribe("mail", queue="senders") as worker:
+        worker.get(timeout=WAIT_S)
+        assert [*counts(world).values()] == [(4, 1, 0)]
+        assert jobs(world, *PURGE, "waiting") == [{"purged": 4}]
+    assert counts(world) == {}
+
+
+def test_damaged_file_is_named_and_fails_the_command(world):
+    with SyncNode() as node:
+        publish(node, [1])
+    file = runtime_of(asyncio_version(node)).state_directory.path / FILE_NAME
+    file.write_text("mail\n" * 1000)
+    done = run(world, "jobs", "--json")
+    assert (done.returncode, done.stdout) == (1, "")
+    assert f"cannot use {file}" in done.stderr
+
+
 # -------------------------------------------------------------------- pub and sub
+
+
+def test_pub_saves_jobs_while_no_node_runs_and_sub_takes_them_up(world):
+    for word in ("one", "two", "three"):
+        done = run(world, "pub", "mail", word, "--queue", "senders")
+        assert (done.returncode, done.stdout, done.stderr) == (0, "mail: queued for senders\n", "")
+    for expected in ("one\ntwo\n", "three\n"):
+        count = str(expected.count("\n"))
+        done = run(world, "sub", "mail", "--queue", "senders", "--count", count, "--timeout", "60")
+        assert (done.returncode, done.stdout) == (0, expected)
+    assert counts(world) == {}
+
+
+def test_pub_fails_if_its_job_can_be_kept_nowhere(world):
+    done = run(world, "pub", "mail", "one", "--queue", "senders", CRDTPUBSUB_STATE_DIR="none")
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "saving is off" in done.stderr
 
 
 @pytest.mark.parametrize("scope_name", ["default", "shop"])

@@ -1,4 +1,4 @@
-"""`CRDTPUBSUB_STATE_DIR`: of the commands, only `node` uses it."""
+"""`CRDTPUBSUB_STATE_DIR`: of the commands, only `node` saves lasting channels there."""
 
 import os
 import signal

@@ -63,7 +63,7 @@ async def survey_jobs(
     resend_s = 2 * timeout_s if is_action else with_round_trips(scope, RESEND_S, RESEND_TRIPS)
     await collect_replies(scope, survey, timeout_s, resend_s)
     if only is None or runtime.status.id in only:
-        survey.replies[runtime.status.id] = runtime.surveys.own_jobs(request)
+        survey.replies[runtime.status.id] = runtime.job_requests.answer(request)
     return survey.replies
 
 

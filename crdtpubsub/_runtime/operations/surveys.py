@@ -2,7 +2,8 @@
 
 A *survey* sends one request to the peers, and collects the reply of each. Its caller calls `ask` at
 intervals, until `is_complete` is true or the time is up, and then ends the survey with `forget`.
-`member_copies.py` answers the requests for members, and this module those for statistics.
+`member_copies.py` answers the requests for members, `storage/job_requests.py` those for jobs, and
+this module those for statistics.
 
 `reports` returns the result of a `StatsRequest`, which can ask for three costly extras:
 
@@ -16,7 +17,7 @@ A reply also lists the *troubled* peers: those that the replying node considers 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Mapping
+from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Any, Final, Generic, TypeVar
@@ -24,7 +25,6 @@ from typing import Any, Final, Generic, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from crdtpubsub._protocol.delivery.jobs import overview
 from crdtpubsub._protocol.engine.effects import Surveyed
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer, PeerState
 from crdtpubsub._protocol.wire.limits import STATS_ROWS_MAX
@@ -34,7 +34,6 @@ from crdtpubsub._protocol.wire.messages import (
     Copies,
     Inspect,
     InspectReply,
-    JobsAction,
     JobsReply,
     JobsRequest,
     LinkReport,
@@ -97,8 +96,11 @@ class Survey(Generic[_Reply]):
 
 
 class Surveys:
-    def __init__(self, core: Core) -> None:
+    def __init__(
+        self, core: Core, on_jobs_request: Callable[[NodeId, int, JobsRequest], None]
+    ) -> None:
         self._core = core
+        self._on_jobs_request = on_jobs_request
         self._last_id = 0
         self._started_at = monotonic()
         self._open: dict[int, Survey[Any]] = {}
@@ -215,11 +217,13 @@ class Surveys:
         peer = core.engine.cluster.peers.get(sender)
         if peer is None:
             return
-        core.engine.cluster.send([sender], InspectReply(record.id, self._answer(record, peer)))
+        if isinstance(record.question, JobsRequest):
+            self._on_jobs_request(sender, record.id, record.question)
+        else:
+            core.engine.cluster.send([sender], InspectReply(record.id, self._answer(record, peer)))
 
     def _answer(self, inspect: Inspect, asker: KnownPeer) -> Answer:
-        if isinstance(inspect.question, JobsRequest):
-            return self._jobs_reply(inspect.question)
+        assert not isinstance(inspect.question, JobsRequest)
         if not isinstance(inspect.question, StatsRequest):
             return member_copies.answer(self._core.engine, asker, inspect.question)
         reply = self._reply(inspect.question)
@@ -261,29 +265,6 @@ class Surveys:
             busiest=busiest,
             links=self._links() if request.links else None,
         )
-
-    def own_jobs(self, request: JobsRequest) -> JobsReply:
-        """Answer a request of this node itself. The caller does not hold the lock."""
-
-        def answer() -> JobsReply:
-            reply = self._jobs_reply(request)
-            self._core.perform()
-            return reply
-
-        return self._core.submit(answer, lambda: JobsReply(0, 0, ()), while_sealed=True)
-
-    def _jobs_reply(self, request: JobsRequest) -> JobsReply:
-        core = self._core
-        jobs = core.dispatcher.jobs
-        core.sender.seal()  # the node owns the jobs of a burst only then
-        jobs.borrower.report_finished()
-        purged = 0
-        if request.action is JobsAction.PURGE_WAITING:
-            purged = overview.purge(jobs, request.selection, request.until_us / 1e6)
-        jobs.advance()
-        rows = overview.live_rows(core.engine, jobs, request.selection)
-        live = overview.by_queue(rows, request.rows_max)
-        return JobsReply(int(1e6 * monotonic()), purged, tuple(live))
 
     def _links(self) -> LinkReport:
         cluster = self._core.engine.cluster

@@ -283,10 +283,15 @@ class JobStore(Database):
             WHERE {_UNCLAIMED_OF_QUEUE} AND cause != ''"""
         return self.run(lambda connection: connection.execute(statement, queue).rowcount)
 
-    def purge(self, queue: QueueName, *, saved: bool = False) -> int:
-        """Delete the given-up jobs of a queue, and maybe the saved ones; return their number."""
-        statement = f"DELETE FROM jobs WHERE {_UNCLAIMED_OF_QUEUE} AND (cause != '' OR ?)"
-        return self.run(lambda connection: connection.execute(statement, [*queue, saved]).rowcount)
+    def purge(self, queue: QueueName, until: float, *, given_up: bool) -> int:
+        """Delete a queue's given-up jobs, or else its saved ones; return their number.
+
+        Those that were published after `until`, on the wall clock, stay.
+        """
+        statement = f"""DELETE FROM jobs
+            WHERE {_UNCLAIMED_OF_QUEUE} AND (cause != '') = ? AND published_at_ms <= ?"""
+        values = [*queue, given_up, _ms(until)]
+        return self.run(lambda connection: connection.execute(statement, values).rowcount)
 
 
 def _evict_given_up(connection: Connection, bytes_max: int) -> None:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -46,6 +46,9 @@ RECENT_S: Final = 2.0
 SLICE_JOBS: Final = 1000
 """This many jobs are taken up at a time under the node's lock."""
 
+CALLS_MAX: Final = 64
+"""The most calls that wait for a round. Further ones are dropped, and their askers time out."""
+
 SHORT_LIFE_S: Final = 10.0
 """Nodes that close together each take another for the last one. So all save the remembered groups,
 except those that have had no worker, and have run for less than this: scripts would be slowed."""
@@ -56,11 +59,11 @@ class SavedJobs:
 
     def __init__(self, core: Core) -> None:
         self.groups = SavedGroups(core)
+        self.is_on = False
         self.takes_all = False  # also the jobs of groups without a worker
         self.is_watching = False  # `poll` is needed, even if this node has no jobs
         self._core = core
         self._claim = core.claim
-        self._is_on = False
         self._started_at = inf
         self._has_had_worker = False
         self._unsaved: UnsavedJobsError | None = None
@@ -68,6 +71,7 @@ class SavedJobs:
         self._changes = Changes()
         self._given_up = deque[tuple[Job, str]]()
         self._given_up_bytes = 0
+        self._calls: dict[Hashable, Callable[[], None]] = {}
         self._is_due = False  # a round must begin
         self._is_running = False  # a thread runs, or is about to, and will see `_is_due`
         # Only the I/O thread uses these.
@@ -83,7 +87,7 @@ class SavedJobs:
     def start(self, directory: StateDirectory) -> None:
         """Restore the remembered groups, so that they get this node's first jobs."""
         self._directory = directory
-        self._is_on = directory.is_on
+        self.is_on = directory.is_on
         self._started_at = monotonic()
         self.is_watching = self.takes_all
         for store in existing_stores(directory.sources()):
@@ -94,10 +98,18 @@ class SavedJobs:
         if self.is_watching:
             self.look_soon()
 
+    def stores(self) -> list[JobStore]:
+        return existing_stores(self._directory.sources())
+
+    def watch(self) -> None:
+        """Poll from now on, because the disk has jobs. Any thread may call this."""
+        self.is_watching = True
+        self.look_soon()
+
     # ---------------------------------------------------------------- under the node's lock
 
     def on_given_up(self, jobs: Sequence[Job], cause: str) -> None:
-        if not self._is_on:
+        if not self.is_on:
             return
         self._given_up += [(job.copy(), cause) for job in jobs]
         self._given_up_bytes += sum([job.size_bytes + JOB_BYTES for job in jobs])
@@ -121,6 +133,16 @@ class SavedJobs:
             self.look_soon()
         self.is_watching = self._has_had_worker = True
 
+    def call_after_round(self, key: Hashable, call: Callable[[], None]) -> None:
+        """Have the thread make a call. It replaces a waiting one with the same key."""
+        if len(self._calls) < CALLS_MAX:
+            self._calls[key] = call
+            self._request_round()
+
+    def _take_calls(self) -> list[Callable[[], None]]:
+        calls, self._calls = self._calls, {}
+        return [*calls.values()]
+
     def _request_round(self) -> None:
         self._is_due = True
         if not self._is_running:
@@ -137,8 +159,10 @@ class SavedJobs:
     def _is_wanted(self, name: QueueName) -> bool:
         core = self._core
         state = core.scopes.get(name.scope)
-        if state is None or core.engine.cluster.is_observer or core.status.draining:
+        if state is None or core.status.draining:
             return False
+        if core.engine.cluster.is_observer:  # a command takes up only for its own worker
+            return name.group in state.members.grouped(core.engine.me, name.channel).values()
         if self.takes_all or name in core.dispatcher.jobs.table.queues:
             return True
         if core.engine.sharded_state(name.scope) is not None:
@@ -169,7 +193,8 @@ class SavedJobs:
 
     def _look(self) -> None:
         core = self._core
-        if not self._is_on or self._is_closing or core.engine.cluster.is_observer:
+        is_onlooker = core.engine.cluster.is_observer and not self._has_had_worker
+        if not self.is_on or self._is_closing or is_onlooker:
             return
         uses_jobs = self._has_had_worker or core.dispatcher.jobs.is_in_use
         if uses_jobs and not self._has_checked_environments:
@@ -215,7 +240,7 @@ class SavedJobs:
         """End the thread, and take up jobs for running workers: a script has not polled yet."""
         core = self._core
         self._end_thread()
-        if not self._is_on or core.engine.cluster.is_observer:
+        if not self.is_on or core.engine.cluster.is_observer:
             return
         has_jobs = bool(core.dispatcher.jobs.table.queues)
         has_other_sources = any(x != self._directory.path for x in self._directory.sources())
@@ -238,7 +263,7 @@ class SavedJobs:
             changes.groups = core.run_locked(self.groups.to_save)
         self._is_closed = True
         try:
-            if self._is_on and changes:
+            if self.is_on and changes:
                 self._write(changes, inf if changes.to_save or changes.removed else LOCKED_MAX_S)
                 self._log_saved(jobs)
             elif jobs:
@@ -288,8 +313,11 @@ class SavedJobs:
 
     def _run(self) -> None:
         while self._core.mutate(self._begin_round):
+            calls = self._core.mutate(self._take_calls)
             try:
                 self._try_round(self._is_wanted)
+                for call in calls:
+                    call()
             except Exception:  # noqa: BLE001  (the next poll tries again)
                 name = self._core.status.name
                 text = "%s: could not save or take up jobs"
@@ -375,7 +403,7 @@ class SavedJobs:
         Only the first round moves all: nodes with the same secrets in another order move them back.
         """
         core = self._core
-        if source.path in self._moved:
+        if source.path in self._moved or core.engine.cluster.is_observer:
             queues = core.read(lambda: [*filter(is_wanted, saved)])
         else:
             queues = [*dict.fromkeys([*saved, *given_up])]

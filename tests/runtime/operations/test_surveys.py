@@ -60,7 +60,8 @@ async def test_every_kind_of_message_is_counted_by_scope_and_channel() -> None:
         reply = (await ask(a, count_s=60))["n1"].reply
         assert reply.busiest == (("default", "room", 12, 120), ("big", "room", 1, 10))
         counters = dict(reply.counters)
-        assert counters["publications_received"] + counters["confirmed_received"] == 14
+        assert counters["publications_received"] + counters["confirmed_received"] == 13
+        assert counters["jobs_received"] == 1
         assert dict(reply.gauges)["own_members"] == 2
         assert 2 * len(b.stats().counters) < STATS_NUMBERS_MAX
 
