@@ -277,6 +277,19 @@ def test_pub_saves_jobs_while_no_node_runs_and_sub_takes_them_up(world):
     assert counts(world) == {}
 
 
+def test_idle_worker_takes_up_what_pub_saves_later(world, tmp_path):
+    """With an address and no seed, the node is not found: it shares only the disk."""
+    with (
+        SyncNode(bind="tcp://127.0.0.1:*", state_dir=tmp_path) as node,
+        node.subscribe("mail", queue="senders") as worker,
+    ):
+        done = run(
+            world, "pub", "mail", "1", "--queue", "senders", CRDTPUBSUB_STATE_DIR=str(tmp_path)
+        )
+        assert (done.returncode, node.peers()) == (0, ())
+        assert worker.get(timeout=WAIT_S).data == "1"
+
+
 def test_pub_fails_if_its_job_can_be_kept_nowhere(world):
     done = run(world, "pub", "mail", "one", "--queue", "senders", CRDTPUBSUB_STATE_DIR="none")
     assert (done.returncode, done.stdout) == (1, "")

@@ -1,1 +1,1 @@
-"""The state directory: where it is, and its replica of the lasting channels."""
+"""The state directory: where it is, its replica of the lasting channels, and its saved jobs."""
