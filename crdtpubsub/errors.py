@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from crdtpubsub._runtime.clients.message import Message
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
 
 __all__ = [
     "BindError",
@@ -25,7 +22,6 @@ __all__ = [
     "RemoteError",
     "StorageError",
     "UnreachableError",
-    "UnsavedJobsError",
     "WireError",
     "WouldBlockError",
     "short_repr",
@@ -221,40 +217,6 @@ class DrainError(CrdtPubSubError, RuntimeError):
             f"had gone: {details}; the node is {state}"
         )
         self.publications = dict(publications)
-
-
-class UnsavedJobsError(DrainError):
-    """The node has closed with unfinished jobs that no other node took, and could not save them.
-
-    Raised once, by `Node.close` or `Node.drain`, if `state_dir` is off or cannot be written. The
-    node is closed, and has logged this error too. The jobs are lost unless you store them, or
-    publish them from another node. To prevent this, give the node a writable state directory.
-
-    Attributes:
-        jobs: the jobs, as their workers would have received them.
-        by_group: `(scope, channel, queue group)` -> the jobs of that group.
-        reason: why they were not saved.
-    """
-
-    def __init__(
-        self,
-        *,
-        by_group: Mapping[tuple[str, str, str], Sequence[Message]],
-        reason: str,
-        node_id: str,
-        node_name: str,
-    ) -> None:
-        self.by_group = {name: tuple(jobs) for name, jobs in by_group.items()}
-        self.jobs = tuple([job for jobs in by_group.values() for job in jobs])
-        self.reason = reason
-        self.publications = {node_id: (node_name, len(self.jobs))}
-        _, channel, group = next(iter(by_group))
-        others = f", and of {len(by_group) - 1} more" if len(by_group) > 1 else ""
-        CrdtPubSubError.__init__(
-            self,
-            f"closed with {len(self.jobs)} unfinished job(s) of queue group {group!r} of channel "
-            f"{channel!r}{others}, which no other node took and which are not saved: {reason}",
-        )
 
 
 class NotSeenError(CrdtPubSubError, TimeoutError):

@@ -81,10 +81,9 @@ class Scopes:
         core = self._core
         memberships_max = core.config.slice_births
         with core.lock as reentrant:
-            if not reentrant:
-                self._before_close(scope)
             state = None if reentrant else core.engine.replication.scopes.get(scope)
             if state is not None and state.members.size(core.engine.me) > memberships_max:
+                self._before_close(scope)
                 return ScopeCloser(core, scope)
         self.close_at_once(scope)
         return None
@@ -93,6 +92,7 @@ class Scopes:
         removals = self._core.dispatcher.removals
         # Apply the pending removals first, without waiting for their owners any longer.
         self._core.write(lambda _: removals.stop_waiting(scope), lambda: None)
+        self._core.write(lambda _: self._before_close(scope), lambda: None)
         self._core.write(lambda writer: writer.close_scope(scope), lambda: 0)
 
 

@@ -100,7 +100,6 @@ def _act(store: JobStore, request: JobsRequest) -> int:
     """Return how many jobs were retried or purged."""
     if request.action is JobsAction.LIST:
         return 0
-    # This also releases the jobs of the nodes that were killed.
     summaries = store.summaries(LOCKED_MAX_S)
     selected = [x for x in summaries if overview.is_selected(x.queue, request.selection)]
     if request.action is JobsAction.RETRY:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable
 from math import inf
 from pathlib import Path
 from random import SystemRandom
@@ -64,6 +64,9 @@ _CREATE_GROUPS: Final = """CREATE TABLE remembered_groups (
 
 _UNCLAIMED_OF_QUEUE: Final = "claim = '' AND scope = ? AND channel = ? AND queue_group = ?"
 
+# The claim's node may have lent any of these jobs to another node.
+_RELEASE: Final = "UPDATE jobs SET claim = '', redelivered = 1 WHERE claim = ?"
+
 # The copy that is saved last is unclaimed: the claimant may have just passed the job to its writer.
 _SAVE: Final = """INSERT INTO jobs VALUES (NULL, ?, ?, ?, ?, '', ?, ?, ?, ?, ?, ?, ?)
     ON CONFLICT (id) DO UPDATE SET claim = '', cause = excluded.cause,
@@ -107,6 +110,7 @@ class Changes(msgspec.Struct):
 class Contents(NamedTuple):
     saved: list[QueueName]
     given_up: list[QueueName]
+    orphans: dict[str, list[int]]  # the jobs of each claim that has ended, and is not released
     has_other_claims: bool
 
 
@@ -173,29 +177,41 @@ class JobStore(Database):
         with self.decoding():
             return {QueueName(*name): forget_at_ms / 1000 for *name, forget_at_ms in rows}
 
-    def contents(self, claim: Claim, locked_max_s: float = inf) -> Contents:
-        """Release the claims that have ended, and list the unclaimed jobs' queues."""
+    def contents(
+        self, claim: Claim, may_release: Callable[[str], bool], locked_max_s: float = inf
+    ) -> Contents:
+        """Release the claims that have ended, if permitted, and list what is unclaimed."""
 
         def work(connection: Connection) -> Contents:
-            held = self._release_ended_claims(connection)
+            held, ended = self._check_claims(connection)
+            orphans = {}
+            for name in ended:
+                if may_release(name):
+                    connection.execute(_RELEASE, [name])
+                else:
+                    rows = connection.execute("SELECT id FROM jobs WHERE claim = ?", [name])
+                    orphans[name] = [job_id for (job_id,) in rows]
             query = "SELECT DISTINCT cause, scope, channel, queue_group FROM jobs WHERE claim = ''"
-            rows = connection.execute(query).fetchall()
+            queues = connection.execute(query).fetchall()
             return Contents(
-                saved=[QueueName(*name) for cause, *name in rows if not cause],
-                given_up=[QueueName(*name) for cause, *name in rows if cause],
-                has_other_claims=bool(held - {claim.name}),
+                saved=[QueueName(*name) for cause, *name in queues if not cause],
+                given_up=[QueueName(*name) for cause, *name in queues if cause],
+                orphans=orphans,
+                has_other_claims=bool(orphans or held - {claim.name}),
             )
 
         return self.run(work, locked_max_s)
 
-    def _release_ended_claims(self, connection: Connection) -> set[str]:
-        """Return the held claims with jobs. The transaction keeps two nodes from testing one."""
-        paths = [*self.path.with_name(CLAIMS).glob("*")]
-        with_jobs = {x for (x,) in connection.execute("SELECT DISTINCT claim FROM jobs") if x}
-        journals: dict[str, Mapping[int, int] | None] = {name: {} for name in with_jobs}
-        journals |= {path.name: journal_if_ended(path) for path in paths}
-        for name, journal in journals.items():
+    def _check_claims(self, connection: Connection) -> tuple[set[str], set[str]]:
+        """Apply the journals of ended claims. Return the held and the ended claims that have jobs.
+
+        Testing a claim locks it for a moment. The transaction keeps two such tests apart.
+        """
+        held = set()
+        for path in [*self.path.with_name(CLAIMS).glob("*")]:
+            journal = journal_if_ended(path)
             if journal is None:
+                held.add(path.name)
                 continue
             connection.executemany(
                 "DELETE FROM jobs WHERE id = ?",
@@ -203,16 +219,25 @@ class JobStore(Database):
             )
             connection.executemany(
                 "UPDATE jobs SET failures = max(failures, ?) WHERE id = ? AND claim = ?",
-                [(entry, job_id, name) for job_id, entry in journal.items() if entry != FINISHED],
+                [(x, job_id, path.name) for job_id, x in journal.items() if 0 < x < FINISHED],
             )
-            # Its node may have lent any of them to another.
-            connection.execute(
-                "UPDATE jobs SET claim = '', redelivered = 1 WHERE claim = ?", [name]
+            path.unlink()
+        with_jobs = {x for (x,) in connection.execute("SELECT DISTINCT claim FROM jobs") if x}
+        return with_jobs & held, with_jobs - held
+
+    def inherit(
+        self, ended: str, ids: Iterable[int], claim: Claim, locked_max_s: float = inf
+    ) -> None:
+        """Take these jobs over from a claim that has ended."""
+
+        def work(connection: Connection) -> None:
+            claim.hold(self.path.with_name(CLAIMS))
+            connection.executemany(
+                "UPDATE jobs SET claim = ? WHERE id = ? AND claim = ?",
+                [(claim.name, job_id, ended) for job_id in ids],
             )
-        for path in paths:
-            if journals[path.name] is not None:
-                path.unlink()
-        return {name for name in with_jobs if journals[name] is None}
+
+        self.run(work, locked_max_s)
 
     def take(
         self, queue: QueueName, claim: Claim, room_bytes: int, locked_max_s: float = inf
@@ -264,14 +289,21 @@ class JobStore(Database):
 
     def summaries(self, locked_max_s: float = inf) -> list[Summary]:
         def work(connection: Connection) -> list[Summary]:
-            self._release_ended_claims(connection)
+            held, _ = self._check_claims(connection)
             rows = connection.execute(
-                """SELECT scope, channel, queue_group,
-                    sum(claim = '' AND cause = ''), sum(claim != ''), sum(cause != ''),
-                    max(0, max((claim = '' AND cause = '') * (:now - published_at_ms))) / 1000.0,
-                    max(0, max((cause != '') * (:now - published_at_ms))) / 1000.0
-                FROM jobs GROUP BY 1, 2, 3 ORDER BY 1, 2, 3""",
-                {"now": _ms(time.time())},
+                f"""WITH states AS (
+                    SELECT scope, channel, queue_group,
+                        CASE WHEN cause != '' THEN 'given up'
+                            WHEN claim IN ({", ".join("?" * len(held))}) THEN 'taken up'
+                            ELSE 'saved' END AS state,
+                        max(? - published_at_ms, 0) / 1000.0 AS age_s
+                    FROM jobs
+                )
+                SELECT scope, channel, queue_group,
+                    sum(state = 'saved'), sum(state = 'taken up'), sum(state = 'given up'),
+                    max((state = 'saved') * age_s), max((state = 'given up') * age_s)
+                FROM states GROUP BY 1, 2, 3 ORDER BY 1, 2, 3""",
+                [*held, _ms(time.time())],
             )
             return [Summary(QueueName(*row[:3]), *row[3:]) for row in rows]
 
@@ -290,8 +322,14 @@ class JobStore(Database):
         """
         statement = f"""DELETE FROM jobs
             WHERE {_UNCLAIMED_OF_QUEUE} AND (cause != '') = ? AND published_at_ms <= ?"""
-        values = [*queue, given_up, _ms(until)]
-        return self.run(lambda connection: connection.execute(statement, values).rowcount)
+
+        def work(connection: Connection) -> int:
+            if not given_up:
+                _, ended = self._check_claims(connection)
+                connection.executemany(_RELEASE, [(name,) for name in ended])
+            return connection.execute(statement, [*queue, given_up, _ms(until)]).rowcount
+
+        return self.run(work)
 
 
 def _evict_given_up(connection: Connection, bytes_max: int) -> None:

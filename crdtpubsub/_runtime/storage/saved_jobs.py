@@ -25,6 +25,7 @@ from crdtpubsub._protocol.delivery.jobs.job import JOB_BYTES, Job
 from crdtpubsub._protocol.delivery.jobs.table import describe_queue
 from crdtpubsub._protocol.wire.messages import QueueName
 from crdtpubsub._runtime.clients.job_message import build_job_messages
+from crdtpubsub._runtime.clients.unsaved_jobs import UnsavedJobsError
 from crdtpubsub._runtime.core import Core
 from crdtpubsub._runtime.reports.logs import log, log_fields
 from crdtpubsub._runtime.storage.directory import StateDirectory
@@ -32,7 +33,7 @@ from crdtpubsub._runtime.storage.job_store import FILE_NAME, Changes, JobStore, 
 from crdtpubsub._runtime.storage.saved_groups import SavedGroups
 from crdtpubsub._util.concurrency.native import Thread, sleep, thread
 from crdtpubsub._util.system import monotonic
-from crdtpubsub.errors import StorageError, UnsavedJobsError
+from crdtpubsub.errors import StorageError
 
 POLL_S: Final = 1.0
 BATCH_S: Final = 0.02
@@ -42,6 +43,10 @@ LOCKED_MAX_S: Final = 2.0
 """How long a round waits for another process. The last one waits longer if it has jobs to save."""
 RECENT_S: Final = 2.0
 """A file that was written this recently may change again without getting a new time."""
+
+INHERIT_S: Final = 3.0
+"""When a process is killed, its peers adopt the jobs that it had taken up. For this long, each node
+claims only those that it has. If one took up the others too, all of those would run twice."""
 
 SLICE_JOBS: Final = 1000
 """This many jobs are taken up at a time under the node's lock."""
@@ -66,6 +71,7 @@ class SavedJobs:
         self._claim = core.claim
         self._started_at = inf
         self._has_had_worker = False
+        self._is_look_queued = False
         self._unsaved: UnsavedJobsError | None = None
         # Guarded by the node's lock.
         self._changes = Changes()
@@ -81,6 +87,7 @@ class SavedJobs:
         # What the last round has found.
         self._seen: list[tuple[int, int]] | None = []  # None if the next poll needs a round anyway
         self._left: list[QueueName] = []  # these queues have saved jobs
+        self._release_at: dict[str, float] = {}  # by claim
         self._moved: set[Path] = set()  # the files whose content was moved whole once
         self._has_checked_environments = False
 
@@ -91,12 +98,10 @@ class SavedJobs:
         self._started_at = monotonic()
         self.is_watching = self.takes_all
         for store in existing_stores(directory.sources()):
-            self.is_watching = True
+            self.is_watching = True  # the first tick polls
             with suppress(StorageError):  # the first round reports it
                 groups = store.groups(LOCKED_MAX_S)
                 self._core.mutate(partial(self.groups.on_loaded, groups))
-        if self.is_watching:
-            self.look_soon()
 
     def stores(self) -> list[JobStore]:
         return existing_stores(self._directory.sources())
@@ -128,8 +133,8 @@ class SavedJobs:
         self._changes.removed += ids
         self._request_round()
 
-    def on_worker_joined(self) -> None:
-        if self._left or not self._has_had_worker:
+    def on_worker_joins(self) -> None:
+        if (self._left or not self._has_had_worker) and not self._is_look_queued:
             self.look_soon()
         self.is_watching = self._has_had_worker = True
 
@@ -184,6 +189,7 @@ class SavedJobs:
 
     def look_soon(self) -> None:
         """Poll at once. Any thread may call this."""
+        self._is_look_queued = True
         self._core.wakeups.call_soon("state_dir", self._look)
 
     def poll(self, now: float) -> None:
@@ -193,6 +199,7 @@ class SavedJobs:
 
     def _look(self) -> None:
         core = self._core
+        self._is_look_queued = False
         is_onlooker = core.engine.cluster.is_observer and not self._has_had_worker
         if not self.is_on or self._is_closing or is_onlooker:
             return
@@ -202,6 +209,7 @@ class SavedJobs:
             if others := existing_stores(self._directory.of_other_environments()):
                 self._log_other_environments(others)
         if self._file_versions() != self._seen or (self._left and core.read(self._can_take_more)):
+            self.is_watching = True
             core.mutate(self._request_round)
 
     def _file_versions(self) -> list[tuple[int, int]]:
@@ -373,7 +381,7 @@ class SavedJobs:
         left = []
         for store in existing_stores([x for x in directory.sources() if x != directory.path]):
             try:
-                contents = store.contents(self._claim, LOCKED_MAX_S)
+                contents = store.contents(self._claim, self._may_release, LOCKED_MAX_S)
                 is_settled &= not contents.has_other_claims
                 left += self._move(store, contents.saved, contents.given_up, is_wanted)
             except StorageError as error:  # it must not block this node's own jobs
@@ -381,11 +389,34 @@ class SavedJobs:
                 self._report(error)
         for store in existing_stores([x for x in directory.sources() if x == directory.path]):
             core.transaction(self._restore_groups, lambda _: None, store.groups(LOCKED_MAX_S))
-            contents = store.contents(self._claim, LOCKED_MAX_S)
+            contents = store.contents(self._claim, self._may_release, LOCKED_MAX_S)
             is_settled &= not contents.has_other_claims
+            for ended, ids in contents.orphans.items():
+                if known := core.mutate(partial(self._recognize, ids)):
+                    store.inherit(ended, known, self._claim, LOCKED_MAX_S)
             left += [x for x in contents.saved if not self._take_up(store, x, is_wanted)]
         self._left = left
         self._seen = versions if is_settled else None
+
+    def _may_release(self, ended: str) -> bool:
+        now = monotonic()
+        is_alone = not (self._core.awaits_dials or self._core.read(self._core.engine.cluster.up))
+        if is_alone or now >= self._release_at.setdefault(ended, now + INHERIT_S):
+            self._release_at.pop(ended, None)
+            return True
+        return False
+
+    def _recognize(self, ids: list[int]) -> list[int]:
+        """Return those of these saved jobs that this node has adopted or finished."""
+        jobs = self._core.dispatcher.jobs
+        adopted = [job_id for job_id in ids if job_id in jobs.table.jobs]
+        for job_id in adopted:
+            jobs.table.jobs[job_id].is_saved = True
+        self._claim.ids.update(adopted)
+        finished = [x for x in ids if x not in jobs.table.jobs and jobs.borrower.has_finished(x)]
+        self._changes.removed += finished
+        self._is_due |= bool(finished)
+        return adopted + finished
 
     def _restore_groups(self, groups: dict[QueueName, float]) -> None:
         self.groups.on_loaded(groups)

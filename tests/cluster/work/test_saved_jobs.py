@@ -38,6 +38,7 @@ with SyncNode() as node, node.subscribe("jobs", queue="workers") as jobs:
             file.write(f"{job.data} {job.redelivered}\\n")
             if job.data == fatal:
                 os._exit(9)
+            time.sleep(float(os.environ.get("JOB_S", 0)))
             if count == stop_after:
                 break
 """
@@ -133,6 +134,20 @@ def test_kill_after_take_up_repeats_only_the_running_job(host):
     assert host.numbers() == [*range(41), *range(40, 100)]
     assert host.runs()[41] == (40, True)
     assert host.counts() == []
+
+
+def test_kill_beside_other_workers_does_not_repeat_the_backlog(host):
+    host.publish(1500)
+    host.env["JOB_S"] = "0.01"
+    first = host.worker()
+    wait_until(host.runs)
+    host.worker()
+    host.worker()
+    wait_until(lambda: len(host.runs()) > 500, timeout=30)
+    first.kill()
+    wait_until(lambda: host.counts() == [], timeout=30)
+    assert {*host.numbers()} == {*range(1500)}
+    assert len(host.numbers()) < 1530
 
 
 def test_two_starters_take_each_job_up_once(host):

@@ -1,0 +1,247 @@
+"""Nodes that save jobs and take them up. tests/cluster/work has the cases with kills."""
+
+import asyncio
+import logging
+import pickle
+import sys
+import threading
+
+import pytest
+
+from crdtpubsub import Config, Node, SyncNode, UnsavedJobsError
+from crdtpubsub._protocol.delivery.jobs import table
+from crdtpubsub._runtime.claim import Claim
+from crdtpubsub._runtime.storage.database import Database
+from crdtpubsub._runtime.storage.job_store import JobStore, existing_stores
+from tests.support.internals import runtime_of
+from tests.support.nodes import WAIT_S
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.net
+
+OLD = "an old secret of the cluster"
+NEW = "a new secret of the cluster"
+
+
+@pytest.fixture(autouse=True)
+def home(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
+    return tmp_path / "home"
+
+
+def stores(root):
+    return existing_stores(root.glob("**/state-*"))
+
+
+def counts(root):
+    return [(x.saved, x.taken_up, x.given_up) for y in stores(root) for x in y.summaries()]
+
+
+def publish(*numbers, **options):
+    with SyncNode(**options) as node:
+        for number in numbers:
+            node.publish("jobs", number, queue="workers")
+
+
+def read(scope, count):
+    with scope.subscribe("jobs", queue="workers") as jobs:
+        return [jobs.get(timeout=WAIT_S).data for _ in range(count)]
+
+
+def work(count, **options):
+    with SyncNode(**options) as node:
+        return read(node, count)
+
+
+def test_nothing_is_created_for_jobs_that_a_running_node_has(home):
+    with SyncNode() as node, node.subscribe("jobs", queue="workers") as jobs:
+        publish(1)
+        assert jobs.get(timeout=WAIT_S).data == 1
+        assert not home.exists()
+        assert not [x for x in threading.enumerate() if x.name.endswith("-jobs")]
+
+
+def test_job_keeps_its_headers_and_its_sender():
+    with SyncNode() as publisher:
+        publisher.publish("jobs", b"data", queue="workers", headers={"a": "b"}, key="k")
+    with SyncNode() as node, node.subscribe("jobs", queue="workers") as jobs:
+        job = jobs.get(timeout=WAIT_S)
+    assert (job.data, job.headers, job.sender) == (b"data", {"a": "b"}, publisher.id)
+    assert not job.redelivered
+
+
+def test_max_age_keeps_running(home):
+    with SyncNode() as node:
+        node.publish("jobs", "stale", queue="workers", max_age_s=600)
+        node.publish("jobs", "fresh", queue="workers", max_age_s=6000)
+    (store,) = stores(home)
+    statement = "UPDATE jobs SET published_at_ms = published_at_ms - 601000"
+    store.run(lambda connection: connection.execute(statement).rowcount)
+    assert work(1) == ["fresh"]
+    assert counts(home) == []
+
+
+def test_file_that_appears_later_is_taken_up(tmp_path, home):
+    publish(1, 2, state_dir=tmp_path / "elsewhere")
+    (store,) = stores(tmp_path / "elsewhere")
+    with SyncNode(state_dir=home) as node, node.subscribe("jobs", queue="workers") as jobs:
+        with pytest.raises(TimeoutError):
+            jobs.get(timeout=0.1)
+        store.path.parent.rename(home / store.path.parent.name)
+        assert [jobs.get(timeout=WAIT_S).data for _ in range(2)] == [1, 2]
+
+
+def test_script_passes_saved_jobs_to_a_worker_of_another_host(home):
+    publish(1)
+    with SyncNode(state_dir=None) as node, node.subscribe("jobs", queue="workers") as jobs:
+        publish(2)
+        assert sorted(jobs.get(timeout=WAIT_S).data for _ in range(2)) == [1, 2]
+    assert counts(home) == []
+
+
+@pytest.mark.parametrize("sharded", [False, True])
+def test_node_without_jobs_serves_a_worker_of_another_host(home, sharded):
+    with SyncNode() as node:
+        node.scope("shop", sharded=sharded).publish("jobs", 1, queue="workers")
+    with SyncNode() as node, SyncNode(state_dir=None) as worker:
+        node.scope("shop", sharded=sharded)
+        assert read(worker.scope("shop", sharded=sharded), 1) == [1]
+        wait_until(lambda: counts(home) == [])
+
+
+def test_jobs_of_an_unused_group_stay_on_the_disk(home):
+    publish(1)
+    with SyncNode() as node:
+        node.publish("other", 2, queue="workers")
+    with SyncNode() as node, node.subscribe("other", queue="workers") as jobs:
+        assert jobs.get(timeout=WAIT_S).data == 2
+        assert counts(home) == [(1, 0, 0), (0, 1, 0)]
+
+
+def test_backlog_beyond_the_limit_is_taken_up_in_parts(caplog):
+    publish(*range(3000))
+    assert work(3000, config=Config(jobs_bytes_max=1024 * 1024)) == [*range(3000)]
+    assert len([x for x in caplog.messages if "took up" in x]) > 1
+
+
+def test_group_of_a_closed_scope_is_remembered():
+    with SyncNode() as node:
+        read(node.scope("shop"), 0)
+        node.scope("shop").close()
+    with SyncNode() as node:
+        node.scope("shop").publish("jobs", 1)
+    with SyncNode() as node:
+        assert read(node.scope("shop"), 1) == [1]
+
+
+def test_given_up_job_is_saved_at_once(home, monkeypatch):
+    monkeypatch.setattr(table, "RETRY_DELAY_S", 0.01)
+    with SyncNode() as node, node.subscribe("jobs", queue="workers") as jobs:
+        node.publish("jobs", 1)
+        for _ in range(3):
+            jobs.get(timeout=WAIT_S).nack()
+        wait_until(lambda: counts(home) == [(0, 0, 1)])
+
+
+def test_jobs_and_groups_survive_a_key_rotation():
+    work(0, secret=OLD)
+    publish(1, 2, secret=OLD)
+    with SyncNode(secret=[NEW, OLD]):
+        pass
+    with SyncNode(secret=NEW) as node:
+        node.publish("jobs", 3)
+        assert sorted(read(node, 3)) == [1, 2, 3]
+
+
+def test_unnamed_cluster_logs_the_jobs_of_another_environment(tmp_path, monkeypatch, caplog):
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "prefix", str(tmp_path / "venv"))
+        publish(1)
+    with SyncNode() as node, node.subscribe("jobs", queue="workers") as jobs:
+        wait_until(lambda: "ignores the 1 job(s) that the Python environment" in caplog.text)
+        with pytest.raises(TimeoutError):
+            jobs.get(timeout=0)
+    assert work(1, cluster="default") == [1]
+
+
+@pytest.mark.parametrize("ending", ["close", "drain"])
+@pytest.mark.parametrize("reason", ["saving is off", "cannot use"])
+def test_unsaved_jobs_are_raised(home, ending, reason, caplog):
+    home.write_text("a file, in which no directory can be created")
+    node = SyncNode(state_dir=None).start() if reason == "saving is off" else SyncNode().start()
+    node.publish("jobs", {"n": 1}, queue="workers", headers={"a": "b"})
+    with pytest.raises(UnsavedJobsError, match=reason) as raised:
+        getattr(node, ending)()
+    node.close()
+    for error in (raised.value, pickle.loads(pickle.dumps(raised.value))):
+        assert [(x.channel, x.data, x.headers) for x in error.jobs] == [
+            ("jobs", {"n": 1}, {"a": "b"})
+        ]
+        assert [(*name[1:], len(x)) for name, x in error.by_group.items()] == [
+            ("jobs", "workers", 1)
+        ]
+    wait_until(lambda: [x.levelno for x in caplog.records] == [logging.ERROR])
+
+
+def test_unsaved_jobs_do_not_replace_a_cancellation():
+    async def publish_and_wait():
+        async with Node(state_dir=None) as node:
+            await node.publish("jobs", 1, queue="workers")
+            asyncio.current_task().cancel()
+            await asyncio.Event().wait()
+
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(publish_and_wait())
+
+
+def test_damaged_file_never_fails_the_start(home, caplog):
+    publish(1)
+    (store,) = stores(home)
+    store.path.write_bytes(b"damaged" * 1000)
+    with SyncNode() as node:
+        node.publish("jobs", 2, queue="workers")
+        assert read(node, 1) == [2]
+        wait_until(lambda: "move it away to go on without its jobs" in caplog.text)
+
+
+def test_disk_is_never_used_under_the_lock(monkeypatch):
+    publish(*range(50))
+    node = Node()
+    calls = []
+
+    def spy(cls, name):
+        def method(*args, **options):
+            calls.append((name, runtime_of(node).core.lock.held_here()))
+            return original(*args, **options)
+
+        original = getattr(cls, name)
+        monkeypatch.setattr(cls, name, method)
+
+    async def work_on():
+        async with node, await node.subscribe("jobs", queue="workers") as jobs:
+            await jobs.get(timeout=WAIT_S)
+            await jobs.get_many(10, timeout=WAIT_S)
+            async for job in jobs:
+                if job.data == 40:
+                    break
+
+    spy(Database, "run")
+    spy(Claim, "note")
+    asyncio.run(work_on())
+    assert {*calls} == {("run", False), ("note", False)}
+
+
+def test_idle_worker_only_polls_a_settled_file(home, monkeypatch):
+    monkeypatch.setattr("crdtpubsub._runtime.storage.saved_jobs.RECENT_S", 0.0)
+    monkeypatch.setattr("crdtpubsub._runtime.storage.saved_jobs.POLL_S", 0.0)
+    publish(1)
+    with SyncNode() as node:
+        assert read(node, 1) == [1]
+        saved_jobs = runtime_of(node).saved_jobs
+        wait_until(lambda: counts(home) == [] and saved_jobs._seen == saved_jobs._file_versions())
+        wait_until(lambda: not saved_jobs._is_running)
+        transactions = []
+        monkeypatch.setattr(JobStore, "contents", lambda *args: transactions.append(args))
+        polled_at = saved_jobs._poll_at
+        wait_until(lambda: saved_jobs._poll_at > polled_at + 0.5)
+        assert not transactions
