@@ -107,6 +107,28 @@ CORRECTED: Final = {
     "tests/api/test_invited.py::test_a_second_join_keeps_the_visibility_and_returns": (
         "a second join with another `visible=` now raises"
     ),
+    **{
+        f"tests/api/test_drain.py::test_{name}": "unread jobs go to another worker after a drain"
+        for name in (
+            *[
+                f"drain_does_not_wait_for_a_loop_that_has_ended[{end}]"
+                for end in ("break", "raise", "cancel", "close", "task ends")
+            ],
+            "jobs_that_get_has_not_read_are_logged_and_stay_readable[0]",
+            "jobs_that_get_has_not_read_are_logged_and_stay_readable[2]",
+        )
+    },
+    "tests/api/test_groups.py::test_round_robin_follows_joins_and_leaves": (
+        "the unread jobs of a worker that leaves move to another one"
+    ),
+    **{
+        f"tests/api/{name}": "a job waits for room in a full queue, and causes no overflow"
+        for name in (
+            "test_groups.py::test_job_without_a_free_worker_is_refused",
+            "test_keys.py::test_full_queue_is_refused_and_no_other_member_is_tried[workers]",
+            "test_keys.py::test_evicted_request_goes_to_no_other_member",
+        )
+    },
 }
 """The tests that must fail, because a result was changed on purpose, and the reason for each."""
 
