@@ -208,8 +208,9 @@ class SavedJobs:
             self._has_checked_environments = True
             if others := existing_stores(self._directory.of_other_environments()):
                 self._log_other_environments(others)
-        if self._file_versions() != self._seen or (self._left and core.read(self._can_take_more)):
-            self.is_watching = True
+        has_changed = self._file_versions() != self._seen
+        self.is_watching = has_changed or bool(self._left) or self._has_had_worker or self.takes_all
+        if has_changed or (self._left and core.read(self._can_take_more)):
             core.mutate(self._request_round)
 
     def _file_versions(self) -> list[tuple[int, int]]:

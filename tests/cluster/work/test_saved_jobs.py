@@ -37,6 +37,8 @@ with SyncNode() as node, node.subscribe("jobs", queue="workers") as jobs:
         for count, job in enumerate(jobs if stop_after else (), 1):
             file.write(f"{job.data} {job.redelivered}\\n")
             if job.data == fatal:
+                if "FORKS" in os.environ and os.fork() == 0:
+                    os.read(0, 1)
                 os._exit(9)
             time.sleep(float(os.environ.get("JOB_S", 0)))
             if count == stop_after:
@@ -58,7 +60,9 @@ class Host:
     def start(self, *arguments: object) -> subprocess.Popen[str]:
         command = [sys.executable, *map(str, arguments)]
         pipe = subprocess.PIPE
-        child = subprocess.Popen(command, env=self.env, stdout=pipe, stderr=pipe, text=True)
+        child = subprocess.Popen(
+            command, env=self.env, stdin=pipe, stdout=pipe, stderr=pipe, text=True
+        )
         self.children.append(child)
         return child
 
@@ -134,6 +138,14 @@ def test_kill_after_take_up_repeats_only_the_running_job(host):
     assert host.numbers() == [*range(41), *range(40, 100)]
     assert host.runs()[41] == (40, True)
     assert host.counts() == []
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="needs fork")
+def test_forked_child_does_not_prolong_the_claim(host):
+    host.publish(3)
+    host.env["FORKS"] = "1"  # the child runs until its input is closed
+    assert host.worker(fatal=0).wait(WAIT_S) == 9
+    wait_until(lambda: host.counts() == [(3, 0, 0)])
 
 
 def test_kill_beside_other_workers_does_not_repeat_the_backlog(host):
