@@ -50,6 +50,8 @@ def needless_warning(history: History, outages: Outages) -> Violations:
             continue
         if "was deleted, and is restored" in log.text and deleted_at < log.at:
             continue
+        if log.name == "jobs_taken_up" and near(outages.seed_absences, log.at, log.at, REPEAT_S):
+            continue  # a script that has reached no seed has saved its jobs
         if "key_without_owner" in log.text and _may_lack_owner(process, log.at, history, outages):
             continue
         if not (process and _is_documented_at_exit(process, log, outages)):
