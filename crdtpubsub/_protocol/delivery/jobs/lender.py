@@ -345,8 +345,6 @@ class Lender:
                     break
         refused.reverse()
         self._engine.counters["jobs_refused"] += len(refused)
-        if worker.node != self._post.me:
-            self._demand(worker, ends_refusal=True)
         outcome = Outcome.REFUSED_NOBODY if report.is_gone else Outcome.REFUSED_FULL
         for job in refused:
             if job.caller is not None and not job.redelivered:
@@ -356,6 +354,8 @@ class Lender:
                     self._engine.counters["picked_again"] += 1
                     continue
             self._wait_or_refuse(queue, job, outcome)
+        if worker.node != self._post.me:  # last, so that the next demand goes to another worker
+            self._demand(worker, ends_refusal=True)
 
     def on_credit(self, node_id: NodeId, credit: Credit) -> None:
         queue = self._table.queue(credit.queue) if credit.queue in self._table.queues else None

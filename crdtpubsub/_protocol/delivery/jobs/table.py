@@ -26,6 +26,7 @@ from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub._protocol.engine.messaging.queue_groups import GroupMember
 from crdtpubsub._protocol.wire.messages import JOB, QueueName, Row
 from crdtpubsub._util.bounded import put_bounded
+from crdtpubsub.names import NodeId
 
 FAILURES_MAX: Final = 3
 """A job is given up after this many failures. The run before the last one is delayed."""
@@ -332,18 +333,22 @@ class JobTable:
         """End the wait of a job's caller, if it has one."""
         if (caller := job.caller) is None:
             return
-        named = job.worker or self._possible_worker(job)
-        caller.on_settled(outcome, self._me if named is None else named.node)
+        caller.on_settled(outcome, self._node_for(job))
         job.caller = None
         self.protect(job)
         if job.retry_at == inf and not (job.max_age_ms and job.lane):
             self._timed.pop(job, None)
 
-    def _possible_worker(self, job: Job) -> Worker | None:
+    def _node_for(self, job: Job) -> NodeId:
+        """Return the node that has a job, or else one whose worker could take it, even if hidden."""
+        if job.worker is not None:
+            return job.worker.node
         queue = self.queues[job.queue]
-        if job.key_digest:
-            return queue.key_owner(job.key_digest, job.excluded)
-        return next((x for x in queue.listed if x.member not in job.excluded), None)
+        if job.key_digest and (owner := queue.key_owner(job.key_digest, job.excluded)):
+            return owner.node
+        hidden = () if queue.route is None else dict(queue.route.hidden).get(job.queue.group, ())
+        members = [*[worker.member for worker in queue.listed], *hidden]
+        return next((member[1] for member in members if member not in job.excluded), self._me)
 
     def withdraw(self, job: Job, refusal: Outcome | None = None) -> bool:
         """End the wait of a caller. Remove its job and return True if no worker can have it."""
