@@ -14,18 +14,19 @@ RARE: Final = (
     "asked_gone",  # the member that had a request went away
     "batched",  # publications were encoded together
     "births_met",  # a client's new join arrived before the leave of its older one
+    "credits_lapsed",  # an owner did not answer the credit of a free worker in time
     "dirty_repaired",  # a peer showed that it needs no repair of a down node's members
     "gap_link",  # frames of a link were lost
     "gap_shared",  # a node died, and all survivors lack some of its joins
     "gap_told",  # a subscriber missed a message, and `on_gap` was called
     "indirect",  # a node asked others to probe a peer that had not answered it
-    "jobs_handed_over",  # waiting jobs went to busy workers, as at a flush
-    "jobs_returned_busy",  # a worker with a prefetch refused a job, which then waited
-    "jobs_without_worker",  # waiting jobs were lost, because no worker was left
+    "jobs_adopted",  # a node became the owner of another node's jobs
+    "jobs_given_up",  # jobs had failed too often, or had no worker for too long
+    "jobs_recalled",  # unread jobs went back to their owner
+    "jobs_refused",  # a worker had no room for a job, or had left
     "lagging_repaired",  # a peer that read nothing was repaired when it read again
     "late_frame",  # a frame of an older link came late
     "live",  # two member sets differed, so a node sent the sequence numbers of current members
-    "offers_lapsed",  # a publisher did not answer the offer of a free worker in time
     "picked_again",  # a job was refused, and given to another member
     "pull_many_frames",  # a request for missing members was answered in several frames
     "pull_moved",  # such a request was repeated to another peer

@@ -5,7 +5,7 @@
                an earlier *interruption* too.
     copies     Two nodes have it once the cluster has been *healthy* for `_SETTLE_S`.
     repeats    It runs again only after a failed or stopped run, or after an interruption. At most
-               one of its runs lacks `redelivered`.
+               one of its runs lacks `redelivered`. No node starts a job that it has finished.
     order      One publisher's jobs of one key start in order, unless the key may have moved.
     refusals   It never runs if its caller was told that it is undelivered.
 
@@ -98,7 +98,8 @@ class Ledger:
             is_slow = (
                 process.paused or process.cpu or any(x.stalled for x in process.links.values())
             )
-            if is_slow:
+            lacks_broker = cluster.broker and not process.engine.brokered.connected
+            if is_slow or lacks_broker:
                 return False
             for peer in process.engine.peers():
                 is_well = peer.state is PeerState.ALIVE and self._scope in peer.info.scopes
@@ -199,6 +200,9 @@ class Ledger:
             self._fail(name, f"it has the headers {run.job.headers}")
         if not run.redelivered and not all(x.redelivered for x in earlier):
             self._fail(name, "it runs again without `redelivered`")
+        finished_on = [x.worker.process for x in earlier if x.ending is Ending.FINISHED]
+        if run.worker.process in finished_on:
+            self._fail(name, "it runs on a node that has finished it before")
         is_needless = any(x.ending in (Ending.FINISHED, None) for x in earlier)
         if is_needless and not self._interruptions(call.at, run.started_at):
             self._fail(name, "it runs again without a reason")
@@ -257,7 +261,7 @@ class Ledger:
             self._fail(name, f"it is answered by {payload_of(request.reply)!r}")
 
     def _overtaken(self) -> Iterator[tuple[Run, Run]]:
-        """Yield the first runs of two jobs with one key, if a worker has started the later first."""
+        """Yield the first runs of two jobs with one key that a worker has started out of order."""
         latest: dict[tuple[Process, bytes, SimulatedWorker], Run] = {}
         for call in self.calls.values():
             if call.message.key is None or call.request is not None:

@@ -182,7 +182,7 @@ class JobWork:
             process.call(RemovalCall(process.dispatcher, _SCOPE, what).steps())
 
     def _close_nodes(self, process: Process) -> None:
-        """Drain or close a node, or several at once, while others publish. Then start them again."""
+        """Drain or close a node, or several at once, while others publish. Then restart them."""
         if not self._closes_left:
             return
         self._closes_left -= 1

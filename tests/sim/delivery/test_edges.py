@@ -165,8 +165,6 @@ def flush_ignores_confirmations_that_timed_out(patch):
     patch.setattr(Backlog, "_count_covered", count)
 
 
-
-
 def flush_ignores_jobs(patch):
     patch.setattr(BackupSender, "awaited", lambda *_: [])
 

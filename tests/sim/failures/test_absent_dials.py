@@ -51,8 +51,10 @@ def test_first_jobs_reach_the_only_worker_after_its_short_outage(sharded, after_
     flush = script.dispatcher.backlog(later=True)
     script.publish(*[message("jobs", n) for n in range(5)])
     seconds_until(world, flush.is_settled)
-    assert (numbers(worker), script.losses) == ([*range(5)], [])
     assert not flush.undelivered()
+    world.crash(script.index)  # some other node has the jobs now
+    world.run_for(world.config.resume_s + 10)
+    assert (numbers(worker), script.losses) == ([*range(5)], [])
 
 
 @each_kind_of_scope

@@ -168,7 +168,7 @@ def test_unconfirmed_job_is_done_once_although_frames_are_lost() -> None:
     times = done(world)
     assert set(times.values()) == {1}
     assert len(times) == 300
-    assert world.slots[0].publications.resent > 20
+    assert world.counters()["gap_link"] > 20
 
 
 def test_workers_on_dead_or_unreachable_nodes_are_skipped() -> None:

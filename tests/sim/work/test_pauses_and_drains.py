@@ -8,9 +8,11 @@ from crdtpubsub._protocol.delivery.receipt import Receipt
 from crdtpubsub._protocol.engine.replication.departed_members import DepartedMembers
 from crdtpubsub._protocol.engine.replication.unknown import Need
 from crdtpubsub._protocol.engine.sharding.follows import REPEAT_S
+from crdtpubsub._protocol.wire.messages import QueueName
 from crdtpubsub.config import Config
 from crdtpubsub.errors import NoMembersError, UnreachableError
 from crdtpubsub.sim import World
+from crdtpubsub.sim.jobs.worker import SimulatedWorker, job_payload
 from tests.sim.helpers import numbers, roomy
 
 
@@ -76,29 +78,15 @@ def test_only_a_sharded_scope_waits_for_the_groups_of_a_reconnecting_worker(shar
 
 @pytest.mark.parametrize("sharded", [False, True])
 def test_first_jobs_are_spread(sharded):
-    world, *workers = crew(0, 1, 2, sharded=sharded)
+    world, *processes = crew(sharded=sharded)
+    queue = QueueName("app", "jobs", "workers")
+    workers = [SimulatedWorker(process, queue, "worker", prefetch=None) for process in processes]
+    world.run_for(1)
     script = world.slots[world.add_node()]
     script.feed(lambda writer: writer.open_scope("app", sharded=sharded))
-    script.publish(*map(job, range(90)))
-    world.run_for(2)
-    assert [len(worker.worked) for worker in workers] == [30, 30, 30]
-
-
-def test_job_that_waits_for_more_workers_hides_no_refusal():
-    world, _, worker, _ = crew(1)
-    worker.feed(lambda writer: writer.join("app", "jobs", "reader"))
-    world.pause(2)
-    script = world.slots[world.add_node()]
-    script.feed(lambda writer: writer.open_scope("app"))
-    world.run_until(lambda: script.engine.route("app", "jobs").group_names, within=1)
-    receipts = script.publish(*[job(n, 300) for n in range(20)])
-    world.resume(2)
-    world.run_for(5)
-    accepted = [n for n, x in enumerate(receipts) if not x.owners[worker.node].refused]
-    assert accepted == [
-        int(payload) for client, _, payload in worker.delivered if client == "reader"
-    ]
-    assert 0 < len(accepted) < 20
+    script.publish(*[Outgoing("app", "jobs", job_payload(str(n), 0.1)) for n in range(90)])
+    world.run_for(3.5)
+    assert [len(worker.runs) for worker in workers] == pytest.approx([30, 30, 30], abs=1)
 
 
 def test_request_goes_to_the_member_with_the_fewest_open():

@@ -14,53 +14,57 @@ from crdtpubsub._protocol.delivery.buffers.admission import Admission
 from crdtpubsub._protocol.delivery.buffers.batch import OpenBatch
 from crdtpubsub._protocol.delivery.buffers.sender import Sender
 from crdtpubsub._protocol.delivery.dispatcher import Dispatcher
+from crdtpubsub._protocol.delivery.jobs.lender import Lender
+from crdtpubsub._protocol.delivery.jobs.table import JobTable
 from crdtpubsub._protocol.delivery.receipt import Receipt
-from crdtpubsub._protocol.delivery.responses.confirmations import Confirmations
 from crdtpubsub._protocol.delivery.responses.questions import Questions
-from crdtpubsub._protocol.delivery.routing.jobs import Jobs
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub._protocol.engine.messaging.queue_groups import (
     Grade,
     GroupMember,
-    RoundRobin,
     rotated,
 )
 from crdtpubsub._protocol.engine.messaging.returns import PendingReturns
 from crdtpubsub._protocol.engine.messaging.routes import Router
 from crdtpubsub._protocol.engine.replication import scopes
 from crdtpubsub._protocol.engine.replication.departed_members import DepartedMembers
-from crdtpubsub._protocol.wire.envelope import envelope_of
 from crdtpubsub._protocol.wire.messages import MESSAGE, REPLY
 from crdtpubsub.names import NodeId
 from tests.sim.confirmed_bugs import resent_flag_ignored
 from tests.sim.pinned import Plant, cases, check_world
 
 
-def unknown_outcome_retried_elsewhere(patch: pytest.MonkeyPatch) -> None:
-    plain = Confirmations.on_outcome
+def unknown_outcome_called_refused(patch: pytest.MonkeyPatch) -> None:
+    plain = JobTable.settle
 
-    def on_outcome(self, question, outcome, clients):
-        if outcome is Outcome.UNKNOWN and question.group:
-            outcome = Outcome.REFUSED_NOBODY
-            question.ticket.deadline += 1.0
-        plain(self, question, outcome, clients)
+    def settle(self, job, outcome):
+        plain(self, job, Outcome.REFUSED_FULL if outcome is Outcome.UNKNOWN else outcome)
 
-    patch.setattr(Confirmations, "on_outcome", on_outcome)
+    patch.setattr(JobTable, "settle", settle)
 
 
-def round_robin_position_not_stored(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RoundRobin, "advance_past", lambda *_: None)
+def first_worker_gets_all_jobs(patch: pytest.MonkeyPatch) -> None:
+    plain = Lender._candidates
+    patch.setattr(Lender, "_candidates", lambda *x: sorted(plain(*x), key=lambda y: y.member))
 
 
-def round_robin_never_advances(patch: pytest.MonkeyPatch) -> None:
-    plain = RoundRobin.advance_past
+def delivered_to_the_wrong_group(patch: pytest.MonkeyPatch) -> None:
+    plain = Router.workers
+    other = {"pack": "ship", "ship": "pack"}
+    patch.setattr(Router, "workers", lambda self, name, x: plain(self, name, other.get(x, x)))
 
-    def advance_past(self: RoundRobin, channel: str, group: str, member: GroupMember) -> None:
-        if (channel, group) not in self._last:
-            plain(self, channel, group, member)
 
-    patch.setattr(RoundRobin, "advance_past", advance_past)
+def refused_job_dropped(patch: pytest.MonkeyPatch) -> None:
+    plain = Lender._wait_or_refuse
+
+    def wait_or_refuse(self, queue, job, refusal):
+        if job.worker is not None and job.caller is None:
+            self._table.remove([job])
+        else:
+            plain(self, queue, job, refusal)
+
+    patch.setattr(Lender, "_wait_or_refuse", wait_or_refuse)
 
 
 def suspect_graded_as_good(patch: pytest.MonkeyPatch) -> None:
@@ -91,18 +95,6 @@ def full_queue_reported_as_delivered(patch):
 def delivery_reported_as_full_queue(patch):
     plain = receiver.answer_row
     patch.setattr(receiver, "answer_row", lambda number, took, full: plain(number, 0, took or full))
-
-
-def delivered_to_the_wrong_group(patch):
-    plain = Router.clients_for
-
-    def clients_for(self, to):
-        others = [group for group, _ in self.route(to.channel).local_groups if group != to.group]
-        if to.group and others:
-            to = envelope_of(to.kind, to.scope, to.channel, to.client, others[0])
-        return plain(self, to)
-
-    patch.setattr(Router, "clients_for", clients_for)
 
 
 def batch_sorted_by_kind(patch):
@@ -148,10 +140,6 @@ def keyed_message_dropped(patch):
     _rows_dropped(
         patch, lambda to: to.kind == MESSAGE and to.channel and to.client and not to.group
     )
-
-
-def rerouted_job_dropped(patch):
-    patch.setattr(Jobs, "forward", lambda *_: True)
 
 
 def replies_lead_their_batch(patch):
@@ -200,23 +188,13 @@ def acknowledgement_without_returns(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(PendingReturns, "give_up", lambda *_: None)
 
 
-def return_names_the_previous_message(patch: pytest.MonkeyPatch) -> None:
-    plain = PendingReturns.add
-
-    def add(self, publisher, to, first, count):
-        return plain(self, publisher, to, max(first - 1, 0), count + 1)
-
-    patch.setattr(PendingReturns, "add", add)
-
-
 PLANTS: Final[tuple[tuple[Plant, str], ...]] = (
     (batch_sorted_by_kind, "out of order"),
     (withdrawn_message_still_sent, "and delivered|twice|was handled"),
-    (unknown_outcome_retried_elsewhere, "a group got it twice|refused: .*, and delivered"),
+    (unknown_outcome_called_refused, "refused: .*, and delivered"),
     (logged_message_called_unsent, "nothing was sent|delivered twice"),
     (questions_never_time_out, "never settled"),
-    (round_robin_position_not_stored, "each got"),
-    (round_robin_never_advances, "each got"),
+    (first_worker_gets_all_jobs, "each got"),
     (suspect_graded_as_good, "a suspect"),
     (new_members_not_asked, "nobody is there to ask|no answer of"),
     (full_queue_reported_as_delivered, "said to be delivered|is said to have it"),
@@ -228,7 +206,6 @@ PLANTS: Final[tuple[tuple[Plant, str], ...]] = (
     (replies_lead_their_batch, "out of order"),
     (refused_turn_still_sent, "refused after waiting in line"),
     (acknowledgement_without_returns, "lost without a report"),
-    (return_names_the_previous_message, "twice"),
 )
 
 
@@ -245,7 +222,7 @@ def test_planted_bug_is_noticed_by_simulated_work(plant, failure, pinned):
 REVERTS: Final = (
     (draining_node_routes_by_channel_alone, 4, "the draining"),
     (held_message_called_unsent, 4, "nothing was sent"),
-    (rerouted_job_dropped, 4, "lost without a report"),
+    (refused_job_dropped, 4, "lost without a report"),
 )
 
 

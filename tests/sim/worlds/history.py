@@ -169,7 +169,10 @@ class History:
 
     def _waits_in_vain(self, call: Call) -> bool:
         assert isinstance(call.result, Ticket | PendingRequest)
-        return not (call.result.ready or self._holds_for_dead(call.process))
+        jobs = call.result.jobs if isinstance(call.result, Ticket) else ()
+        queues = call.process.dispatcher.jobs.table.queues
+        awaits_new_worker = any(job.caller and not queues[job.queue].listed for job in jobs)
+        return not (call.result.ready or awaits_new_worker or self._holds_for_dead(call.process))
 
     def _holds_for_dead(self, sender: Process) -> bool:
         """Behind a broker, a killed node may only have lost its connection."""

@@ -88,7 +88,9 @@ class Worker:
         self.trial: Job | None = None  # a suspect, beside which it gets no other job
 
         self.asked = Asked.NOTHING
-        self.last_loan_when_asked = 0  # a credit answers a demand, and so covers the loans before it
+        self.last_loan_when_asked = (
+            0  # a credit answers a demand, and so covers the loans before it
+        )
         self.credit: Credit | None = None  # until this node answers it
         self.awaits_recall_until = -inf  # that answer waits for the jobs of another worker
         self.is_recalled = False  # it has yet to answer a recall

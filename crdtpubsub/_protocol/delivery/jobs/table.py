@@ -340,7 +340,7 @@ class JobTable:
             self._timed.pop(job, None)
 
     def _node_for(self, job: Job) -> NodeId:
-        """Return the node that has a job, or else one whose worker could take it, even if hidden."""
+        """Return the node that has a job, or else that of a possible worker, even if hidden."""
         if job.worker is not None:
             return job.worker.node
         queue = self.queues[job.queue]

@@ -1,0 +1,198 @@
+"""What becomes of jobs when nodes end, pause or lose each other: one scenario for each rule."""
+
+from collections import Counter
+
+import pytest
+
+from crdtpubsub import Config, QueueFullError
+from crdtpubsub._protocol.delivery.jobs.job import Ending
+from crdtpubsub._protocol.delivery.jobs.table import RETRY_DELAY_S
+from crdtpubsub.sim import CutMode
+from tests.sim.helpers import slow
+from tests.sim.prefetching import (
+    GROUP,
+    SCOPE,
+    Mesh,
+    add_worker,
+    cluster,
+    job,
+    names,
+    publish,
+)
+from tests.sim.worlds.broker import BrokerWorld
+
+PUBLISHER, WORKER, OTHER = range(3)
+BRIEF = Config(resume_s=5.0)
+
+each_prefetch = pytest.mark.parametrize("prefetch", [None, 0])
+each_medium = pytest.mark.parametrize("world_type", [Mesh, *slow(BrokerWorld)])
+
+
+def backlog(world, count=20, work_s=0.5, **options):
+    publish(world, PUBLISHER, *[job(number, work_s, **options) for number in range(count)])
+    world.run_for(0.3)
+
+
+def finished(*workers):
+    runs = [run for worker in workers for run in worker.runs if run.ending is Ending.FINISHED]
+    return Counter([int(run.payload.split()[0]) for run in runs])
+
+
+def close(world, *workers, nodes=()):
+    """Close the nodes of these workers, and further ones, at the same time."""
+    for worker in workers:
+        worker.stop()
+    indexes = [*[worker.process.index for worker in workers], *nodes]
+    for i in indexes:
+        world.close_node(i)
+    world.run_until(lambda: not any(world.slots[i].running for i in indexes), within=10.0)
+
+
+def restart_worker(world, i, prefetch):
+    world.restart(i)
+    world.slots[i].feed(lambda writer: writer.open_scope(SCOPE))
+    return add_worker(world, i, prefetch)
+
+
+def counted(world, i, *counters):
+    return [world.slots[i].engine.counters[name] for name in counters]
+
+
+@each_medium
+@each_prefetch
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_rolling_restart_after_the_publishers_end_loses_no_job(is_killed, prefetch, world_type):
+    world = cluster(3, world_type=world_type, config=BRIEF)
+    workers = [add_worker(world, i, prefetch) for i in (WORKER, OTHER)]
+    backlog(world, work_s=2.0)
+    if is_killed:
+        world.crash(PUBLISHER)
+    else:
+        close(world, nodes=[PUBLISHER])
+    for worker in [*workers]:
+        close(world, worker)
+        workers.append(restart_worker(world, worker.process.index, prefetch))
+        world.run_for(1.0)
+    world.run_for(40.0)
+    assert sorted(finished(*workers)) == [*range(20)]
+    assert min(len(worker.runs) for worker in workers[2:]) >= 5
+
+
+@each_prefetch
+def test_worker_that_is_killed_after_the_publishers_exit_loses_no_job(prefetch):
+    world = cluster(3)
+    workers = [add_worker(world, i, prefetch) for i in (WORKER, OTHER)]
+    backlog(world)
+    close(world, nodes=[PUBLISHER])
+    world.crash(WORKER)
+    world.run_for(15.0)
+    assert sorted(finished(*workers)) == [*range(20)]
+
+
+@each_prefetch
+def test_jobs_outlast_the_close_of_all_nodes_on_their_disks(prefetch):
+    world = cluster(3)
+    old = [add_worker(world, i, prefetch) for i in (WORKER, OTHER)]
+    backlog(world)
+    close(world, *old, nodes=[PUBLISHER])
+    new = [restart_worker(world, i, prefetch) for i in range(3)]
+    world.run_for(15.0)
+    assert finished(*old, *new) == Counter(range(20))
+    assert [disk.jobs for disk in world.disks.values()] == [{}] * 3
+
+
+@each_medium
+@each_prefetch
+@pytest.mark.parametrize("paused", [PUBLISHER, WORKER])
+@pytest.mark.parametrize("frames_first", [False, True])
+def test_paused_node_counts_no_failures_and_adopts_nothing(
+    frames_first, paused, prefetch, world_type
+):
+    world = cluster(3, world_type=world_type, config=BRIEF)
+    workers = [add_worker(world, i, prefetch) for i in (WORKER, OTHER)]
+    backlog(world)
+    world.pause(paused)
+    world.run_for(4 * BRIEF.resume_s)
+    world.resume(paused, frames_first=frames_first)
+    world.run_for(15.0)
+    assert counted(world, paused, "jobs_failed", "jobs_adopted") == [0, 0]
+    assert sorted(finished(*workers)) == [*range(20)]
+
+
+@each_prefetch
+def test_nodes_without_their_broker_repeat_nothing(prefetch):
+    world = cluster(3, world_type=BrokerWorld, config=BRIEF)
+    workers = [add_worker(world, i, prefetch) for i in (WORKER, OTHER)]
+    backlog(world)
+    world.outage(4 * BRIEF.resume_s)
+    world.run_for(4 * BRIEF.resume_s + 20.0)
+    assert finished(*workers) == Counter(range(20))
+    assert [counted(world, i, "jobs_failed", "jobs_adopted") for i in range(3)] == [[0, 0]] * 3
+
+
+def test_short_outage_after_a_long_one_moves_no_job():
+    world = cluster(4, config=BRIEF)
+    worker = add_worker(world, WORKER, prefetch=None)
+    backlog(world, count=1, work_s=0.0)
+    world.pause(WORKER)
+    world.run_for(4 * BRIEF.resume_s)
+    world.resume(WORKER)
+    world.run_for(5.0)
+    publish(world, PUBLISHER, job("long", 20.0))
+    world.run_for(0.3)
+    other, _ending = [add_worker(world, i, prefetch=None) for i in (OTHER, 3)]
+    backlog(world, count=2, work_s=0.0)
+    world.run_for(3.0)
+    world.cut(PUBLISHER, WORKER, mode=CutMode.BREAK)
+    world.goodbye(3)  # so the publisher checks which nodes are absent
+    world.run_for(1.0)
+    world.heal()
+    world.run_for(25.0)
+    assert [names(x).count("long") for x in (worker, other)] == [1, 0]
+
+
+def test_third_failure_gives_a_job_up_and_the_second_delays_it():
+    world = cluster(2)
+    worker = add_worker(world, WORKER, prefetch=None)
+    publish(world, PUBLISHER, job("poison", fails=3))
+    world.run_for(RETRY_DELAY_S + 5.0)
+    starts_s = [run.started_at - worker.runs[0].started_at for run in worker.runs]
+    assert starts_s == pytest.approx([0.0, 0.0, RETRY_DELAY_S], abs=0.2)
+    assert [run.redelivered for run in worker.runs] == [False, True, True]
+    assert [cause for _, cause in world.slots[PUBLISHER].given_up] == ["jobs_failed"]
+
+
+def test_unread_jobs_move_from_behind_a_long_one():
+    world = cluster(3)
+    stuck = add_worker(world, WORKER, prefetch=None)
+    publish(world, PUBLISHER, job("long", 60.0))
+    backlog(world, work_s=0.01)
+    idle = add_worker(world, OTHER, prefetch=None)
+    world.run_for(2.0)
+    assert (names(stuck), finished(idle)) == (["long"], Counter(range(20)))
+    assert not any(run.redelivered for run in idle.runs)
+
+
+def test_withdrawn_job_does_not_run_after_its_publisher_is_killed():
+    world = cluster(2)
+    worker = add_worker(world, WORKER)
+    publish(world, PUBLISHER, job("long", 2.0))
+    ticket = world.slots[PUBLISHER].confirm(job("late"), 1.0)
+    while not ticket.ready:
+        world.run_for(0.001)
+    world.crash(PUBLISHER)
+    world.run_for(10.0)
+    assert ticket.groups[GROUP].refused
+    assert names(worker) == ["long"]
+
+
+def test_publisher_at_its_limit_is_refused_and_loses_no_job():
+    world = cluster(2, config=Config(jobs_bytes_max=2**20))
+    worker = add_worker(world, WORKER)
+    accepted = 0
+    with pytest.raises(QueueFullError):  # noqa: PT012
+        for number in range(100):
+            publish(world, PUBLISHER, job(number, 0.01, size_bytes=50_000))
+            accepted += 1
+    world.run_for(5.0)
+    assert finished(worker) == Counter(range(accepted))
