@@ -72,6 +72,7 @@ class Jobs:
         self._publish = publish
         self._absent: dict[NodeId, None] = {}  # their messages are no longer held
         self._absent_check_at = inf
+        self._silence_counts_at = -inf  # after an outage of the broker
         self._has_news = False  # for the hand-over, and for the answers that wait for backups
         self._is_advancing = False
 
@@ -322,7 +323,8 @@ class Jobs:
         def is_due(name: QueueName) -> bool:
             queue = self.table.queue(name)
             self.lender.follow(queue)
-            return has_ended or cluster.clock.now >= queue.served_since + RECONNECT_S
+            is_served = cluster.clock.now >= queue.served_since + RECONNECT_S
+            return has_ended or (is_served and self.post.clock() >= self._silence_counts_at)
 
         self.hand_over.forget_asked(partner)
         self.backups.replace([*partner.backups.values()])
@@ -390,10 +392,13 @@ class Jobs:
     def _check_all_absent(self) -> None:
         self._absent_check_at = inf
         self._has_news = True
+        now = self.post.clock()
+        if now < self._engine.brokered.recovered_at:  # the peers may only lack the broker too
+            self._silence_counts_at = now + self._engine.config.resume_s
         away = [x for x in self._absent if not self.post.is_linked(x)]
         self._absent = dict.fromkeys(filter(self._check_absent, away))
         if any(map(self._has_jobs_of, self._absent)):
-            self._absent_check_at = self.post.clock() + ABSENT_CHECK_S
+            self._absent_check_at = now + ABSENT_CHECK_S
             self._engine.set_alarm(self._absent_check_at)
 
     def _has_jobs_of(self, node_id: NodeId) -> bool:
