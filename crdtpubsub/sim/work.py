@@ -532,6 +532,8 @@ class Work:
         found_later: set[str | None] = set()
         if ticket and ticket.logged:  # the message is in the replay log
             found_later = groups - {*receipt.groups, "", None}
+        if ticket:  # nor does it say where the job of a group without workers will run
+            found_later |= {x for x, outcome in receipt.groups.items() if outcome is Outcome.QUEUED}
         delivered_on = {
             node
             for client, node in got

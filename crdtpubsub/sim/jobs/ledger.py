@@ -3,7 +3,8 @@
     loss       It is finished, has expired, is given up for a reason, or some node or disk has it.
                A kill excuses its loss only if no other node had received it yet, or if it has met
                an earlier *interruption* too.
-    copies     Two nodes have it once the cluster has been *healthy* for `_SETTLE_S`.
+    copies     Two nodes have it once the cluster has been *healthy* for `_SETTLE_S`, unless its
+               group has no worker and its owner may have been lost.
     repeats    It runs again only after a failed or stopped run, or after an interruption. At most
                one of its runs lacks `redelivered`. No node starts a job that it has finished.
     order      One publisher's jobs of one key start in order, unless the key may have moved.
@@ -114,7 +115,11 @@ class Ledger:
         processes = self._world.processes
         closed = {process.node for process in processes if process.has_closed}
         released_at = [at for x in processes for at, node in x.releases if node not in closed]
-        return sum(since <= at <= until for at in [*self._ends_at, *released_at])
+        closes = [x for x in self._world.running() if self._closes_unhealthily(x)]
+        return len(closes) + sum(since <= at <= until for at in [*self._ends_at, *released_at])
+
+    def _closes_unhealthily(self, process: Process) -> bool:
+        return self._was_unhealthy(since=process.closing_since - _SETTLE_S)
 
     def held_by(self, process: Process) -> set[JobName]:
         """Return the jobs that a process owns, keeps or has borrowed."""
@@ -157,9 +162,15 @@ class Ledger:
         self._single_since = {name: self._single_since.get(name, now) for name in single}
         for name, since in self._single_since.items():
             is_overdue = now - max(since, self._unhealthy_at[-1]) > _SETTLE_S
-            if is_overdue and not self._is_finished(name):
+            if is_overdue and not (self._is_finished(name) or self._awaits_adoption(name)):
                 self._fail(name, "only one node has it, although the cluster is healthy")
         self._world.later(_SAMPLE_S, self._sample)
+
+    def _awaits_adoption(self, name: JobName) -> bool:
+        """A keeper adopts the jobs of a silent owner only once their group has a worker."""
+        payload, group = name
+        is_unserved = self._unserved_at.get(group, inf) >= self._world.now - _SETTLE_S
+        return is_unserved and self._interruptions(self.calls[payload].at, self._world.now) > 0
 
     def _note_members(self) -> None:
         for group in {worker.queue.group: None for worker in self.workers}:
@@ -173,7 +184,7 @@ class Ledger:
     def _on_end(self, process: Process) -> None:
         now = self._world.now
         if process.has_closed:
-            if self._was_unhealthy(since=process.closing_since - _SETTLE_S):
+            if self._closes_unhealthily(process):
                 self._ends_at.append(now)
             return
         copies = self._copies()

@@ -120,6 +120,8 @@ def test_job_of_a_new_process_reaches_a_distant_worker_that_reconnects(other_wor
     world.run_for(after_s)  # of the script's login
     world.evict(worker.index, 1.5)
     run_script_with_a_job(world, script)
+    world.close_node(script.index)
+    world.run_for(10)
     assert (numbers(worker), script.losses) == ([7], [])
 
 
@@ -135,4 +137,6 @@ def test_near_script_waits_for_a_distant_worker_that_a_peer_still_lists(broker_r
     world.run_for(after_s)
     script = world.add_node_at(NEAR_S)
     run_script_with_a_job(world, script)
+    world.close_node(script.index)
+    world.run_for(10)
     assert (numbers(worker), script.losses) == ([7], [])
