@@ -2,8 +2,8 @@
 
 A *survey* sends one request to the peers, and collects the reply of each. Its caller calls `ask` at
 intervals, until `is_complete` is true or the time is up, and then ends the survey with `forget`.
-`member_copies.py` answers the requests for members, `storage/job_requests.py` those for jobs, and
-this module those for statistics.
+`member_copies.py` answers the requests for members, `_runtime/storage/job_requests.py` those for
+jobs, and this module those for statistics.
 
 `reports` returns the result of a `StatsRequest`, which can ask for three costly extras:
 
