@@ -16,6 +16,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from math import inf
 from pathlib import Path
 from random import SystemRandom
@@ -35,6 +36,9 @@ if TYPE_CHECKING:
 
 FILE_NAME: Final = "jobs.sqlite3"
 CLAIMS: Final = "claims"
+
+EXPIRED_KEPT_S: Final = 86_400.0
+"""An expired job stays this long, so that the node which takes it up can log the loss."""
 
 _CREATE_JOBS: Final = """CREATE TABLE jobs (
         position INTEGER PRIMARY KEY,
@@ -158,6 +162,8 @@ class JobStore(Database):
             connection.executemany(
                 _SAVE, (_values_of(job, cause, wall_offset_s) for job, cause in changes.to_save)
             )
+            if any(not cause for _, cause in changes.to_save):
+                _delete_expired(connection, now - EXPIRED_KEPT_S)
             if any(cause for _, cause in changes.to_save):
                 _evict_given_up(connection, given_up_bytes_max)
             connection.execute("DELETE FROM remembered_groups WHERE forget_at_ms < ?", [_ms(now)])
@@ -330,6 +336,17 @@ class JobStore(Database):
             return connection.execute(statement, [*queue, given_up, _ms(until)]).rowcount
 
         return self.run(work)
+
+
+def _delete_expired(connection: Connection, before: float) -> None:
+    """Nobody may ever take up their queue, as with the channel of a page that was closed."""
+    query = """SELECT id, published_at_ms, details FROM jobs
+        WHERE claim = '' AND cause = '' AND published_at_ms < ?"""
+    for job_id, published_at_ms, details in connection.execute(query, [_ms(before)]).fetchall():
+        with suppress(msgspec.MsgspecError, TypeError, UnicodeDecodeError):  # `take` marks damage
+            max_age_ms = msgspec.json.decode(details, type=_Details).max_age_ms
+            if max_age_ms and published_at_ms + max_age_ms < _ms(before):
+                connection.execute("DELETE FROM jobs WHERE id = ?", [job_id])
 
 
 def _evict_given_up(connection: Connection, bytes_max: int) -> None:

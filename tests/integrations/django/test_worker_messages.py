@@ -9,6 +9,8 @@ import pytest
 from channels.exceptions import ChannelFull
 
 from crdtpubsub import Config, Node
+from crdtpubsub._api.for_integrations import runtime_of
+from crdtpubsub._runtime.storage import job_store
 from crdtpubsub.django import local
 from crdtpubsub.django.addressing import GROUP_OF_DIRECT, READERS
 from crdtpubsub.django.worker_messages import count_waiting
@@ -94,6 +96,26 @@ async def test_waiting_messages_outlast_their_sender() -> None:
     assert await assert_queue_empty(worker, "jobs")
 
 
+@async_test
+async def test_waiting_messages_outlast_all_processes_and_run_once() -> None:
+    async with Node() as node:
+        await send_numbers(new_layer(node=node), range(3))
+    for number in range(3):
+        async with Node() as node:
+            assert await numbers_of(new_layer(node=node), 1) == [number]
+    assert await assert_queue_empty(server(), "jobs")
+
+
+@async_test
+async def test_saved_messages_of_an_abandoned_channel_are_deleted(monkeypatch) -> None:
+    monkeypatch.setattr(job_store, "EXPIRED_KEPT_S", -120.0)  # as if that time had passed
+    for channel, expiry_s in (("abandoned", 60), ("patient", 3600)):
+        async with Node() as node:
+            await new_layer(node=node, expiry=expiry_s).send(channel, HELLO)
+    (store,) = job_store.existing_stores(runtime_of(node).state_directory.sources())
+    assert [summary.queue.channel for summary in store.summaries()] == [READERS + "patient"]
+
+
 @pytest.mark.parametrize("ends", ["node", "layer"])
 @async_test
 async def test_closing_worker_passes_on_only_its_unread_messages(ends) -> None:
@@ -147,3 +169,17 @@ async def test_message_of_a_killed_worker_is_not_repeated(caplog) -> None:
     await send_numbers(sender, [1])
     assert await numbers_of(second, 1) == [1]
     assert "dropped messages to channel 'jobs' that a worker may have received" in caplog.text
+
+
+@needs_unix("SIGKILL")
+@async_test
+async def test_saved_message_of_a_killed_worker_is_not_repeated(caplog) -> None:
+    async with Node() as node:
+        await send_numbers(new_layer(node=node), [0])
+    async with running("-c", SETUP + KILLED_WORKER, quiet=False) as first:
+        assert await asyncio.wait_for(first.wait(), WAIT_S) == -signal.SIGKILL
+    second = server()
+    receiving = asyncio.create_task(got(second, "jobs"))
+    await until(lambda: "dropped messages to channel 'jobs'" in caplog.text)
+    await second.send("jobs", HELLO)
+    assert await receiving == HELLO
