@@ -18,15 +18,19 @@ class _Desk(Protocol):
 
 
 class JobMessage(CodedMessage):
-    __slots__ = ("desk", "job", "redelivered")
+    __slots__ = ("desk", "job", "was_redelivered")
 
     desk: _Desk | None  # None once `ack` or `nack` was called
     job: Job
-    redelivered: bool  # a copy, because a local owner changes the job after this run
+    was_redelivered: bool  # a copy, because a local owner changes the job after this run
 
     def __reduce__(self) -> tuple[Callable[..., object], tuple[object, ...]]:
         _, arguments = super().__reduce__()
         return JobCopy, (*arguments, self.redelivered)
+
+    @property
+    def redelivered(self) -> bool:
+        return self.was_redelivered or self.job.is_stale
 
     def ack(self) -> None:
         self._end(Ending.FINISHED)
@@ -73,7 +77,7 @@ def build_job_messages(
         message.size_bytes = job.size_bytes
         message.job = job
         message.desk = desk
-        message.redelivered = job.redelivered
+        message.was_redelivered = job.redelivered
         message._headers = job.headers  # noqa: SLF001
         message._since = job.since  # noqa: SLF001
         message._until = job.expires_at if job.max_age_ms else inf  # noqa: SLF001

@@ -316,7 +316,9 @@ class Borrower:
     def mark_redelivered(self, ids: Iterable[int]) -> None:
         for job_id in ids:
             for account in self._loans[job_id]:
-                account.jobs[job_id].redelivered = True
+                if account.desk is not None and job_id not in account.desk.running:
+                    job = account.jobs[job_id]
+                    job.is_stale = job.redelivered = True
 
     def has_loan(self, owner: NodeId, job_id: int) -> bool:
         return any(account.owner == owner for account in self._loans.get(job_id, ()))

@@ -77,6 +77,9 @@ class Job(Struct, eq=False):
     retry_at: float = inf  # while it is delayed
     keeper: Partner | None = None
 
+    # Only a borrower sets this, while the job is unread: its owner may have lent it elsewhere.
+    is_stale: bool = False
+
     @property
     def expires_at(self) -> float:
         return self.since + self.max_age_ms / 1000 if self.max_age_ms else inf
