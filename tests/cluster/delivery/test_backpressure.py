@@ -99,7 +99,11 @@ async def test_gathered_calls_of_all_kinds_wait_while_the_peer_makes_progress():
         ]
         receipts = await asyncio.gather(*[kinds[n % 5]([n, PADDING]) for n in range(COUNT)])
         assert [receipt.members for receipt in receipts] == [1] * COUNT
-        assert await numbers(reader) == [*range(COUNT)]
+        # Jobs do not stand in the line: they wait at their owner, in an order of their own.
+        received = await numbers(reader)
+        jobs = [n for n in range(COUNT) if n % 5 in (1, 2)]
+        assert [n for n in received if n in jobs] == jobs
+        assert [n for n in received if n not in jobs] == [n for n in range(COUNT) if n not in jobs]
         assert in_line(here)
 
 

@@ -2,6 +2,8 @@
 
 Each test is one fault, and carries all `KINDS`. Messages arrive once and in call order across
 kinds. A test names the kinds that may fail; then the caller or the subscriber must be notified.
+
+Jobs wait at their owner while the link is down or full, so other kinds may then overtake them.
 """
 
 import asyncio
@@ -53,6 +55,7 @@ NEED_A_VISIBLE_NODE = {"confirmed direct"}
 NEED_A_HOST = {kind for kind in KINDS if "request" in kind}
 NEED_QUEUE_GROUPS = {kind for kind, (_, channel, _) in KINDS.items() if channel == "jobs"}
 """A sharded scope asks a node for its groups again when that node reconnects."""
+JOBS = {kind for kind in KINDS if "job" in kind}
 PARTITION = Rules(drop=between(["sender"], ["receiver"]))
 
 
@@ -99,25 +102,32 @@ async def recover(arena, sender, receiver):
     return await finish(sender)
 
 
-def violations(calls, logs, *, may_fail=(), may_lose=False, may_wait=()):
+def violations(calls, logs, *, may_fail=(), may_lose=False, may_wait=(), jobs_wait=False):
     """Compare what the callers were told with what arrived. `may_lose`: with `on_gap` in place.
 
     In a sharded scope, concurrent calls can overtake the kinds that `may_wait` for a member list.
+    With `jobs_wait`, jobs keep only the order of their key, and no gap excuses a missing one.
     """
     found = {}
     for lane, told in calls.items():
         scope = lane.partition(" ")[0]
         log = [x if x == GAP else x[1] for x in logs[scope] if x == GAP or x[0] == lane]
-        covered, last, gap = set(), -1, False
-        for number in [*log, len(told)]:
-            if number == GAP:
-                gap = True
-                continue
-            has_waited = number < last and scope == "sharded" and told[number][0] in may_wait
-            if number <= last and not (has_waited and log.count(number) == 1):
-                found.setdefault(f"{scope} {told[number][0]}: late or repeated", number)
-            covered.update(range(last + 1, number) if gap and may_lose else ())
-            last, gap = max(last, number), False
+        apart = {n for n, (kind, _) in enumerate(told) if jobs_wait and kind in JOBS}
+        covered = set()
+        keyed = {n for n in apart if told[n][0] == "keyed job"}
+        orders = [[x for x in log if x in part] for part in (keyed, apart - keyed)]
+        for order in ([x for x in log if x not in apart], *orders):
+            last, gap = -1, False
+            for number in [*order, len(told)]:
+                if number == GAP:
+                    gap = True
+                    continue
+                has_waited = number < last and scope == "sharded" and told[number][0] in may_wait
+                if number <= last and not (has_waited and log.count(number) == 1):
+                    found.setdefault(f"{scope} {told[number][0]}: late or repeated", number)
+                covered.update(range(last + 1, number) if gap and may_lose else ())
+                last, gap = max(last, number), False
+        covered -= apart
         arrived = {*log}
         for number, (kind, verdict) in enumerate(told):
             if verdict in ("refused", "unknown") and kind not in may_fail:
@@ -142,7 +152,7 @@ async def check(calls, receiver, *, gaps=True, **allowed):
     assert gaps or not any(GAP in log for log in (await receiver.ask("logs")).values())
 
 
-check_return = partial(check, may_wait=NEED_QUEUE_GROUPS | {"request"})
+check_return = partial(check, may_wait=NEED_QUEUE_GROUPS | {"request"}, jobs_wait=True)
 """For the faults in which a node is hidden, and then returns. Unlike a call with a key, a request
 to a channel waits for that node's member list while it can reach no member."""
 
@@ -171,6 +181,17 @@ def test_checker_lets_only_a_sharded_job_wait_and_none_repeat(scope, log, is_all
     calls, logs = {scope: [["job", "queued"]] * 3}, {scope: [[scope, x] for x in log]}
     found = violations(calls, logs, may_wait=NEED_QUEUE_GROUPS)
     assert found == ({} if is_allowed else {f"{scope} job: late or repeated": 1})
+
+
+@pytest.mark.parametrize(
+    ("log", "violation"),
+    [([2, 0, 1], None), ([1, 0, 2], "late or repeated"), ([GAP, 1, 2], "queued, but missing")],
+)
+def test_checker_lets_only_other_kinds_overtake_a_waiting_job(log, violation):
+    calls = {"full": [["job", "queued"], ["job", "queued"], ["broadcast", "queued"]]}
+    logs = {"full": [x if x == GAP else ["full", x] for x in log]}
+    found = violations(calls, logs, may_lose=True, jobs_wait=True)
+    assert found == ({} if violation is None else {f"full job: {violation}": 0})
 
 
 @OUTAGES
@@ -217,7 +238,7 @@ async def test_resets(network):
             await more_rounds(sender)
             await arena.meshed(sender, receiver)
         calls = await recover(arena, sender, receiver)
-        await check(calls, receiver, gaps=isinstance(arena, Brokered))
+        await check(calls, receiver, gaps=isinstance(arena, Brokered), jobs_wait=True)
         assert (await sender.ask("stats"))["publications_resent"]
 
 
@@ -254,8 +275,8 @@ async def test_partition_beyond_resume_s(network):
         await arena.calm()
         calls = await recover(arena, sender, receiver)
         await check_return(calls, receiver, may_fail=KINDS, may_lose=True)
-        assert violations(calls, await receiver.ask("logs"), may_fail=KINDS), "nothing was lost"
         logs = await receiver.ask("logs")
+        assert violations(calls, logs, may_fail=KINDS, jobs_wait=True), "nothing was lost"
         for lane, told in calls.items():
             log, last = logs[lane.partition(" ")[0]], [*enumerate(told)][-len(KINDS) :]
             assert not [(lane, call) for number, call in last if [lane, number] not in log]
@@ -291,7 +312,25 @@ async def test_concurrent_senders(network):
         await arena.impose(PARTITION)  # until the buffer is full
         await sender.ask("send_concurrently", to=receiver.id, tasks=40, threads=4, rounds=3)
         await arena.calm()
-        await check(await finish(sender), receiver, gaps=False)
+        await check(await finish(sender), receiver, gaps=False, jobs_wait=True)
+
+
+async def check_that_missing_jobs_wait(calls, sender, receiver):
+    """Assert that the sender keeps them for the next worker, and give them that verdict."""
+    logs = await receiver.ask("logs")
+    missing = [
+        call
+        for lane, told in calls.items()
+        for number, call in enumerate(told)
+        if call[0] in ("job", "keyed job") and [lane, number] not in logs[lane.partition(" ")[0]]
+    ]
+
+    async def waiting():
+        return (await sender.ask("stats"))["jobs_waiting"]
+
+    await equals(waiting, len(missing))
+    for call in missing:
+        call[1] = "kept"
 
 
 @pytest.mark.slow
@@ -308,6 +347,8 @@ async def test_drain(network, who):
         await arena.calm()
         await draining
         calls = await finish(sender)
+        if who == "receiver":
+            await check_that_missing_jobs_wait(calls, sender, receiver)
         for told in calls.values() if who == "receiver" else ():
             # Once the sender knows of the leave, the receiver is owed nothing more.
             for call in dropwhile(lambda call: call[1] != "no members", told):
@@ -318,7 +359,7 @@ async def test_drain(network, who):
             absent = {
                 told for n, (_, told) in enumerate(calls[lane][:before]) if [lane, n] not in log
             }
-            assert absent <= ({"refused"} if who == "receiver" else set())
+            assert absent <= ({"refused", "kept"} if who == "receiver" else set())
 
 
 @pytest.mark.slow

@@ -114,11 +114,7 @@ def test_healthy_cluster_is_silent(layout: str, ending: str, start: Start, stder
     if NIGHTLY and layout == "one seed" and ending == "close":
         time.sleep(SPARE_SEED_PATIENCE_S + 5)  # what the restarts left behind has time to show
     stop(*services)
-    lines = stderr.read_text().splitlines()
-    if ending == "close":  # a worker that does not drain can lose the jobs on their way to it
-        losses = (" job(s) for ", " message(s) for channel 'jobs' are lost: their receiver had")
-        lines = [line for line in lines if not any(loss in line for loss in losses)]
-    assert lines == []
+    assert stderr.read_text() == ""
 
 
 @pytest.mark.slow

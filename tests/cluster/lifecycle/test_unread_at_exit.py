@@ -1,4 +1,4 @@
-"""Each way out that `lifecycle.py` lists logs the unread jobs once, by channel."""
+"""Each way out that `lifecycle.py` lists saves the jobs, and logs unread direct messages once."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Final
 
 import pytest
 
+from crdtpubsub import SyncNode
 from tests.cluster.cluster import ROOT, WAIT_S
 from tests.support.systems import WINDOWS
 
@@ -33,8 +34,10 @@ def leave_jobs():
     node = SyncNode("tcp://127.0.0.1:*").start()
     jobs = node.subscribe("mails", "payments", queue="workers")
     kept.append(jobs)
-    for channel in ["mails"] * 3 + ["payments"] * 5:
-        node.publish(channel, None)
+    for job, channel in enumerate(["mails"] * 3 + ["payments"] * 5):
+        node.publish(channel, job)
+    for channel in ["mails"] * 2 + ["payments"] * 4:
+        node.send(node.members(channel)[0], None)
     has_begun = threading.Event()
     threading.Thread(target=work, daemon=True).start()
     has_begun.wait()
@@ -96,7 +99,7 @@ WAYS: Final = ("normal", "atexit", "fork", "forkserver", "spawn", "late thread",
 
 @pytest.mark.parametrize("closer", ["application", "hook"])
 @pytest.mark.parametrize("way", [*WAYS, "uvicorn"])
-def test_unread_jobs_are_logged_once(way: str, closer: str, tmp_path) -> None:
+def test_jobs_are_saved_and_direct_messages_logged(way: str, closer: str, tmp_path) -> None:
     if WINDOWS and way in ("fork", "forkserver", "uvicorn"):
         pytest.skip("Windows has neither fork nor SIGTERM")
     if way in ("atexit", "late thread") and sys.version_info >= (3, 12):
@@ -110,5 +113,13 @@ def test_unread_jobs_are_logged_once(way: str, closer: str, tmp_path) -> None:
         env={**os.environ, "PYTHONPATH": str(ROOT)},
         capture_output=True, text=True, timeout=WAIT_S, check=False,
     )  # fmt: skip
-    found = re.findall(r"(\d+) job.* for channel '(\w+)' were still unread", ended.stderr)
-    assert found == [("2", "mails"), ("5", "payments")], ended.stderr
+    found = re.findall(
+        r"(\d+) direct message.* for channel '(\w+)' were still unread", ended.stderr
+    )
+    assert found == [("2", "mails"), ("4", "payments")], ended.stderr
+    with (
+        SyncNode("tcp://127.0.0.1:*") as node,
+        node.subscribe("mails", "payments", queue="workers") as jobs,
+    ):
+        saved = [jobs.get(timeout=WAIT_S) for _ in range(8)]
+    assert {job.data: job.redelivered for job in saved} == {n: n == 0 for n in range(8)}

@@ -195,7 +195,8 @@ def test_new_workers_share_the_jobs_of_an_ended_publisher(drill, ending):
     drill.wait_until_finished(JOBS)
     drain(*old, *new)
     drill.assert_ran_once(JOBS)
-    assert drill.redelivered() == set()
+    if ending == "exit" or not drill.team.has_broker:  # or the publisher may only be cut off
+        assert drill.redelivered() == set()
     assert drill.team.warnings() == []
 
 
