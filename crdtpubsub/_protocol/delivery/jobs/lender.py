@@ -15,8 +15,6 @@ from operator import attrgetter
 from typing import Final
 
 from crdtpubsub._protocol.delivery.buffers.admission import Blockers
-from crdtpubsub._protocol.delivery.buffers.batch import batch_in, entry_of
-from crdtpubsub._protocol.delivery.buffers.entry import QueueEntry
 from crdtpubsub._protocol.delivery.buffers.sender import Sender
 from crdtpubsub._protocol.delivery.driver import Driver
 from crdtpubsub._protocol.delivery.jobs.balance import SPARED_S, Balance
@@ -71,29 +69,6 @@ class Lender:
             if self._push(worker, job, blockers):
                 return
         self._wait_or_refuse(queue, job, Outcome.REFUSED_FULL)
-
-    def lend_in_place(self, job: Job, node_id: NodeId) -> list[QueueEntry]:
-        """Lend a job whose group was found late to a worker of that node, or else let it wait.
-
-        Return what takes the place of its message in the held ones. Then call `sort_loans`.
-        """
-        for worker in self._candidates(self._table.queue(job.queue), job):
-            if worker.node == node_id and worker.trial is None and self._post.is_linked(node_id):
-                self._table.lend(job, worker)
-                row = self._envelope(worker, job), job.payload, job.headers, job.id, job.key_digest
-                return [entry_of(row, job.since, job.after)]
-        self._table.wait(job)
-        return []
-
-    def sort_loans(self, node_id: NodeId, unsent: Iterable[QueueEntry]) -> None:
-        """Restore the order of sending, from which a refusal tells which loans came back."""
-        for entry in unsent:
-            batch = batch_in(entry) if entry.has_jobs else None
-            rows = () if batch is None else batch.rows()
-            ids = entry.loans or [number for to, _, _, number, _ in rows if to.kind == JOB]
-            for job in filter(None, map(self._table.jobs.get, ids)):
-                if job.worker is not None and job.worker.node == node_id:
-                    job.worker.loans.move_to_end(job.id)
 
     def _wait_or_refuse(self, queue: JobQueue, job: Job, refusal: Outcome) -> None:
         """A confirmed job waits for no room in a queue that has just refused it."""
@@ -161,7 +136,8 @@ class Lender:
             elif job.caller is not None:
                 job.caller.refused_by.add(worker.member)
             return is_taken
-        if worker.node not in sender.bound:
+        # Held messages may be older jobs, whose queue group was not known yet.
+        if worker.node not in sender.bound or worker.node in sender.held:
             return False
         to = self._envelope(worker, job)
         row = to, job.payload, job.headers, job.id, job.key_digest
@@ -226,11 +202,28 @@ class Lender:
                     table.settle(job, Outcome.DELIVERED)
             return
         now = post.clock()
-        wants_answer = any(job.caller is not None for job in jobs)
-        for after, same_token in groupby(jobs, attrgetter("after")):
-            for records in in_records(same_token, now):
-                loans = Loans(name, worker.client, records, wants_answer, goes_first, after)
-                post.send(worker.node, loans, now)
+        for loans in _loans(worker, jobs, now, goes_first=goes_first):
+            post.send(worker.node, loans, now)
+
+    def lend_in_place(self, node_id: NodeId, queue: JobQueue, count: int) -> list[Loans]:
+        """Lend up to `count` waiting jobs to a node. The caller queues the records."""
+        queue = self._table.queue(queue.name)
+        workers = [x for x in queue.without_prefetch if x.node == node_id and queue.name.group]
+        shares: dict[Worker, list[Job]] = {}
+        for _ in range(count):
+            firsts = [(job, x) for x in workers if (job := queue.first_for(x)) is not None]
+            if not firsts:
+                break
+            job, worker = min(firsts, key=lambda x: (x[0].rank, x[0].id, x[1].load))
+            if job.keeper is not None and self.is_leaving(queue):  # the keeper may be adopting it
+                break
+            may_overtake_backup = job.keeper is worker.partner
+            self._table.lend(job, worker)
+            if may_overtake_backup:
+                worker.partner.to_drop[job.id] = None
+            shares.setdefault(worker, []).append(job)
+        now = self._post.clock()
+        return [loans for worker, jobs in shares.items() for loans in _loans(worker, jobs, now)]
 
     # ---------------------------------------------------------------- records
 
@@ -589,3 +582,12 @@ class Lender:
         for worker, jobs in shares.items():
             if jobs:
                 self.lend(worker, jobs)
+
+
+def _loans(
+    worker: Worker, jobs: Sequence[Job], now: float, *, goes_first: bool = False
+) -> Iterator[Loans]:
+    wants_answer = any(job.caller is not None for job in jobs)
+    for after, same_token in groupby(jobs, attrgetter("after")):
+        for records in in_records(same_token, now):
+            yield Loans(worker.queue.name, worker.client, records, wants_answer, goes_first, after)

@@ -84,6 +84,13 @@ class Partner:
         self.asked_at = now if self.unconfirmed else inf
 
 
+def entry_for(record: AboutJobs, since: float) -> QueueEntry:
+    entry = QueueEntry(encode_record(record), MESSAGES, since, messages=1, has_jobs=True)
+    if isinstance(record, Loans):
+        entry.job_queue = record.queue
+    return entry
+
+
 class Post:
     def __init__(
         self, engine: Engine, sender: Sender, push_changes: Callable[[str], object]
@@ -129,10 +136,7 @@ class Post:
             self.on_overflow(node_id)  # it keeps asking, but reads no answers
         else:
             sender.seal()
-            entry = QueueEntry(encode_record(record), MESSAGES, since, messages=1, has_jobs=True)
-            if isinstance(record, Loans):
-                entry.loans = [job.id for job in record.jobs]
-            sender.add_unlimited(node_id, entry)
+            sender.add_unlimited(node_id, entry_for(record, since))
 
     def on_overflow(self, node_id: NodeId) -> None:
         """Note that something was dropped because a node has exceeded a limit."""

@@ -89,11 +89,7 @@ class Jobs:
         excluded: Collection[GroupMember] = (),
         since: float | None = None,
     ) -> Job:
-        """Own a new job, and lend it or let it wait.
-
-        `since` is the time of a message whose group was found only later. The caller then passes
-        the job to `Lender.lend_in_place`, unless it was given up.
-        """
+        """Own a new job. `since` is the time of a message whose group was found only later."""
         self.is_in_use = True
         table = self.table
         queue = table.queue(QueueName(message.scope, message.channel, group))
@@ -120,6 +116,8 @@ class Jobs:
             table.give_up([job], "jobs_excess")
         elif since is None:
             self.lender.place(queue, job, blockers)
+        else:
+            table.wait(job)
         return job
 
     def has_taker(self, message: Outgoing, group: str) -> bool:

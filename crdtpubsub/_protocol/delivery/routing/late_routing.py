@@ -12,8 +12,8 @@ group gets one job for it, however many nodes have workers of that group.
 
 For example, a new node publishes a. It knows a worker of the group "mail" on A, which gets its job
 at once. B has not answered yet, so `Unrouted(a)` is held for it. B turns out to have an ungrouped
-member, and workers of "mail" and "audit". The entry is replaced by the broadcast, and by a job
-for "audit". All queues share the entry, and with it the served groups.
+member, and workers of "mail" and "audit". A job for "audit" is created, and the entry is replaced
+by the broadcast and that loan. All queues share the entry, and with it the served groups.
 
 A `Barrier` is an `Unrouted` entry without messages. It waits until its node has seen a token, and
 then leaves the queue.
@@ -21,7 +21,7 @@ then leaves the queue.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from itertools import islice
 from typing import Final
 
@@ -32,6 +32,7 @@ from crdtpubsub._protocol.delivery.buffers.entry import Barrier, QueueEntry, Unr
 from crdtpubsub._protocol.delivery.buffers.held import Held
 from crdtpubsub._protocol.delivery.buffers.outbox import GAP_ENTRY
 from crdtpubsub._protocol.delivery.buffers.sender import Sender
+from crdtpubsub._protocol.delivery.jobs.post import entry_for
 from crdtpubsub._protocol.delivery.jobs.service import Jobs
 from crdtpubsub._protocol.delivery.ordering.token_barriers import TokenBarriers
 from crdtpubsub._protocol.delivery.outgoing import outgoing_of
@@ -179,14 +180,15 @@ class LateRouting:
         ready_nodes: dict[Unrouted, list[NodeId]] = {}
         for node_id, entries in routable.items():
             replaced: dict[QueueEntry, list[QueueEntry]] = {}
+            held = self._sender.held[node_id]
+            # No loan may overtake an earlier one.
+            blocked = {x.job_queue for x in held.entries} if entries else ()
             for entry in entries:
                 ready_nodes.setdefault(entry, []).append(node_id)
                 replaced[entry] = self._successors(entry, node_id)
-            held = self._sender.held[node_id]
+                replaced[entry] += self._loans(entry, node_id, blocked)
             if replaced:
                 held.replace(replaced)
-            if any(entry.has_jobs for successors in replaced.values() for entry in successors):
-                self._jobs.lender.sort_loans(node_id, held.unsent())
             # An overflow may also have removed the last unrouted entry of a node.
             if replaced or (held.follows_outbox and not held.unrouted):
                 self._sender.resume(node_id)
@@ -219,29 +221,34 @@ class LateRouting:
             # on that node may miss its job: report a possible loss, and flag a gap.
             self._sender.outbound.lose(self._sender.held[node_id].stream, unknown=[entry])
             return [*_broadcast(entry, node_id), GAP_ENTRY]
-        loans = []
         if state is not None and audience.channel and audience.owner is None:
             groups = {*state.members.grouped(node_id, audience.channel).values()}
             groups.update(state.remembered_groups.of_channel(audience.channel))
-            loans = self._serve(entry, node_id, sorted(groups - entry.served_groups))
-        return [*_broadcast(entry, node_id), *loans]
+            self._serve(entry, sorted(groups - entry.served_groups))
+        return _broadcast(entry, node_id)
 
-    def _serve(self, entry: Unrouted, node_id: NodeId, groups: list[str]) -> list[QueueEntry]:
-        """Create the jobs for these groups, and return the loans to that node."""
+    def _loans(
+        self, entry: Unrouted, node_id: NodeId, blocked: Container[object]
+    ) -> list[QueueEntry]:
+        """Lend as many jobs of each group as the entry has messages, so that none is overtaken."""
+        jobs = self._jobs
+        return [
+            entry_for(loans, self._sender.clock())
+            for queue in jobs.table.queues_of(entry.audience.scope, entry.audience.channel)
+            if queue.name not in blocked
+            for loans in jobs.lender.lend_in_place(node_id, queue, entry.messages)
+        ]
+
+    def _serve(self, entry: Unrouted, groups: list[str]) -> None:
         batch = batch_in(entry) if groups else None
         if batch is None:
-            return []
+            return
         entry.served_groups = entry.served_groups.union(groups)
-        jobs = self._jobs
-        loans = []
         for row in batch.rows():
             message = outgoing_of(row, entry.audience.key)
             for group in groups:
-                if jobs.has_taker(message, group):
-                    job = jobs.submit(message, group, batch.after, since=entry.since)
-                    if job.id in jobs.table.jobs:
-                        loans += jobs.lender.lend_in_place(job, node_id)
-        return loans
+                if self._jobs.has_taker(message, group):
+                    self._jobs.submit(message, group, batch.after, since=entry.since)
 
 
 def _broadcast(entry: Unrouted, node_id: NodeId) -> list[QueueEntry]:
