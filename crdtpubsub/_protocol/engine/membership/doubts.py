@@ -261,6 +261,12 @@ class Doubts:
         for row in rows:
             row.outlasted |= {waiter}
 
+    def skip_optional_waits(self) -> None:
+        """Let subscribers go on without the nodes of `OPTIONAL_WAITS`."""
+        for row in self.unanswered():
+            if row.name in OPTIONAL_WAITS:
+                row.outlasted |= {Waiter.SUBSCRIBE}
+
     def renew(self, row: Doubt, wait_s: float) -> None:
         row.wait_until = self._clock.now + wait_s
         self.has_news |= not row.is_awaited
