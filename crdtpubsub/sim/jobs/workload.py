@@ -244,9 +244,9 @@ class JobWork:
         """Run until no reachable worker may take a waiting job. Fail if a free one gets none."""
         world = self._world
         began_at = world.now
-        idle_since: dict[tuple[SimulatedWorker, int], float] = {}  # by the number of its runs
+        idle_since: dict[tuple[SimulatedWorker, int], float] = {}  # by `_progress`
         while wanted := [*self._wanted_workers()]:
-            idle = [(worker, len(worker.runs)) for worker in wanted if worker.is_idle()]
+            idle = [(worker, _progress(worker)) for worker in wanted if worker.is_idle()]
             idle_since = {key: idle_since.get(key, world.now) for key in idle}
             for (worker, _), since in idle_since.items():
                 if world.now - since > _STALL_MAX_S:
@@ -274,6 +274,13 @@ class JobWork:
             if messages_sent(self._world) == sent_before:
                 return
         self._world.checks.fail("nodes keep sending records about jobs")
+
+
+def _progress(worker: SimulatedWorker) -> int:
+    """A loan that its node has finished already uses a worker's credit too, but does not run."""
+    owners = worker.process.world.slots
+    queues = [owner.dispatcher.jobs.table.queues.get(worker.queue) for owner in owners]
+    return len(worker.runs) - sum(queue.waiting for queue in queues if queue is not None)
 
 
 def messages_sent(world: World) -> int:

@@ -10,6 +10,7 @@ from crdtpubsub._protocol.delivery.jobs.table import RETRY_DELAY_S
 from crdtpubsub.sim import CutMode
 from tests.sim.helpers import slow
 from tests.sim.prefetching import (
+    DELAY_S,
     GROUP,
     SCOPE,
     Mesh,
@@ -18,6 +19,7 @@ from tests.sim.prefetching import (
     job,
     names,
     publish,
+    waiting,
 )
 from tests.sim.worlds.broker import BrokerWorld
 
@@ -149,6 +151,43 @@ def test_short_outage_after_a_long_one_moves_no_job():
     world.heal()
     world.run_for(25.0)
     assert [names(x).count("long") for x in (worker, other)] == [1, 0]
+
+
+def test_job_that_two_owners_lend_to_two_workers_of_a_node_runs_once():
+    world = cluster(2)
+    busy = add_worker(world, WORKER, prefetch=None)
+    publish(world, PUBLISHER, job("long", 2.0))
+    world.run_for(0.1)
+    idle = add_worker(world, WORKER, prefetch=None)
+    node = world.slots[WORKER]
+    node.feed(lambda _: node.dispatcher.jobs.take_up([busy.runs[0].job.copy()]))
+    # These make the owner ask the idle worker, although it seems to have an unread job.
+    publish(world, WORKER, *[job(n, exclude=(node.node, idle.client)) for n in range(3)])
+    world.run_for(3.0)
+    assert (names(busy), names(idle)) == (["long", "0", "1", "2"], [])
+
+
+def test_keeper_whose_worker_refuses_a_loan_still_has_the_backup():
+    world = cluster(2)
+    leaver = add_worker(world, WORKER)
+    publish(world, PUBLISHER, job("long", 1.0), job("a"))
+    while waiting(world.slots[PUBLISHER]) or not leaver.runs:
+        world.run_for(0.001)
+    leaver.close()
+    world.run_for(DELAY_S + 0.001)  # the refusal is on its way
+    world.crash(PUBLISHER)
+    successor = add_worker(world, WORKER)
+    world.run_for(10.0)
+    assert (names(leaver), names(successor)) == (["long"], ["a"])
+
+
+def test_job_that_arrives_after_its_owners_end_is_adopted():
+    world = cluster(2)
+    worker = add_worker(world, WORKER, prefetch=None)
+    publish(world, PUBLISHER, job("late", fails=1))
+    world.crash(PUBLISHER)  # the worker's node notices that before the frame arrives
+    world.run_for(10.0)
+    assert [run.ending for run in worker.runs] == [Ending.FAILED, Ending.FINISHED]
 
 
 def test_third_failure_gives_a_job_up_and_the_second_delays_it():

@@ -323,6 +323,9 @@ class Borrower:
     def has_loan(self, owner: NodeId, job_id: int) -> bool:
         return any(account.owner == owner for account in self._loans.get(job_id, ()))
 
+    def has_accepted(self, job_id: int) -> bool:
+        return job_id in self._loans or self.has_finished(job_id)
+
     def has_finished(self, job_id: int) -> bool:
         return job_id in self._recently_finished or job_id in self._earlier_finished
 

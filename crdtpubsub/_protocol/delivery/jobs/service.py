@@ -204,6 +204,8 @@ class Jobs:
         self.borrower.accept(
             owner, queue, to.client, jobs, is_member=bool(clients), wants_answer=to.wants_answer
         )
+        if owner not in self._sender.bound:
+            self._note_if_ended(owner)
 
     def on_record(
         self, node_id: NodeId, record: msg.AboutJobs, age_ms: int = 0, *, is_member: bool = True
@@ -221,7 +223,6 @@ class Jobs:
                 self.lender.on_credit(node_id, record)
             case msg.Loans(queue, client, records, wants_answer, goes_first):
                 jobs = [job_of(x, queue, written_at) for x in records]
-                self.keeper.drop(node_id, [job.id for job in jobs])
                 self.borrower.accept(
                     node_id,
                     queue,
@@ -231,6 +232,8 @@ class Jobs:
                     wants_answer=wants_answer,
                     goes_first=goes_first,
                 )
+                # A refused job may be on no other node, so its backup stays.
+                self.keeper.drop(node_id, [x.id for x in jobs if self.borrower.has_accepted(x.id)])
             case msg.Recall():
                 self.borrower.on_recall(node_id, record)
             case msg.Backups(queue, records):
@@ -250,6 +253,13 @@ class Jobs:
                 self.hand_over.on_adopted(partner, record)
             case msg.Resync():
                 self._on_resync(partner, record)
+        if not self.post.is_linked(node_id):
+            self._note_if_ended(node_id)
+
+    def _note_if_ended(self, node_id: NodeId) -> None:
+        """The last frames of a peer may be read after its end. Their jobs need an owner too."""
+        if not (self._sender.has_buffer(node_id) or self._engine.cluster.may_run(node_id)):
+            self.on_released(node_id)
 
     def _on_owner_found(self, job_id: int) -> None:
         job = self.table.jobs.get(job_id)
