@@ -101,9 +101,6 @@ CORRECTED: Final = {
     "tests/api/test_tokens.py::test_join_with_wait_is_visible_everywhere_on_return": (
         "`wait=True` is now valid, and the default"
     ),
-    "tests/api/test_arguments.py::test_converged_names_an_owner_with_too_many_members": (
-        "a join now waits for its peers, and raises if one is at its limit of members"
-    ),
     "tests/api/test_invited.py::test_a_second_join_keeps_the_visibility_and_returns": (
         "a second join with another `visible=` now raises"
     ),
@@ -129,6 +126,19 @@ CORRECTED: Final = {
             "test_keys.py::test_evicted_request_goes_to_no_other_member",
         )
     },
+    **{
+        f"tests/integrations/django/test_consumers.py::test_{name}[{layer}]": reason
+        for name, reason in {
+            "jobs_that_no_worker_takes_are_reported": "waiting messages now outlast their sender",
+            "messages_expire_one_by_one": "it moves the layer's clock, but the node keeps the jobs",
+            "kept_job_survives_a_lack_of_file_descriptors": "it expects the layer's own event loop",
+        }.items()
+        for layer in ("ChannelLayer", "PubSubChannelLayer")
+    },
+    "tests/integrations/django/test_pubsub_layer.py::"
+    "test_messages_for_an_absent_worker_are_bounded[PubSubChannelLayer-16]": (
+        "`Config.jobs_bytes_max` replaces the limit of 16 MiB for each channel"
+    ),
 }
 """The tests that must fail, because a result was changed on purpose, and the reason for each."""
 

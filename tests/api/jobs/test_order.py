@@ -61,8 +61,9 @@ async def test_new_jobs_of_a_key_follow_those_that_have_waited(kind: str) -> Non
 @async_test
 async def test_jobs_of_a_key_keep_their_order_when_the_only_worker_restarts(kind: str) -> None:
     async with scopes(kind, 3) as (publisher, home, other_home):
-        await worker(home)
+        first = await worker(home)
         await publish(publisher, *range(10), key="order-17")
+        await until_queued(first, 10)
         await node_of(home).close()
         await publish(publisher, *range(10, 20), key="order-17")
         assert await take(await worker(other_home), 20) == fresh(*range(20))
