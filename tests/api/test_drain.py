@@ -353,7 +353,7 @@ async def test_direct_messages_that_get_has_not_read_are_logged_and_stay_readabl
         with pytest.raises(ClosedError):
             await jobs.get()
     warnings = [text.partition(",")[0] for text in caplog.messages if "unread" in text]
-    assert warnings == ([f"n1: drain left {5 - read} accepted job(s) unread"] if read < 5 else [])
+    assert warnings == ([f"n1: drain left {5 - read} direct message(s) unread"] if read < 5 else [])
 
 
 @async_test

@@ -18,7 +18,7 @@ from tests.runtime.gaps import GAP
 from tests.runtime.helpers import hold
 from tests.support.cancelling import cancelled_everywhere
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of
+from tests.support.internals import core_of, runtime_of
 from tests.support.interrupts import interrupted
 from tests.support.nodes import PATIENT, WAIT_S, message, nodes, until
 
@@ -65,11 +65,13 @@ async def test_request_all_asks_a_stalled_peer_once_its_buffer_has_room():
 @pytest.mark.slow
 @async_test
 async def test_streams_open_beside_a_stalled_peer():
-    async with staged_with_stalled_peer() as stage, Streams(stage.here) as streams:
-        stage.release()
-        async with streams.writer("chat") as writer:
-            await writer.append("first")
-        assert [entry.data async for entry in streams.read("chat")] == ["first"]
+    async with staged_with_stalled_peer() as stage:
+        runtime_of(stage.here).lookups.patience_s = 0.1  # `PATIENT` would wait for 100 s
+        async with Streams(stage.here) as streams:
+            stage.release()
+            async with streams.writer("chat") as writer:
+                await writer.append("first")
+            assert [entry.data async for entry in streams.read("chat")] == ["first"]
 
 
 @pytest.mark.parametrize("kind", CALLS)

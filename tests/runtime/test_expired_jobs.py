@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import re
+from itertools import product
 
 import pytest
 
@@ -23,9 +24,9 @@ AGE_S = 1000
 def age(monkeypatch):
     """Return a function that makes the queued messages older than `AGE_S`."""
 
-    def advance():
+    def advance(seconds=2 * AGE_S):
         clock = message.monotonic
-        monkeypatch.setattr(message, "monotonic", lambda: clock() + 2 * AGE_S)
+        monkeypatch.setattr(message, "monotonic", lambda: clock() + seconds)
 
     return advance
 
@@ -71,21 +72,27 @@ async def test_expired_jobs_are_logged_without_broadcasts(kind, count, limit_of,
     assert expired(caplog.messages) == [(3, who)]
 
 
+WHILE_READABLE = ["full", "read after close"]  # at the other times, a job returns to its owner
+LATER = ["collected", "node closes", "drain", "read after all"]
+
+
 @pytest.mark.parametrize(
-    "when", ["full", "read after close", "collected", "node closes", "drain", "read after all"]
+    ("queue", "when"), [*product(["workers", None], WHILE_READABLE), *product([None], LATER)]
 )
 @async_test
-async def test_expired_jobs_are_logged_once_however_they_leave_the_queue(when, age, caplog):
+async def test_expiry_is_logged_once_however_a_message_leaves_the_queue(queue, when, age, caplog):
     async with nodes(2) as (boss, worker):
-        jobs = await worker.subscribe("a", "b", queue="workers", max_age_s=AGE_S, max_pending=5)
+        jobs = await worker.subscribe("a", "b", queue=queue, max_age_s=AGE_S, max_pending=5)
         with io_thread_busy(boss):  # so that they are queued as runs
             for channel in "aabbb":
-                await boss.publish(channel, None)
+                await boss.publish(channel, None, key="k")
         await until(lambda: jobs.client.pending == 5)
         age()
         if when == "full":
-            await boss.publish("a", "fresh", confirm=WAIT_S)
-            assert (await jobs.get()).data == "fresh"
+            await boss.publish("a", "fresh", key="k", confirm=WAIT_S)
+            age(-2 * AGE_S)
+            assert (await jobs.get(timeout=WAIT_S)).data == "fresh"
+            await jobs.close()
         elif when == "read after close":
             await jobs.close()
             await read_nothing(jobs)
@@ -101,11 +108,11 @@ async def test_expired_jobs_are_logged_once_however_they_leave_the_queue(when, a
 
 
 @async_test
-async def test_jobs_that_expire_while_a_loop_outlives_its_node_are_logged(age, caplog):
+async def test_messages_that_expire_while_a_loop_outlives_its_node_are_logged(age, caplog):
     async with nodes(1) as (node,):
-        jobs = await node.subscribe("jobs", queue="workers", max_age_s=AGE_S)
+        jobs = await node.subscribe("jobs", max_age_s=AGE_S)
         for number in range(4):
-            await node.publish("jobs", number)
+            await node.publish("jobs", number, key="k")
         async for _ in jobs:
             await node.close()
             age()

@@ -10,16 +10,12 @@ from crdtpubsub import (
     ClosedError,
     Config,
     ConfigError,
-    DrainError,
     Lost,
     Outcome,
     QueueFullError,
-    Refused,
     SyncNode,
     UnreachableError,
 )
-from crdtpubsub._protocol.delivery.prefetch import waiting
-from crdtpubsub._protocol.engine.messaging.routes import Router
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, nodes, until, wait_until
 
@@ -293,8 +289,9 @@ async def test_waiting_job_expires_with_a_warning(caplog):
 
 
 @async_test
-async def test_full_buffer_refuses_the_job_for_its_group_alone(caplog):
+async def test_waiting_jobs_take_no_room_in_the_send_buffer(caplog):
     config = Config(outbox_bytes_max=100_000, outbox_high_water_bytes=100_000)
+    jobs = [bytes([number]) * 40_000 for number in range(10)]
     async with crew(config=config) as (boss, worker):
         gaps = []
         node = worker.client.node
@@ -303,40 +300,34 @@ async def test_full_buffer_refuses_the_job_for_its_group_alone(caplog):
             node.subscribe("jobs", on_gap=lambda: gaps.append(1)) as listener,
         ):
             await boss.wait_for("jobs", 3, timeout=WAIT_S)
-            events = boss.events()
-            for number in range(3):
-                await publish_waiting(boss, [bytes([number]) * 40_000])
-            receipt = await boss.publish("jobs", "refused")
-            assert receipt.groups == {"g": Outcome.REFUSED_FULL, "other": Outcome.QUEUED}
-            assert await next_notice(events, Refused) == Refused(node.id, 1, "busy")
-            assert (await read(other, 4))[-1] == (await read(listener, 4))[-1] == "refused"
-            await read(worker, 3)
-            await boss.publish("jobs", "accepted")
-            assert await read(worker, 1) == await read(other, 1) == await read(listener, 1)
+            for job in jobs:
+                receipt = await boss.publish("jobs", job)
+                assert receipt.groups == {"g": Outcome.QUEUED, "other": Outcome.QUEUED}
+            for reader in (other, listener, worker):
+                assert await read(reader, 10) == jobs
+            await worker.close()
             assert gaps == []
-            assert counter(boss, "outboxes_bytes") < 1000
-    assert "refused 1 job(s) or request(s) for channel 'jobs'" in caplog.text
+    assert caplog.messages == []
 
 
 @async_test
-async def test_publish_nowait_raises_at_a_full_buffer():
-    config = Config(outbox_bytes_max=100_000, outbox_high_water_bytes=100_000)
-    async with crew(config=config) as (boss, worker):
+async def test_publish_nowait_raises_at_the_limit_of_jobs():
+    async with crew(config=Config(jobs_bytes_max=100_000)) as (boss, worker):
         await publish_waiting(boss, [bytes(150_000)])
-        with pytest.raises(QueueFullError):
+        with pytest.raises(QueueFullError, match="jobs_bytes_max"):
             boss.publish_nowait("jobs", "refused")
         await read(worker, 1)
 
 
 @async_test
-async def test_jobs_without_a_worker_are_lost_after_resume_s(caplog):
-    async with crew(config=Config(resume_s=0.3)) as (boss, worker):
+async def test_jobs_without_a_worker_are_given_up_after_forget_after_s(caplog):
+    async with crew(config=Config(resume_s=0.3, forget_after_s=0.3)) as (boss, worker):
         events = boss.events()
         await publish_waiting(boss, range(3))
         await worker.close()
-        assert await next_notice(events, Lost) == Lost(worker.client.node.id, 3, "unsent")
+        assert await next_notice(events, Lost) == Lost(boss.id, 3, "given up")
         assert counter(boss, "jobs_waiting") == 0
-    assert "dropped 3 job(s) for channel 'jobs' that waited" in caplog.text
+    assert "gave up 3 job(s) of queue group 'g' of channel 'jobs'" in caplog.text
 
 
 @async_test
@@ -420,22 +411,7 @@ async def test_cancellation_withdraws_the_job(place):
         await cancel(calls)
         await publish_waiting(boss, ["last"])
         assert await read(worker, 1) == ["last"]
-        assert (counter(boss, "jobs_waiting"), counter(boss, "jobs_returned_busy")) == (0, 0)
-
-
-@pytest.mark.parametrize("is_returned_first", [False, True])
-@async_test
-async def test_cancellation_withdraws_a_job_that_is_refused(is_returned_first, monkeypatch):
-    async with crew() as (boss, worker):
-        with monkeypatch.context() as patch:
-            patch.setattr(Router, "has_prefetch", lambda *_: False)  # send without a demand
-            calls = start_calls(boss)
-            await (until_waiting(boss, 2) if is_returned_first else asyncio.sleep(0))
-        await cancel(calls)
-        await until(lambda: counter(boss, "jobs_returned_busy") == 2)
-        await publish_waiting(boss, ["last"])
-        assert await read(worker, 1) == ["last"]
-        assert counter(boss, "jobs_waiting") == 0
+        assert (counter(boss, "jobs_waiting"), counter(boss, "jobs_lent")) == (0, 1)
 
 
 @async_test
@@ -472,27 +448,41 @@ async def remove_workers(boss):
     await boss.leave_many([("jobs", member) for member in boss.members("jobs")])
 
 
-@pytest.mark.parametrize("call", [flush, close, drain, delete_channel, remove_workers])
-@pytest.mark.parametrize("is_returned_first", [False, True])
+@pytest.mark.parametrize("call", [flush, close, drain])
 @async_test
-async def test_waiting_jobs_are_handed_over_evenly(call, is_returned_first, caplog):
+async def test_waiting_jobs_get_a_copy_and_stay_out_of_busy_workers(call, caplog):
+    async with crew(workers=2) as (boss, ann, bob):
+        await publish_waiting(boss, range(10))
+        await call(boss)
+        assert (ann.client.pending, bob.client.pending) == (0, 0)
+        assert await read(ann, 3) + await read(bob, 7) == [*range(10)]
+        await ann.close()
+        await bob.close()
+    assert not caplog.records
+
+
+@pytest.mark.parametrize("call", [delete_channel, remove_workers])
+@pytest.mark.parametrize("has_waited", [False, True])
+@async_test
+async def test_waiting_jobs_are_lent_evenly_before_a_removal(call, has_waited, caplog):
     async with crew(workers=2) as (boss, ann, bob):
         for number in range(10):
             boss.publish_nowait("jobs", number)
-        if is_returned_first:
+        if has_waited:
             await until_waiting(boss, 10)
         await call(boss)
         shares = [[job.data for job in await x.get_many(timeout=0)] for x in (ann, bob)]
         assert sorted(shares[0] + shares[1]) == [*range(10)]
         assert abs(len(shares[0]) - len(shares[1])) <= 1
+        await ann.close()
+        await bob.close()
     assert not caplog.records
 
 
 @pytest.mark.parametrize("call", [flush, close])
 @pytest.mark.parametrize("free", range(3))
 @async_test
-async def test_hand_over_gives_a_job_to_the_free_worker(call, free, monkeypatch):
-    monkeypatch.setattr(waiting, "ASK_ALL_S", 3.0)  # a busy machine may need that long
+async def test_hand_over_gives_a_job_to_the_free_worker(call, free):
     async with crew(workers=3) as (boss, *workers):
         reading = asyncio.create_task(read(workers[free], 1))
         await boss.publish("jobs", "only")
@@ -518,11 +508,15 @@ async def test_own_last_worker_gets_the_jobs_before_it_leaves(how, workers):
 
 
 @async_test
-async def test_hand_over_prefers_other_nodes():
-    async with crew() as (boss, remote), boss.subscribe("jobs", queue="g", prefetch=0):
-        await publish_waiting(boss, range(10))
-        await boss.flush()
-        assert [job.data for job in await remote.get_many(timeout=0)] == [*range(10)]
+async def test_close_leaves_no_job_with_the_own_worker():
+    async with crew() as (boss, remote), boss.subscribe("jobs", queue="g", prefetch=3) as own:
+        await boss.wait_for("jobs", 2, timeout=WAIT_S)
+        for number in range(10):
+            await boss.publish("jobs", number)
+        await until(lambda: own.client.pending == 3)
+        await boss.close()
+        assert own.client.pending == 0
+        assert await read(remote, 10) == [*range(10)]
 
 
 @async_test
@@ -560,18 +554,18 @@ async def test_closing_scope_hands_its_jobs_over(sharded):
             for number in range(5):
                 await scope.publish("jobs", number)
             await scope.close()
-            await until(lambda: ann.client.pending == 5)
+            assert counter(node, "jobs_adopted") == 5
             assert await read(ann, 5) == [*range(5)]
 
 
 @async_test
-async def test_flush_and_close_report_jobs_without_a_worker(caplog):
+async def test_jobs_without_a_worker_outlast_their_publisher(caplog):
     async with crew() as (boss, worker):
         await publish_waiting(boss, range(3))
         await worker.close()
         await until(lambda: not boss.count("jobs"))
-        with pytest.raises(DrainError) as raised:
-            await boss.flush(timeout=0.05)
-        assert raised.value.publications == {boss.id: (boss.name, 3)}
-    (warning,) = caplog.messages
-    assert "dropped 3 job(s) for channel 'jobs' that waited" in warning
+        await boss.flush(timeout=WAIT_S)
+        await boss.close()
+        async with worker.client.node.subscribe("jobs", queue="g", prefetch=0) as new:
+            assert await read(new, 3) == [0, 1, 2]
+    assert caplog.messages == []

@@ -127,6 +127,7 @@ class Desk(borrower.Desk):
         """Below half of the limits only, or a slow worker would ask for each job singly."""
         mailbox = self.mailbox
         self._core.fan_out.deliver_batch()
+        mailbox.has_room(size_bytes)  # discards expired messages
         room_bytes = self._bytes_max - mailbox.queued_bytes
         if not mailbox.queued:
             room_bytes = max(room_bytes, size_bytes)

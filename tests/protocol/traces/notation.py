@@ -13,8 +13,9 @@ from crdtpubsub.names import DEFAULT_SCOPE
 # These fields are random, or change with each release or with the number of hidden probes.
 OMITTED = {"nonce", "echo", "id", "stamp", "link", "seq", "process"}
 HASHES = {"root", "sum", "checksum", "lasting"}
+JOB_IDS = {"ids", "finished", "started", "accepted", "returned", "stopped", "failed", "dropped"}
 PADDING = b" "  # fills a payload to the size that a script asks for
-MESSAGE_KINDS = "MESSAGE CONFIRMED REQUEST INVITE REPLY DISCARD ANSWER DEMAND OFFER"
+MESSAGE_KINDS = "MESSAGE CONFIRMED REQUEST INVITE REPLY DISCARD ANSWER JOB"
 WELCOME_FLAGS = "VIEW_INCOMPLETE VIEW_RETURNING VIEW_AWAITS_SEEDS HAS_PIPE NAMES_STATE_DIR"
 
 
@@ -55,6 +56,7 @@ class Notation:
         self.names = {}  # by node id and by endpoint
         self._hash_labels = {}
         self._channels_by_mark = {}
+        self._jobs = {}  # the text of each job's payload, by its id
         self._omitted_scopes = {DEFAULT_SCOPE}
 
     def name_mark(self, channel):
@@ -74,8 +76,8 @@ class Notation:
                 content = self._batch(record, message_numbers)
                 if header.flags & wire.RESENT:
                     content += " RESENT"
-            elif isinstance(record, wire.Removal):
-                content = f"#{next(message_numbers)} {self._fields(record)}"
+            elif isinstance(record, wire.Removal | wire.AboutJobs):
+                content = f"#{next(message_numbers)} {self._fields(record)}".rstrip()
             else:
                 content = self._fields(record)
             yield format_call(record, content)
@@ -88,6 +90,9 @@ class Notation:
         rows = []
         for envelope, payload, headers, number, value in batch.rows():
             kind = MESSAGE_KINDS.split()[envelope.kind]
+            if envelope.kind == wire.JOB:
+                self._jobs[number] = self._value(payload)
+                number = None
             parts = [
                 f"#{next(message_numbers)} {kind} {self._value(payload)}",
                 self._fields(envelope, without=("packed", "kind")),
@@ -113,6 +118,8 @@ class Notation:
     def _field(self, name, value):
         if name in OMITTED or (name == "scope" and value in self._omitted_scopes):
             return ""
+        if name == "queue":
+            return f"{value.channel}/{value.group}"
         if name == "seen":
             return "yes" if value else "no"
         if name in ("first", "closed_at", "below", "resend_from") and value is not None:
@@ -137,7 +144,9 @@ class Notation:
             text = format_ranges(value)
         elif name in ("present", "absent"):
             text = self._value([self._channels_by_mark[mark] for mark in read_marks(value)])
-        elif name in ("bitmap", "busy"):
+        elif name in JOB_IDS:
+            text = "[" + ", ".join(map(self._jobs.get, value)) + "]"
+        elif name == "bitmap":
             text = bin(int.from_bytes(value, "little"))
         else:
             text = self._value(value)
@@ -149,6 +158,9 @@ class Notation:
                 return self.names[value.node]
             case Delta():
                 return self._delta(value)
+            case wire.JobRecord():
+                self._jobs[value.id] = text = self._value(value.payload)
+                return f"{text} {self._fields(value, without=('payload',))}"
             case wire.AskedWrites() if value.top == 1:  # this `top` asks for nothing
                 return self._owned(value, "top")
             case wire.AskedWrites() | wire.DigestEntry():

@@ -8,6 +8,7 @@ from collections import Counter
 from functools import partial
 from pathlib import Path
 
+from crdtpubsub._protocol.delivery.jobs.borrower import Desk
 from crdtpubsub._protocol.waits.digests import CatchUp
 from crdtpubsub._protocol.waits.removal import RemovalCall
 from crdtpubsub._protocol.wire.decode import decode
@@ -27,6 +28,8 @@ INDENT = "  "
 # Each frame takes 10 ms. The extra microsecond keeps an `Age` of 30 ms from being cut to 29.
 DELAY_S = 0.010_001
 SETTLE = "15000ms"  # longer than all timers of a start
+QUEUE_JOBS_MAX = 100
+QUEUE_BYTES_MAX = 1000
 
 
 def run_script(trace):
@@ -66,6 +69,50 @@ class TracedPipes(SimulatedPipes):
         if is_written:
             self._process.world.log_entry(self._process, endpoint, entry)
         return is_written
+
+
+class ScriptedDesk(Desk):
+    """A worker that reads only when the script says so."""
+
+    def __init__(self, process, client):
+        super().__init__(client)
+        self._process = process
+        self._borrower = process.dispatcher.jobs.borrower
+        self._unread = []
+        self._is_waiting = False
+
+    def read(self):
+        """Finish the running job, and start the next one, or wait for it."""
+        self._borrower.finished += self.running
+        self.running.clear()
+        self._is_waiting = True
+        self._start_next()
+        if self._process.dispatcher.jobs.is_in_use:  # until then, a real client has no desk
+            self._borrower.on_read(self)
+
+    def _start_next(self):
+        if self._is_waiting and self._unread:
+            job = self._unread.pop(0)
+            self.running[job.id] = job
+            self._is_waiting = False
+            text = f"{self.client} starts {format_payload(job.payload)}"
+            self._process.world.log_event(self._process, text)
+
+    def put(self, jobs, *, goes_first):
+        self._unread = [*jobs, *self._unread] if goes_first else [*self._unread, *jobs]
+        self._start_next()
+        return len(jobs)
+
+    def take_back(self, ids):
+        taken = [job.id for job in self._unread if job.id in ids]
+        self._unread = [job for job in self._unread if job.id not in ids]
+        return taken
+
+    def room(self, _size_bytes):
+        return QUEUE_JOBS_MAX - len(self._unread), QUEUE_BYTES_MAX
+
+    def is_idle(self):
+        return self._is_waiting
 
 
 class TracedWorld(PipedWorld):
@@ -264,6 +311,13 @@ class Commands:
         index = self._process(node).index
         self._world.join(index, channel, client, group=group, scope=self._scope)
 
+    def read(self, node, client):
+        """Let a worker finish its job, and read the next. From now on, only this command does."""
+        process = self._process(node)
+        if client not in process.desks:
+            process.desks[client] = ScriptedDesk(process, client)
+        process.feed(lambda _writer: process.desks[client].read())
+
     def leave(self, node, channel, client):
         self._world.leave(self._process(node).index, channel, client, scope=self._scope)
 
@@ -298,12 +352,8 @@ class Commands:
         self._world.log_when_done(process, "del_channel", lambda: call.is_done)
 
     def close(self, node):
-        """Flush, and then say goodbye. A real node's shutdown has further steps for rare cases."""
+        """Flush, hand the jobs over, and say goodbye. A real node has more steps for rare cases."""
         process = self._process(node)
 
-        def steps():
-            yield from process.flush_steps(timeout_s=4.0, later=True)
-            self._world.later(0.0, self._world.goodbye, process.index)
-
-        process.call(steps())
+        self._world.close_node(process.index)
         self._world.log_when_done(process, "close", lambda: not process.running)

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from crdtpubsub._protocol.wire import encode
-from crdtpubsub._protocol.wire.messages import FrameAck
+from crdtpubsub._protocol.wire.messages import LoanReport
 from tests.protocol.traces.script import TRACES, run_script
 
 HERE = Path(__file__).parent
@@ -32,14 +32,14 @@ def test_changed_record_shows_as_a_readable_diff(monkeypatch):
     pack_fields = encode.pack_fields
 
     def encode_with_bug(record):
-        if isinstance(record, FrameAck) and (returns := record.returns):
-            record = replace(record, returns=replace(returns, first=returns.first + 1))
+        if isinstance(record, LoanReport) and record.returned:
+            record = replace(record, returned=(), stopped=record.returned)
         return pack_fields(record)
 
     monkeypatch.setattr(encode, "pack_fields", encode_with_bug)
-    lines = difference(HERE / "returned_job.txt").splitlines()
-    assert "-    10 ms  B -> A  FrameAck(returns=(first=#0 bitmap=0b1))" in lines
-    assert "+    10 ms  B -> A  FrameAck(returns=(first=#1 bitmap=0b1))" in lines
+    lines = difference(HERE / "recall.txt").splitlines()
+    assert any(line.startswith("-") and 'returned=["next"]' in line for line in lines)
+    assert any(line.startswith("+") and 'stopped=["next"]' in line for line in lines)
 
 
 def test_protocol_page_links_to_each_trace():

@@ -5,10 +5,9 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from crdtpubsub import DrainError, Lost
+from crdtpubsub import Lost
 from crdtpubsub._protocol.engine.replication.replication import Replication
 from crdtpubsub._runtime.io.thread import IOThread
-from crdtpubsub._runtime.operations.flush import FinalFlush
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of, io_thread_busy
 from tests.support.nodes import PATIENT, WAIT_S, joined, nodes, until
@@ -25,16 +24,16 @@ def leaves_delayed():
 
 @pytest.fixture
 def closing(monkeypatch):
-    """Keep a node with closed clients listed until a message arrives. The set has those nodes."""
+    """Keep a node with closed clients listed until a job arrives. The set has those nodes."""
     waiting = set()
 
-    def wait_for_a_message(thread):
+    def wait_for_a_job(thread):
         if thread.core.mailboxes:
             waiting.add(thread.core.status.id)
-            while not thread.core.engine.counters["publications_received"]:
+            while not thread.core.dispatcher.jobs.post.partners:
                 thread.turn()
 
-    monkeypatch.setattr(IOThread, "_stop_and_await_leader_jobs", wait_for_a_message)
+    monkeypatch.setattr(IOThread, "_stop_and_await_leader_jobs", wait_for_a_job)
     return waiting
 
 
@@ -53,22 +52,21 @@ async def data_of(subscription, count):
 @pytest.mark.parametrize("drains", [True, False])
 @pytest.mark.parametrize("key", [None, "ann"])
 @async_test
-async def test_job_for_a_closing_node_is_reported(drains, key, closing, caplog):
+async def test_job_for_a_closing_node_goes_to_the_next_worker(drains, key, closing, caplog):
     async with nodes(2) as (publisher, worker), worker.subscribe("jobs", queue="workers"):
-        events = publisher.events()
         await publisher.met(1, timeout=WAIT_S)
         with leaves_delayed():
             ending = asyncio.ensure_future(worker.drain(timeout=0) if drains else worker.close())
             await until(lambda: closing)
             await publisher.publish("jobs", "late", key=key)
             await ending
-        assert await next_loss(events) == Lost(worker.id, 1, "returned")
-    (warning,) = caplog.messages
-    assert "1 message(s) for channel 'jobs' are lost" in warning
+        async with publisher.subscribe("jobs", queue="workers") as jobs:
+            assert await data_of(jobs, 1) == ["late"]
+    assert caplog.messages == []
 
 
 @async_test
-async def test_two_closing_nodes_with_jobs_for_each_other_do_not_wait(caplog):
+async def test_two_closing_nodes_with_messages_for_each_other_do_not_wait(caplog):
     async with nodes(2, config=PATIENT) as (one, two):
         clients = [await joined(one, "a", "one"), await joined(two, "b", "two")]
         for node in (one, two):
@@ -89,28 +87,20 @@ async def test_two_closing_nodes_with_jobs_for_each_other_do_not_wait(caplog):
 
 
 @async_test
-async def test_close_keeps_its_link_to_the_worker_that_may_get_a_returned_job(caplog, monkeypatch):
-    ready = []
-    peers_ready = FinalFlush.peers_ready_for_goodbye
-
-    def record(flush):
-        ready.append(peers_ready(flush))
-        return ready[-1]
-
-    async with nodes(4, config=PATIENT) as (publisher, leaver, stayer, bystander):
+async def test_close_waits_for_a_job_that_a_leaving_worker_refuses(caplog):
+    async with nodes(4, config=PATIENT) as (publisher, leaver, stayer, _bystander):
         leaving = await leaver.subscribe("jobs", queue="workers")
         staying = await stayer.subscribe("jobs", queue="workers")
-        monkeypatch.setattr(FinalFlush, "peers_ready_for_goodbye", record)
         with io_thread_busy(leaver):
             for number in range(2):
                 await publisher.publish("jobs", number)
             first = await data_of(staying, 1)
             closing = asyncio.ensure_future(publisher.close())
-            await until(lambda: any(bystander.id in peers for peers in ready))
-            await until(lambda: core_of(publisher).sender.outbound.acknowledged == 1)
+            await until(lambda: core_of(publisher).dispatcher.jobs.post.is_closing)
             await leaving.close()
         await closing
         assert sorted(first + await data_of(staying, 1)) == [0, 1]
+        await staying.close()
     assert caplog.messages == []
 
 
@@ -130,6 +120,7 @@ async def test_closing_scope_waits_for_a_job_that_moves(caplog):
             first = await data_of(staying, 1)
         await closing
         assert sorted(first + await data_of(staying, 1)) == [0, 1]
+        await staying.close()
     assert caplog.messages == []
 
 
@@ -167,11 +158,12 @@ async def test_jobs_behind_an_early_goodbye_move_without_a_warning(caplog):
                 assert sorted(await data_of(staying, 2)) == [0, 1]
             await closing
         assert leaving.client.pending == 0
+        await staying.close()
     assert caplog.messages == []
 
 
 @async_test
-async def test_flush_raises_for_a_job_that_no_worker_has_taken():
+async def test_flush_waits_until_a_refused_job_has_a_backup():
     async with nodes(2) as (publisher, worker):
         jobs = await worker.subscribe("jobs", queue="workers")
         with io_thread_busy(worker):
@@ -179,8 +171,9 @@ async def test_flush_raises_for_a_job_that_no_worker_has_taken():
             await jobs.close()
             flush = asyncio.ensure_future(publisher.flush(timeout=WAIT_S))
             await until(lambda: core_of(publisher).sender.outbound.backlogs)
-        with pytest.raises(DrainError):
-            await flush
+        await flush
+        (backup,) = core_of(worker).dispatcher.jobs.keeper.by_owner[publisher.id].values()
+        assert backup.queue.channel == "jobs"
 
 
 @async_test
@@ -223,7 +216,7 @@ async def test_send_to_a_receiver_that_is_known_to_be_closed_is_reported(closed,
 
 @pytest.mark.parametrize("count", [1, 5])
 @async_test
-async def test_job_for_a_key_owner_without_a_queue_is_reported(count):
+async def test_message_for_a_key_owner_without_a_queue_is_reported(count):
     async with nodes(2) as (publisher, there):
         events = publisher.events()
         await there.client("tab", max_pending=0).join("room", wait="all")
@@ -233,12 +226,23 @@ async def test_job_for_a_key_owner_without_a_queue_is_reported(count):
         assert await next_loss(events) == Lost(there.id, count, "returned")
 
 
-@pytest.mark.parametrize("queue", [None, "workers"])
 @async_test
-async def test_jobs_behind_an_overflow_that_closes_their_client_are_returned(queue):
+async def test_jobs_cause_no_overflow_that_closes_their_client():
+    async with nodes(2) as (publisher, worker):
+        jobs = await worker.subscribe("jobs", queue="workers", max_pending=2, overflow="close")
+        with io_thread_busy(publisher):
+            for number in range(8):
+                await publisher.publish("jobs", number, key="k")
+        await until(lambda: publisher.stats().counters["jobs_waiting"] == 6)
+        assert await data_of(jobs, 8) == [*range(8)]
+        assert jobs.client.dropped == 0
+
+
+@async_test
+async def test_messages_behind_an_overflow_that_closes_their_client_are_returned():
     async with nodes(2) as (publisher, worker):
         events = publisher.events()
-        jobs = await worker.subscribe("jobs", queue=queue, max_pending=2, overflow="close")
+        jobs = await worker.subscribe("jobs", max_pending=2, overflow="close")
         with io_thread_busy(publisher):
             for number in range(8):
                 await publisher.publish("jobs", number, key="k")
@@ -265,4 +269,4 @@ async def test_message_for_one_client_that_is_lost_with_its_node_is_logged(
         await worker.close()
         assert await next_loss(events) == Lost(worker.id, 1, "unknown")
     (warning,) = caplog.messages
-    assert "1 job(s) or direct message(s) for" in warning
+    assert "1 direct message(s) for" in warning

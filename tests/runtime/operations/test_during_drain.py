@@ -174,6 +174,9 @@ MESSAGE = {
     "age_s": (lambda w: w.requests[0].age_s >= 0, True),
     "size_bytes": (lambda w: w.requests[0].size_bytes > 0, True),
     "wants_reply": (lambda w: w.requests[0].wants_reply, True),
+    "redelivered": (lambda w: w.job.redelivered, False),
+    "ack": (lambda w: w.job.ack(), None),
+    "nack": (lambda w: w.job.nack(), None),
     "reply": (lambda w: answer_of(w.calls[0], w.requests[0].reply("done")), "done"),
     "fail": (lambda w: answer_of(w.calls[1], w.requests[1].fail("no")), "raises RemoteError"),
 }
@@ -230,7 +233,8 @@ async def draining_worker(kind):
         await scope.del_channel("removed")
         await scope.publish("jobs", "the job")
         loop = iter(w.jobs.blocking) if "blocking" in kind else aiter(w.jobs)
-        assert (next(loop) if "blocking" in kind else await anext(loop)).data == "the job"
+        w.job = next(loop) if "blocking" in kind else await anext(loop)
+        assert w.job.data == "the job"
         await there.wait_for("jobs", **WAIT)
         for number in range(2):
             w.calls.append(asyncio.create_task(there.request("jobs", number, timeout=3600)))

@@ -8,20 +8,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Final
 
 import pytest
 
 from crdtpubsub import ConfigError, Message, Outcome, UnreachableError
 from crdtpubsub._api import requests
+from crdtpubsub._protocol.delivery.jobs.lender import Lender
+from crdtpubsub._protocol.delivery.jobs.queue import Worker
 from crdtpubsub._protocol.delivery.responses.requests import PendingRequest
 from crdtpubsub._protocol.delivery.responses.requests import Requests as LinkRequests
-from crdtpubsub._protocol.wire.messages import Row
+from crdtpubsub._protocol.wire.messages import LoanReport, Row
+from crdtpubsub._runtime.clients.desk import Desk
 from crdtpubsub._runtime.clients.request import OpenRequest, RequestMessage
-from crdtpubsub._runtime.core import Core
 from crdtpubsub._runtime.io import driver
-from crdtpubsub._runtime.operations.delivery import offer
 from crdtpubsub._runtime.operations.replies import Replies
 from crdtpubsub._runtime.operations.requests import RequestOperations
 from crdtpubsub.names import NodeId
@@ -94,18 +95,18 @@ def retry_refusing_members(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(RequestOperations, "ask", ask)
 
 
-def deliver_to_the_whole_group(patch: pytest.MonkeyPatch) -> None:
-    """Bug: the owner delivers a confirmed message to every member of a queue group."""
-    patch.setattr(driver, "offer", lambda *args, **_: offer(*args))
+def overfill_a_workers_queue(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Desk, "_fits", lambda *_: True)
 
 
 def try_only_the_first_worker(patch: pytest.MonkeyPatch) -> None:
-    def offer_one(
-        core: Core, item: Message, clients: Iterable[str], **how: bool
-    ) -> tuple[int, int]:
-        return offer(core, item, tuple(clients)[:1], **how)
+    def on_refused(self: Lender, worker: Worker, report: LoanReport) -> None:
+        assert report.refused is not None
+        job = worker.loans[report.refused]
+        worker.forget_loan(job)
+        self._table.withdraw(job, Outcome.REFUSED_FULL)
 
-    patch.setattr(driver, "offer", offer_one)
+    patch.setattr(Lender, "_on_refused", on_refused)
 
 
 # -------------------------------------------------------------------- the scenarios
@@ -229,7 +230,7 @@ async def job_reaches_one_worker_with_room() -> None:
         for n in range(16):
             receipt = await here.publish("jobs", n, confirm=WAIT_S)
             assert receipt.members == 1, "one had room"
-        assert [client.pending for client in workers] == [4, 12]
+        assert [client.pending for client in workers] == [4, 12], "a queue is beyond its limit"
 
 
 PATIENCE_S: float = WAIT_S
@@ -246,9 +247,9 @@ PLANTS: Final[tuple[tuple[Plant, Scenario, str], ...]] = (
     (allow_a_second_reply, request_has_one_reply, "DID NOT RAISE"),
     (retry_refusing_members, each_member_is_tried_once, "no answer within"),
     (
-        deliver_to_the_whole_group,
+        overfill_a_workers_queue,
         job_reaches_one_worker_with_room,
-        "one had room",
+        "beyond its limit",
     ),
     (
         try_only_the_first_worker,

@@ -24,7 +24,7 @@ def due_counts(due: list[tuple[str, str]]) -> list[int]:
 
 
 def counts(warnings: list[str]) -> list[int]:
-    return [int(re.search(r"(\d+) (?:message|job)", warning)[1]) for warning in warnings]
+    return [int(re.search(r"(\d+) (?:message|direct|job)", warning)[1]) for warning in warnings]
 
 
 @pytest.mark.parametrize("kind", LOSSES)
@@ -63,21 +63,22 @@ def test_goodbye_that_arrives_after_the_loss_cancels_the_senders_warning(kind: s
 
 @pytest.mark.net
 @async_test
-async def test_lost_jobs_are_logged_once_and_other_messages_separately(caplog):
+async def test_lost_direct_messages_are_logged_once_and_other_messages_separately(caplog):
     async with nodes(2, config=PATIENT) as (boss, worker):
+        await worker.client().join("direct")
         await worker.client().join("jobs", queue="workers")
         await worker.client().join("news", wait="all")
         events = boss.events()
         with io_thread_busy(worker):
-            for channel in ["jobs"] * 10 + ["news"] * 3:
-                await boss.publish(channel, 1)
+            for channel in ["direct"] * 10 + ["news"] * 3 + ["jobs"] * 5:
+                await boss.publish(channel, 1, key="k" if channel == "direct" else None)
             with core_of(boss).lock:
                 core_of(boss).sender.give_up(worker.id)
             lost = 0
             while lost < 13:
                 notice = await asyncio.wait_for(anext(events), WAIT_S)
                 lost += notice.publications if isinstance(notice, Lost) else 0
-            await until(lambda: "job(s)" in caplog.text and "message(s)" in caplog.text)
+            await until(lambda: len(caplog.messages) >= 2)
     warnings = [text for text in caplog.messages if f"(pid {os.getpid()})" in text]
-    assert counts([text for text in warnings if "job(s)" in text]) == [10]
+    assert counts([text for text in warnings if "direct message(s)" in text]) == [10]
     assert sum(counts(warnings)) == lost == 13

@@ -357,11 +357,15 @@ class JobTable:
         if job.worker is not None or job.redelivered:
             self.settle(job, Outcome.UNKNOWN)
             return False
-        self.settle(job, refusal or self._refusal_of(self.queue(job.queue)))
+        self.settle(job, refusal or self._refusal_of(job))
         self.remove([job])
         return True
 
-    def _refusal_of(self, queue: JobQueue) -> Outcome:
+    def _refusal_of(self, job: Job) -> Outcome:
+        queue = self.queue(job.queue)
+        owner = self._possible_worker(job) if job.key_digest else None
+        if owner is not None and not self._post.is_linked(owner.node):
+            return Outcome.REFUSED_NO_LINK
         if queue.served_since < inf:
             return Outcome.REFUSED_FULL
         has_workers = queue.listed or queue.has_hidden

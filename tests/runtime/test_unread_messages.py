@@ -1,4 +1,7 @@
-"""Jobs that a closed client leaves in its queue stay readable, and are logged if nobody reads."""
+"""Direct messages that a closed client leaves stay readable, and are logged if nobody reads.
+
+A message with a key, in a channel without queue groups, is direct. Unread jobs are no loss.
+"""
 
 import asyncio
 import gc
@@ -20,29 +23,30 @@ pytestmark = pytest.mark.net
 
 
 def unread(messages):
-    found = [re.search(r"(\d+) job.* for (.*) were still unread", text) for text in messages]
+    found = [
+        re.search(r"(\d+) direct message.* for (.*) were still unread", text) for text in messages
+    ]
     assert all(found), messages
     return [(int(match[1]), match[2]) for match in found]
 
 
-async def publish_burst(node, count, **options):
+async def publish_burst(node, count):
     with io_thread_busy(node):  # so that they travel as one batch
         for number in range(count):
-            await node.publish("jobs", number, **options)
+            await node.publish("jobs", number, key="k")
     await node.flush()
 
 
 @asynccontextmanager
 async def worker_with_jobs(count):
-    async with nodes(2) as (boss, worker), worker.subscribe("jobs", queue="workers") as jobs:
+    async with nodes(2) as (boss, worker), worker.subscribe("jobs") as jobs:
         await publish_burst(boss, count)
         yield worker, jobs
 
 
 SENDS = {
-    "job": lambda node, _to: node.publish("jobs", 1),
-    "confirmed job": lambda node, _to: node.publish("jobs", 1, confirm=WAIT_S),
-    "keyed job": lambda node, _to: node.publish("jobs", 1, key="k"),
+    "keyed": lambda node, _to: node.publish("jobs", 1, key="k"),
+    "confirmed keyed": lambda node, _to: node.publish("jobs", 1, key="k", confirm=WAIT_S),
     "send": lambda node, to: node.send(to, 1),
     "confirmed send": lambda node, to: node.send(to, 1, confirm=WAIT_S),
 }
@@ -55,7 +59,7 @@ async def test_unread_messages_for_one_client_are_logged_without_broadcasts(kind
     async with nodes(2) as (boss, worker):
         sender = worker if is_local else boss
         ann = worker.client("ann")
-        await ann.join("jobs", queue="workers")
+        await ann.join("jobs")
         await ann.join("news", wait="all")
         for _ in range(3):
             await SENDS[kind](sender, ann.address)
@@ -79,7 +83,7 @@ async def test_block_that_ends_early_is_logged_when_its_node_closes(read, caplog
 @async_test
 async def test_closed_subscription_is_logged_only_when_it_is_collected(caplog):
     async with nodes(2) as (boss, worker):
-        async with worker.subscribe("jobs", queue="workers") as jobs:
+        async with worker.subscribe("jobs") as jobs:
             await publish_burst(boss, 10)
         assert [job.data for job in await jobs.get_many(3)] == [0, 1, 2]
         assert not core_of(worker).unread_jobs.collected
@@ -121,9 +125,9 @@ async def test_loop_may_finish_its_queue_after_the_node_has_closed(stops_at, cap
 
 
 @async_test
-async def test_jobs_that_overflowed_or_expired_do_not_count_as_unread(caplog):
+async def test_messages_that_overflowed_or_expired_do_not_count_as_unread(caplog):
     async with nodes(2) as (boss, worker):
-        jobs = await worker.subscribe("jobs", queue="workers", max_pending=6, on_gap=int)
+        jobs = await worker.subscribe("jobs", max_pending=6, on_gap=int)
         await publish_burst(boss, 4)
         await publish_burst(boss, 4)
         expiring = worker.client(max_age_s=1e-9)
@@ -134,9 +138,9 @@ async def test_jobs_that_overflowed_or_expired_do_not_count_as_unread(caplog):
 
 
 async def queue_mixed_jobs(node):
-    jobs = await node.subscribe("mails", "payments", id="ann", queue="workers")
+    jobs = await node.subscribe("mails", "payments", id="ann")
     for channel in ("mails", "payments", "payments", "mails", "payments"):
-        await node.publish(channel, None)
+        await node.publish(channel, None, key="k")
     await node.send(jobs.client.address, None)
     return jobs
 
@@ -156,19 +160,33 @@ async def test_drain_logs_each_channel_with_its_own_count(caplog):
         jobs = await queue_mixed_jobs(node)
         await node.drain()
     (warning,) = caplog.messages
-    assert f"drain left {jobs.client.pending} accepted job(s) unread" in warning
+    assert f"drain left {jobs.client.pending} direct message(s) unread" in warning
     assert warning.endswith("2 for channel 'mails', 3 for channel 'payments', 1 for client 'ann'")
 
 
 @async_test
 async def test_drain_adds_up_the_channels_beyond_the_first_ten(caplog):
     channels = [f"c{number}" for number in range(13)]
-    async with nodes(1) as (node,), node.subscribe(*channels, queue="workers"):
+    async with nodes(1) as (node,), node.subscribe(*channels):
         for channel in channels:
-            await node.publish(channel, None)
+            await node.publish(channel, None, key="k")
         await node.drain()
     (warning,) = caplog.messages
     assert warning.endswith("1 for channel 'c9', 3 for other channels and clients")
+
+
+@pytest.mark.parametrize("ending", ["close", "drain"])
+@async_test
+async def test_unread_jobs_go_to_the_next_worker_without_a_warning(ending, caplog):
+    async with nodes(2) as (boss, worker):
+        jobs = await worker.subscribe("jobs", queue="workers")
+        await publish_burst(boss, 10)
+        await getattr(worker, ending)()
+        assert jobs.client.pending == 0
+        async with boss.subscribe("jobs", queue="workers") as others:
+            got = [await others.get(timeout=WAIT_S) for _ in range(10)]
+    assert [(job.data, job.redelivered) for job in got] == [(x, False) for x in range(10)]
+    assert caplog.messages == []
 
 
 @async_test
@@ -199,7 +217,7 @@ def test_close_in_a_forked_child_does_not_wait_for_the_lock_of_the_parent():
 
 
 @pytest.mark.slow
-def test_loop_in_a_daemon_thread_does_not_hide_the_jobs_at_the_exit():
+def test_loop_in_a_daemon_thread_does_not_hide_the_messages_at_the_exit():
     program = """if True:
         import threading
         from crdtpubsub import SyncNode
@@ -210,9 +228,9 @@ def test_loop_in_a_daemon_thread_does_not_hide_the_jobs_at_the_exit():
                 threading.Event().wait()
 
         node = SyncNode("tcp://127.0.0.1:*").start()
-        jobs = node.subscribe("jobs", queue="workers")
+        jobs = node.subscribe("jobs")
         for number in range(5):
-            node.publish("jobs", number)
+            node.publish("jobs", number, key="k")
         has_begun = threading.Event()
         threading.Thread(target=work, daemon=True).start()
         has_begun.wait()
