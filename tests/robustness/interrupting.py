@@ -13,6 +13,7 @@ from crdtpubsub._runtime.clients.mailbox import Mailbox
 from crdtpubsub._runtime.core import Core
 from crdtpubsub._util.concurrency.fair_lock import FairLock
 from crdtpubsub.names import DEFAULT_SCOPE
+from tests.protocol.delivery.helpers import check_job_tables
 from tests.support.internals import core_of, replication_of, views_of
 from tests.support.interrupts import interrupted
 from tests.support.nodes import WAIT_S, at_once
@@ -64,6 +65,7 @@ def check(node: Node) -> None:
         for held in core.sender.held.values():
             assert held.bytes == sum(len(entry.record) for entry in held.entries)
             assert held.publications == sum(entry.publications for entry in held.entries)
+        check_job_tables(core.dispatcher.jobs)
         replay = core.sender.replay
         assert replay.bytes == sum(len(entry.record) for entry in replay.entries)
         mailboxes = [box for box in core.mailboxes.values() if isinstance(box, Mailbox)]

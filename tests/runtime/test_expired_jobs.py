@@ -24,9 +24,9 @@ AGE_S = 1000
 def age(monkeypatch):
     """Return a function that makes the queued messages older than `AGE_S`."""
 
-    def advance(seconds=2 * AGE_S):
+    def advance():
         clock = message.monotonic
-        monkeypatch.setattr(message, "monotonic", lambda: clock() + seconds)
+        monkeypatch.setattr(message, "monotonic", lambda: clock() + 2 * AGE_S)
 
     return advance
 
@@ -82,15 +82,14 @@ LATER = ["collected", "node closes", "drain", "read after all"]
 @async_test
 async def test_expiry_is_logged_once_however_a_message_leaves_the_queue(queue, when, age, caplog):
     async with nodes(2) as (boss, worker):
-        jobs = await worker.subscribe("a", "b", queue=queue, max_age_s=AGE_S, max_pending=5)
+        jobs = await worker.subscribe("a", "b", queue=queue, max_pending=5)
         with io_thread_busy(boss):  # so that they are queued as runs
             for channel in "aabbb":
-                await boss.publish(channel, None, key="k")
+                await boss.publish(channel, None, key="k", max_age_s=AGE_S)
         await until(lambda: jobs.client.pending == 5)
         age()
         if when == "full":
             await boss.publish("a", "fresh", key="k", confirm=WAIT_S)
-            age(-2 * AGE_S)
             assert (await jobs.get(timeout=WAIT_S)).data == "fresh"
             await jobs.close()
         elif when == "read after close":

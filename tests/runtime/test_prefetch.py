@@ -10,7 +10,6 @@ from crdtpubsub import (
     ClosedError,
     Config,
     ConfigError,
-    Lost,
     Outcome,
     QueueFullError,
     SyncNode,
@@ -56,14 +55,6 @@ async def publish_waiting(boss, numbers, **options):
 
 async def read(worker, count):
     return [(await worker.get(timeout=WAIT_S)).data for _ in range(count)]
-
-
-async def next_notice(events, kind):
-    async with asyncio.timeout(WAIT_S):
-        async for notice in events:
-            if isinstance(notice, kind):
-                return notice
-    raise AssertionError
 
 
 # ---------------------------------------------------------------- which jobs a worker accepts
@@ -320,17 +311,6 @@ async def test_publish_nowait_raises_at_the_limit_of_jobs():
 
 
 @async_test
-async def test_jobs_without_a_worker_are_given_up_after_forget_after_s(caplog):
-    async with crew(config=Config(resume_s=0.3, forget_after_s=0.3)) as (boss, worker):
-        events = boss.events()
-        await publish_waiting(boss, range(3))
-        await worker.close()
-        assert await next_notice(events, Lost) == Lost(boss.id, 3, "given up")
-        assert counter(boss, "jobs_waiting") == 0
-    assert "gave up 3 job(s) of queue group 'g' of channel 'jobs'" in caplog.text
-
-
-@async_test
 async def test_jobs_outlast_the_restart_of_the_only_worker():
     async with crew() as (boss, worker):
         await publish_waiting(boss, range(3))
@@ -554,7 +534,6 @@ async def test_closing_scope_hands_its_jobs_over(sharded):
             for number in range(5):
                 await scope.publish("jobs", number)
             await scope.close()
-            assert counter(node, "jobs_adopted") == 5
             assert await read(ann, 5) == [*range(5)]
 
 

@@ -26,6 +26,7 @@ from functools import partial
 from itertools import islice
 
 from crdtpubsub._crdt.delta import MemberRow
+from crdtpubsub._protocol.engine.messaging.queue_groups import GroupMember
 from crdtpubsub._runtime.clients.inbox import Inbox
 from crdtpubsub._runtime.clients.loops import ReadLoop, ReadLoops
 from crdtpubsub._runtime.core import Core
@@ -100,13 +101,22 @@ class Drain:
         return {inbox.client for inbox in self._core.mailboxes.values() if inbox.outlives_drain}
 
     def _leave_batch(self, scope: str, rows: list[MemberRow]) -> int:
+        self._lend_to_last_workers(scope, rows)
         # Messages that are already on their way to these members must still reach them. So `depart`
         # keeps a copy of the members, by which this node routes the messages that still arrive.
         self._core.scopes[scope].departed.on_leaving(rows)
         self._keep_metas(scope, rows)
-        if any(extra.group for _, _, _, extra in rows):
-            self.has_workers = True
         return self._core.leave(scope, [(channel, client) for channel, client, _, _ in rows])
+
+    def _lend_to_last_workers(self, scope: str, rows: list[MemberRow]) -> None:
+        """The last workers of a group get this node's waiting jobs, and so can finish them."""
+        workers: dict[str, set[GroupMember]] = {}
+        for channel, client, _, extra in rows:
+            if extra.group:
+                workers.setdefault(channel, set()).add((client, self._core.status.id))
+                self.has_workers = True
+        for channel, members in workers.items():
+            self._core.dispatcher.jobs.before_removal(scope, channel, members)
 
     def _keep_metas(self, scope: str, rows: list[MemberRow]) -> None:
         """Copy the current metadata. A member may have changed or left since `rows` were listed."""

@@ -17,7 +17,9 @@ from collections import deque
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import filterfalse
 from math import inf
+from operator import attrgetter
 from pathlib import Path
 from typing import Final
 
@@ -278,7 +280,7 @@ class SavedJobs:
             elif jobs:
                 self._on_unsaved(jobs, "saving is off; set state_dir= or CRDTPUBSUB_STATE_DIR")
         except StorageError as error:
-            if unsaved := [job for job in jobs if not job.is_saved]:
+            if unsaved := [*filterfalse(attrgetter("is_saved"), jobs)]:
                 self._on_unsaved(unsaved, str(error))
             elif changes.to_save or changes.removed or self._directory.named is not None:
                 self._report(error)  # not for the groups alone: many containers have no home
