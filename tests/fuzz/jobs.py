@@ -10,13 +10,31 @@ from collections import Counter
 from random import Random
 from typing import Final, get_args
 
+from msgspec.structs import replace
+
 from crdtpubsub._protocol.wire import messages as msg
+from crdtpubsub.names import NodeId
 from tests.fuzz.corpus import EXAMPLES, messages
 from tests.fuzz.handler import Attacker, Victim
 
 BLOCK: Final = 3_000
 STEP_S: Final = 0.01
 KINDS: Final = (*get_args(msg.AboutJobs), msg.Loans, msg.LoanReport, msg.Credit, msg.Batch)
+
+
+def _about_a_loan(
+    record: msg.LoanReport | msg.Credit, victim: Victim, sender: NodeId
+) -> msg.Record:
+    """Let a record name a worker of its sender that has a loan, if there is one."""
+    workers = [worker for worker in victim.jobs.post.partner(sender).workers if worker.loans]
+    if not workers:
+        return record
+    worker = victim.rng.choice(workers)
+    if isinstance(record, msg.LoanReport):
+        field = victim.rng.choice(("refused", "returned", "failed", "started"))
+        job_id = victim.rng.choice([*worker.loans])
+        record = replace(record, **{field: job_id if field == "refused" else (job_id,)})
+    return replace(record, queue=worker.queue.name, client=worker.client)
 
 
 def run(seed: int, block: int, inputs: int, examples: int = EXAMPLES) -> Counter[str]:
@@ -33,7 +51,10 @@ def run(seed: int, block: int, inputs: int, examples: int = EXAMPLES) -> Counter
                 attacker.add_workers(node_id)
             victim.check_jobs()
         record = attacker.bend(rng.choice(corpus[rng.choice(KINDS)]))
-        has_passed = attacker.say_in_order(rng.choice(attacker.node_ids), record)
+        sender = rng.choice(attacker.node_ids)
+        if isinstance(record, msg.LoanReport | msg.Credit) and rng.getrandbits(1):
+            record = _about_a_loan(record, victim, sender)
+        has_passed = attacker.say_in_order(sender, record)
         outcomes["passed the decoder" if has_passed else "refused"] += 1
         victim.live(STEP_S)
     victim.check_all()

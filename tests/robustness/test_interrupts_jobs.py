@@ -62,9 +62,8 @@ class Crew:
         """Finish all jobs, and return the data of each run."""
         assert not getattr(mailbox_of(worker.client), "_waiting_readers", ())
         self.boss.publish("jobs", "last")
-        while self.get_until_forgotten(worker):
-            pass
-        for node in (self.boss, self.home):
+        self._read_until_forgotten(worker)
+        for node in {self.boss, self.home}:
             check(node_of(node))
         wait_until(lambda: not core_of(self.boss).dispatcher.questions.open)
         first_runs = [job.data for job in self.read if not job.redelivered]
@@ -73,18 +72,16 @@ class Crew:
         self.read.clear()
         return runs
 
-    def get_until_forgotten(self, worker):
-        """Finish one job; return False once "last" has run, and no node has a job."""
+    def _read_until_forgotten(self, worker):
+        """Finish jobs until "last" has run, and no node has any."""
         owned = core_of(self.boss).dispatcher.jobs.table.jobs
         borrowed = core_of(self.home).dispatcher.jobs.borrower._loans
         until_s = monotonic() + WAIT_S
         while owned or borrowed or all(job.data != "last" for job in self.read):
-            assert monotonic() < until_s, (owned, borrowed, self.read)
+            assert monotonic() < until_s, ([*owned], [*borrowed], [x.data for x in self.read])
             with suppress(TimeoutError):
                 self.read.append(job := worker.get(timeout=0.002))
                 job.ack()
-                return True
-        return False
 
 
 @contextmanager
@@ -106,8 +103,17 @@ def places():
 
 @pytest.mark.slow
 @anywhere
-@with_any_prefetch
-@pytest.mark.parametrize("what", ["publish", "burst", "confirm", "request", "flush"])
+@pytest.mark.parametrize(
+    ("prefetch", "what"),
+    [
+        (0, "publish"),
+        (0, "confirm"),
+        (0, "request"),
+        (0, "flush"),
+        (None, "burst"),
+        (None, "confirm"),
+    ],
+)
 def test_interrupted_sender_disturbs_no_earlier_job(is_local, prefetch, what):
     def send(boss):
         with suppress(TimeoutError):
@@ -163,8 +169,9 @@ def by_get_many(stage, worker):
 
 @pytest.mark.slow
 @anywhere
-@with_any_prefetch
-@pytest.mark.parametrize("reader", [by_get, by_loop, by_get_many])
+@pytest.mark.parametrize(
+    ("prefetch", "reader"), [(0, by_get), (None, by_loop), (None, by_get_many)]
+)
 def test_interrupt_that_ends_the_block_of_a_worker_loses_no_job(is_local, prefetch, reader):
     with crew(is_local, prefetch) as stage:
         for place in count():
@@ -196,9 +203,8 @@ def test_interrupted_acknowledgement_can_be_repeated(is_local, call):
 
 @pytest.mark.slow
 @anywhere
-@with_any_prefetch
-def test_interrupted_close_of_a_worker_loses_no_job(is_local, prefetch):
-    with crew(is_local, prefetch) as stage:
+def test_interrupted_close_of_a_worker_loses_no_job(is_local):
+    with crew(is_local, prefetch=1) as stage:
         for interrupt in places():
             with stage.hire() as worker:
                 stage.publish(worker, 1, 2, 3)

@@ -182,6 +182,8 @@ class Desk(borrower.Desk):
         if holder is not None:
             holder.job_ids = ids
         self.running.update(dict.fromkeys(ids, holder))
+        if holder is not None and holder is not loop:
+            self.got.append(holder)  # last, because another thread's read may finish it at once
         if not self.is_watched:
             self.notify()
 
@@ -189,7 +191,6 @@ class Desk(borrower.Desk):
         if loop is None or loop not in self._core.loops:
             holder = ReadLoop(self.mailbox)
             holder.reader = Caller()
-            self.got.append(holder)
             return holder
         if not loop.holds_jobs:
             assert loop.reader is not None
@@ -221,9 +222,10 @@ class Desk(borrower.Desk):
 
     def before_read(self) -> None:
         """Finish the jobs of single reads, and that of a loop which this reader has left."""
-        while self.got:
-            with suppress(IndexError):  # another thread was faster
-                self.finish(self.got.pop())
+        for holder in [*self.got]:
+            self.finish(holder)
+            with suppress(ValueError):  # another thread was faster
+                self.got.remove(holder)
         if self._last_loops:
             loop = self._last_loops.get(Caller().key)
             if loop is not None and loop.job_ids and loop not in self._core.loops:
@@ -241,19 +243,30 @@ class Desk(borrower.Desk):
             self.got.append(loop)
 
     def end_held(self, holder: ReadLoop, ending: Ending) -> None:
-        ids, holder.job_ids = holder.job_ids, ()
-        self.end([job_id for job_id in ids if self.running.get(job_id) is holder], ending)
+        self.end([x for x in holder.job_ids if self.running.get(x) is holder], ending)
+        holder.job_ids = ()
 
     def end(self, ids: Iterable[int], ending: Ending) -> None:
-        ids = [job_id for job_id in ids if self.running.pop(job_id, self) is not self]
-        if ids and ending is Ending.FINISHED:
-            if self._claimed:
-                self._core.claim.note([(job_id, FINISHED) for job_id in ids])
-            self._finished += ids
-            if not self.is_watched or monotonic() >= self.report_at:
-                self.notify()
-        elif ids:
-            self._run(partial(self._borrower.end, ids, ending))
+        """A job leaves `running` last, so that a call which was interrupted can be repeated."""
+        ids = [job_id for job_id in ids if job_id in self.running]
+        if ending is not Ending.FINISHED:
+            if ids:
+                self._run(partial(self._give_back, ids, ending))
+            return
+        if self._claimed:
+            self._core.claim.note([(job_id, FINISHED) for job_id in ids])
+        self._finished += ids
+        self._forget(ids)
+        if not self.is_watched or monotonic() >= self.report_at:
+            self.notify()
+
+    def _give_back(self, ids: list[int], ending: Ending) -> None:
+        self._borrower.end([job_id for job_id in ids if job_id in self.running], ending)
+        self._forget(ids)
+
+    def _forget(self, ids: list[int]) -> None:
+        for job_id in ids:
+            self.running.pop(job_id, None)
 
     def on_close(self, error: BaseException | None, *, of_node: bool) -> None:
         """End the jobs that their readers have left behind, as this `error` demands."""

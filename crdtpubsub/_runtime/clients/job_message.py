@@ -39,9 +39,9 @@ class JobMessage(CodedMessage):
         self._end(Ending.FAILED)
 
     def _end(self, ending: Ending) -> None:
-        desk, self.desk = self.desk, None
-        if desk is not None:
+        if (desk := self.desk) is not None:
             desk.end((self.job.id,), ending)
+            self.desk = None
 
 
 @pickled_by_name

@@ -110,6 +110,7 @@ class Borrower:
         self._look_at = inf
         self._with_credits: dict[Desk, None] = {}
         self._lapse_at = inf
+        self._being_queued: tuple[Desk | None, Sequence[int]] = None, ()  # for `recover`
 
     def _account(self, owner: NodeId, queue: QueueName, client: str) -> Account:
         desk = self._desk_of(client)
@@ -162,10 +163,12 @@ class Borrower:
         if not all(table.isdisjoint(ids) for table in known):
             new_jobs = [job for job in new_jobs if not self._merge(account, job)]
         desk = self._desk_of(client) if is_member and not self._post.is_closing else None
+        self._being_queued = desk, ids
         count = desk.put(new_jobs, goes_first=goes_first) if desk and new_jobs else 0
         taken = by_id if count == len(ids) else {job.id: job for job in new_jobs[:count]}
         account.jobs.update(taken)
         self._loans.update(dict.fromkeys(taken, (account,)))
+        self._being_queued = None, ()
         self._watched_accounts[account] = None
         self.watch(account.desk)
         refused = new_jobs[count].id if count < len(new_jobs) else None
@@ -534,6 +537,10 @@ class Borrower:
             self._grant(desk)
 
     def recover(self) -> None:
+        desk, ids = self._being_queued
+        if desk is not None:  # their owner lends them again
+            desk.take_back({job_id for job_id in ids if job_id not in self._loans})
+        self._being_queued = None, ()
         for account in self._accounts.values():
             for job_id in account.jobs.keys() - self._loans.keys():
                 del account.jobs[job_id]
