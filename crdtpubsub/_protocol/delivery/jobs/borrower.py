@@ -253,6 +253,8 @@ class Borrower:
             account.desk.reported.difference_update(returned)
             for job_id in returned:
                 account.desk.started_at.pop(job_id, None)
+                if not self._post.is_closing:  # the report may bring the job back at once
+                    account.desk.running.pop(job_id, None)
             if account.owner != self._post.me:
                 copies = [job.copy() for job in jobs]
                 for copy in copies:
