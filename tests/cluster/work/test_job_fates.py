@@ -10,7 +10,10 @@ import json
 import signal
 from collections import defaultdict
 from collections.abc import Collection, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
+from operator import call
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -244,6 +247,40 @@ def test_only_worker_restarts(drill, ending):
     drain(new)
     drill.assert_ran_once(JOBS + meanwhile, but=interrupted)
     assert drill.team.warnings() == []
+
+
+def assert_only_logged_a_take_up(team: Team) -> None:
+    assert {"took up" in line for line in team.warnings()} == {True}, team.warnings()
+
+
+def test_only_worker_restarts_after_the_publisher_has_exited(drill):
+    (old,) = drill.start_with_backlog("old")
+    drill.end_publisher("exit")
+    end(old, "break")
+    new = drill.start_worker("new", is_held=False)
+    drill.wait_until_finished(JOBS)
+    drain(new)
+    drill.assert_ran_once(JOBS)
+    assert (drill.jobs_of(new), drill.redelivered()) == (JOBS[1:], set())
+    assert_only_logged_a_take_up(drill.team)
+
+
+@pytest.mark.parametrize("order", ["publisher first", "publisher last", "together"])
+def test_all_processes_stop_and_start_again(drill, order):
+    ann, bob = drill.start_with_backlog("ann", "bob")
+    interrupted = drill.jobs_of(bob)
+    stops = [partial(end, ann, "break"), partial(end, bob, "cancel")]
+    stops.insert(0 if order == "publisher first" else 2, drill.publisher.close)
+    with ThreadPoolExecutor(len(stops) if order == "together" else 1) as threads:
+        list(threads.map(call, stops))
+    new = [drill.start_worker(name) for name in ("new ann", "new bob")]
+    drill.wait_until_busy(*new)
+    release(*new)
+    drill.wait_until_finished(JOBS)
+    drain(*new)
+    drill.assert_ran_once(JOBS, but=interrupted)
+    assert drill.redelivered() == {*interrupted}
+    assert_only_logged_a_take_up(drill.team)
 
 
 def test_publish_waits_for_a_slow_worker(drill):
