@@ -1,33 +1,25 @@
-"""A child that journals each job before acknowledging it, so that the record survives SIGKILL.
-
-A client's queue is lost with its process, but the test must still know which jobs were in it.
-"""
+"""A child that journals each job before it finishes it, so that the record survives SIGKILL."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 
-from crdtpubsub import Message
-from crdtpubsub._runtime.clients.mailbox import Mailbox
+from crdtpubsub import Client, Message
 from tests.cluster.child import Child, main
 from tests.cluster.cluster import Process
 
 
 class JournallingChild(Child):
-    """A child that writes each number its clients accept to a file, one per line."""
+    """A child that writes a line for each job: its number, and 1 if it was redelivered."""
 
     async def journal(self, path: str) -> None:
-        file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-        plain = Mailbox.put
+        self.file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 
-        def put(self: Mailbox, message: Message, overflow: bool = True) -> bool:
-            took = plain(self, message, overflow)
-            if took:
-                os.write(file, f"{message.data}\n".encode())  # in the kernel before it is answered
-            return took
-
-        Mailbox.put = put  # type: ignore[method-assign]
+    async def read(self, client: Client) -> None:
+        async for job in client:
+            assert isinstance(job, Message)
+            os.write(self.file, f"{job.data} {job.redelivered:d}\n".encode())
 
 
 class Journalling(Process):

@@ -6,9 +6,11 @@ import asyncio
 from collections import Counter
 from itertools import cycle
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 
+from crdtpubsub._protocol.delivery.jobs.table import RETRY_DELAY_S
 from tests.cluster.cluster import Cluster, Process, until
 from tests.cluster.journalling import Journalling
 from tests.conftest import scaled
@@ -50,40 +52,6 @@ async def test_many_jobs_each_once_and_spread_evenly() -> None:
         assert all(0.8 * JOBS / 6 <= len(jobs) <= 1.2 * JOBS / 6 for jobs in done)
 
 
-@pytest.mark.nightly
-@async_test
-async def test_remaining_workers_take_over_from_a_killed_one() -> None:
-    async with Cluster() as cluster:
-        a, b, c, d = await cluster.start_all("a", "b", "c", "d")
-        for home in (b, c, d):
-            await home.ask("join", channel="jobs", client="w", queue="workers")
-        await a.ask("wait_for", channel="jobs", count=3, timeout=20)
-        publishing = asyncio.create_task(
-            a.ask("confirm_many", patience_s=60, channel="jobs", first=0, count=SOME, confirm=3.0)
-        )
-
-        async def some_done() -> bool:
-            return len((await jobs_of(d)).get("w", ())) > 20
-
-        await until(some_done)
-        before = (await jobs_of(d))["w"]
-        await d.kill()
-        told: dict[str, list[int]] = await publishing
-        count = {word: len(jobs) for word, jobs in told.items()}
-        assert sum(count.values()) == SOME
-        assert count["delivered"] > SOME // 2
-        done = Counter(before)
-        for home in (b, c):
-            done.update((await jobs_of(home))["w"])
-        assert max(done.values()) == 1, "a job was done twice"
-        # Jobs that the dead worker took after the last check, and jobs with an unknown outcome.
-        missing = set(told["delivered"]) - done.keys()
-        assert len(missing) + len(told.get("unknown", ())) < SOME // 2
-        assert not set(told.get("refused", ())) & done.keys()
-        last = await a.ask("confirm_many", channel="jobs", first=SOME, count=300, confirm=20.0)
-        assert {word: len(jobs) for word, jobs in last.items()} == {"delivered": 300}
-
-
 class Journals(Cluster):
     """A cluster in which each worker process journals the jobs that it takes."""
 
@@ -99,16 +67,16 @@ class Journals(Cluster):
         for client in ("w", "x"):
             await home.ask("join", channel="jobs", client=client, queue="workers")
 
-    def taken(self) -> Counter[int]:
-        """Count how often each job was taken, across all processes."""
-        return Counter(
-            int(line) for path in self.directory.iterdir() for line in path.read_text().split()
-        )
+    def taken(self, *, only_unflagged: bool = False) -> Counter[int]:
+        """Count the runs of each job in all processes, or only those without `redelivered`."""
+        lines = [x for path in self.directory.iterdir() for x in path.read_text().split("\n")[:-1]]
+        runs = [map(int, line.split()) for line in lines]
+        return Counter(job for job, redelivered in runs if not (only_unflagged and redelivered))
 
 
 @pytest.mark.nightly
 @pytest.mark.timeout(900)
-def test_killed_workers_neither_lose_nor_repeat_jobs(tmp_path: Path) -> None:
+def test_killed_workers_lose_no_job_and_flag_each_repeat(tmp_path: Path) -> None:
     @async_test
     async def kills() -> None:
         async with Journals(tmp_path) as cluster:
@@ -159,20 +127,44 @@ def test_killed_workers_neither_lose_nor_repeat_jobs(tmp_path: Path) -> None:
                 async with restarting:  # a process that is half killed cannot close cleanly
                     killing.cancel()
                 await asyncio.wait([killing])
-            taken = cluster.taken()
             delivered, refused = told["delivered"], told.get("refused", set())
             unknown = told.get("unknown", set())
+            # A job that was with two killed workers waits for its third run.
+            await until(
+                lambda: delivered | unknown <= cluster.taken().keys(),
+                timeout=2 * RETRY_DELAY_S,
+                poll_s=0.2,
+            )
+            taken = cluster.taken()
             print(
                 f"{first} jobs, {killed} kills and restarts: {len(delivered)} delivered, "
-                f"{len(delivered - taken.keys())} of them missing, "
                 f"{sum(times > 1 for times in taken.values())} twice, {len(refused)} refused, "
-                f"{len(unknown)} unknown, of which {len(unknown & taken.keys())} were done"
+                f"{len(unknown)} unknown"
             )
             assert sum(map(len, told.values())) == first
             assert killed >= KILLS_MIN
-            assert not delivered - taken.keys(), "said to be delivered, and missing"
-            assert max(taken.values()) == 1, "a job was done twice"
+            assert max(cluster.taken(only_unflagged=True).values()) == 1
             assert not refused & taken.keys(), "refused, and done"
             assert len(delivered) > 0.9 * first
 
     kills()
+
+
+@pytest.mark.nightly
+@async_test
+async def test_remaining_workers_take_over_from_a_killed_one(tmp_path: Path) -> None:
+    async with Journals(tmp_path) as cluster:
+        a, *homes = await cluster.start_all("a", "b", "c", "d")
+        for home in homes:
+            await cluster.works(home)
+        await a.ask("wait_for", channel="jobs", count=6, timeout=20)
+        publishing = asyncio.create_task(
+            a.ask("confirm_many", patience_s=60, channel="jobs", first=0, count=SOME, confirm=20.0)
+        )
+        await until(lambda: len(cluster.taken()) > 60)
+        await homes[-1].kill()
+        assert await publishing == {"delivered": ANY}
+        last = await a.ask("confirm_many", channel="jobs", first=SOME, count=300, confirm=20.0)
+        assert {word: len(jobs) for word, jobs in last.items()} == {"delivered": 300}
+        await until(lambda: len(cluster.taken()) == SOME + 300)
+        assert max(cluster.taken(only_unflagged=True).values()) == 1
