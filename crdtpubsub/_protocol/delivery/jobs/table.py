@@ -363,7 +363,7 @@ class JobTable:
 
     def _refusal_of(self, job: Job) -> Outcome:
         queue = self.queue(job.queue)
-        owner = self._possible_worker(job) if job.key_digest else None
+        owner = queue.key_owner(job.key_digest, job.excluded) if job.key_digest else None
         if owner is not None and not self._post.is_linked(owner.node):
             return Outcome.REFUSED_NO_LINK
         if queue.served_since < inf:
