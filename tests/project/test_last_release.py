@@ -81,7 +81,6 @@ CORRECTED: Final = {
         )
         for name in (
             "workers_send_after_the_master_did[node]",
-            "workers_send_after_the_master_did[django]",
             "workers_send_after_the_master_did[socketio]",
             "application_may_replace_the_hook",
         )
