@@ -126,8 +126,8 @@ class UnreadJobs:
             shares = ", ".join([f"{count} for {who}" for who, count in _capped(left_by_drain)])
             self._reporter.warn(
                 "drain_unread_jobs",
-                f"drain left {left_by_drain.total()} direct message(s) unread, because it waits only "
-                "for `async for`, `for` and `handle`; they stay readable, but the node can no "
+                f"drain left {left_by_drain.total()} direct message(s) unread, because it waits "
+                "only for `async for`, `for` and `handle`; they stay readable, but the node can no "
                 f"longer publish: {shares}",
             )
 

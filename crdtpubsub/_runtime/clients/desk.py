@@ -1,4 +1,4 @@
-"""The jobs of one client: queues them, and finds out when its readers have finished them.
+"""The jobs of one client: finds out when its readers have finished them.
 
 A job that a read has returned is *running*, and has a *holder*, which decides when it is finished:
 
@@ -20,140 +20,69 @@ from __future__ import annotations
 import asyncio
 import signal
 import sys
-from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
+from abc import abstractmethod
+from collections.abc import Callable, Container, Hashable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from math import inf
 from traceback import walk_stack, walk_tb
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any
 
-from crdtpubsub._protocol.delivery.jobs import borrower
-from crdtpubsub._protocol.delivery.jobs.job import Ending, Job
+from crdtpubsub._protocol.delivery.jobs.borrower import Borrower
+from crdtpubsub._protocol.delivery.jobs.borrower import Desk as BorrowerDesk
+from crdtpubsub._protocol.delivery.jobs.job import Ending
 from crdtpubsub._protocol.delivery.jobs.table import FAILURES_MAX
-from crdtpubsub._protocol.wire.payload import unpack_many
-from crdtpubsub._runtime.claim import FINISHED
-from crdtpubsub._runtime.clients.job_message import JobMessage, build_job_messages
-from crdtpubsub._runtime.clients.loops import ReadLoop
-from crdtpubsub._runtime.clients.mailbox import MAX_PENDING_BYTES, Mailbox, messages_max
-from crdtpubsub._runtime.clients.message import Message, Run
+from crdtpubsub._runtime.claim import FINISHED, Claim
+from crdtpubsub._runtime.clients.job_message import JobMessage
+from crdtpubsub._runtime.clients.message import Message
 from crdtpubsub._util.concurrency.callers import Caller
 from crdtpubsub._util.concurrency.conditions import error_of
 from crdtpubsub._util.system import monotonic
-from crdtpubsub.errors import ClosedError
-
-if TYPE_CHECKING:
-    from crdtpubsub._runtime.core import Core
-
-JOBS_SHARE: Final = 0.75
-"""Jobs fill only this much of a queue's default limits, so that other messages still find room."""
-
-_SMALL_BYTES: Final = 8192
 
 
-class Desk(borrower.Desk):
-    def __init__(self, core: Core, mailbox: Mailbox) -> None:
-        super().__init__(mailbox.client)
-        self.mailbox = mailbox
-        self.got: list[ReadLoop] = []  # the holders whose jobs the next read finishes
-        self._core = core
-        self._borrower = core.dispatcher.jobs.borrower
-        self._finished = self._borrower.finished
-        self._claimed = core.claim.ids
-        self._hook = None if core.codec is None else core.codec.object_hook
+class Holder:
+    """A loop, or a single read."""
+
+    __slots__ = ("holds_jobs", "job_ids", "reader")
+
+    def __init__(self, reader: Caller | None) -> None:
+        self.reader = reader  # the reading task or thread; a loop sets it at its first step
+        self.job_ids: Sequence[int] = ()  # its current jobs
+        self.holds_jobs = False  # it is a loop that has had one
+
+
+class Desk(BorrowerDesk):
+    """`_runtime/io/mailbox_desk.py` adds the methods that need the queue or the node."""
+
+    def __init__(
+        self,
+        client: str,
+        borrower: Borrower,
+        loops: Container[Holder],
+        claim: Claim,
+        *,
+        auto_ack: bool,
+    ) -> None:
+        super().__init__(client)
+        self.auto_ack = auto_ack
+        self.got: list[Holder] = []  # the holders whose jobs the next read finishes
+        self._borrower = borrower
+        self._loops = loops
+        self._claim = claim
+        self._finished = borrower.finished
+        self._claimed = claim.ids
         self._is_hungry = False  # the last read has found the queue empty
-        self._last_loops: dict[Hashable, ReadLoop] = {}  # by reader
-        self._jobs_max = mailbox.max_pending
-        self._bytes_max = mailbox.max_pending_bytes
-        if mailbox.max_pending == messages_max(mailbox.max_pending_bytes):
-            self._jobs_max = int(JOBS_SHARE * self._jobs_max)
-        if mailbox.max_pending_bytes == MAX_PENDING_BYTES:
-            self._bytes_max = int(JOBS_SHARE * self._bytes_max)
+        self._last_loops: dict[Hashable, Holder] = {}  # by reader
 
-    # ---------------------------------------------------------------- for the node, under its lock
-
-    def put(self, jobs: Sequence[Job], *, goes_first: bool) -> int:
-        core = self._core
-        mailbox = self.mailbox
-        core.fan_out.deliver_batch()
-        size_bytes = sum([job.size_bytes for job in jobs])
-        if not self._fits(len(jobs), size_bytes):
-            mailbox.has_room(size_bytes)  # discards expired messages
-            jobs = self._those_that_fit(jobs)
-            size_bytes = sum([job.size_bytes for job in jobs])
-        if not jobs:
-            return 0
-        if any(job.max_age_ms for job in jobs):
-            core.fan_out.expiring = True
-        if core.traffic is not None:
-            scope, channel, _ = jobs[0].queue
-            core.traffic.count(scope, channel, len(jobs), size_bytes)
-        if len(jobs) == 1:
-            mailbox.put_jobs(self._build(jobs, prefetch=False)[0], goes_first=goes_first)
-        else:
-            run = Run.deferred(partial(self._build, jobs), len(jobs), size_bytes)
-            mailbox.put_jobs(run, goes_first=goes_first)
-        core.fan_out.delivered += len(jobs)
-        if mailbox.bell.wakers:
-            core.wakeups.to_wake.add(mailbox.bell)
-        return len(jobs)
-
-    def _fits(self, count: int, size_bytes: int) -> bool:
-        has_places = self.mailbox.queued + count <= self._jobs_max
-        return has_places and self.mailbox.queued_bytes + size_bytes <= self._bytes_max
-
-    def _those_that_fit(self, jobs: Sequence[Job]) -> Sequence[Job]:
-        size_bytes = 0
-        for count, job in enumerate(jobs):
-            size_bytes += job.size_bytes
-            is_alone = not (count or self.mailbox.queued)  # an empty queue takes any size
-            if not (is_alone or self._fits(count + 1, size_bytes)):
-                return jobs[:count]
-        return jobs
-
-    def _build(self, jobs: Sequence[Job], *, prefetch: bool) -> list[Message]:
-        messages = build_job_messages(jobs, self, self._hook)
-        are_small = sum([job.size_bytes for job in jobs]) <= len(jobs) * _SMALL_BYTES
-        if prefetch and are_small and self._hook is None:
-            unpacked = unpack_many([job.payload for job in jobs])
-            for message, data in zip(messages, unpacked or (), strict=False):
-                message.data = data
-        return messages
-
-    def take_back(self, ids: Collection[int]) -> list[int]:
-        return self.mailbox.remove_jobs(ids)
-
-    def room(self, size_bytes: int) -> tuple[int, int]:
-        """Below half of the limits only, or a slow worker would ask for each job singly."""
-        mailbox = self.mailbox
-        self._core.fan_out.deliver_batch()
-        mailbox.has_room(size_bytes)  # discards expired messages
-        room_bytes = self._bytes_max - mailbox.queued_bytes
-        if not mailbox.queued:
-            room_bytes = max(room_bytes, size_bytes)
-        is_low = (
-            2 * mailbox.queued <= self._jobs_max and 2 * mailbox.queued_bytes <= self._bytes_max
-        )
-        if mailbox.closed or size_bytes > room_bytes or not (is_low or mailbox.has_prefetch):
-            return 0, 0
-        return max(min(mailbox.jobs_wanted(), self._jobs_max) - mailbox.queued, 0), room_bytes
-
-    def is_idle(self) -> bool:
-        mailbox = self.mailbox
-        readers = max(len(mailbox.bell.wakers), self._is_hungry)
-        return not mailbox.closed and not mailbox.has_batch and readers > mailbox.queued
-
+    @abstractmethod
     def on_expired(self, messages: Iterable[Message]) -> None:
-        expired = [x for x in messages if isinstance(x, JobMessage)]
-        self._finished += [message.job.id for message in expired]
-        for message in expired:
-            self._core.report("jobs_expired", f"channel {message.channel!r}")
-        self._borrower.watch(self)
-        self._core.wake_io_thread_for_deferred()
+        """Report the jobs among the messages that the queue has discarded. Requires the lock."""
 
-    # ---------------------------------------------------------------- for readers
+    @abstractmethod
+    def _run(self, operation: Callable[[], object]) -> None:
+        """Call the borrower under the lock, unless the node has begun to close."""
 
-    def on_job_taken(self, message: JobMessage, loop: ReadLoop | None) -> None:
+    def on_job_taken(self, message: JobMessage, loop: Holder | None) -> None:
         """A shortcut for `on_taken`, which halves its cost in a loop."""
         if loop is None or not loop.holds_jobs or self._claimed:
             self.on_taken((message,), loop)
@@ -165,7 +94,7 @@ class Desk(borrower.Desk):
         if not self.is_watched:
             self.notify()
 
-    def on_taken(self, items: Sequence[object], loop: ReadLoop | None) -> None:
+    def on_taken(self, items: Sequence[object], loop: Holder | None) -> None:
         """Note the result of a read. `loop` is None for a single read."""
         self._is_hungry = not items
         if not items:
@@ -177,8 +106,8 @@ class Desk(borrower.Desk):
             return
         if self._claimed:
             jobs = [item.job for item in items if item.__class__ is JobMessage]
-            self._core.claim.note([(job.id, min(job.failures + 1, FAILURES_MAX)) for job in jobs])
-        holder = None if not self.mailbox.auto_ack else self._holder_for(loop)
+            self._claim.note([(job.id, min(job.failures + 1, FAILURES_MAX)) for job in jobs])
+        holder = None if not self.auto_ack else self._holder_for(loop)
         if holder is not None:
             holder.job_ids = ids
         self.running.update(dict.fromkeys(ids, holder))
@@ -187,11 +116,9 @@ class Desk(borrower.Desk):
         if not self.is_watched:
             self.notify()
 
-    def _holder_for(self, loop: ReadLoop | None) -> ReadLoop:
-        if loop is None or loop not in self._core.loops:
-            holder = ReadLoop(self.mailbox)
-            holder.reader = Caller()
-            return holder
+    def _holder_for(self, loop: Holder | None) -> Holder:
+        if loop is None or loop not in self._loops:
+            return Holder(Caller())
         if not loop.holds_jobs:
             assert loop.reader is not None
             key = loop.reader.key
@@ -206,12 +133,10 @@ class Desk(borrower.Desk):
             if item.__class__ is JobMessage:
                 self.running.pop(item.job.id, None)
 
-    def finish(self, holder: ReadLoop) -> None:
+    def finish(self, holder: Holder) -> None:
         running = self.running
         if self._claimed:
-            self._core.claim.note(
-                [(x, FINISHED) for x in holder.job_ids if running.get(x) is holder]
-            )
+            self._claim.note([(x, FINISHED) for x in holder.job_ids if running.get(x) is holder])
         for job_id in holder.job_ids:
             if running.get(job_id) is holder:  # otherwise `ack` or `nack` has ended it
                 self._finished.append(job_id)
@@ -228,7 +153,7 @@ class Desk(borrower.Desk):
                 self.got.remove(holder)
         if self._last_loops:
             loop = self._last_loops.get(Caller().key)
-            if loop is not None and loop.job_ids and loop not in self._core.loops:
+            if loop is not None and loop.job_ids and loop not in self._loops:
                 self.finish(loop)
 
     def _on_task_done(self, key: Hashable, task: asyncio.Task[Any]) -> None:
@@ -239,10 +164,10 @@ class Desk(borrower.Desk):
             self.end_held(loop, Ending.STOPPED)
         elif (error := error_of(task)) is not None:
             self.end_held(loop, ending_of(error))
-        elif loop not in self._core.loops:
+        elif loop not in self._loops:
             self.got.append(loop)
 
-    def end_held(self, holder: ReadLoop, ending: Ending) -> None:
+    def end_held(self, holder: Holder, ending: Ending) -> None:
         self.end([x for x in holder.job_ids if self.running.get(x) is holder], ending)
         holder.job_ids = ()
 
@@ -254,7 +179,7 @@ class Desk(borrower.Desk):
                 self._run(partial(self._give_back, ids, ending))
             return
         if self._claimed:
-            self._core.claim.note([(job_id, FINISHED) for job_id in ids])
+            self._claim.note([(job_id, FINISHED) for job_id in ids])
         self._finished += ids
         self._forget(ids)
         if not self.is_watched or monotonic() >= self.report_at:
@@ -274,14 +199,13 @@ class Desk(borrower.Desk):
         if not self.running or (error is None and _is_in_signal_handler(walk_stack(None))):
             return
         closer = Caller()
-        loops = self._core.loops
 
-        def is_left(holder: ReadLoop | None) -> bool:
+        def is_left(holder: Holder | None) -> bool:
             if holder is None:  # it awaits its `ack`
                 return ending is not Ending.FINISHED
             assert holder.reader is not None
             cannot_go_on = closer.blocks(holder.reader) or not holder.reader.is_running()
-            if holder in loops:
+            if holder in self._loops:
                 return cannot_go_on and (of_node or ending is not Ending.FINISHED)
             return cannot_go_on or not of_node or holder.holds_jobs
 
@@ -289,20 +213,6 @@ class Desk(borrower.Desk):
 
     def notify(self) -> None:
         self._run(partial(self._borrower.on_read, self))
-
-    def _run(self, operation: Callable[[], object]) -> None:
-        core = self._core
-
-        def run_and_advance() -> None:
-            operation()
-            core.dispatcher.advance_jobs()
-
-        if core.status.forked or core.dispatcher.jobs.post.is_closing:
-            self.is_watched = True
-            self.report_at = inf
-            return
-        with suppress(ClosedError):
-            core.transaction(run_and_advance, lambda: None)
 
 
 def ending_of(error: BaseException | None) -> Ending:

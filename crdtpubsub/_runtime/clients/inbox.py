@@ -5,15 +5,12 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, ClassVar, Final, Literal
+from typing import ClassVar, Final, Literal
 
 from crdtpubsub._crdt.delta import USUAL, Traits
+from crdtpubsub._runtime.clients.desk import Desk, Holder
 from crdtpubsub._runtime.clients.message import Exit, Message, Run
 from crdtpubsub._util.concurrency.bell import Bell
-
-if TYPE_CHECKING:
-    from crdtpubsub._runtime.clients.desk import Desk
-    from crdtpubsub._runtime.clients.loops import ReadLoop
 
 TUPLE_CHANNELS_MAX: Final = 8
 """Up to this many channel names are kept in a tuple, because a set takes 160 bytes more."""
@@ -138,14 +135,14 @@ class Inbox:
             self.bell.ring()
 
     @abstractmethod
-    def take(self, loop: ReadLoop | None = None) -> Message | Exit | None:
+    def take(self, loop: Holder | None = None) -> Message | Exit | None:
         """Remove and return the next item, or None. An interrupt leaves the item queued.
 
         `loop` holds a job that this returns; None stands for a single read.
         """
 
     @abstractmethod
-    def take_many(self, at_most: int, loop: ReadLoop | None = None) -> list[Message | Exit]:
+    def take_many(self, at_most: int, loop: Holder | None = None) -> list[Message | Exit]:
         """Remove and return up to `at_most` items. An interrupt leaves them queued."""
 
     @abstractmethod

@@ -9,11 +9,12 @@ empty and the loop waiting, although the loop has just taken an item.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import TypeVar
 from weakref import ref
 
+from crdtpubsub._runtime.clients.desk import Holder
 from crdtpubsub._runtime.clients.inbox import Inbox
 from crdtpubsub._runtime.clients.request import OpenRequest
 from crdtpubsub._util.concurrency.callers import Caller
@@ -21,16 +22,13 @@ from crdtpubsub._util.concurrency.callers import Caller
 T = TypeVar("T")
 
 
-class ReadLoop:
+class ReadLoop(Holder):
     """One loop over a client. Only its reader writes `reader`, `waiting` and `request`."""
 
     __slots__ = (
         "__weakref__",
         "calls_drain",
-        "holds_jobs",
-        "job_ids",
         "mailbox",
-        "reader",
         "request",
         "suspends",
         "waiting",
@@ -38,12 +36,10 @@ class ReadLoop:
     )
 
     def __init__(self, mailbox: Inbox) -> None:
+        Holder.__init__(self, None)
         self.mailbox = mailbox
-        self.reader: Caller | None = None  # the reading task or thread; set at the first step
         self.waiting = False  # the loop has no current item
         self.request: OpenRequest | None = None  # set if the current item is a request
-        self.job_ids: Sequence[int] = ()  # its current jobs: see `desk.py`
-        self.holds_jobs = False  # it has had one
         self.calls_drain = False  # the reader itself waits in `drain`, which must not wait for it
         # The reader is a task that has waited before. So a step need not check again whether it may
         # wait.
@@ -75,7 +71,7 @@ class ReadLoops:
         self._found_busy: list[ref[ReadLoop]] = []
         self._calling_drain: list[ref[ReadLoop]] = []
 
-    def __contains__(self, loop: ReadLoop) -> bool:
+    def __contains__(self, loop: object) -> bool:
         return loop in self._loops
 
     def snapshot(self) -> list[ReadLoop]:

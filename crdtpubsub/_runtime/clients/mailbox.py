@@ -49,10 +49,11 @@ from functools import lru_cache, partial
 from itertools import islice, takewhile
 from math import inf
 from sys import maxsize
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 
 import msgspec
 
+from crdtpubsub._runtime.clients.desk import Desk, Holder
 from crdtpubsub._runtime.clients.gap_mark import OVERFLOW_GAP, GapMark
 from crdtpubsub._runtime.clients.inbox import Inbox
 from crdtpubsub._runtime.clients.job_message import JobMessage
@@ -63,10 +64,6 @@ from crdtpubsub._util.concurrency.fair_lock import FairLock
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.errors import WouldBlockError
 from crdtpubsub.names import DEFAULT_SCOPE
-
-if TYPE_CHECKING:
-    from crdtpubsub._runtime.clients.desk import Desk
-    from crdtpubsub._runtime.clients.loops import ReadLoop
 
 Overflow = Literal["drop_oldest", "drop_newest", "close"]
 """What a full queue does: lose its oldest message, refuse the newest, or close its client."""
@@ -631,7 +628,7 @@ class Mailbox(Inbox):
 
     # ---------------------------------------------------------------- reading
 
-    def take(self, loop: ReadLoop | None = None) -> Message | Exit | None:
+    def take(self, loop: Holder | None = None) -> Message | Exit | None:
         lock = self._fan_out.lock
         if self._messages and not self.has_batch and not lock.held_here():
             # The shortcut for a single message saves a third of the cost of a publish and its read.
@@ -681,7 +678,7 @@ class Mailbox(Inbox):
         items = self.take_many(1, loop)
         return items[0] if items else None
 
-    def take_many(self, at_most: int, loop: ReadLoop | None = None) -> list[Message | Exit]:
+    def take_many(self, at_most: int, loop: Holder | None = None) -> list[Message | Exit]:
         taken: list[Any] = []
         try:
             lock = self._fan_out.lock

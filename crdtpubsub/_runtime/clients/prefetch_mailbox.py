@@ -7,7 +7,7 @@ an empty queue and a waiting reader, and accept a second job for a reader that h
 from __future__ import annotations
 
 from crdtpubsub._crdt.delta import Traits
-from crdtpubsub._runtime.clients.loops import ReadLoop
+from crdtpubsub._runtime.clients.desk import Holder
 from crdtpubsub._runtime.clients.mailbox import ClientOptions, Mailbox, QueueTotals
 from crdtpubsub._runtime.clients.message import Exit, Message
 
@@ -40,11 +40,11 @@ class PrefetchMailbox(Mailbox):
         self._waiting_readers.add(reader)
         self._report_free_places()
 
-    def take(self, loop: ReadLoop | None = None) -> Message | Exit | None:
+    def take(self, loop: Holder | None = None) -> Message | Exit | None:
         items = self.take_many(1, loop)
         return items[0] if items else None
 
-    def take_many(self, at_most: int, loop: ReadLoop | None = None) -> list[Message | Exit]:
+    def take_many(self, at_most: int, loop: Holder | None = None) -> list[Message | Exit]:
         if at_most > 1 and self._waiting_readers:  # each of them has made room for one job
             self.flush()
             at_most = min(at_most, max(self._messages - len(self._waiting_readers), 1))

@@ -144,7 +144,7 @@ class Drain:
                 self._loops.is_still_busy()
                 or self._replies_owed()
                 or self._core.leader_jobs.awaited()
-                or any(desk.running and not desk.mailbox.auto_ack for desk in self._core.desks)
+                or any(desk.running and not desk.auto_ack for desk in self._core.desks)
                 or self._busy_loops()  # last, because it scans the idle loops too
             ):
                 return False

@@ -36,10 +36,11 @@ The parts, each of which imports only those below it:
     backups     the owner: gives each job a second node
     lender      the owner: lends new and waiting jobs, and handles the reports
     balance     the owner: recalls unread jobs for other workers
-    borrower    puts loans into the queues of clients, reports on them, and grants credit
     table       the owner's jobs, and their changes of state
-    queue       the owner's view of one queue group in one channel
+    driver      what these parts need from a real or a simulated node
+    borrower    puts loans into the queues of clients, reports on them, and grants credit
     post        sends the records, and tracks which of them a node has confirmed
+    queue       the owner's view of its jobs, their workers, and the nodes that have them
     job         one job
 
 The records are in `_protocol/wire/messages.py`. They are numbered like messages, so they arrive in

@@ -11,9 +11,9 @@ from collections import Counter
 from math import inf
 from typing import Final
 
-from crdtpubsub._protocol.delivery.jobs.job import JOB_BYTES, Job, in_records
-from crdtpubsub._protocol.delivery.jobs.post import Partner, Post
-from crdtpubsub._protocol.delivery.jobs.queue import JobQueue
+from crdtpubsub._protocol.delivery.jobs.job import JOB_BYTES, in_records
+from crdtpubsub._protocol.delivery.jobs.post import Post
+from crdtpubsub._protocol.delivery.jobs.queue import JobQueue, OwnedJob, Partner
 from crdtpubsub._protocol.delivery.jobs.table import BACKUP_AFTER_S, JobTable
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.wire.messages import Backups, Synced
@@ -92,7 +92,7 @@ class BackupSender:
     def _send_to(self, keeper: Partner, queue: JobQueue) -> None:
         shipment = keeper.shipment
         room_bytes = WINDOW_BYTES - sum([x.backup_bytes for x in (shipment, *keeper.unconfirmed)])
-        jobs: list[Job] = []
+        jobs: list[OwnedJob] = []
         while queue.unprotected and room_bytes > 0:
             job = next(iter(queue.unprotected.values()))
             self._table.set_keeper(job, keeper)
@@ -118,11 +118,11 @@ class BackupSender:
             has_full_window = any(x.keeper is partner and x.unprotected for x in table.to_protect)
             table.schedule_backups(0.0 if has_full_window else BACKUP_AFTER_S)
 
-    def on_refused(self, partner: Partner, jobs: list[Job]) -> None:
+    def on_refused(self, partner: Partner, jobs: list[OwnedJob]) -> None:
         partner.refuses_until = self._post.clock() + REFUSAL_S
         self.replace(jobs)
 
-    def replace(self, jobs: list[Job]) -> None:
+    def replace(self, jobs: list[OwnedJob]) -> None:
         """Find another keeper for these jobs."""
         for job in jobs:
             self._table.set_keeper(job, None)

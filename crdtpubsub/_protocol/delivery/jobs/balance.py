@@ -15,9 +15,8 @@ from itertools import islice
 from math import ceil, inf
 from typing import Final
 
-from crdtpubsub._protocol.delivery.jobs.job import Job
 from crdtpubsub._protocol.delivery.jobs.post import Post
-from crdtpubsub._protocol.delivery.jobs.queue import JobQueue, Worker
+from crdtpubsub._protocol.delivery.jobs.queue import JobQueue, OwnedJob, Worker
 from crdtpubsub._protocol.wire.messages import Recall
 
 OVERTAKEN_S: Final = 0.25
@@ -46,8 +45,8 @@ class Balance:
             ):
                 yield worker
 
-    def _oldest_for(self, taker: Worker) -> tuple[Worker, Job] | None:
-        oldest: tuple[Worker, Job] | None = None
+    def _oldest_for(self, taker: Worker) -> tuple[Worker, OwnedJob] | None:
+        oldest: tuple[Worker, OwnedJob] | None = None
         for source in self._sources(taker.queue):
             if source is taker:
                 continue
@@ -64,7 +63,7 @@ class Balance:
             return None
         source, _ = oldest
         half = ceil((len(source.loans) - len(source.started)) / 2)
-        jobs: list[Job] = []
+        jobs: list[OwnedJob] = []
         for job in islice(_movable(source, taker), min(half, jobs_max)):
             bytes_max -= job.size_bytes
             if jobs and bytes_max < 0:
@@ -91,14 +90,14 @@ class Balance:
             queue.departed.remove(worker)
             self.recall(worker, worker.loans.values(), taker=None)
 
-    def recall(self, source: Worker, jobs: Iterable[Job], taker: Worker | None) -> None:
+    def recall(self, source: Worker, jobs: Iterable[OwnedJob], taker: Worker | None) -> None:
         source.is_recalled = True
         source.recalled_for = taker
         ids = tuple([job.id for job in jobs])
         self._post.send(source.node, Recall(source.queue.name, source.client, ids))
 
 
-def _movable(source: Worker, taker: Worker) -> Iterator[Job]:
+def _movable(source: Worker, taker: Worker) -> Iterator[OwnedJob]:
     for job in source.loans.values():
         is_bound = job.key_digest or taker.member in job.excluded or job is source.trial
         if not is_bound and job.id not in source.started:

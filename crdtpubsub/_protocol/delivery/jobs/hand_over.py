@@ -17,11 +17,10 @@ from math import inf
 from typing import Final
 
 from crdtpubsub._protocol.delivery.jobs.backups import BackupSender
-from crdtpubsub._protocol.delivery.jobs.job import Job
 from crdtpubsub._protocol.delivery.jobs.keeper import Keeper
 from crdtpubsub._protocol.delivery.jobs.lender import Lender
-from crdtpubsub._protocol.delivery.jobs.post import Partner, Post
-from crdtpubsub._protocol.delivery.jobs.queue import JobQueue
+from crdtpubsub._protocol.delivery.jobs.post import Post
+from crdtpubsub._protocol.delivery.jobs.queue import JobQueue, OwnedJob, Partner
 from crdtpubsub._protocol.delivery.jobs.table import JobTable
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub._protocol.wire.messages import Adopt, Adopted
@@ -41,7 +40,7 @@ class HandOver:
         self._lender = lender
         self._backups = backups
         self._keeper = keeper
-        self._asked: dict[Partner, dict[int, Job]] = {}
+        self._asked: dict[Partner, dict[int, OwnedJob]] = {}
 
     def on_adopted(self, partner: Partner, answer: Adopted) -> None:
         table = self._table
@@ -61,7 +60,7 @@ class HandOver:
         if asked:
             partner.asked_at = self._post.clock()
 
-    def not_asked(self, partner: Partner) -> list[Job]:
+    def not_asked(self, partner: Partner) -> list[OwnedJob]:
         """Return the backups at a node, except those that it may be adopting."""
         asked = self._asked.get(partner, ())
         return [job for job in partner.backups.values() if job.id not in asked]
@@ -71,7 +70,7 @@ class HandOver:
         for job in self._asked.pop(partner, {}).values():
             job.redelivered = True
 
-    def _go_around(self, partner: Partner, jobs: list[Job], *, is_silent: bool) -> None:
+    def _go_around(self, partner: Partner, jobs: list[OwnedJob], *, is_silent: bool) -> None:
         """Prepare jobs for another keeper, because this node does not adopt them."""
         table = self._table
         for job in jobs:
@@ -100,7 +99,7 @@ class HandOver:
             self._go_around(partner, jobs, is_silent=True)
         self.queues = {x: None for x in self.queues if x.count and self._is_leaving(x)}
         asked = {job_id for jobs in self._asked.values() for job_id in jobs}
-        by_queue: dict[JobQueue, list[Job]] = {queue: [] for queue in self.queues}
+        by_queue: dict[JobQueue, list[OwnedJob]] = {queue: [] for queue in self.queues}
         for job in table.jobs.values() if by_queue else ():
             if (its_jobs := by_queue.get(table.queues[job.queue])) is not None:
                 its_jobs.append(job)
@@ -127,7 +126,7 @@ class HandOver:
         elif not partner.unconfirmed and partner.resync_at == inf:
             self._keeper.drop_others(owner, wanted=())
 
-    def _release(self, jobs: list[Job], asked: set[int]) -> None:
+    def _release(self, jobs: list[OwnedJob], asked: set[int]) -> None:
         """Free the jobs from their callers, from local workers and from silent nodes."""
         post = self._post
         for job in jobs:
@@ -143,12 +142,12 @@ class HandOver:
             elif post.is_silent(worker.partner):
                 self._go_around(worker.partner, [job], is_silent=True)
 
-    def _ask_to_adopt(self, queue: JobQueue, jobs: list[Job], asked: set[int]) -> None:
+    def _ask_to_adopt(self, queue: JobQueue, jobs: list[OwnedJob], asked: set[int]) -> None:
         post = self._post
         loans = [job for job in jobs if job.worker is not None and job.worker.node != post.me]
         if not loans and queue.unprotected and queue.keeper is not None:
             return  # the keeper gets them in parts
-        by_holder: dict[Partner, list[Job]] = {}
+        by_holder: dict[Partner, list[OwnedJob]] = {}
         for job in loans or jobs:
             if job.id in asked:
                 continue

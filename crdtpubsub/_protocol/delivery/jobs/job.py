@@ -5,20 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from enum import Enum, auto
 from math import inf
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final
 
 from msgspec import Struct
 
-from crdtpubsub._crdt.delta import Delta
 from crdtpubsub._protocol.delivery.buffers.batch import BATCH_BYTES_MAX, headers_bytes
-from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub._protocol.engine.messaging.queue_groups import GroupMember
 from crdtpubsub._protocol.wire.messages import JobRecord, QueueName
 from crdtpubsub.names import NodeId
-
-if TYPE_CHECKING:
-    from crdtpubsub._protocol.delivery.jobs.post import Partner
-    from crdtpubsub._protocol.delivery.jobs.queue import Lane, Worker
 
 JOB_BYTES: Final = 512
 """The memory that a node needs for a job, besides its payload and headers."""
@@ -34,19 +28,6 @@ class Ending(Enum):
     FINISHED = auto()
     FAILED = auto()
     STOPPED = auto()  # by something that the job has not caused, such as a cancellation
-
-
-class Caller(Protocol):
-    """Waits until a worker has a confirmed job, or until a member is free for a request."""
-
-    deadline: float
-    refused_by: set[GroupMember]
-
-    def on_settled(self, outcome: Outcome, node_id: NodeId) -> None:
-        """End the wait. After a refusal, no worker gets the job."""
-
-    def on_member_free(self, member: GroupMember, since: float) -> None:
-        """Send the request, which was made at `since`."""
 
 
 class Job(Struct, eq=False):
@@ -67,16 +48,7 @@ class Job(Struct, eq=False):
     redelivered: bool = False
     promised_to: GroupMember | None = None
 
-    # Only the owner uses these.
     is_saved: bool = False  # it is on this node's disk too
-    after: tuple[Delta, ...] = ()  # the membership changes of its token
-    caller: Caller | None = None
-    rank: float = inf  # waiting jobs leave in the order of rank and id
-    worker: Worker | None = None  # while it is lent
-    lane: Lane | None = None  # while it waits
-    retry_at: float = inf  # while it is delayed
-    keeper: Partner | None = None
-
     # Only a borrower sets this, while the job is unread: its owner may have lent it elsewhere.
     is_stale: bool = False
 

@@ -14,6 +14,7 @@ from crdtpubsub._protocol.delivery.jobs.borrower import Borrower
 from crdtpubsub._protocol.delivery.jobs.job import JOB_BYTES, Job
 from crdtpubsub._protocol.delivery.jobs.lender import Lender
 from crdtpubsub._protocol.delivery.jobs.post import ENTRIES_MAX, Post
+from crdtpubsub._protocol.delivery.jobs.queue import OwnedJob
 from crdtpubsub._protocol.delivery.jobs.table import JobTable
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.wire.messages import Adopt, Adopted, QueueName, Sync, Synced
@@ -151,7 +152,8 @@ class Keeper:
             adopted = self._borrower.adopt(owner, job_id)
             if adopted is None or job_id in table.jobs:
                 continue
-            job, client = adopted
+            loan, client = adopted
+            job = OwnedJob.of(loan)
             queue = table.queue(job.queue)
             worker = table.worker(queue, (client, self._post.me))
             table.add(queue, job)
@@ -161,12 +163,13 @@ class Keeper:
             table.to_review[queue] = None
             self._engine.counters["jobs_adopted"] += 1
 
-    def own(self, job: Job) -> None:
+    def own(self, copy: Job) -> None:
         """Become the owner of a job from a backup, or from the disk."""
         table = self._table
-        if (known := table.jobs.get(job.id)) is not None:
-            known.is_saved |= job.is_saved
+        if (known := table.jobs.get(copy.id)) is not None:
+            known.is_saved |= copy.is_saved
             return
+        job = OwnedJob.of(copy)
         queue = table.queue(job.queue)
         table.add(queue, job)
         self._engine.counters["jobs_adopted"] += 1

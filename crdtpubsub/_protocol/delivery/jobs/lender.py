@@ -16,12 +16,12 @@ from typing import Final
 
 from crdtpubsub._protocol.delivery.buffers.admission import Blockers
 from crdtpubsub._protocol.delivery.buffers.sender import Sender
-from crdtpubsub._protocol.delivery.driver import Driver
 from crdtpubsub._protocol.delivery.jobs.balance import SPARED_S, Balance
 from crdtpubsub._protocol.delivery.jobs.borrower import CREDIT_BYTES_MAX, Borrower
-from crdtpubsub._protocol.delivery.jobs.job import JOB_BYTES, Job, in_records
-from crdtpubsub._protocol.delivery.jobs.post import ENTRIES_MAX, Partner, Post
-from crdtpubsub._protocol.delivery.jobs.queue import Asked, JobQueue, Worker
+from crdtpubsub._protocol.delivery.jobs.driver import JobDriver
+from crdtpubsub._protocol.delivery.jobs.job import JOB_BYTES, in_records
+from crdtpubsub._protocol.delivery.jobs.post import ENTRIES_MAX, Post
+from crdtpubsub._protocol.delivery.jobs.queue import Asked, JobQueue, OwnedJob, Partner, Worker
 from crdtpubsub._protocol.delivery.jobs.table import JobTable
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
@@ -48,7 +48,7 @@ class Lender:
         self,
         engine: Engine,
         sender: Sender,
-        driver: Driver,
+        driver: JobDriver,
         post: Post,
         table: JobTable,
         borrower: Borrower,
@@ -63,14 +63,14 @@ class Lender:
 
     # ---------------------------------------------------------------- new jobs
 
-    def place(self, queue: JobQueue, job: Job, blockers: Blockers | None) -> None:
+    def place(self, queue: JobQueue, job: OwnedJob, blockers: Blockers | None) -> None:
         """Push a new job, or let it wait. `blockers` gets the send buffer, if that is full."""
         for worker in self._candidates(queue, job):
             if self._push(worker, job, blockers):
                 return
         self._wait_or_refuse(queue, job, Outcome.REFUSED_FULL)
 
-    def _wait_or_refuse(self, queue: JobQueue, job: Job, refusal: Outcome) -> None:
+    def _wait_or_refuse(self, queue: JobQueue, job: OwnedJob, refusal: Outcome) -> None:
         """A confirmed job waits for no room in a queue that has just refused it."""
         refused_by = () if job.caller is None else job.caller.refused_by
         takers = [x for x in queue.listed if x.member not in job.excluded] if refused_by else ()
@@ -84,7 +84,7 @@ class Lender:
         if not (is_refused and self._table.withdraw(job, refusal)):
             self._table.wait(job)
 
-    def _candidates(self, queue: JobQueue, job: Job) -> Iterator[Worker]:
+    def _candidates(self, queue: JobQueue, job: OwnedJob) -> Iterator[Worker]:
         """Yield the workers to which a job may be pushed, the best first."""
         refused_by = () if job.caller is None else job.caller.refused_by
         if self._post.is_closing or not queue.name.group:
@@ -123,7 +123,7 @@ class Lender:
     def _is_slow(self, worker: Worker) -> bool:
         return worker.node != self._post.me and self._sender.backpressure.is_slow(worker.node)
 
-    def _push(self, worker: Worker, job: Job, blockers: Blockers | None) -> bool:
+    def _push(self, worker: Worker, job: OwnedJob, blockers: Blockers | None) -> bool:
         sender = self._sender
         table = self._table
         if worker.trial is not None:
@@ -160,7 +160,7 @@ class Lender:
         table.lend(job, worker)
         return True
 
-    def _envelope(self, worker: Worker, job: Job) -> Envelope:
+    def _envelope(self, worker: Worker, job: OwnedJob) -> Envelope:
         if job.caller is None and not job.max_age_ms and not job.excluded:
             return worker.named_envelope if job.is_named else worker.envelope
         exclude = next(((node_id, client) for client, node_id in job.excluded), None)
@@ -177,7 +177,7 @@ class Lender:
             job.caller is not None,
         )
 
-    def lend(self, worker: Worker, jobs: Sequence[Job], *, goes_first: bool = False) -> None:
+    def lend(self, worker: Worker, jobs: Sequence[OwnedJob], *, goes_first: bool = False) -> None:
         """Send jobs to a worker, whatever its credit."""
         post = self._post
         table = self._table
@@ -209,7 +209,7 @@ class Lender:
         """Lend up to `count` waiting jobs to a node. The caller queues the records."""
         queue = self._table.queue(queue.name)
         workers = [x for x in queue.without_prefetch if x.node == node_id and queue.name.group]
-        shares: dict[Worker, list[Job]] = {}
+        shares: dict[Worker, list[OwnedJob]] = {}
         for _ in range(count):
             firsts = [(job, x) for x in workers if (job := queue.first_for(x)) is not None]
             if not firsts:
@@ -285,7 +285,7 @@ class Lender:
         """Remove finished jobs. Recall those that another worker has got meanwhile."""
         table = self._table
         jobs = [*filter(None, map(table.jobs.get, ids))]
-        needless: dict[Worker, list[Job]] = {}
+        needless: dict[Worker, list[OwnedJob]] = {}
         for job in jobs:
             table.settle(job, Outcome.DELIVERED)
             if job.worker is not None and job.worker is not worker:
@@ -297,7 +297,7 @@ class Lender:
 
     def _take_back(
         self, node_id: NodeId, ids: Iterable[int], *, has_run: bool = False
-    ) -> list[Job]:
+    ) -> list[OwnedJob]:
         """Return those of these jobs that were lent to a node. It has kept them as backups."""
         table = self._table
         jobs = []
@@ -320,7 +320,7 @@ class Lender:
                     self._post.on_overflow(node_id)
         return jobs
 
-    def _on_failed(self, job: Job) -> None:
+    def _on_failed(self, job: OwnedJob) -> None:
         job.failures += 1
         self._engine.counters["jobs_failed"] += 1
         self._table.retry(job)
@@ -330,7 +330,7 @@ class Lender:
     def _on_refused(self, worker: Worker, report: LoanReport) -> None:
         self._sender.seal()
         queue = self._table.queue(worker.queue.name)
-        refused: list[Job] = []
+        refused: list[OwnedJob] = []
         if report.refused in worker.loans:
             for job in reversed(worker.loans.values()):
                 refused.append(job)
@@ -413,7 +413,7 @@ class Lender:
         is_free = worker.seq and worker.trial is None and not self.is_leaving(queue)
         return bool(is_free) and self._post.is_linked(worker.node)
 
-    def _can_take(self, worker: Worker, jobs: Iterable[Job]) -> bool:
+    def _can_take(self, worker: Worker, jobs: Iterable[OwnedJob]) -> bool:
         is_bound = any(job.key_digest or worker.member in job.excluded for job in jobs)
         return not is_bound and self._can_lend(worker)
 
@@ -459,7 +459,7 @@ class Lender:
         if credit is not None or worker.asked is not Asked.FOR_ROOM:
             self._demand(worker)
 
-    def _jobs_for(self, worker: Worker, credit: Credit, *, is_idle: bool) -> list[Job]:
+    def _jobs_for(self, worker: Worker, credit: Credit, *, is_idle: bool) -> list[OwnedJob]:
         """Take the next jobs for a worker out of their lanes."""
         queue = worker.queue
         table = self._table
@@ -469,7 +469,7 @@ class Lender:
         # The other workers may be about to grant credit too.
         share = worker.keyed.count + ceil(queue.waiting / len(queue.listed))
         room_bytes = credit.size_bytes
-        jobs: list[Job] = []
+        jobs: list[OwnedJob] = []
         sent_bytes = 0
         while len(jobs) < min(credit.jobs, share) and sent_bytes < CREDIT_BYTES_MAX:
             job = queue.first_for(worker)
@@ -483,7 +483,7 @@ class Lender:
             sent_bytes += job.size_bytes
         return jobs
 
-    def _suspect_for(self, worker: Worker) -> Job | None:
+    def _suspect_for(self, worker: Worker) -> OwnedJob | None:
         queue = worker.queue
         for job in queue.suspects.jobs() if queue.suspects.count and not worker.trial else ():
             owner = queue.key_owner(job.key_digest, job.excluded) if job.key_digest else worker
@@ -572,7 +572,7 @@ class Lender:
         self._post.push_changes(queue.name.scope)
         workers = [worker for worker in queue.listed if self._can_lend(worker)]
         in_turn = cycle(workers)
-        shares: dict[Worker, list[Job]] = {worker: [] for worker in workers}
+        shares: dict[Worker, list[OwnedJob]] = {worker: [] for worker in workers}
         for job in queue.waiting_jobs():
             if job.key_digest:
                 taker = queue.key_owner(job.key_digest, job.excluded)
@@ -587,7 +587,7 @@ class Lender:
 
 
 def _loans(
-    worker: Worker, jobs: Sequence[Job], now: float, *, goes_first: bool = False
+    worker: Worker, jobs: Sequence[OwnedJob], now: float, *, goes_first: bool = False
 ) -> Iterator[Loans]:
     wants_answer = any(job.caller is not None for job in jobs)
     for after, same_token in groupby(jobs, attrgetter("after")):

@@ -8,22 +8,18 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from crdtpubsub._protocol.delivery.buffers.entry import MESSAGES, QueueEntry
 from crdtpubsub._protocol.delivery.buffers.sender import ANSWERS_BYTES_MAX, Sender
-from crdtpubsub._protocol.delivery.jobs.job import Job
+from crdtpubsub._protocol.delivery.jobs.queue import Partner, Shipment
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.membership.discovery import patience_s
 from crdtpubsub._protocol.trips import ANSWER_TRIPS
 from crdtpubsub._protocol.wire.encode import encode_record
 from crdtpubsub._protocol.wire.messages import AboutJobs, Loans, Sync
 from crdtpubsub.names import NodeId
-
-if TYPE_CHECKING:
-    from crdtpubsub._protocol.delivery.jobs.queue import Worker
 
 RESYNC_AFTER_S: Final = 0.25
 """The state is repeated this long after a loss. A buffer that is still full would drop it again."""
@@ -34,54 +30,6 @@ ENTRIES_MAX: Final = 65_536
 BUFFER_SHARE: Final = 4
 """Records may exceed the limit of a send buffer by this multiple of `Config.jobs_bytes_max`, which
 covers all jobs that a node can own."""
-
-
-@dataclass(eq=False, repr=False, slots=True)
-class Shipment:
-    """The jobs that were sent to a node between two `Sync` records."""
-
-    id: int
-    oldest_since: float = inf  # of those that no other node has
-    backup_bytes: int = 0
-    has_drops: bool = False
-    with_keeper: list[Job] = field(default_factory=list)  # loans whose backup can go afterwards
-
-
-class Partner:
-    """A node that this one exchanges jobs with. That may be this node itself."""
-
-    def __init__(self, node_id: NodeId) -> None:
-        self.node = node_id
-        self.workers: dict[Worker, None] = {}
-        self.backups: dict[int, Job] = {}  # of this node's jobs
-        self.to_drop: dict[int, None] = {}  # the next `Sync` names these backups
-        self.shipment = Shipment(id=1)
-        self.unconfirmed: deque[Shipment] = deque()
-        self.asked_at = inf  # since then, it has not answered
-        self.refuses_until = -inf  # it keeps no further backups
-        self.is_closing = False
-        self.resync_at = inf
-
-    @property
-    def oldest_unconfirmed(self) -> float:
-        return min([x.oldest_since for x in (self.shipment, *self.unconfirmed)])
-
-    @property
-    def needs_sync(self) -> bool:
-        shipment = self.shipment
-        return bool(self.to_drop or shipment.with_keeper or shipment.backup_bytes)
-
-    @property
-    def may_have_outdated_backups(self) -> bool:
-        return bool(self.to_drop) or any(x.has_drops for x in self.unconfirmed)
-
-    def forget_shipments(self) -> None:
-        self.shipment = Shipment(self.shipment.id)
-        self.unconfirmed.clear()
-        self.to_drop.clear()
-
-    def on_answered(self, now: float) -> None:
-        self.asked_at = now if self.unconfirmed else inf
 
 
 def entry_for(record: AboutJobs, since: float) -> QueueEntry:

@@ -1,4 +1,4 @@
-"""An owner's view of one queue group in one channel: its workers, and the jobs that wait for them.
+"""An owner's view of its jobs: their queues, the workers of each, and the nodes that have them.
 
 Waiting jobs stand in *lanes*, so that a job which a worker may not take never blocks that worker:
 
@@ -12,15 +12,19 @@ The requests that wait for a member with a prefetch have a queue too, whose grou
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Iterable
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from heapq import heapify, heappop, heappush
 from math import inf
+from typing import Protocol
 
+from msgspec.structs import astuple
+
+from crdtpubsub._crdt.delta import Delta
 from crdtpubsub._protocol.delivery.buffers.batch import ROW_BYTES, OpenBatch
 from crdtpubsub._protocol.delivery.jobs.job import Job
-from crdtpubsub._protocol.delivery.jobs.post import Partner
 from crdtpubsub._protocol.delivery.receipt import Receipt
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub._protocol.engine.messaging.queue_groups import GroupMember
@@ -28,6 +32,34 @@ from crdtpubsub._protocol.engine.messaging.routes import Route, Router
 from crdtpubsub._protocol.wire.envelope import envelope_of
 from crdtpubsub._protocol.wire.messages import JOB, Credit, QueueName
 from crdtpubsub._util.rendezvous import Rendezvous
+from crdtpubsub.names import NodeId
+
+
+class Caller(Protocol):
+    """Waits until a worker has a confirmed job, or until a member is free for a request."""
+
+    deadline: float
+    refused_by: set[GroupMember]
+
+    def on_settled(self, outcome: Outcome, node_id: NodeId) -> None:
+        """End the wait. After a refusal, no worker gets the job."""
+
+    def on_member_free(self, member: GroupMember, since: float) -> None:
+        """Send the request, which was made at `since`."""
+
+
+class OwnedJob(Job, eq=False):
+    after: tuple[Delta, ...] = ()  # the membership changes of its token
+    caller: Caller | None = None
+    rank: float = inf  # waiting jobs leave in the order of rank and id
+    worker: Worker | None = None  # while it is lent
+    lane: Lane | None = None  # while it waits
+    retry_at: float = inf  # while it is delayed
+    keeper: Partner | None = None
+
+    @classmethod
+    def of(cls, job: Job) -> OwnedJob:
+        return cls(*astuple(job))
 
 
 class Lane:
@@ -37,14 +69,14 @@ class Lane:
 
     def __init__(self) -> None:
         self.count = 0
-        self._heap: list[tuple[float, int, Job]] = []  # also has jobs that have left the lane
+        self._heap: list[tuple[float, int, OwnedJob]] = []  # also has jobs that have left the lane
 
-    def add(self, job: Job) -> None:
+    def add(self, job: OwnedJob) -> None:
         heappush(self._heap, (job.rank, job.id, job))
         self.count += 1
         job.lane = self
 
-    def remove(self, job: Job) -> None:
+    def remove(self, job: OwnedJob) -> None:
         job.lane = None
         self.count -= 1
         heap = self._heap
@@ -55,11 +87,11 @@ class Lane:
             heapify(self._heap)
 
     @property
-    def first(self) -> Job:
+    def first(self) -> OwnedJob:
         _, _, job = self._heap[0]
         return job
 
-    def jobs(self) -> list[Job]:
+    def jobs(self) -> list[OwnedJob]:
         return [*{job: None for _, _, job in self._heap if job.lane is self}]
 
 
@@ -83,9 +115,9 @@ class Worker:
         self.has_prefetch = False
         self.keyed = Lane()
 
-        self.loans: OrderedDict[int, Job] = OrderedDict()  # in the order of their sending
+        self.loans: OrderedDict[int, OwnedJob] = OrderedDict()  # in the order of their sending
         self.started: dict[int, float] = {}  # the loans that are known to run, and since when
-        self.trial: Job | None = None  # a suspect, beside which it gets no other job
+        self.trial: OwnedJob | None = None  # a suspect, beside which it gets no other job
 
         self.asked = Asked.NOTHING
         self.last_loan_when_asked = (
@@ -115,7 +147,7 @@ class Worker:
     def last_loan(self) -> int:
         return next(reversed(self.loans), 0)
 
-    def forget_loan(self, job: Job) -> None:
+    def forget_loan(self, job: OwnedJob) -> None:
         job.worker = None
         self.loans.pop(job.id, None)
         self.started.pop(job.id, None)
@@ -132,7 +164,7 @@ class JobQueue:
         self.lanes: dict[frozenset[GroupMember], Lane] = {}
         self.unowned = Lane()
         self.suspects = Lane()
-        self.unprotected: OrderedDict[int, Job] = OrderedDict()  # no other node has these
+        self.unprotected: OrderedDict[int, OwnedJob] = OrderedDict()  # no other node has these
         self.keeper: Partner | None = None
         self.rank_by_origin: dict[str, float] = {}  # of adopted jobs
 
@@ -188,11 +220,11 @@ class JobQueue:
         lanes = [lane for excluded, lane in self.lanes.items() if worker.member not in excluded]
         return [*lanes, worker.keyed] if worker.keyed.count else lanes
 
-    def first_for(self, worker: Worker) -> Job | None:
+    def first_for(self, worker: Worker) -> OwnedJob | None:
         firsts = [lane.first for lane in self.lanes_of(worker)]
         return firsts[0] if len(firsts) == 1 else min(firsts, key=_order, default=None)
 
-    def take_from_lane(self, job: Job) -> None:
+    def take_from_lane(self, job: OwnedJob) -> None:
         lane = job.lane
         assert lane is not None
         lane.remove(job)
@@ -200,7 +232,7 @@ class JobQueue:
         if not lane.count and self.lanes.get(job.excluded) is lane:
             del self.lanes[job.excluded]
 
-    def waiting_jobs(self) -> list[Job]:
+    def waiting_jobs(self) -> list[OwnedJob]:
         keyed = [worker.keyed for worker in self.workers.values()]
         lanes = [*self.lanes.values(), *keyed, self.unowned, self.suspects]
         return sorted([job for lane in lanes for job in lane.jobs()], key=_order)
@@ -222,5 +254,55 @@ class JobQueue:
                 self.not_asked[worker] = None
 
 
-def _order(job: Job) -> tuple[float, int]:
+def _order(job: OwnedJob) -> tuple[float, int]:
     return job.rank, job.id
+
+
+@dataclass(eq=False, repr=False, slots=True)
+class Shipment:
+    """The jobs that were sent to a node between two `Sync` records."""
+
+    id: int
+    oldest_since: float = inf  # of those that no other node has
+    backup_bytes: int = 0
+    has_drops: bool = False
+    with_keeper: list[OwnedJob] = field(
+        default_factory=list
+    )  # loans whose backup can go afterwards
+
+
+class Partner:
+    """A node that this one exchanges jobs with. That may be this node itself."""
+
+    def __init__(self, node_id: NodeId) -> None:
+        self.node = node_id
+        self.workers: dict[Worker, None] = {}
+        self.backups: dict[int, OwnedJob] = {}  # of this node's jobs
+        self.to_drop: dict[int, None] = {}  # the next `Sync` names these backups
+        self.shipment = Shipment(id=1)
+        self.unconfirmed: deque[Shipment] = deque()
+        self.asked_at = inf  # since then, it has not answered
+        self.refuses_until = -inf  # it keeps no further backups
+        self.is_closing = False
+        self.resync_at = inf
+
+    @property
+    def oldest_unconfirmed(self) -> float:
+        return min([x.oldest_since for x in (self.shipment, *self.unconfirmed)])
+
+    @property
+    def needs_sync(self) -> bool:
+        shipment = self.shipment
+        return bool(self.to_drop or shipment.with_keeper or shipment.backup_bytes)
+
+    @property
+    def may_have_outdated_backups(self) -> bool:
+        return bool(self.to_drop) or any(x.has_drops for x in self.unconfirmed)
+
+    def forget_shipments(self) -> None:
+        self.shipment = Shipment(self.shipment.id)
+        self.unconfirmed.clear()
+        self.to_drop.clear()
+
+    def on_answered(self, now: float) -> None:
+        self.asked_at = now if self.unconfirmed else inf

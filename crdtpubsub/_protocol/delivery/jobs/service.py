@@ -16,15 +16,16 @@ from typing import Final
 from crdtpubsub._crdt.delta import Delta
 from crdtpubsub._protocol.delivery.buffers.admission import Blockers
 from crdtpubsub._protocol.delivery.buffers.sender import Sender
-from crdtpubsub._protocol.delivery.driver import Driver
 from crdtpubsub._protocol.delivery.jobs.backups import BackupSender
 from crdtpubsub._protocol.delivery.jobs.borrower import Borrower
+from crdtpubsub._protocol.delivery.jobs.driver import JobDriver
 from crdtpubsub._protocol.delivery.jobs.hand_over import HandOver
-from crdtpubsub._protocol.delivery.jobs.job import NO_KEY, Caller, Job, job_of, size_of
+from crdtpubsub._protocol.delivery.jobs.job import NO_KEY, Job, job_of, size_of
 from crdtpubsub._protocol.delivery.jobs.keeper import Keeper
 from crdtpubsub._protocol.delivery.jobs.lender import Lender
 from crdtpubsub._protocol.delivery.jobs.limit import Limit
-from crdtpubsub._protocol.delivery.jobs.post import Partner, Post
+from crdtpubsub._protocol.delivery.jobs.post import Post
+from crdtpubsub._protocol.delivery.jobs.queue import Caller, OwnedJob, Partner
 from crdtpubsub._protocol.delivery.jobs.table import JobTable
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.receipt import Receipt
@@ -49,7 +50,7 @@ class Jobs:
         self,
         engine: Engine,
         sender: Sender,
-        driver: Driver,
+        driver: JobDriver,
         push_changes: Callable[[str], object],
         publish: Callable[[Outgoing, Blockers], Receipt],
     ) -> None:
@@ -88,12 +89,12 @@ class Jobs:
         caller: Caller | None = None,
         excluded: Collection[GroupMember] = (),
         since: float | None = None,
-    ) -> Job:
+    ) -> OwnedJob:
         """Own a new job. `since` is the time of a message whose group was found only later."""
         self.is_in_use = True
         table = self.table
         queue = table.queue(QueueName(message.scope, message.channel, group))
-        job = Job(
+        job = OwnedJob(
             table.next_id(),
             message.payload,
             message.headers,
@@ -127,7 +128,7 @@ class Jobs:
         queue = self.table.queue(QueueName(message.scope, message.channel, group))
         return queue.has_hidden or [worker.member for worker in queue.listed] != [*message.excluded]
 
-    def pick_of(self, job: Job) -> tuple[str, NodeId | None, Outcome]:
+    def pick_of(self, job: OwnedJob) -> tuple[str, NodeId | None, Outcome]:
         """Return what a receipt says of a new job. If it waits, that names any worker's node."""
         group = job.queue.group
         if (worker := job.worker) is not None:

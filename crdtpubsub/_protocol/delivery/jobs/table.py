@@ -16,10 +16,17 @@ from typing import Final
 
 from crdtpubsub._protocol.delivery.buffers.batch import OpenBatch, Receivers
 from crdtpubsub._protocol.delivery.buffers.sender import Sender
-from crdtpubsub._protocol.delivery.driver import Driver
-from crdtpubsub._protocol.delivery.jobs.job import JOB_BYTES, Job, size_of
-from crdtpubsub._protocol.delivery.jobs.post import Partner, Post
-from crdtpubsub._protocol.delivery.jobs.queue import Asked, JobQueue, Lane, Worker
+from crdtpubsub._protocol.delivery.jobs.driver import JobDriver
+from crdtpubsub._protocol.delivery.jobs.job import JOB_BYTES, size_of
+from crdtpubsub._protocol.delivery.jobs.post import Post
+from crdtpubsub._protocol.delivery.jobs.queue import (
+    Asked,
+    JobQueue,
+    Lane,
+    OwnedJob,
+    Partner,
+    Worker,
+)
 from crdtpubsub._protocol.engine.effects import Report
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
@@ -44,11 +51,11 @@ ORIGINS_MAX: Final = 4096
 
 
 class JobTable:
-    def __init__(self, engine: Engine, sender: Sender, driver: Driver, post: Post) -> None:
+    def __init__(self, engine: Engine, sender: Sender, driver: JobDriver, post: Post) -> None:
         # Ids begin at a random number of 62 bits, so those of two nodes practically never overlap.
         first_id = int.from_bytes(blake2b(engine.me.encode(), digest_size=8).digest()) >> 2
         self.next_id = count(first_id).__next__
-        self.jobs: dict[int, Job] = {}
+        self.jobs: dict[int, OwnedJob] = {}
         self.queues: dict[QueueName, JobQueue] = {}
         self.published_bytes = 0  # of the jobs that this node has published
         self.adopted_bytes = 0
@@ -63,7 +70,9 @@ class JobTable:
         self._by_channel: dict[tuple[str, str], dict[str, JobQueue]] = {}
         self._prune_above = QUEUES_MAX
         self._reviews: list[tuple[float, QueueName]] = []  # a heap
-        self._timed: dict[Job, None] = {}  # they are delayed, have a caller, or can expire here
+        self._timed: dict[
+            OwnedJob, None
+        ] = {}  # they are delayed, have a caller, or can expire here
         self._check_at = inf  # a lower bound of those times
         self._scan_at = -inf
 
@@ -166,7 +175,7 @@ class JobTable:
 
     # ---------------------------------------------------------------- the states of a job
 
-    def add(self, queue: JobQueue, job: Job) -> None:
+    def add(self, queue: JobQueue, job: OwnedJob) -> None:
         """Own a job. The caller then lends it, or lets it wait."""
         if job.origin != self._me:
             # The jobs of one publisher share a rank. Their ages are too inexact for an order.
@@ -177,7 +186,7 @@ class JobTable:
         if job.caller is not None:
             self._check_by(job, job.caller.deadline)
 
-    def _count(self, queue: JobQueue, job: Job, sign: int) -> None:
+    def _count(self, queue: JobQueue, job: OwnedJob, sign: int) -> None:
         size_bytes = sign * (job.size_bytes + JOB_BYTES)
         queue.count += sign
         queue.size_bytes += size_bytes
@@ -201,7 +210,9 @@ class JobTable:
                 continue
             queue = worker.queue
             size = size_of(payload, headers) if headers else len(payload)
-            job = Job(job_id, payload, headers, key_digest, size, now, me, queue.name, to.is_named)
+            job = OwnedJob(
+                job_id, payload, headers, key_digest, size, now, me, queue.name, to.is_named
+            )
             job.worker = worker
             jobs[job_id] = worker.loans[job_id] = job
             queue.count += 1
@@ -211,7 +222,7 @@ class JobTable:
         self._engine.counters["jobs_lent"] += added
         self._engine.counters["jobs_sent"] += added
 
-    def lend(self, job: Job, worker: Worker) -> None:
+    def lend(self, job: OwnedJob, worker: Worker) -> None:
         queue = worker.queue
         if job.lane is not None or job.worker is not None:
             self._unplace(queue, job)
@@ -235,7 +246,7 @@ class JobTable:
             partner.shipment.with_keeper.append(job)
             self.schedule_backups()
 
-    def wait(self, job: Job) -> None:
+    def wait(self, job: OwnedJob) -> None:
         queue = self.queues[job.queue]
         self._sender.seal()  # `Publisher.append` must lend no job past this one
         self._unplace(queue, job)
@@ -258,7 +269,7 @@ class JobTable:
         if job.max_age_ms:
             self._check_by(job, job.expires_at)
 
-    def retry(self, job: Job) -> None:
+    def retry(self, job: OwnedJob) -> None:
         """Let a job wait, delay it, or give it up, as its failures require."""
         if job.failures >= FAILURES_MAX:
             self.give_up([job], "jobs_failed")
@@ -270,7 +281,7 @@ class JobTable:
         else:
             self.wait(job)
 
-    def _unplace(self, queue: JobQueue, job: Job) -> None:
+    def _unplace(self, queue: JobQueue, job: OwnedJob) -> None:
         job.retry_at = inf
         if job.worker is not None:
             if job.worker.trial is job:  # it can take other jobs again
@@ -280,7 +291,7 @@ class JobTable:
         elif job.lane is not None:
             queue.take_from_lane(job)
 
-    def remove(self, jobs: Iterable[Job]) -> None:
+    def remove(self, jobs: Iterable[OwnedJob]) -> None:
         saved = []
         for job in jobs:
             if self.jobs.pop(job.id, None) is None:
@@ -317,7 +328,7 @@ class JobTable:
             self.published_bytes -= job.size_bytes + JOB_BYTES
         return others
 
-    def give_up(self, jobs: Sequence[Job], cause: str) -> None:
+    def give_up(self, jobs: Sequence[OwnedJob], cause: str) -> None:
         """Report jobs of one queue as lost, and have them saved. `cause` names the error."""
         lost = [job for job in jobs if not self.withdraw(job, Outcome.REFUSED_NOBODY)]
         if lost:
@@ -329,7 +340,7 @@ class JobTable:
 
     # ---------------------------------------------------------------- callers
 
-    def settle(self, job: Job, outcome: Outcome) -> None:
+    def settle(self, job: OwnedJob, outcome: Outcome) -> None:
         """End the wait of a job's caller, if it has one."""
         if (caller := job.caller) is None:
             return
@@ -339,7 +350,7 @@ class JobTable:
         if job.retry_at == inf and not (job.max_age_ms and job.lane):
             self._timed.pop(job, None)
 
-    def _node_for(self, job: Job) -> NodeId:
+    def _node_for(self, job: OwnedJob) -> NodeId:
         """Return the node that has a job, or else that of a possible worker, even if hidden."""
         if job.worker is not None:
             return job.worker.node
@@ -350,7 +361,7 @@ class JobTable:
         members = [*[worker.member for worker in queue.listed], *hidden]
         return next((member[1] for member in members if member not in job.excluded), self._me)
 
-    def withdraw(self, job: Job, refusal: Outcome | None = None) -> bool:
+    def withdraw(self, job: OwnedJob, refusal: Outcome | None = None) -> bool:
         """End the wait of a caller. Remove its job and return True if no worker can have it."""
         if job.caller is None:
             return False
@@ -361,7 +372,7 @@ class JobTable:
         self.remove([job])
         return True
 
-    def _refusal_of(self, job: Job) -> Outcome:
+    def _refusal_of(self, job: OwnedJob) -> Outcome:
         queue = self.queue(job.queue)
         owner = queue.key_owner(job.key_digest, job.excluded) if job.key_digest else None
         if owner is not None and not self._post.is_linked(owner.node):
@@ -373,7 +384,7 @@ class JobTable:
 
     # ---------------------------------------------------------------- backups
 
-    def protect(self, job: Job) -> None:
+    def protect(self, job: OwnedJob) -> None:
         """Note that a job needs a backup, unless another node has it.
 
         It gets none while its caller waits: a keeper might run it although it was withdrawn.
@@ -385,7 +396,7 @@ class JobTable:
             self.to_protect[queue] = None
             self.schedule_backups()
 
-    def set_keeper(self, job: Job, keeper: Partner | None) -> None:
+    def set_keeper(self, job: OwnedJob, keeper: Partner | None) -> None:
         if (old := job.keeper) is not None:
             old.backups.pop(job.id, None)
             old.to_drop[job.id] = None
@@ -402,7 +413,7 @@ class JobTable:
 
     # ---------------------------------------------------------------- time
 
-    def _check_by(self, job: Job, at: float) -> None:
+    def _check_by(self, job: OwnedJob, at: float) -> None:
         self._timed[job] = None
         if at < self._check_at:
             self._check_at = at
@@ -422,7 +433,7 @@ class JobTable:
         self._engine.set_alarm(max(self._check_at, self._scan_at))
         self._engine.set_alarm(self._reviews[0][0] if self._reviews else inf)
 
-    def _check_times(self, job: Job, now: float) -> None:
+    def _check_times(self, job: OwnedJob, now: float) -> None:
         deadline = inf if job.caller is None else job.caller.deadline
         expires_at = job.expires_at if job.worker is None else inf  # a borrower has its own check
         next_at = min(deadline, expires_at, job.retry_at)
@@ -439,7 +450,7 @@ class JobTable:
                 self.wait(job)
             self._check_by(job, min(job.retry_at, expires_at, inf if now >= deadline else deadline))
 
-    def expire(self, job: Job) -> None:
+    def expire(self, job: OwnedJob) -> None:
         if not self.withdraw(job):
             self._engine.counters["expired"] += 1
             self._driver.report(Report("jobs_expired", f"channel {job.queue.channel!r}"))

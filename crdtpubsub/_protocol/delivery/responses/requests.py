@@ -36,8 +36,9 @@ from typing import Final, Protocol
 from crdtpubsub._protocol.delivery.buffers.admission import Admission, Blockers
 from crdtpubsub._protocol.delivery.buffers.batch import discard
 from crdtpubsub._protocol.delivery.buffers.sender import Sender
-from crdtpubsub._protocol.delivery.driver import Driver, Waiter
-from crdtpubsub._protocol.delivery.jobs.job import Job
+from crdtpubsub._protocol.delivery.driver import Waiter
+from crdtpubsub._protocol.delivery.jobs.driver import JobDriver
+from crdtpubsub._protocol.delivery.jobs.queue import OwnedJob
 from crdtpubsub._protocol.delivery.jobs.service import Jobs
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.responses.questions import Question, Questions
@@ -101,7 +102,7 @@ class PendingRequest(Question, Waiter):
     node_closed = False  # the caller's own
     excluded: Collection[GroupMember] = ()  # the members that the caller does not want asked
     invitation: Invitation | None = None  # lets a removal revoke it while it is unanswered
-    job: Job | None = None  # set once it has waited for a free member
+    job: OwnedJob | None = None  # set once it has waited for a free member
     was_withdrawn = False  # no member has got it, because none became free
     message: Outgoing
     requests: Requests
@@ -226,7 +227,7 @@ class Requests:
         *,
         questions: Questions,
         jobs: Jobs,
-        driver: Driver,
+        driver: JobDriver,
         order: Order,
     ) -> None:
         self._engine = engine

@@ -1,0 +1,136 @@
+"""The node's side of a client's desk: queues its jobs, and tells the borrower how many more fit.
+
+All methods but `_run` require the lock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from math import inf
+from typing import Final
+
+from crdtpubsub._protocol.delivery.jobs.job import Job
+from crdtpubsub._protocol.wire.payload import unpack_many
+from crdtpubsub._runtime.clients.desk import Desk
+from crdtpubsub._runtime.clients.job_message import JobMessage, build_job_messages
+from crdtpubsub._runtime.clients.mailbox import MAX_PENDING_BYTES, Mailbox, messages_max
+from crdtpubsub._runtime.clients.message import Message, Run
+from crdtpubsub._runtime.core import Core
+from crdtpubsub.errors import ClosedError
+
+JOBS_SHARE: Final = 0.75
+"""Jobs fill only this much of a queue's default limits, so that other messages still find room."""
+
+_SMALL_BYTES: Final = 8192
+
+
+class MailboxDesk(Desk):
+    def __init__(self, core: Core, mailbox: Mailbox) -> None:
+        borrower = core.dispatcher.jobs.borrower
+        super().__init__(
+            mailbox.client, borrower, core.loops, core.claim, auto_ack=mailbox.auto_ack
+        )
+        self.mailbox = mailbox
+        self._core = core
+        self._hook = None if core.codec is None else core.codec.object_hook
+        self._jobs_max = mailbox.max_pending
+        self._bytes_max = mailbox.max_pending_bytes
+        if mailbox.max_pending == messages_max(mailbox.max_pending_bytes):
+            self._jobs_max = int(JOBS_SHARE * self._jobs_max)
+        if mailbox.max_pending_bytes == MAX_PENDING_BYTES:
+            self._bytes_max = int(JOBS_SHARE * self._bytes_max)
+
+    def put(self, jobs: Sequence[Job], *, goes_first: bool) -> int:
+        core = self._core
+        mailbox = self.mailbox
+        core.fan_out.deliver_batch()
+        size_bytes = sum([job.size_bytes for job in jobs])
+        if not self._fits(len(jobs), size_bytes):
+            mailbox.has_room(size_bytes)  # discards expired messages
+            jobs = self._those_that_fit(jobs)
+            size_bytes = sum([job.size_bytes for job in jobs])
+        if not jobs:
+            return 0
+        if any(job.max_age_ms for job in jobs):
+            core.fan_out.expiring = True
+        if core.traffic is not None:
+            scope, channel, _ = jobs[0].queue
+            core.traffic.count(scope, channel, len(jobs), size_bytes)
+        if len(jobs) == 1:
+            mailbox.put_jobs(self._build(jobs, prefetch=False)[0], goes_first=goes_first)
+        else:
+            run = Run.deferred(partial(self._build, jobs), len(jobs), size_bytes)
+            mailbox.put_jobs(run, goes_first=goes_first)
+        core.fan_out.delivered += len(jobs)
+        if mailbox.bell.wakers:
+            core.wakeups.to_wake.add(mailbox.bell)
+        return len(jobs)
+
+    def _fits(self, count: int, size_bytes: int) -> bool:
+        has_places = self.mailbox.queued + count <= self._jobs_max
+        return has_places and self.mailbox.queued_bytes + size_bytes <= self._bytes_max
+
+    def _those_that_fit(self, jobs: Sequence[Job]) -> Sequence[Job]:
+        size_bytes = 0
+        for count, job in enumerate(jobs):
+            size_bytes += job.size_bytes
+            is_alone = not (count or self.mailbox.queued)  # an empty queue takes any size
+            if not (is_alone or self._fits(count + 1, size_bytes)):
+                return jobs[:count]
+        return jobs
+
+    def _build(self, jobs: Sequence[Job], *, prefetch: bool) -> list[Message]:
+        messages = build_job_messages(jobs, self, self._hook)
+        are_small = sum([job.size_bytes for job in jobs]) <= len(jobs) * _SMALL_BYTES
+        if prefetch and are_small and self._hook is None:
+            unpacked = unpack_many([job.payload for job in jobs])
+            for message, data in zip(messages, unpacked or (), strict=False):
+                message.data = data
+        return messages
+
+    def take_back(self, ids: Collection[int]) -> list[int]:
+        return self.mailbox.remove_jobs(ids)
+
+    def room(self, size_bytes: int) -> tuple[int, int]:
+        """Below half of the limits only, or a slow worker would ask for each job singly."""
+        mailbox = self.mailbox
+        self._core.fan_out.deliver_batch()
+        mailbox.has_room(size_bytes)  # discards expired messages
+        room_bytes = self._bytes_max - mailbox.queued_bytes
+        if not mailbox.queued:
+            room_bytes = max(room_bytes, size_bytes)
+        is_low = (
+            2 * mailbox.queued <= self._jobs_max and 2 * mailbox.queued_bytes <= self._bytes_max
+        )
+        if mailbox.closed or size_bytes > room_bytes or not (is_low or mailbox.has_prefetch):
+            return 0, 0
+        return max(min(mailbox.jobs_wanted(), self._jobs_max) - mailbox.queued, 0), room_bytes
+
+    def is_idle(self) -> bool:
+        mailbox = self.mailbox
+        readers = max(len(mailbox.bell.wakers), self._is_hungry)
+        return not mailbox.closed and not mailbox.has_batch and readers > mailbox.queued
+
+    def on_expired(self, messages: Iterable[Message]) -> None:
+        expired = [x for x in messages if isinstance(x, JobMessage)]
+        self._finished += [message.job.id for message in expired]
+        for message in expired:
+            self._core.report("jobs_expired", f"channel {message.channel!r}")
+        self._borrower.watch(self)
+        self._core.wake_io_thread_for_deferred()
+
+    def _run(self, operation: Callable[[], object]) -> None:
+        core = self._core
+
+        def run_and_advance() -> None:
+            operation()
+            core.dispatcher.advance_jobs()
+
+        if core.status.forked or core.dispatcher.jobs.post.is_closing:
+            self.is_watched = True
+            self.report_at = inf
+            return
+        with suppress(ClosedError):
+            core.transaction(run_and_advance, lambda: None)
