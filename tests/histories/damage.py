@@ -120,7 +120,7 @@ def swap_broadcasts(history: History) -> None:
 def overtake_first_job(history: History) -> None:
     job, broadcast = _last_pair(history, JOBS, ALL)
     job.call.returned.owners = {}  # as on a node that knows no worker yet
-    job.call.called.names_group = False
+    job.call.returned.is_kept = False
     _swap(job, broadcast)
 
 

@@ -107,6 +107,7 @@ class Closing(Record):
 
     pipe_writes: int = 0
     jobs_adopted: int = 0
+    credits_lapsed: int = 0
 
 
 @dataclass
@@ -172,6 +173,8 @@ class Returned(Record):
     held: list[str] = field(default_factory=list)
     has_members: bool = True
     """False if the receipt counts none. It may still name the nodes whose members are unknown."""
+    is_kept: bool = False
+    """Whether the receipt says that the queue group has a job, with or without a worker."""
     reply: list[Any] | None = None
     """The process and the number of the request that the reply answers."""
     members: list[str] | None = None

@@ -222,6 +222,12 @@ def test_only_a_message_for_an_unknown_group_reaches_nobody(
     assert broken_job_rules(builder) == expected
 
 
+def test_receipt_that_names_the_group_promises_the_job():
+    builder = Builder()
+    builder.call("h3", "job", 30, {"target": "new"}, has_members=False, is_kept=True)
+    assert broken_job_rules(builder) == SILENT
+
+
 def test_refusal_in_the_receipt_reports_a_job_for_a_new_worker():
     builder = Builder()
     builder.work_shift("h2", 30.1, 50)

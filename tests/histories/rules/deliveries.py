@@ -112,17 +112,13 @@ def _may_be_rerouted(delivery: Delivery, outages: Outages) -> bool:
     call, worker = delivery.call, delivery.subscription.process
     if call.operation not in ("job", "request") or call.receiver is not None:
         return False
-    if call.target in POOLS:  # no record shows whether another worker had refused it first
-        return True
-    if delivery.subscription.opened.is_temporary:  # its node may have returned the job before
+    if call.target in (*POOLS, *SHIFTS):  # no record shows whether another worker had it between
         return True
     if call.chosen_workers == [worker] and not call.wait_s:  # it waits for a link, or for room
         return not outages.is_calm(call.at, delivery.at, RECONNECT_S) or sent_much(
             call.process, call.at - IN_FLIGHT_S, call.at
         )
-    if call.called.names_group and not call.chosen_workers:  # it waits for a first worker
-        return True
-    if call.has_moved or call.target in SHIFTS:
+    if call.returned.is_kept and not call.chosen_workers:  # it waits for a first worker
         return True
     # The receipt does not name the first choice. A fault must have affected another worker.
     faults = near(outages.all + outages.endings, call.at, delivery.at)
@@ -139,7 +135,7 @@ def refused_but_arrived(history: History, outages: Outages) -> Violations:
     for call in history.calls(*MESSAGE_OPERATIONS):
         for receiver in dict.fromkeys(call.receivers):
             is_refused = call.outcomes.get(receiver, "").startswith("refused")
-            is_accepted = call.held or "queued" in call.outcomes.values()
+            is_accepted = call.returned.is_kept or call.held or "queued" in call.outcomes.values()
             is_refused &= not (call.operation == "job" and is_accepted)  # it may be routed again
             if is_refused or NOT_SENT.search(call.returned.text):
                 yield call.at, f"{receiver} received {call}"

@@ -206,7 +206,9 @@ def _settled_at(at: float, faults: list[Fault], history: History) -> float:
 
 def _may_lack_group(call: Call) -> bool:
     """A node remembers a group, so one receipt with a worker settles that for all later jobs."""
-    return not call.called.names_group and not any(
+    if call.called.names_group or call.returned.is_kept:
+        return False
+    return not any(
         other.target == call.target and other.returned.has_members and other.chosen_workers
         for other in call.process.calls.values()
         if other is call or (other.ended_at < call.at and not other.called.names_group)

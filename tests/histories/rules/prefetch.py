@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from itertools import pairwise
+from math import inf
 from typing import Final
 
-from tests.histories.history import Call, History, Subscription
+from tests.histories import records
+from tests.histories.history import Call, History, Process, Subscription
 from tests.histories.outages import READ_S, Outages
 from tests.histories.rules import Violations
 from tests.histories.settings import POOLS, PROPAGATION_S, RECONNECT_S
@@ -15,7 +17,7 @@ def exceeded_prefetch(history: History, outages: Outages) -> Violations:
     """Enforces "a worker's queue takes thousands of jobs in advance. `prefetch=N` limits that".
 
     Each worker has one reader. That asks for one more job while it waits, and a broadcast may
-    arrive first. After a fault, jobs may arrive for a credit that has lapsed.
+    arrive first. In a fault or a backlog, jobs may also arrive for each credit that has lapsed.
     """
     for worker in history.subscriptions():
         prefetch = worker.opened.prefetch
@@ -25,9 +27,15 @@ def exceeded_prefetch(history: History, outages: Outages) -> Violations:
             # A recall may have removed jobs from the queue, but no broadcasts.
             read_next = worker.deliveries[index : index + first.received.queued]
             jobs = sum(each.call.target in POOLS for each in read_next)
-            is_excess = jobs > prefetch + 1 and first.at < worker.left_at
-            if is_excess and outages.is_calm(first.at, first.at, RECONNECT_S):
+            is_calm = outages.is_calm(first.at, first.at, RECONNECT_S)
+            grants = 1 if is_calm else 1 + _lapsed_credits(worker.process)
+            if jobs > grants * (prefetch + 1) and first.at < worker.left_at:
                 yield first.at, f"{worker} with prefetch={prefetch} had queued {jobs} jobs"
+
+
+def _lapsed_credits(process: Process) -> float:
+    """A killed process has not recorded their number."""
+    return max((each.credits_lapsed for each in process.all(records.Closing)), default=inf)
 
 
 def job_waits_for_free_worker(history: History, outages: Outages) -> Violations:

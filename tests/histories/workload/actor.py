@@ -11,7 +11,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from crdtpubsub import ClosedError, Config, CrdtPubSubError, Member, Message, Receipt
+from crdtpubsub import ClosedError, Config, CrdtPubSubError, Member, Message, Outcome, Receipt
 from tests.histories import records, settings
 from tests.histories.workload.pace import Pace
 
@@ -86,7 +86,8 @@ class Actor:
     def _begin_closing(self):
         self.is_working, self.is_closing = False, True
         counters = self.node.stats().counters
-        self.record(records.Closing(counters["pipe_writes"], counters["jobs_adopted"]))
+        names = ("pipe_writes", "jobs_adopted", "credits_lapsed")
+        self.record(records.Closing(**{name: counters[name] for name in names}))
 
     def spawn(self, coroutine):
         """Run a coroutine concurrently. An unexpected exception is recorded as an error."""
@@ -141,7 +142,8 @@ def _describe(result):
     match result:
         case Receipt():
             nodes = {"owners": dict(result.owners), "held": list(result.held)}
-            return {**nodes, "has_members": result.members > 0}
+            is_kept = result.groups.get(settings.GROUP) in (Outcome.QUEUED, Outcome.DELIVERED)
+            return {**nodes, "has_members": result.members > 0, "is_kept": is_kept}
         case Message():
             return {"reply": result.data[:2]}
         case tuple() if all(isinstance(member, Member) for member in result):
