@@ -11,7 +11,7 @@ from crdtpubsub._protocol.delivery.jobs.keeper import Keeper
 from crdtpubsub._protocol.delivery.jobs.lender import Lender
 from crdtpubsub._protocol.delivery.jobs.table import JobTable
 from crdtpubsub._runtime.clients.desk import Desk
-from crdtpubsub._runtime.clients.mailbox import Mailbox
+from crdtpubsub._runtime.clients.prefetch_mailbox import PrefetchMailbox
 
 
 def _drop_refused_jobs() -> None:
@@ -45,7 +45,7 @@ def _hide_repeats() -> None:
 
 
 def _ignore_prefetch() -> None:
-    patch.object(Mailbox, "jobs_wanted", lambda _: 100).start()
+    patch.object(PrefetchMailbox, "jobs_wanted", lambda _: 100).start()
 
 
 PLANTED: Final[dict[str, tuple[Callable[[], None], str]]] = {
