@@ -179,7 +179,11 @@ class World(Medium):
         def steps() -> Steps:
             yield from first
             yield from process.close_steps()
-            self.later(0.0, lambda: process.running and self.goodbye(i))
+            self.later(0.0, end)
+
+        def end() -> None:
+            if process.running:
+                self.goodbye(i)
 
         process.call(steps())
 

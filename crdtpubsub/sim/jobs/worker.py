@@ -154,8 +154,12 @@ class SimulatedWorker(Desk):
 
     def _later(self, seconds: float, step: Callable[[], None]) -> None:
         """Run a step of a reader, but not while its process is paused."""
-        process = self.process
-        process.world.later(seconds, process.feed, lambda _: self._has_stopped or step())
+
+        def run(_writer: object) -> None:
+            if not self._has_stopped:
+                step()
+
+        self.process.world.later(seconds, self.process.feed, run)
 
     def _wake_readers(self) -> None:
         while self._waiting_readers and self.unread:
