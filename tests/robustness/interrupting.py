@@ -61,7 +61,7 @@ def check(node: Node) -> None:
             assert seen == views_of(node)._build(channel), channel
         for line in core.sender.links.values():
             queued = sum(len(entry.record) for entry in line.outbox._records)
-            assert line.outbox.queued_bytes == queued
+            assert line.outbox.queued_bytes == queued - line.outbox._chunk_offset
         for held in core.sender.held.values():
             assert held.bytes == sum(len(entry.record) for entry in held.entries)
             assert held.publications == sum(entry.publications for entry in held.entries)

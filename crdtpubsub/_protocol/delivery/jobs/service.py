@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from itertools import repeat
 from math import inf
+from operator import attrgetter
 from typing import Final
 
 from crdtpubsub._crdt.delta import Delta
@@ -391,7 +392,7 @@ class Jobs:
             hand_over.advance()
         self._engine.set_alarm(hand_over.check_at)
         if flushes := self._sender.outbound.backlogs:
-            self.backups.send(until=max([flush.until for flush in flushes]))
+            self.backups.send(until=max(map(attrgetter("until"), flushes)))
         if self.limit.lines:
             self.limit.advance(self._publish)
 
