@@ -23,7 +23,6 @@ from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub._protocol.engine.messaging.queue_groups import (
     Grade,
     GroupMember,
-    rotated,
 )
 from crdtpubsub._protocol.engine.messaging.returns import PendingReturns
 from crdtpubsub._protocol.engine.messaging.routes import Router
@@ -168,8 +167,6 @@ def draining_node_routes_by_channel_alone(patch):
             found = tuple(
                 client for client, group in here if group == to.group or client == to.client
             )
-            if to.group:
-                return rotated(found, to.client)
             return tuple(client for client in found if to.client in ("", client))
 
         self.is_draining = True

@@ -340,7 +340,7 @@ class Lender:
         self._engine.counters["jobs_refused"] += len(refused)
         outcome = Outcome.REFUSED_NOBODY if report.is_gone else Outcome.REFUSED_FULL
         for job in refused:
-            if job.caller is None and job.keeper is None and worker.node != self._post.me:
+            if job.keeper is not worker.partner and worker.node != self._post.me:
                 worker.partner.to_drop[job.id] = None  # it may have kept the backup
             if job.caller is not None and not job.redelivered:
                 if not worker.has_prefetch or job.key_digest:
