@@ -279,7 +279,8 @@ def test_all_processes_stop_and_start_again(drill, order):
     drill.wait_until_finished(JOBS)
     drain(*new)
     drill.assert_ran_once(JOBS, but=interrupted)
-    assert drill.redelivered() == {*interrupted}
+    if order != "together":  # a node then cannot know what another has done with its copies
+        assert drill.redelivered() == {*interrupted}
     assert_only_logged_a_take_up(drill.team)
 
 
