@@ -205,8 +205,13 @@ class Lender:
         for loans in _loans(worker, jobs, now, goes_first=goes_first):
             post.send(worker.node, loans, now)
 
-    def lend_in_place(self, node_id: NodeId, queue: JobQueue, count: int) -> list[Loans]:
-        """Lend up to `count` waiting jobs to a node. The caller queues the records."""
+    def lend_in_place(
+        self, node_id: NodeId, queue: JobQueue, count: int, until: float
+    ) -> list[Loans]:
+        """Lend a node up to `count` waiting jobs that were published until then.
+
+        The caller queues the records. A later job would overtake the messages behind that place.
+        """
         queue = self._table.queue(queue.name)
         workers = [x for x in queue.without_prefetch if x.node == node_id and queue.name.group]
         shares: dict[Worker, list[OwnedJob]] = {}
@@ -215,6 +220,8 @@ class Lender:
             if not firsts:
                 break
             job, worker = min(firsts, key=lambda x: (x[0].rank, x[0].id, x[1].load))
+            if job.since > until:
+                break
             if job.keeper is not None and self.is_leaving(queue):  # the keeper may be adopting it
                 break
             may_overtake_backup = job.keeper is worker.partner

@@ -21,8 +21,9 @@ then leaves the queue.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Reversible
 from itertools import islice
+from math import inf
 from typing import Final
 
 from crdtpubsub._protocol.delivery.buffers.batch import (
@@ -183,10 +184,11 @@ class LateRouting:
             held = self._sender.held[node_id]
             # No loan may overtake an earlier one.
             blocked = {x.job_queue for x in held.entries} if entries else ()
+            next_since = _next_since(held.entries) if entries else {}
             for entry in entries:
                 ready_nodes.setdefault(entry, []).append(node_id)
                 replaced[entry] = self._successors(entry, node_id)
-                replaced[entry] += self._loans(entry, node_id, blocked)
+                replaced[entry] += self._loans(entry, node_id, blocked, next_since[entry])
             if replaced:
                 held.replace(replaced)
             # An overflow may also have removed the last unrouted entry of a node.
@@ -228,7 +230,7 @@ class LateRouting:
         return _broadcast(entry, node_id)
 
     def _loans(
-        self, entry: Unrouted, node_id: NodeId, blocked: Container[object]
+        self, entry: Unrouted, node_id: NodeId, blocked: Container[object], until: float
     ) -> list[QueueEntry]:
         """Lend as many jobs of each group as the entry has messages, so that none is overtaken."""
         jobs = self._jobs
@@ -236,7 +238,7 @@ class LateRouting:
             entry_for(loans, self._sender.clock())
             for queue in jobs.table.queues_of(entry.audience.scope, entry.audience.channel)
             if queue.name not in blocked
-            for loans in jobs.lender.lend_in_place(node_id, queue, entry.messages)
+            for loans in jobs.lender.lend_in_place(node_id, queue, entry.messages, until)
         ]
 
     def _serve(self, entry: Unrouted, groups: list[str]) -> None:
@@ -249,6 +251,17 @@ class LateRouting:
             for group in groups:
                 if self._jobs.has_taker(message, group):
                     self._jobs.submit(message, group, batch.after, since=entry.since)
+
+
+def _next_since(entries: Reversible[QueueEntry]) -> dict[QueueEntry, float]:
+    """Return for each entry when the first message behind it was published."""
+    times = {}
+    since = inf
+    for entry in reversed(entries):
+        times[entry] = since
+        if entry.publications:
+            since = entry.since
+    return times
 
 
 def _broadcast(entry: Unrouted, node_id: NodeId) -> list[QueueEntry]:
