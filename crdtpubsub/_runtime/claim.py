@@ -21,8 +21,11 @@ from crdtpubsub._util.concurrency.forks import after_fork_in_child
 
 FINISHED: Final = 255
 
-_ENTRY: Final = Struct("<QB")
-"""A job's id; and `FINISHED`, or its failures if the process ends now. Its last entry counts."""
+_ENTRY: Final = Struct("<qB")
+"""A job's id; and `FINISHED`, or its failures if the process ends now. Its last entry counts.
+
+The id is signed, as in SQLite, so that even a damaged entry can be looked up there.
+"""
 
 
 class Claim:
@@ -52,7 +55,8 @@ class Claim:
         data = b"".join([_ENTRY.pack(*entry) for entry in entries if entry[0] in self.ids])
         if data and self._file is not None:
             with suppress(OSError, ValueError):  # the disk is full, or the node has just closed
-                self._file.write(data)
+                if torn_bytes := self._file.write(data) % _ENTRY.size:
+                    self._file.seek(-torn_bytes, os.SEEK_CUR)  # the next entry overwrites them
 
     def end(self) -> None:
         """Unlock the file. The next node that reads it deletes it."""

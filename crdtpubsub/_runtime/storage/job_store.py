@@ -219,6 +219,7 @@ class JobStore(Database):
             if journal is None:
                 held.add(path.name)
                 continue
+            changes_before = connection.total_changes
             connection.executemany(
                 "DELETE FROM jobs WHERE id = ?",
                 [(job_id,) for job_id, entry in journal.items() if entry == FINISHED],
@@ -227,7 +228,8 @@ class JobStore(Database):
                 "UPDATE jobs SET failures = max(failures, ?) WHERE id = ? AND claim = ?",
                 [(x, job_id, path.name) for job_id, x in journal.items() if 0 < x < FINISHED],
             )
-            path.unlink()
+            if connection.total_changes == changes_before:  # or this transaction may still fail
+                path.unlink()
         with_jobs = {x for (x,) in connection.execute("SELECT DISTINCT claim FROM jobs") if x}
         return with_jobs & held, with_jobs - held
 

@@ -1,5 +1,6 @@
 """The file of the saved jobs, and the claims on them."""
 
+import errno
 import shutil
 import sqlite3
 import time
@@ -12,7 +13,7 @@ from msgspec.structs import asdict
 from crdtpubsub import NodeId, StorageError
 from crdtpubsub._protocol.delivery.jobs.job import JOB_BYTES, Job, size_of
 from crdtpubsub._protocol.wire.messages import QueueName
-from crdtpubsub._runtime.claim import FINISHED, Claim
+from crdtpubsub._runtime.claim import FINISHED, Claim, journal_if_ended
 from crdtpubsub._runtime.storage.job_store import CLAIMS, FILE_NAME, Changes, JobStore
 from crdtpubsub._util import system
 from crdtpubsub._util.system import monotonic
@@ -100,6 +101,46 @@ def test_damaged_row_does_not_block_the_others(store, claim):
     execute(store.path, "UPDATE jobs SET details = x'ff' WHERE id = 1")
     assert [x.id for x in store.take(QUEUE, claim, ROOM)] == [2]
     assert store.purge(QUEUE, time.time(), given_up=True) == 1
+
+
+def test_journal_outlasts_a_failed_transaction(store, claim):
+    save(store, job(1), job(2))
+    claim.ids.update(x.id for x in store.take(QUEUE, claim, ROOM))
+    claim.note([(1, FINISHED), (2, 1)])
+    claim.end()
+
+    def fail(_ended):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with pytest.raises(StorageError):
+        store.contents(Claim(), may_release=fail)
+    release(store)
+    assert execute(store.path, "SELECT id, failures FROM jobs") == [(2, 1)]
+    release(store)
+    assert not [*store.path.with_name(CLAIMS).iterdir()]
+
+
+def test_entry_that_a_full_disk_has_torn_spares_the_later_ones(tmp_path, claim):
+    resource = pytest.importorskip("resource")
+    claim.hold(tmp_path)
+    claim.ids.update([1, 2, 3])
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (13, limits[1]))
+    try:
+        claim.note([(1, FINISHED), (2, FINISHED)])
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    claim.note([(3, FINISHED)])
+    claim.end()
+    assert journal_if_ended(tmp_path / claim.name) == {1: FINISHED, 3: FINISHED}
+
+
+def test_damaged_journal_does_not_block_the_jobs(store, claim):
+    save(store, job(1))
+    store.take(QUEUE, claim, ROOM)
+    claim.end()
+    (store.path.with_name(CLAIMS) / claim.name).write_bytes(b"\xff" * 100)
+    assert release(store).saved == [QUEUE]
 
 
 def test_later_version_is_rejected(store):
