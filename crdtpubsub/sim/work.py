@@ -507,7 +507,7 @@ class Work:
             return None
         # The groups that got the message. '' and None stand for clients without a group.
         groups = {_GROUP_OF.get(client) for client, _ in got}
-        if wrong := self._wrong_outcome(call, receipt, got, groups):
+        if wrong := self._wrong_outcome(call, receipt, got):
             return wrong
         # `wrong_verdict` compares the error of `receipt.check()` with what each node has done.
         if ticket and (wrong := wrong_verdict(self._world, ticket, call.listed)):
@@ -519,26 +519,11 @@ class Work:
             return "check() says that nothing was sent"
         return None
 
-    def _wrong_outcome(
-        self, call: _Call, receipt: Receipt, got: _Got, groups: set[str | None]
-    ) -> str | None:
+    def _wrong_outcome(self, call: _Call, receipt: Receipt, got: _Got) -> str | None:
         """Compare the outcome of each node in `receipt` with the deliveries on that node."""
-        ticket = call.ticket
-        # Count the deliveries by node, except for an unconfirmed job. The publisher may have moved
-        # such a job, after the call, to a node that the receipt lists as refused.
-        deliveries = Counter(node for client, node in got if ticket or not _GROUP_OF.get(client))
-        # A group that was found after the call got the message from the replay log, so the receipt
-        # says nothing about it.
-        found_later: set[str | None] = set()
-        if ticket and ticket.logged:  # the message is in the replay log
-            found_later = groups - {*receipt.groups, "", None}
-        if ticket:  # nor does it say where the job of a group without workers will run
-            found_later |= {x for x, outcome in receipt.groups.items() if outcome is Outcome.QUEUED}
-        delivered_on = {
-            node
-            for client, node in got
-            if node in deliveries and _GROUP_OF.get(client) not in found_later
-        }
+        deliveries = Counter(node for _, node in got)
+        # A job may move to a node that the receipt lists as refused. `_wrong_receipt` checks it.
+        delivered_on = {node for client, node in got if not _GROUP_OF.get(client)}
         for owner, outcome in receipt.owners.items():
             if outcome.refused and owner in delivered_on:
                 return f"{outcome}, and delivered"

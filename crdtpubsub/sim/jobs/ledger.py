@@ -91,7 +91,7 @@ class Ledger:
     def is_healthy(self) -> bool:
         world = self._world
         running = world.running()
-        if world.network.cuts or len(running) < 3:
+        if world.network.cuts or world.network.weather.loss or len(running) < 3:
             return False
         nodes = {process.node for process in running}
         for process in running:
