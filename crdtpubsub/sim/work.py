@@ -335,6 +335,7 @@ class Work:
         for process in self._rng.sample(active, min(2, len(active))):
             self._confirm(self._new_call(process, after_faults=True), wait_s=3.0)
             self._request(self._new_call(process, after_faults=True), wait_s=3.0)
+            self._publish_with_key(process, to=active[0] if process is active[-1] else active[-1])
         world.run_for(1.0)
         self._advance(reply_chance=1.0)
         # 3. Check the queue groups.
@@ -361,6 +362,13 @@ class Work:
         for process in world.processes:  # last, because a duplicate is also out of order
             self._check_order(process)
         self._check_losses(got)
+
+    def _publish_with_key(self, process: Process, to: Process) -> None:
+        """In a channel without workers, that is a direct message, and no job."""
+        call = self._new_call(process)
+        call.message = replace(call.message, channel=to.node, key=b"key")
+        (call.receipt,) = process.publish(call.message)
+        call.owed = [(node, "") for node, x in call.receipt.owners.items() if not x.refused]
 
     def _check_losses(self, got: dict[bytes, _Got]) -> None:
         """Check that each unconfirmed message that its receipt accepted arrives or is reported."""
