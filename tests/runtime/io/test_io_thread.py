@@ -23,6 +23,7 @@ from crdtpubsub._protocol.wire.header import cluster_tag
 from crdtpubsub._runtime.clients.mailbox import ClientOptions, Mailbox
 from crdtpubsub._runtime.io import thread as loop
 from crdtpubsub._runtime.runtime import Runtime
+from crdtpubsub._runtime.storage.directory import StateDirectory
 from crdtpubsub._transport.base import (
     BrokerState,
     Connected,
@@ -60,6 +61,7 @@ class SteppedNode:
             cluster="",
             config=Config(),
         )
+        self.runtime.state_directory = StateDirectory(None, "", None)
         with patch("crdtpubsub._runtime.io.addresses.ZmqTransport", return_value=self):
             self.loop = self.runtime._open()
         self._seq = self._published = 0
