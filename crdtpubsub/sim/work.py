@@ -32,7 +32,7 @@ situations that a simulation has reached. The checks read these attributes of ea
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from random import Random
 from typing import Final
@@ -337,7 +337,7 @@ class Work:
             self._request(self._new_call(process, after_faults=True), wait_s=3.0)
             self._publish_with_key(process, to=active[0] if process is active[-1] else active[-1])
         world.run_for(1.0)
-        self._advance(reply_chance=1.0)
+        self._reply_behind_messages(active)
         # 3. Check the queue groups.
         for process in world.processes:
             for group, client, payload in process.worked:
@@ -369,6 +369,17 @@ class Work:
         call.message = replace(call.message, channel=to.node, key=b"key")
         (call.receipt,) = process.publish(call.message)
         call.owed = [(node, "") for node, x in call.receipt.owners.items() if not x.refused]
+
+    def _reply_behind_messages(self, active: list[Process]) -> None:
+        """Answer the open requests, each in one batch with an earlier message to its caller."""
+        with ExitStack() as bursts:
+            for process in active:
+                bursts.enter_context(process.burst())
+                for caller, _ in process.asked[self._answered[process.node] :]:
+                    call = self._new_call(process)
+                    call.message = replace(call.message, channel="", owner=caller, client="direct")
+                    (call.receipt,) = process.publish(call.message)
+            self._advance(reply_chance=1.0)
 
     def _check_losses(self, got: dict[bytes, _Got]) -> None:
         """Check that each unconfirmed message that its receipt accepted arrives or is reported."""
