@@ -5,8 +5,9 @@ or another node has adopted it.
 
 A node takes up the jobs of a group that it publishes to, or in which it knows a worker, which may
 run on another host. A *round* writes this node's changes, and then takes up what it can. Rounds run
-in a thread that exists only while one is due. The I/O thread starts it after a change, or if `poll`
-finds that the file has changed. A closing node's I/O thread uses the disk itself.
+in a thread that exists only while one is due: after a change, or if a *look* finds that the file
+has changed. A look has a thread too, since even `stat` blocks on a hung network file system. Only a
+node that starts or closes uses the disk in its I/O thread.
 """
 
 from __future__ import annotations
@@ -84,6 +85,8 @@ class SavedJobs:
         self._is_running = False  # a thread runs, or is about to, and will see `_is_due`
         # Only the I/O thread uses these.
         self._thread: Thread | None = None
+        self._looker: Thread | None = None
+        self._is_looking = self._is_look_due = False  # the looker also uses these
         self._poll_at = -inf
         self._is_closing = self._is_closed = False
         # What the last round has found.
@@ -136,9 +139,10 @@ class SavedJobs:
         self._request_round()
 
     def on_worker_joins(self) -> None:
-        if (self._left or not self._has_had_worker) and not self._is_look_queued:
-            self.look_soon()
+        is_first = not self._has_had_worker
         self.is_watching = self._has_had_worker = True
+        if (self._left or is_first) and not self._is_look_queued:
+            self.look_soon()
 
     def call_after_round(self, key: Hashable, call: Callable[[], None]) -> None:
         """Have the thread make a call. It replaces a waiting one with the same key."""
@@ -205,6 +209,34 @@ class SavedJobs:
         is_onlooker = core.engine.cluster.is_observer and not self._has_had_worker
         if not self.is_on or self._is_closing or is_onlooker:
             return
+        if self.is_watching or core.dispatcher.jobs.is_in_use or self._looker is not None:
+            self._start_looker()
+        else:  # the only look of a node without jobs, at its start
+            self._check_files()
+
+    def _start_looker(self) -> None:
+        self._is_look_due = True  # first, so that a looker which ends now sees it
+        if self._is_looking:
+            return
+        self._is_look_due = False
+        self._is_looking = True
+        self._looker = self._start(self._look_at_disk, "look")
+        if self._looker is None:
+            self._is_looking = False
+
+    # ---------------------------------------------------------------- looks
+
+    def _look_at_disk(self) -> None:
+        try:
+            self._check_files()
+        except Exception:  # noqa: BLE001  (the next poll tries again)
+            self._log_bug()
+        self._is_looking = False
+        if self._is_look_due:
+            self.look_soon()
+
+    def _check_files(self) -> None:
+        core = self._core
         uses_jobs = self._has_had_worker or core.dispatcher.jobs.is_in_use
         if uses_jobs and not self._has_checked_environments:
             self._has_checked_environments = True
@@ -235,17 +267,23 @@ class SavedJobs:
                         f"{store.path}; to take them up, set CRDTPUBSUB_CLUSTER=default",
                     )
 
+    # ---------------------------------------------------------------- starting and ending threads
+
     def _start_thread(self) -> None:
         if self._is_closing:
             return
-        created = thread(self._run, f"crdtpubsub-{self._core.status.name}-jobs")
+        self._thread = self._start(self._run, "jobs")
+        if self._thread is None:
+            self._seen = None
+            self._is_running = False
+
+    def _start(self, target: Callable[[], None], suffix: str) -> Thread | None:
+        created = thread(target, f"crdtpubsub-{self._core.status.name}-{suffix}")
         try:
             created.start()
         except RuntimeError:  # the process is out of threads, or is exiting
-            self._seen = None
-            self._is_running = False
-        else:
-            self._thread = created
+            return None
+        return created
 
     def begin_close(self) -> None:
         """End the thread, and take up jobs for running workers: a script has not polled yet."""
@@ -260,8 +298,8 @@ class SavedJobs:
 
     def _end_thread(self) -> None:
         self._is_closing = True
-        if self._thread is not None:
-            self._thread.join()
+        for started in filter(None, [self._looker, self._thread]):
+            started.join()
 
     def close(self) -> None:
         """Save the jobs that no other node has adopted, and end the claim. Idempotent."""
@@ -330,11 +368,14 @@ class SavedJobs:
                 for call in calls:
                     call()
             except Exception:  # noqa: BLE001  (the next poll tries again)
-                name = self._core.status.name
-                text = "%s: could not save or take up jobs"
-                log.exception(text, name, extra=log_fields("internal_error", name))
+                self._log_bug()
             if self._is_due:
                 sleep(BATCH_S)
+
+    def _log_bug(self) -> None:
+        name = self._core.status.name
+        text = "%s: could not save or take up jobs"
+        log.exception(text, name, extra=log_fields("internal_error", name))
 
     def _begin_round(self) -> bool:
         self._is_running = self._is_due and not self._is_closing

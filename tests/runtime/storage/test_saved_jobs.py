@@ -12,6 +12,7 @@ from crdtpubsub import Config, Node, SyncNode, UnsavedJobsError
 from crdtpubsub._protocol.delivery.jobs import table
 from crdtpubsub._runtime.claim import Claim
 from crdtpubsub._runtime.storage.database import Database
+from crdtpubsub._runtime.storage.directory import StateDirectory
 from crdtpubsub._runtime.storage.job_store import JobStore, existing_stores
 from tests.support.internals import runtime_of
 from tests.support.nodes import WAIT_S
@@ -229,6 +230,28 @@ def test_disk_is_never_used_under_the_lock(monkeypatch):
     spy(Claim, "note")
     asyncio.run(work_on())
     assert {*calls} == {("run", False), ("note", False)}
+
+
+def test_hung_home_directory_does_not_stop_a_worker(monkeypatch):
+    is_blocked, recovers = threading.Event(), threading.Event()
+    sources = StateDirectory.sources
+
+    def hang(directory):
+        if directory.is_on:
+            is_blocked.set()
+            recovers.wait()
+        return sources(directory)
+
+    with SyncNode() as node, node.subscribe("jobs", queue="workers") as jobs:
+        publish(0, state_dir=None)  # the I/O thread is now past the start, which reads the disk
+        assert jobs.get(timeout=WAIT_S).data == 0
+        monkeypatch.setattr(StateDirectory, "sources", hang)
+        try:
+            assert is_blocked.wait(WAIT_S)
+            publish(1, state_dir=None)
+            assert jobs.get(timeout=WAIT_S).data == 1
+        finally:
+            recovers.set()
 
 
 def test_idle_worker_only_polls_a_settled_file(home, monkeypatch):
