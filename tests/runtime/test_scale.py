@@ -13,7 +13,7 @@ import pytest
 from crdtpubsub import ClosedError, Config, Exit, Message, Node, Watch
 from crdtpubsub._protocol.engine.effects import Deliver
 from crdtpubsub._protocol.wire.envelope import envelope_of
-from crdtpubsub._protocol.wire.messages import MESSAGE, Batch
+from crdtpubsub._protocol.wire.messages import JOB, Batch
 from crdtpubsub._runtime.clients.mailbox import ClientOptions, Mailbox
 from crdtpubsub._runtime.operations.clients import Clients
 from crdtpubsub._runtime.operations.views import Views
@@ -110,7 +110,8 @@ def deliver_job(node: Node, record: Batch) -> None:
     """Deliver a job as if it came from another node."""
     core = core_of(node)
     segments = core.engine.arrivals.route(record.envelopes, len(record.payloads), node.id)
-    core.receiver.deliver(Deliver(node.id, record, segments))
+    with core.lock:
+        core.receiver.deliver(Deliver(node.id, record, segments))
 
 
 @async_test
@@ -118,13 +119,13 @@ async def test_cost_of_a_job_does_not_depend_on_the_group_size() -> None:
     """Neither sender nor receiver may scan the whole group for each message."""
     costs: list[tuple[int, int]] = []
     for count in (FEW, MANY):
-        async with Node() as node:
+        async with Node(cluster=f"of-{count}") as node:  # or it takes up the other's saved jobs
             workers = [node.client(f"{n:03}") for n in range(count)]
             await node.join_many((("jobs", worker) for worker in workers), queue="workers")
             node.publish_nowait("jobs", "first")
             publish = partial(node.publish_nowait, "jobs", 1, exclude=workers[7])
-            to = envelope_of(MESSAGE, DEFAULT_SCOPE, "jobs", "050", "workers")
-            record = Batch((to,), (b"\x01",))
+            to = envelope_of(JOB, DEFAULT_SCOPE, "jobs", "050", "workers")
+            record = Batch((to,), (b"\x01",), (), (1,), (b"",))
             costs.append((steps(publish), steps(partial(deliver_job, node, record))))
             assert sum(worker.pending for worker in workers) == 3
     assert costs[1][0] < 1.5 * costs[0][0]

@@ -9,7 +9,7 @@ The handlers of records mostly note what has happened. `review` then does the wo
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import cycle, groupby, islice
+from itertools import chain, cycle, groupby, islice
 from math import ceil, inf
 from operator import attrgetter
 from typing import Final
@@ -105,7 +105,7 @@ class Lender:
         if workers[start].loans and not is_burst:
             choices = range(start, start + min(count, CHOICES))
             by_load = sorted(choices, key=lambda at: workers[at % count].load)
-            order = [*by_load, *range(choices.stop, start + count)] if count > CHOICES else by_load
+            order = chain(by_load, range(choices.stop, start + count))
         doubtful = []
         assert queue.router is not None
         for at in order:
