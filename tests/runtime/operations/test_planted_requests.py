@@ -20,9 +20,9 @@ from crdtpubsub._protocol.delivery.jobs.queue import Worker
 from crdtpubsub._protocol.delivery.responses.requests import PendingRequest
 from crdtpubsub._protocol.delivery.responses.requests import Requests as LinkRequests
 from crdtpubsub._protocol.wire.messages import LoanReport, Row
-from crdtpubsub._runtime.clients.desk import Desk
 from crdtpubsub._runtime.clients.request import OpenRequest, RequestMessage
 from crdtpubsub._runtime.io import driver
+from crdtpubsub._runtime.io.mailbox_desk import MailboxDesk
 from crdtpubsub._runtime.operations.replies import Replies
 from crdtpubsub._runtime.operations.requests import RequestOperations
 from crdtpubsub.names import NodeId
@@ -96,7 +96,7 @@ def retry_refusing_members(patch: pytest.MonkeyPatch) -> None:
 
 
 def overfill_a_workers_queue(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Desk, "_fits", lambda *_: True)
+    patch.setattr(MailboxDesk, "_fits", lambda *_: True)
 
 
 def try_only_the_first_worker(patch: pytest.MonkeyPatch) -> None:

@@ -127,7 +127,9 @@ class Jobs:
         if message.exclude is None:
             return True
         queue = self.table.queue(QueueName(message.scope, message.channel, group))
-        return queue.has_hidden or [worker.member for worker in queue.listed] != [*message.excluded]
+        if queue.has_hidden or len(queue.listed) != 1:
+            return True
+        return queue.listed[0].member not in message.excluded
 
     def pick_of(self, job: OwnedJob) -> tuple[str, NodeId | None, Outcome]:
         """Return what a receipt says of a new job. If it waits, that names any worker's node."""
