@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from tests.histories.history import MESSAGE_OPERATIONS, Call, Delivery, History
+from tests.histories.history import MESSAGE_OPERATIONS, Call, Delivery, History, Subscription
 from tests.histories.outages import Outages, near, sent_much
 from tests.histories.rules import Violations
 from tests.histories.settings import (
@@ -48,8 +48,13 @@ def wrong_message(history: History, outages: Outages) -> Violations:
             call = delivery.call
             if not delivery.received.is_intact:
                 yield delivery.at, f"{subscription} received a damaged {call}"
-            elif not subscription.is_addressed_by(call) and call.target not in subscription.groups:
+            elif not (subscription.is_addressed_by(call) or _works_for(subscription, call.target)):
                 yield delivery.at, f"{subscription} is not a receiver of {call}"
+
+
+def _works_for(subscription: Subscription, channel: str) -> bool:
+    """A worker of a pool may be killed before its `join` has returned."""
+    return channel in subscription.groups or POOLS.get(channel) in subscription.opened.channels
 
 
 def wrong_order(history: History, outages: Outages) -> Violations:
