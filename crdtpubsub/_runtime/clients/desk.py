@@ -24,6 +24,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Container, Hashable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
+from inspect import getargvalues
 from traceback import walk_stack, walk_tb
 from types import FrameType
 from typing import Any
@@ -227,7 +228,16 @@ def _is_in_signal_handler(frames: Iterable[tuple[FrameType, int]]) -> bool:
     """A handler interrupts a job anywhere, so its `close` or `sys.exit(0)` finishes none."""
     handlers = map(signal.getsignal, signal.valid_signals())
     codes = {getattr(getattr(x, "func", x), "__code__", None) for x in handlers if callable(x)}
-    return any(frame.f_code in codes for frame, _ in frames)
+    return any(frame.f_code in codes or _has_interrupted(frame) for frame, _ in frames)
+
+
+def _has_interrupted(frame: FrameType) -> bool:
+    """Recognize a handler that is no longer installed: an argument is the frame below its own."""
+    names, varargs, _, values = getargvalues(frame)
+    arguments = [values.get(name) for name in names]
+    if varargs is not None and isinstance(rest := values.get(varargs), tuple):
+        arguments += rest
+    return frame.f_back is not None and any(x is frame.f_back for x in arguments)
 
 
 def uncaught_error() -> BaseException | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import pickle
+import signal
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
@@ -306,6 +307,36 @@ def test_exception_of_a_thread_is_seen_through_its_block() -> None:
 
         publisher.publish("jobs", "a")
         assert isinstance(pool.submit(work).exception(WAIT_S), SystemExit)
+        with home.subscribe("jobs", queue="workers") as successor:
+            job = successor.get(timeout=WAIT_S)
+        assert (job.data, job.redelivered) == ("a", True)
+
+
+def exit_at_once(*_: object) -> None:
+    sys.exit(0)
+
+
+def uninstall_and_exit(number: int, _frame: object) -> None:
+    signal.signal(number, signal.SIG_DFL)
+    sys.exit(0)
+
+
+class Exiter:
+    def __call__(self, *_: object) -> None:
+        sys.exit(0)
+
+
+@pytest.mark.parametrize("handler", [exit_at_once, uninstall_and_exit, Exiter()])
+def test_exit_in_a_signal_handler_finishes_no_job(handler: Any) -> None:
+    with pair() as (publisher, home):
+        previous = signal.signal(signal.SIGTERM, handler)
+        try:
+            with suppress(SystemExit), home.subscribe("jobs", queue="workers") as jobs:
+                publisher.publish("jobs", "a", queue="workers")
+                jobs.get(timeout=WAIT_S)
+                signal.raise_signal(signal.SIGTERM)
+        finally:
+            signal.signal(signal.SIGTERM, previous)
         with home.subscribe("jobs", queue="workers") as successor:
             job = successor.get(timeout=WAIT_S)
         assert (job.data, job.redelivered) == ("a", True)
