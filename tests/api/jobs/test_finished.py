@@ -161,6 +161,7 @@ async def test_end_of_an_async_loop(at: int, error: BaseException | None, fate: 
     async with scopes("node", 2) as homes:
         jobs = await worker(homes[at])
         await publish(homes[0], *"abc")
+        await until_queued(jobs, 3)
         with suppress(type(error)) if error else nullcontext():
             async with jobs:
                 async for _ in jobs:
@@ -178,6 +179,7 @@ def test_end_of_a_blocking_loop(block: str, error: BaseException | None, fate: A
         jobs = home.subscribe("jobs", queue="workers")
         for data in "abc":
             publisher.publish("jobs", data)
+        wait_until(lambda: jobs.client.pending == 3)  # a refused job would overtake a recalled one
         with suppress(type(error)) if error else nullcontext():
             try:
                 for _ in jobs:
