@@ -73,7 +73,7 @@ class SavedJobs:
         self._core = core
         self._claim = core.claim
         self._started_at = inf
-        self._has_had_worker = False
+        self.has_had_worker = False
         self._is_look_queued = False
         self._unsaved: UnsavedJobsError | None = None
         # Guarded by the node's lock.
@@ -139,8 +139,8 @@ class SavedJobs:
         self._request_round()
 
     def on_worker_joins(self) -> None:
-        is_first = not self._has_had_worker
-        self.is_watching = self._has_had_worker = True
+        is_first = not self.has_had_worker
+        self.is_watching = self.has_had_worker = True
         if (self._left or is_first) and not self._is_look_queued:
             self.look_soon()
 
@@ -206,7 +206,7 @@ class SavedJobs:
     def _look(self) -> None:
         core = self._core
         self._is_look_queued = False
-        is_onlooker = core.engine.cluster.is_observer and not self._has_had_worker
+        is_onlooker = core.engine.cluster.is_observer and not self.has_had_worker
         if not self.is_on or self._is_closing or is_onlooker:
             return
         if self.is_watching or core.dispatcher.jobs.is_in_use or self._looker is not None:
@@ -237,13 +237,13 @@ class SavedJobs:
 
     def _check_files(self) -> None:
         core = self._core
-        uses_jobs = self._has_had_worker or core.dispatcher.jobs.is_in_use
+        uses_jobs = self.has_had_worker or core.dispatcher.jobs.is_in_use
         if uses_jobs and not self._has_checked_environments:
             self._has_checked_environments = True
             if others := existing_stores(self._directory.of_other_environments()):
                 self._log_other_environments(others)
         has_changed = self._file_versions() != self._seen
-        self.is_watching = has_changed or bool(self._left) or self._has_had_worker or self.takes_all
+        self.is_watching = has_changed or bool(self._left) or self.has_had_worker or self.takes_all
         if has_changed or (self._left and core.read(self._can_take_more)):
             core.mutate(self._request_round)
 
@@ -329,7 +329,7 @@ class SavedJobs:
         cluster = self._core.engine.cluster
         if cluster.is_observer:
             return False
-        is_lasting = self._has_had_worker or monotonic() > self._started_at + SHORT_LIFE_S
+        is_lasting = self.has_had_worker or monotonic() > self._started_at + SHORT_LIFE_S
         return is_lasting or not any(cluster.up())
 
     def _log_saved(self, jobs: list[Job]) -> None:

@@ -6,6 +6,7 @@ import pytest
 
 from crdtpubsub import Config, QueueFullError
 from crdtpubsub._protocol.delivery.jobs.job import Ending
+from crdtpubsub._protocol.delivery.jobs.queue import Lane
 from crdtpubsub._protocol.delivery.jobs.table import RETRY_DELAY_S
 from crdtpubsub.sim import CutMode
 from tests.sim.helpers import slow
@@ -188,6 +189,42 @@ def test_job_that_arrives_after_its_owners_end_is_adopted():
     world.crash(PUBLISHER)  # the worker's node notices that before the frame arrives
     world.run_for(10.0)
     assert [run.ending for run in worker.runs] == [Ending.FAILED, Ending.FINISHED]
+
+
+@each_medium
+@pytest.mark.parametrize("earlier_jobs", [0, 1])
+def test_job_on_its_way_to_a_node_that_closes_is_not_redelivered(earlier_jobs, world_type):
+    world = cluster(2, world_type=world_type)
+    leaver = add_worker(world, WORKER, prefetch=None)
+    backlog(world, earlier_jobs, work_s=0.0)
+    publish(world, PUBLISHER, job("late"))
+    close(world, leaver)
+    successor = add_worker(world, PUBLISHER, prefetch=None)
+    world.run_for(5.0)
+    assert [(run.redelivered, run.job.failures) for run in successor.runs] == [(False, 0)]
+
+
+def test_unread_job_of_a_closed_worker_expires():
+    world = cluster(2)
+    leaver = add_worker(world, WORKER, prefetch=None)
+    publish(world, PUBLISHER, job("long", 9.0), job("stale", max_age_ms=2000), job("kept"))
+    world.run_for(0.1)
+    leaver.close()
+    world.run_for(4.0)
+    assert counted(world, PUBLISHER, "expired") == [1]
+    assert names(leaver) == ["long", "kept"]
+
+
+def test_third_run_does_not_visit_the_other_jobs_that_have_failed_twice(monkeypatch):
+    visits = []
+    jobs_in = Lane.jobs
+    monkeypatch.setattr(Lane, "jobs", lambda lane: visits.append(lane.count) or jobs_in(lane))
+    world = cluster(2)
+    worker = add_worker(world, WORKER, prefetch=None)
+    backlog(world, 100, work_s=0.0, fails=2)
+    world.run_for(RETRY_DELAY_S + 5.0)
+    assert finished(worker) == Counter(range(100))
+    assert sum(visits) <= 100
 
 
 def test_third_failure_gives_a_job_up_and_the_second_delays_it():

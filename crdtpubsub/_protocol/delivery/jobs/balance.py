@@ -3,7 +3,8 @@
 1. For an idle worker: the older half from the worker that is behind with the oldest unread job.
 2. For a worker that has finished a much newer job: that oldest job alone, which then goes first in
    its queue. With more than one, busy workers would pass their backlog around.
-3. From a worker that has left: all, once another worker can take them.
+3. From a worker that has left: all, once another worker can take them. Until then, those that
+   have expired, because nobody may read its queue again.
 
 The first two skip the jobs with a key.
 """
@@ -11,7 +12,7 @@ The first two skip the jobs with a key.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from itertools import islice
+from itertools import islice, takewhile
 from math import ceil, inf
 from typing import Final
 
@@ -84,11 +85,22 @@ class Balance:
                 self.recall(source, [job], taker)
 
     def recall_from_departed(self, queue: JobQueue) -> None:
-        if queue.served_since == inf:
-            return
         for worker in [x for x in queue.departed if self._post.is_linked(x.node)]:
-            queue.departed.remove(worker)
-            self.recall(worker, worker.loans.values(), taker=None)
+            if queue.served_since < inf:
+                queue.departed.remove(worker)
+                self.recall(worker, worker.loans.values(), taker=None)
+            elif not worker.is_recalled:
+                self._recall_expired(worker)
+
+    def _recall_expired(self, worker: Worker) -> None:
+        """Only from the head of its queue, so that the cost does not grow with its length."""
+        now = self._post.clock()
+        if now < worker.spared_until:
+            return
+        unread = (job for job in worker.loans.values() if job.id not in worker.started)
+        if expired := [*takewhile(lambda job: job.expires_at <= now, unread)]:
+            worker.spared_until = now + SPARED_S  # so that one recall covers many jobs
+            self.recall(worker, expired, taker=None)
 
     def recall(self, source: Worker, jobs: Iterable[OwnedJob], taker: Worker | None) -> None:
         source.is_recalled = True

@@ -28,6 +28,9 @@ from crdtpubsub.names import NodeId
 
 CHECK_S: Final = 0.1
 
+LENDERS_WAIT_S: Final = 0.2
+"""How long a closing node waits for a possible lender to learn of its close, plus round trips."""
+
 
 class HandOver:
     def __init__(
@@ -41,6 +44,15 @@ class HandOver:
         self._backups = backups
         self._keeper = keeper
         self._asked: dict[Partner, dict[int, OwnedJob]] = {}
+        self._lenders: dict[Partner, float] = {}  # each with the end of the wait for it
+
+    def await_lenders(self, partners: list[Partner]) -> None:
+        """Wait for these nodes to answer the `Sync` that announces this node's close.
+
+        Without it, they must assume that their jobs have run here, and mark them as redelivered.
+        """
+        until = self._post.clock() + LENDERS_WAIT_S
+        self._lenders = {x: until + self._post.answer_s(x.node) for x in partners}
 
     def on_adopted(self, partner: Partner, answer: Adopted) -> None:
         table = self._table
@@ -167,6 +179,9 @@ class HandOver:
         post = self._post
         if self._asked or self._keeper.by_owner:
             return False
+        for partner, until in self._lenders.items():
+            if partner.unconfirmed and post.clock() < until and not post.is_silent(partner):
+                return False
         for queue in self.queues:
             has_holders = queue.count > len(queue.unprotected)
             if has_holders or (queue.count and self._backups.keeper_of(queue) is not None):

@@ -492,11 +492,17 @@ class Lender:
 
     def _suspect_for(self, worker: Worker) -> OwnedJob | None:
         queue = worker.queue
-        for job in queue.suspects.jobs() if queue.suspects.count and not worker.trial else ():
+        suspects = queue.suspects
+        if not suspects.count or worker.trial is not None:
+            return None
+
+        def may_run(job: OwnedJob) -> bool:
             owner = queue.key_owner(job.key_digest, job.excluded) if job.key_digest else worker
-            if owner is worker and worker.member not in job.excluded:
-                return job
-        return None
+            return owner is worker and worker.member not in job.excluded
+
+        if may_run(suspects.first):  # after an outage, all jobs may be suspects
+            return suspects.first
+        return next(filter(may_run, suspects.jobs()), None)
 
     def _demand(self, worker: Worker, *, ends_refusal: bool = False) -> None:
         """Tell a worker's node what this node has for it."""

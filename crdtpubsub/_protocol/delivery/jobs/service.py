@@ -446,12 +446,14 @@ class Jobs:
 
     # ---------------------------------------------------------------- closing
 
-    def begin_close(self) -> None:
+    def begin_close(self, *, has_had_worker: bool) -> None:
         """Give back all loans, and begin to hand the jobs over. `hand_over.is_done` ends that."""
         post = self.post
         self._sender.seal()
         post.is_closing = self.is_in_use = self._has_news = True
         self.borrower.give_all_back()
+        if has_had_worker:  # any peer may have sent it a job that has yet to arrive
+            self.hand_over.await_lenders([post.partner(x) for x in sorted(self._sender.bound)])
         for partner in [*post.partners.values()]:
             if partner.node != post.me:
                 post.sync(partner)
