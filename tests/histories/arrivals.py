@@ -18,7 +18,8 @@ class Arrivals:
         self._flushes: dict[Process, list[Call]] = defaultdict(list)
         for subscription in history.subscriptions():
             for delivery in subscription.deliveries:
-                self._deliveries[delivery.call.process, subscription.process].append(delivery)
+                if delivery.is_from_publisher:
+                    self._deliveries[delivery.call.process, subscription.process].append(delivery)
         for deliveries in self._deliveries.values():
             deliveries.sort(key=lambda delivery: delivery.at)
         for flush in history.calls("flush"):

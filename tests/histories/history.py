@@ -161,6 +161,13 @@ class Delivery:
     def at(self) -> float:
         return self.received.at
 
+    @property
+    def is_from_publisher(self) -> bool:
+        """False for a job that another node may have adopted, or taken up from the disk."""
+        if self.call.operation != "job":
+            return True
+        return self.subscription.process in self.call.outcomes and not self.received.redelivered
+
 
 @dataclass(eq=False)
 class Membership:

@@ -219,6 +219,7 @@ def _successors(call: Call, subscription: Subscription, outages: Outages) -> lis
         for witness in ([subscription] if is_behind else node.subscriptions.values())
         for delivery in witness.deliveries
         if delivery.call.process is call.process
+        and delivery.is_from_publisher
         and delivery.at < subscription.left_at - IN_FLIGHT_S
         and precedes(call, delivery.call, outages)
     ]
