@@ -11,13 +11,15 @@ import argparse
 from crdtpubsub.sim import run_world
 from crdtpubsub.sim.pipes import MixedPipesWorld
 from tests.sim.worlds.edges import run_edges
+from tests.sim.worlds.jobs import run_jobs
 from tests.sim.worlds.moderation import Moderation
 
 # `run_edges` mixes full and sharded nodes, and uses a broker for an odd seed.
 WORLDS = {
     "full": run_world,
     "sharded": lambda seed: run_world(seed, sharded=True),
-    "jobs": lambda seed: run_world(seed, work=True),
+    "work": lambda seed: run_world(seed, work=True),
+    "jobs": run_jobs,
     "pipes": lambda seed: run_world(seed, world_type=MixedPipesWorld),
     "starts-mesh": lambda seed: run_edges(2 * seed),
     "starts-broker": lambda seed: run_edges(2 * seed + 1),
