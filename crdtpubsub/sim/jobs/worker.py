@@ -196,7 +196,7 @@ class SimulatedWorker(Desk):
             with suppress(QueueFullError):
                 self.process.reply(*run.request, REPLY_PREFIX + run.payload)
         elif run.job is not None:
-            del self.running[run.job.id]
+            self.running.pop(run.job.id, None)
             if run.job.failures < fails:
                 run.ending = Ending.FAILED
                 self._borrower.end([run.job.id], Ending.FAILED)

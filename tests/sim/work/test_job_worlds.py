@@ -75,7 +75,7 @@ def newest_waiting_job_goes_first(patch: pytest.MonkeyPatch) -> None:
 def withdrawn_job_keeps_waiting(patch: pytest.MonkeyPatch) -> None:
     def withdraw(self, job, refusal=None):
         if job.caller is not None and job.queue.group:
-            self.settle(job, refusal or self._refusal_of(self.queue(job.queue)))
+            self.settle(job, refusal or self._refusal_of(job))
             return True
         return plain(self, job, refusal)
 
