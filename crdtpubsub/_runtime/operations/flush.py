@@ -316,6 +316,7 @@ class FinalFlush:
         core = self._core
         cluster = core.engine.cluster
         published = core.read(core.snapshot).get("publications", 0)
+        published -= len(core.dispatcher.jobs.table.jobs)  # these are saved, or raise
         if not seeds:
             return
         text = (
@@ -328,7 +329,7 @@ class FinalFlush:
                 "broker"
             )
         effect = "this node has seen none of the cluster's members"
-        if published:
+        if published > 0:
             effect = f"the cluster missed {published} message(s)"
         log.warning(
             text,

@@ -146,8 +146,10 @@ class JobStore(Database):
 
     def write(
         self, changes: Changes, claim: Claim, given_up_bytes_max: int, locked_max_s: float = inf
-    ) -> None:
-        def work(connection: Connection) -> None:
+    ) -> int:
+        """Return how many given-up jobs were deleted to make room."""
+
+        def work(connection: Connection) -> int:
             now = time.time()
             connection.executemany(
                 "UPDATE jobs SET failures = ? WHERE id = ? AND claim = ?",
@@ -164,8 +166,6 @@ class JobStore(Database):
             )
             if any(not cause for _, cause in changes.to_save):
                 _delete_expired(connection, now - EXPIRED_KEPT_S)
-            if any(cause for _, cause in changes.to_save):
-                _evict_given_up(connection, given_up_bytes_max)
             connection.execute("DELETE FROM remembered_groups WHERE forget_at_ms < ?", [_ms(now)])
             connection.executemany(
                 """INSERT INTO remembered_groups VALUES (?, ?, ?, ?)
@@ -173,8 +173,10 @@ class JobStore(Database):
                 DO UPDATE SET forget_at_ms = max(forget_at_ms, excluded.forget_at_ms)""",
                 [(*name, _ms(forget_at)) for name, forget_at in changes.groups.items()],
             )
+            has_given_up = any(cause for _, cause in changes.to_save)
+            return _evict_given_up(connection, given_up_bytes_max) if has_given_up else 0
 
-        self.run(work, locked_max_s)
+        return self.run(work, locked_max_s)
 
     def groups(self, locked_max_s: float = inf) -> dict[QueueName, float]:
         """Return when each remembered group is forgotten, on the wall clock."""
@@ -351,9 +353,9 @@ def _delete_expired(connection: Connection, before: float) -> None:
                 connection.execute("DELETE FROM jobs WHERE id = ?", [job_id])
 
 
-def _evict_given_up(connection: Connection, bytes_max: int) -> None:
+def _evict_given_up(connection: Connection, bytes_max: int) -> int:
     """Delete the oldest given-up jobs, but never the one that reaches the limit."""
-    connection.execute(
+    return connection.execute(
         """DELETE FROM jobs WHERE position IN (
             SELECT position FROM (
                 SELECT position, sum(bytes) OVER (ORDER BY position DESC) - bytes AS newer_bytes
@@ -361,7 +363,7 @@ def _evict_given_up(connection: Connection, bytes_max: int) -> None:
             ) WHERE newer_bytes >= ?
         )""",
         [bytes_max],
-    )
+    ).rowcount
 
 
 def _ms(seconds: float) -> int:

@@ -334,10 +334,11 @@ class SavedJobs:
 
     def _log_saved(self, jobs: list[Job]) -> None:
         if jobs:
-            name = self._core.status.name
-            text = "%s: saved %d unfinished job(s) in %s, because no other node could take them"
-            path = self._directory.path / FILE_NAME
-            log.info(text, name, len(jobs), path, extra=log_fields("jobs_saved", name))
+            self._core.reporter.warn(
+                "jobs_saved",
+                f"saved {len(jobs)} unfinished job(s) in {self._directory.path / FILE_NAME}, "
+                "because no other node could take them; they wait for the next node of this host",
+            )
 
     def _on_unsaved(self, jobs: list[Job], reason: str) -> None:
         core = self._core
@@ -410,7 +411,12 @@ class SavedJobs:
 
     def _write(self, changes: Changes, locked_max_s: float) -> None:
         bytes_max = self._core.config.jobs_bytes_max
-        self._own_store().write(changes, self._claim, bytes_max, locked_max_s)
+        if count := self._own_store().write(changes, self._claim, bytes_max, locked_max_s):
+            self._core.reporter.warn(
+                "given_up_jobs_deleted",
+                f"deleted the {count} oldest given-up job(s), because those on the disk exceed "
+                "Config.jobs_bytes_max; use `crdtpubsub jobs` to retry or purge the others",
+            )
 
     def _own_store(self) -> JobStore:
         store = JobStore(self._directory.path)

@@ -268,3 +268,20 @@ def test_idle_worker_only_polls_a_settled_file(home, monkeypatch):
         polled_at = saved_jobs._poll_at
         wait_until(lambda: saved_jobs._poll_at > polled_at + 0.5)
         assert not transactions
+
+
+def test_deleted_given_up_jobs_are_logged(home, monkeypatch, caplog):
+    monkeypatch.setattr(table, "RETRY_DELAY_S", 0.01)
+    config = Config(jobs_bytes_max=1024 * 1024)
+    with SyncNode(config=config) as node, node.subscribe("jobs", queue="workers") as jobs:
+        for given_up in (1, 2, 2):
+            node.publish("jobs", bytes(600_000))
+            for _ in range(3):
+                jobs.get(timeout=WAIT_S).nack()
+            wait_until(lambda given_up=given_up: counts(home) == [(0, 0, given_up)])
+        wait_until(lambda: "deleted the 1 oldest given-up job(s)" in caplog.text)
+
+
+def test_saving_is_a_warning(caplog):
+    publish(1, 2)
+    assert "saved 2 unfinished job(s)" in caplog.text
