@@ -240,7 +240,12 @@ def _has_interrupted(frame: FrameType) -> bool:
     return frame.f_back is not None and any(x is frame.f_back for x in arguments)
 
 
-def uncaught_error() -> BaseException | None:
-    """At the exit of the process, return the exception that has ended the program."""
+def cause_of_exit() -> BaseException | None:
+    """At the exit of the process, return the exception that may have ended the program.
+
+    `atexit` cannot see a `SystemExit`. So if `SIGTERM` has a handler, that may have raised it.
+    """
     error: BaseException | None = getattr(sys, "last_value", None)
+    if error is None and callable(signal.getsignal(signal.SIGTERM)):
+        return KeyboardInterrupt()
     return error

@@ -64,6 +64,7 @@ except those that have had no worker, and have run for less than this: scripts w
 
 class SavedJobs:
     _directory: StateDirectory
+    _is_on_one_host: bool
 
     def __init__(self, core: Core) -> None:
         self.groups = SavedGroups(core)
@@ -96,9 +97,10 @@ class SavedJobs:
         self._moved: set[Path] = set()  # the files whose content was moved whole once
         self._has_checked_environments = False
 
-    def start(self, directory: StateDirectory) -> None:
+    def start(self, directory: StateDirectory, *, is_on_one_host: bool) -> None:
         """Restore the remembered groups, so that they get this node's first jobs."""
         self._directory = directory
+        self._is_on_one_host = is_on_one_host
         self.is_on = directory.is_on
         self._started_at = monotonic()
         self.is_watching = self.takes_all
@@ -333,12 +335,17 @@ class SavedJobs:
         return is_lasting or not any(cluster.up())
 
     def _log_saved(self, jobs: list[Job]) -> None:
-        if jobs:
-            self._core.reporter.warn(
-                "jobs_saved",
-                f"saved {len(jobs)} unfinished job(s) in {self._directory.path / FILE_NAME}, "
-                "because no other node could take them; they wait for the next node of this host",
-            )
+        if not jobs:
+            return
+        name = self._core.status.name
+        text = (
+            f"saved {len(jobs)} unfinished job(s) in {self._directory.path / FILE_NAME}, because "
+            "no other node could take them; they wait for the next node of this host"
+        )
+        if self._is_on_one_host:
+            log.info("%s: %s", name, text, extra=log_fields("jobs_saved", name))
+        else:  # the workers may run elsewhere, and no further node here
+            self._core.reporter.warn("jobs_saved", text)
 
     def _on_unsaved(self, jobs: list[Job], reason: str) -> None:
         core = self._core

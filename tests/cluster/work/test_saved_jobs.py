@@ -114,6 +114,22 @@ def test_orderly_restarts_lose_and_repeat_nothing(host):
     assert host.counts() == []
 
 
+ENDED_BY_HANDLER = """
+import signal, sys
+from crdtpubsub import SyncNode
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+for job in SyncNode().start().subscribe("jobs", queue="workers"):
+    signal.raise_signal(signal.SIGTERM)
+"""
+
+
+def test_exit_from_a_signal_handler_without_a_block_finishes_no_job(host):
+    host.publish(1)
+    log_at_end(host.start("-c", ENDED_BY_HANDLER))
+    log_at_end(host.worker(stop_after=1))
+    assert host.runs() == [(0, True)]
+
+
 def test_group_is_remembered_while_no_process_runs(host):
     log_at_end(host.worker(stop_after=0))
     host.publish(12, queue="")

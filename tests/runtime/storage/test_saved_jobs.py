@@ -282,6 +282,6 @@ def test_deleted_given_up_jobs_are_logged(home, monkeypatch, caplog):
         wait_until(lambda: "deleted the 1 oldest given-up job(s)" in caplog.text)
 
 
-def test_saving_is_a_warning(caplog):
-    publish(1, 2)
+def test_saving_is_a_warning_if_the_workers_may_be_on_other_hosts(caplog):
+    publish(1, 2, bind="tcp://127.0.0.1:0")
     assert "saved 2 unfinished job(s)" in caplog.text

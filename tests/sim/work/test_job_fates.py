@@ -238,6 +238,21 @@ def test_third_failure_gives_a_job_up_and_the_second_delays_it():
     assert [cause for _, cause in world.slots[PUBLISHER].given_up] == ["jobs_failed"]
 
 
+@each_prefetch
+def test_job_that_has_failed_twice_runs_under_a_steady_backlog(prefetch):
+    world = cluster(2)
+    worker = add_worker(world, WORKER, prefetch)
+    publish(world, PUBLISHER, job("twice", fails=2))
+    world.run_for(1)
+    backlog(world, count=5, work_s=1)
+    for number in range(int(RETRY_DELAY_S) + 10):
+        publish(world, PUBLISHER, job(number, 1))
+        world.run_for(1)
+    assert names(worker).count("twice") == 3
+    world.run_for(10)
+    assert not world.slots[PUBLISHER].dispatcher.jobs.table.jobs
+
+
 def test_unread_jobs_move_from_behind_a_long_one():
     world = cluster(3)
     stuck = add_worker(world, WORKER, prefetch=None)

@@ -310,9 +310,7 @@ async def test_wait_for_delivery_outlasts_a_peer_that_is_hidden_meanwhile(broker
 
 
 @async_test
-async def test_drain_loses_no_job_of_a_publisher_that_reconnects_later(
-    broker, monkeypatch
-):
+async def test_drain_loses_no_job_of_a_publisher_that_reconnects_later(broker, monkeypatch):
     monkeypatch.setattr(departure, "PAUSE_S", 0.02)
     monkeypatch.setattr(brokered_module, "BROKER_RECONNECT_S", WAIT_S)
 

@@ -26,6 +26,9 @@ The states of a job at its owner:
 When an owner closes, it asks the borrowers and the keeper to adopt its jobs. If it is lost, they do
 so unasked. Two nodes may then own one job, so a borrower merges the loans by the job's id.
 
+A job is marked `redelivered` wherever a run may have begun that no report has covered: when a run
+fails or is stopped, when its borrower or owner is lost or silent, and after a dropped record.
+
 The parts, each of which imports only those below it:
 
     overview    counts and purges jobs, for `crdtpubsub jobs` and the metrics

@@ -126,7 +126,7 @@ class Lender:
     def _push(self, worker: Worker, job: OwnedJob, blockers: Blockers | None) -> bool:
         sender = self._sender
         table = self._table
-        if worker.trial is not None:
+        if worker.trial is not None or worker is worker.queue.emptying:
             return False
         if worker.node == self._post.me:
             is_taken = not self._borrower.accept(worker.node, job.queue, worker.client, [job])
@@ -256,6 +256,8 @@ class Lender:
             for job in returned:
                 table.wait(job)
         if worker is None:
+            if report.refused is not None:  # a new client with its id must get loans again
+                self._post.send(node_id, Demand(report.queue, report.client, ends_refusal=True))
             return
         if report.refused is not None:
             self._on_refused(worker, report)
@@ -430,6 +432,8 @@ class Lender:
             self._post.push_changes(queue.name.scope)
         queue = table.queue(queue.name)
         now = self._post.clock()
+        if queue.suspects.count or queue.emptying is not None:
+            self._choose_emptying(queue)
         for worker in [*queue.to_ask]:
             del queue.to_ask[worker]
             self._serve(worker, now)
@@ -445,6 +449,21 @@ class Lender:
             self._give_up_unserved(queue)
             table.review_at(queue, now + (SPARED_S if queue.behind else REVIEW_S))
 
+    def _choose_emptying(self, queue: JobQueue) -> None:
+        """Under a steady backlog, no worker would otherwise ever be idle for a suspect."""
+
+        def is_fit(worker: Worker) -> bool:
+            return self._can_lend(worker) and self._suspect_for(worker) is not None
+
+        previous = queue.emptying
+        if previous is not None and is_fit(previous):
+            return
+        self._sender.seal()
+        has_trial = any(worker.trial is not None for worker in queue.listed)
+        fit = () if has_trial else filter(is_fit, queue.listed)
+        queue.emptying = min(fit, key=attrgetter("load"), default=None)
+        queue.to_ask.update(dict.fromkeys(filter(None, [previous, queue.emptying])))
+
     def _serve(self, worker: Worker, now: float) -> None:
         """Use a worker's credit, if it has one, and renew the demand."""
         credit = worker.credit
@@ -455,6 +474,8 @@ class Lender:
             jobs = self._jobs_for(worker, credit, is_idle=is_idle)
             if jobs:
                 self.lend(worker, jobs)
+                if worker.queue.emptying is not None and worker.trial is not None:
+                    self._table.to_review[worker.queue] = None
             elif is_idle and worker.awaits_recall_until == -inf:
                 source = self.balance.recall_for_idle(worker, credit.jobs, credit.size_bytes)
                 if source is not None:

@@ -164,6 +164,7 @@ class JobQueue:
         self.lanes: dict[frozenset[GroupMember], Lane] = {}
         self.unowned = Lane()
         self.suspects = Lane()
+        self.emptying: Worker | None = None  # it gets no jobs, so that a suspect can run alone
         self.unprotected: OrderedDict[int, OwnedJob] = OrderedDict()  # no other node has these
         self.keeper: Partner | None = None
         self.rank_by_origin: dict[str, float] = {}  # of adopted jobs
@@ -215,7 +216,7 @@ class JobQueue:
 
     def lanes_of(self, worker: Worker) -> list[Lane]:
         """Return the lanes whose jobs a worker may take."""
-        if not worker.seq or worker.trial is not None:
+        if not worker.seq or worker.trial is not None or worker is self.emptying:
             return []
         lanes = [lane for excluded, lane in self.lanes.items() if worker.member not in excluded]
         return [*lanes, worker.keyed] if worker.keyed.count else lanes
