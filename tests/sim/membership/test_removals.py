@@ -395,7 +395,6 @@ PLANTED = [
     (no_barrier, TOO_EARLY),
     (no_barrier_in_the_replay_log, TOO_EARLY),
     (every_token_fits_into_its_message, TOO_EARLY),
-    (sharded_token_names_no_leave, TOO_EARLY),
 ]
 
 
@@ -403,6 +402,27 @@ PLANTED = [
 def test_random_worlds_detect_a_planted_bug(plant, failure, pinned):
     run = partial(run_edges, programs=Moderation)
     pinned(plant, run, failure, seeds=range(1000), control=True)
+
+
+def check_that_a_sharded_token_covers_a_leave():
+    world = sharded.sharded_world(1, 2, full=1)
+    writer, reader = [x.engine.seen_tokens for x in world.slots]
+    sharded.join(world, 0, "users", "ann")
+    world.run_for(2.0)
+    sharded.leave(world, 0, "users", "ann")
+    token = writer.token(sharded.CHAT)
+    assert any(part.removed for part in token.writes), "the token names no leave"
+    assert not reader.seen(token)
+    world.run_for(2.0)
+    assert reader.seen(token)
+
+
+def test_sharded_token_covers_a_leave_and_its_planted_bug_is_detected(monkeypatch):
+    """Fewer than one random world in a thousand reaches this case."""
+    check_that_a_sharded_token_covers_a_leave()
+    sharded_token_names_no_leave(monkeypatch)
+    with pytest.raises(AssertionError, match="names no leave"):
+        check_that_a_sharded_token_covers_a_leave()
 
 
 def test_confirmations_from_before_a_pause_do_not_release_a_message():

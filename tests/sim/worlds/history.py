@@ -203,7 +203,8 @@ class History:
         for _, _, payload in receiver.delivered:
             if (call := self.calls.get(payload)) is None or call.process is receiver:
                 continue
-            if payload in jobs and self.has_fault:  # it may have waited for a link, or moved
+            # A job may have waited for a link, or moved. Later calls also pass a confirmed one.
+            if payload in jobs and (self.has_fault or isinstance(call.result, Ticket)):
                 continue
             if numbers[payload] < latest.get(call.process, 0):
                 self._fail(f"{call} arrived out of order on node {receiver.index}")

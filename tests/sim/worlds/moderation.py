@@ -148,7 +148,10 @@ class Moderation(Programs):
         if not {x for _, _, x in owner.delivered}.isdisjoint(room.later):
             fail(f"{room} got a message from after its removal")
         before_exit = owner.delivered[: owner.exits_at[owner.exits.index(exits[0])]]
-        if {payload for _, _, payload in before_exit}.issuperset(room.earlier):
+        missing = {*room.earlier}.difference(payload for _, _, payload in before_exit)
+        if history.has_fault:  # the jobs for a worker without a link stay with their owner
+            missing -= {job.payload for job in remover.dispatcher.jobs.table.jobs.values()}
+        if not missing:
             return
         has_warned = any(
             x.kind == "removal_overtakes" and x.subject == owner.node for x in remover.notes
