@@ -109,9 +109,10 @@ async def test_join_wakes_only_the_waiters_of_its_channel(
 def deliver_job(node: Node, record: Batch) -> None:
     """Deliver a job as if it came from another node."""
     core = core_of(node)
-    segments = core.engine.arrivals.route(record.envelopes, len(record.payloads), node.id)
+    sender = NodeId("f" * 32)
+    segments = core.engine.arrivals.route(record.envelopes, len(record.payloads), sender)
     with core.lock:
-        core.receiver.deliver(Deliver(node.id, record, segments))
+        core.receiver.deliver(Deliver(sender, record, segments))
 
 
 @async_test

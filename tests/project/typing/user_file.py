@@ -74,6 +74,7 @@ from crdtpubsub import (
     Token,
     Unanswered,
     UnreachableError,
+    UnsavedJobsError,
     Watch,
     WouldBlockError,
 )
@@ -103,6 +104,10 @@ def received(items: list[Message | Exit]) -> None:
 def errors(error: CrdtPubSubError) -> Mapping[str, tuple[str, object]]:
     """What each error carries."""
     match error:
+        case UnsavedJobsError():
+            assert_type(error.jobs, tuple[Message, ...])
+            assert_type(error.reason, str)
+            return error.by_group
         case DrainError():
             assert_type(error.publications, dict[str, tuple[str, int]])
             return error.publications

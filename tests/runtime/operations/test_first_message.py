@@ -398,6 +398,7 @@ async def test_first_message_outlasts_a_seed_that_refuses(kind, caplog):
             await scope.publish("room", 2)
             async with Node(seed, config=PATIENT, wait_for_peers=False):
                 assert await data(ann, 2) == await data(worker, 2) == [1, 2]
+                await worker.close()  # finishes its last job
     assert not warnings_in(caplog)
 
 
