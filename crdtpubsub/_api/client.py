@@ -17,6 +17,7 @@ state of its loop. `loops.track` creates and registers it, and passes it to each
 
 from __future__ import annotations
 
+import sys
 import warnings
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable, Sequence
 from contextlib import suppress
@@ -230,6 +231,8 @@ class Client:
             check_timeout(timeout)
             self._runtime.status.check_process()
         mailbox = self._mailbox
+        if mailbox.desk is not None:
+            mailbox.desk.before_read()
         while True:
             if (item := mailbox.take()) is not None:
                 return item
@@ -260,6 +263,8 @@ class Client:
             check_many(at_most, timeout)
         self._runtime.status.check_process()
         mailbox = self._mailbox
+        if mailbox.desk is not None:
+            mailbox.desk.before_read()
         while True:
             closed = mailbox.closed
             if items := mailbox.take_many(at_most):
@@ -287,7 +292,7 @@ class Client:
             ConfigError: `handler` is not a function, or is a coroutine function.
             ForkedError: the client was created before `os.fork`, in the parent of this process.
             Exception: an error from `handler`, which is then not called again. Other clients are
-                not affected.
+                not affected. The jobs of that batch have failed, and are repeated.
 
         A cancelled `handle` loses nothing: items that `handler` did not get can still be read.
         """
@@ -328,6 +333,8 @@ class Client:
         # `close` would raise `ForkedError` there, and replace the child's exit code.
         if self._runtime.status.forked:
             return
+        if self._mailbox.desk is not None:
+            self._mailbox.desk.on_close(error, of_node=False)
         try:
             await self.close()
         finally:
@@ -341,9 +348,14 @@ class Client:
         forked child: the client belongs to the parent. If an exception ends the block, unread
         requests go to other members.
 
-        Messages in the queue can still be read; after them `get` raises `ClosedError`. If the
-        client leaves thousands of channels, other tasks run in between.
+        The job that was read last is finished, or repeated if an exception is being handled.
+
+        Messages in the queue can still be read, and jobs until they move to another worker; after
+        them `get` raises `ClosedError`. If the client leaves thousands of channels, other tasks run
+        in between.
         """
+        if self._mailbox.desk is not None:  # an exception is being handled in a `finally` too
+            self._mailbox.desk.on_close(sys.exception(), of_node=False)
         try:
             await self._leave_all_but_last_batch()
         finally:  # cancelled or not
@@ -550,6 +562,8 @@ class Subscription:
     async def get(self, *, timeout: float | None = None) -> Message:
         """Return the next message. Exits are added to `exits`.
 
+        The call finishes the jobs that earlier calls have returned, unless `auto_ack` is off.
+
         Args:
             timeout: seconds to wait; None waits forever.
 
@@ -600,6 +614,8 @@ class Subscription:
         if not self._was_read:
             self._note_first_read()
         mailbox = self._mailbox
+        if mailbox.desk is not None:
+            mailbox.desk.before_read()
         while not (messages := self._take_messages(at_most)):
             # `wait_and_take` handles every case. The wait after it is a shortcut for a task.
             if mailbox.closed or timeout is not None or mailbox.has_prefetch or in_blocking_call():
@@ -626,18 +642,20 @@ class Subscription:
             ForkedError: the subscription was created before `os.fork`, in the parent of this
                 process.
             Exception: an error from `handler`, which is then not called again. Other subscriptions
-                are not affected.
+                are not affected. The jobs of that batch have failed, and are repeated.
 
         A cancelled `handle` loses nothing: messages that `handler` did not get can still be read.
         """
         check_handler(handler)
         self._note_first_read()
-        await handle_batches(self._runtime, self._mailbox, self._take_messages, handler)
+        await handle_batches(
+            self._runtime, self._mailbox, partial(self._take_messages, _HANDLER_BATCH_MAX), handler
+        )
 
-    def _take_messages(self, at_most: int = _HANDLER_BATCH_MAX) -> list[Message]:
+    def _take_messages(self, at_most: int, loop: ReadLoop | None = None) -> list[Message]:
         """Take up to `at_most` queued messages, and record the exits among them."""
         mailbox = self._mailbox
-        while items := mailbox.take_many(at_most):
+        while items := mailbox.take_many(at_most, loop):
             if mailbox.exits_total == self._exits_noted:  # the common case: no new exits
                 # No `cast()` here: an interrupt in that call would lose the items.
                 return items  # type: ignore[return-value]
@@ -694,7 +712,8 @@ class Subscription:
     async def close(self) -> None:
         """Leave all channels, and receive no more messages. Idempotent.
 
-        Messages in the queue can still be read.
+        The job that was read last is finished, or repeated if an exception is being handled.
+        Messages in the queue can still be read, and jobs until they move to another worker.
         """
         await self.client.close()
 

@@ -23,6 +23,10 @@ from generator.markdown import anchor, heading
 TOO_LARGE: Final = "`PayloadTooLargeError`"
 EXCESS: Final = " of unsent data, plus one message"
 BUFFER_FULL: Final = "`publish` waits for space; new messages for a stalled peer are refused"
+GROUP_GAUGES_INTRO: Final = (
+    "Only Prometheus gets these, with the labels `scope`, `channel` and `group`. See\n"
+    "[autoscaling](../monitoring.md#autoscaling)."
+)
 SECTION: Final = re.compile(r"^([A-Z][\w ]*):\n((?:    .*\n)+)", re.MULTILINE)
 ENTRY: Final = re.compile(r"^    (\w+(?:, \w+)*):(.*(?:\n     .*)*)", re.MULTILINE)
 TERMS: Final = {
@@ -219,9 +223,14 @@ def limits_page() -> Iterator[str]:
                 BUFFER_FULL,
             ),
             (
-                "jobs that wait for a [free worker](../guide/work-queues.md)",
-                "as a send buffer, for each queue group of a channel",
-                "the job is refused, with a `Refused` event and a warning",
+                "unfinished [jobs](../guide/work-queues.md) that a node has published",
+                f"{default.jobs_bytes_max // mib} MiB (`Config.jobs_bytes_max`)",
+                "[`publish` waits or raises](../guide/work-queues.md#too-many-jobs)",
+            ),
+            (
+                "copies and adopted jobs of other nodes",
+                "twice that",
+                "the node refuses further copies, and their owner tries another",
             ),
             (
                 "all send buffers together",
@@ -293,3 +302,7 @@ def counters_page() -> Iterator[str]:
             kind = " (gauge)" if name in metrics.GAUGES else ""
             yield f"| `{name}` | `{metrics.series_of(name)}`{kind} | {meanings[name]} |"
         yield ""
+    yield from ["## Queue groups", "", GROUP_GAUGES_INTRO, "", "| gauge | meaning |", "|---|---|"]
+    for name, (meaning, _) in metrics.GROUP_GAUGES.items():
+        yield f"| `crdtpubsub_{name}` | {meaning} |"
+    yield ""

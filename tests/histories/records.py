@@ -87,7 +87,7 @@ class OtherLoad(Record):
 
 @dataclass
 class RunEnded(Record):
-    """The services have recorded their final views, and will now drain."""
+    """The services have recorded their final views, and will drain after the last jobs."""
 
 
 # ---------------------------------------------------------------- the life of a process
@@ -106,7 +106,8 @@ class Closing(Record):
     """The process is about to call `close` or `drain`."""
 
     pipe_writes: int = 0
-    jobs_returned_busy: int = 0
+    jobs_adopted: int = 0
+    credits_lapsed: int = 0
 
 
 @dataclass
@@ -158,6 +159,8 @@ class Called(Record):
     token: str = ""
     """The name of the token in `after`."""
     key: int | None = None
+    names_group: bool = False
+    """Whether a job was published with `queue=`."""
 
 
 @dataclass
@@ -170,6 +173,8 @@ class Returned(Record):
     held: list[str] = field(default_factory=list)
     has_members: bool = True
     """False if the receipt counts none. It may still name the nodes whose members are unknown."""
+    is_kept: bool = False
+    """Whether the receipt says that the queue group has a job, with or without a worker."""
     reply: list[Any] | None = None
     """The process and the number of the request that the reply answers."""
     members: list[str] | None = None
@@ -216,6 +221,24 @@ class Received(Record):
     """With a token: the addresses of the members of its channel, and whether each is up."""
     queued: int = 0
     """At a worker of `POOLS`: the length of its queue just before it began this read."""
+    redelivered: bool = False
+    takes_time: bool = False
+    """Whether this run of a job is interrupted unless a `Finished` follows."""
+
+
+@dataclass
+class Finished(Record):
+    """The worker has done the job that it received last, and is about to read again."""
+
+    subscription: int
+
+
+@dataclass
+class Recovered(Record):
+    """After the run, a new worker has taken up this job from the disk."""
+
+    origin: str
+    number: int
 
 
 @dataclass

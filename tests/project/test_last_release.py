@@ -81,7 +81,6 @@ CORRECTED: Final = {
         )
         for name in (
             "workers_send_after_the_master_did[node]",
-            "workers_send_after_the_master_did[django]",
             "workers_send_after_the_master_did[socketio]",
             "application_may_replace_the_hook",
         )
@@ -101,11 +100,43 @@ CORRECTED: Final = {
     "tests/api/test_tokens.py::test_join_with_wait_is_visible_everywhere_on_return": (
         "`wait=True` is now valid, and the default"
     ),
-    "tests/api/test_arguments.py::test_converged_names_an_owner_with_too_many_members": (
-        "a join now waits for its peers, and raises if one is at its limit of members"
-    ),
     "tests/api/test_invited.py::test_a_second_join_keeps_the_visibility_and_returns": (
         "a second join with another `visible=` now raises"
+    ),
+    **{
+        f"tests/api/test_drain.py::test_{name}": "unread jobs go to another worker after a drain"
+        for name in (
+            *[
+                f"drain_does_not_wait_for_a_loop_that_has_ended[{end}]"
+                for end in ("break", "raise", "cancel", "close", "task ends")
+            ],
+            "jobs_that_get_has_not_read_are_logged_and_stay_readable[0]",
+            "jobs_that_get_has_not_read_are_logged_and_stay_readable[2]",
+        )
+    },
+    "tests/api/test_groups.py::test_round_robin_follows_joins_and_leaves": (
+        "the unread jobs of a worker that leaves move to another one"
+    ),
+    **{
+        f"tests/api/{name}": "a job waits for room in a full queue, and causes no overflow"
+        for name in (
+            "test_groups.py::test_job_without_a_free_worker_is_refused",
+            "test_keys.py::test_full_queue_is_refused_and_no_other_member_is_tried[workers]",
+            "test_keys.py::test_evicted_request_goes_to_no_other_member",
+        )
+    },
+    **{
+        f"tests/integrations/django/test_consumers.py::test_{name}[{layer}]": reason
+        for name, reason in {
+            "jobs_that_no_worker_takes_are_reported": "waiting messages now outlast their sender",
+            "messages_expire_one_by_one": "it moves the layer's clock, but the node keeps the jobs",
+            "kept_job_survives_a_lack_of_file_descriptors": "it expects the layer's own event loop",
+        }.items()
+        for layer in ("ChannelLayer", "PubSubChannelLayer")
+    },
+    "tests/integrations/django/test_pubsub_layer.py::"
+    "test_messages_for_an_absent_worker_are_bounded[PubSubChannelLayer-16]": (
+        "`Config.jobs_bytes_max` replaces the limit of 16 MiB for each channel"
     ),
 }
 """The tests that must fail, because a result was changed on purpose, and the reason for each."""

@@ -81,6 +81,21 @@ with SyncNode() as node, node.subscribe("room") as messages:
 print("done")
 """
 
+MANY_READERS = """
+import gevent
+from crdtpubsub import SyncNode
+
+with SyncNode() as node, node.subscribe("room") as messages:
+    readers = [gevent.spawn(messages.get) for _ in range(12)]
+    gevent.idle()
+    node.publish("room", 0)
+    gevent.killall(readers[:2], block=False)
+    for number in range(1, 12):
+        node.publish("room", number)
+    assert len(gevent.joinall(readers, timeout=10)) == 12, "a greenlet slept beside a message"
+print("done")
+"""
+
 LOG_HANDLER = """
 import logging
 from crdtpubsub import SyncNode
@@ -122,21 +137,21 @@ from crdtpubsub import SyncNode
 from crdtpubsub.django import ChannelLayer, local
 
 threading.excepthook = lambda failed: (print(failed.exc_value, flush=True), os._exit(1))
-local.SWEEP_S = local.FORWARD_S = 0.001
+local.SWEEP_S = 0.001
 maintain, rounds = local.LocalLayer._maintain, []
 
-def slow_maintain(self):
-    asyncio.run(asyncio.sleep(0.002))  # as it does to forward messages
+def counted_maintain(self):
     maintain(self)
     rounds.append(None)
 
-local.LocalLayer._maintain = slow_maintain
+local.LocalLayer._maintain = counted_maintain
 layer = ChannelLayer(capacity=10**6)
 
 async def prefix():
     return layer.client_prefix  # starts the node, beside a running loop
 
 assert async_to_sync(prefix)().startswith(SyncNode.shared().id)
+async_to_sync(layer.group_add)("room", "jobs")  # starts the maintenance thread
 sent = 0
 while len(rounds) < 10:
     async_to_sync(layer.send)("jobs", {"number": sent})
@@ -175,8 +190,17 @@ print("done")
 
 @pytest.mark.parametrize(
     "work",
-    [WORK, SUBPROCESSES, CLOSE_IN_THE_HUB, LOG_HANDLER, FIRST_HUB, CHANNEL_LAYER, CLOSED_NODES],
-    ids=["wait", "fork", "signal", "log", "imports", "django", "descriptors"],
+    [
+        WORK,
+        SUBPROCESSES,
+        CLOSE_IN_THE_HUB,
+        LOG_HANDLER,
+        FIRST_HUB,
+        CHANNEL_LAYER,
+        CLOSED_NODES,
+        MANY_READERS,
+    ],
+    ids=["wait", "fork", "signal", "log", "imports", "django", "descriptors", "readers"],
 )
 @pytest.mark.parametrize(
     "patch",

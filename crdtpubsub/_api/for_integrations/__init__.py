@@ -3,11 +3,12 @@
 It is not public: any release may change it. Each name is described by its docstring.
 
     access       the private parts of nodes and scopes
+    jobs         the jobs that wait for a worker
     joining      joins and removals that wait for peers as `subscribe` does
     starting     sending from a node that has just started
     undelivered  warnings about messages that did not arrive
     scatter      one request to every member
-    survey       the statistics of other nodes
+    survey       the statistics and jobs of other nodes
 
 The other names come from the layers below.
 """
@@ -30,6 +31,12 @@ from crdtpubsub._api.for_integrations.access import (
     runtime_of,
     with_round_trips,
     without_first_wait,
+)
+from crdtpubsub._api.for_integrations.jobs import (
+    count_waiting_jobs,
+    discard_waiting_jobs,
+    max_age_of,
+    publish_job_nowait,
 )
 from crdtpubsub._api.for_integrations.joining import (
     ask_silent_peers,
@@ -67,7 +74,7 @@ from crdtpubsub._api.for_integrations.starting import (
     wait_for_links,
     wait_until_known,
 )
-from crdtpubsub._api.for_integrations.survey import survey_nodes
+from crdtpubsub._api.for_integrations.survey import survey_jobs, survey_nodes
 from crdtpubsub._api.for_integrations.undelivered import (
     Reach,
     causes_of_isolation,
@@ -91,7 +98,13 @@ from crdtpubsub._api.validation import (
 )
 from crdtpubsub._protocol.trips import ANSWER_TRIPS, RECONNECT_TRIPS, TRANSFER_TRIPS
 from crdtpubsub._protocol.wire.limits import PAYLOAD_BYTES_MAX
-from crdtpubsub._protocol.wire.messages import StatsReply
+from crdtpubsub._protocol.wire.messages import (
+    JobsAction,
+    JobsRequest,
+    QueueName,
+    QueueRow,
+    StatsReply,
+)
 from crdtpubsub._protocol.wire.payload import check_payload, pack, unpack
 from crdtpubsub._runtime.clients.candidates import ELECTION_PREFIX, leaderships
 from crdtpubsub._runtime.clients.leader_jobs import LeaderJob

@@ -14,6 +14,7 @@ from functools import partial
 from typing import TypeVar
 from weakref import ref
 
+from crdtpubsub._runtime.clients.desk import Holder
 from crdtpubsub._runtime.clients.inbox import Inbox
 from crdtpubsub._runtime.clients.request import OpenRequest
 from crdtpubsub._util.concurrency.callers import Caller
@@ -21,14 +22,22 @@ from crdtpubsub._util.concurrency.callers import Caller
 T = TypeVar("T")
 
 
-class ReadLoop:
+class ReadLoop(Holder):
     """One loop over a client. Only its reader writes `reader`, `waiting` and `request`."""
 
-    __slots__ = ("calls_drain", "mailbox", "reader", "request", "suspends", "waiting", "yield_at")
+    __slots__ = (
+        "__weakref__",
+        "calls_drain",
+        "mailbox",
+        "request",
+        "suspends",
+        "waiting",
+        "yield_at",
+    )
 
     def __init__(self, mailbox: Inbox) -> None:
+        Holder.__init__(self, None)
         self.mailbox = mailbox
-        self.reader: Caller | None = None  # the reading task or thread; set at the first step
         self.waiting = False  # the loop has no current item
         self.request: OpenRequest | None = None  # set if the current item is a request
         self.calls_drain = False  # the reader itself waits in `drain`, which must not wait for it
@@ -58,9 +67,41 @@ class ReadLoops:
 
     def __init__(self) -> None:
         self._loops: dict[ReadLoop, object] = {}  # a value keeps the weak reference of `track`
+        # `drain` asks for these at each acknowledgement, which must not cost a scan of all loops.
+        self._found_busy: list[ref[ReadLoop]] = []
+        self._calling_drain: list[ref[ReadLoop]] = []
+
+    def __contains__(self, loop: object) -> bool:
+        return loop in self._loops
 
     def snapshot(self) -> list[ReadLoop]:
         return [*self._loops]
+
+    def is_still_busy(self) -> bool:
+        """Return whether a loop that `find_busy` has returned is busy. Requires the node's lock."""
+        while self._found_busy:
+            loop = self._found_busy[-1]()
+            if loop is not None and loop in self._loops and loop.is_busy():
+                return True
+            self._found_busy.pop()
+        return False
+
+    def find_busy(self) -> list[ReadLoop]:
+        """Scan all loops. Requires the node's lock."""
+        busy = [*filter(ReadLoop.is_busy, self.snapshot())]
+        self._found_busy = [ref(loop) for loop in busy]
+        return busy
+
+    def on_drain_called(self, caller: Caller) -> None:
+        """Mark the loops that cannot continue while `caller` waits in `drain`."""
+        for loop in self.snapshot():
+            if loop.reader is not None and caller.blocks(loop.reader):
+                self._calling_drain.append(ref(loop))
+                loop.calls_drain = True
+
+    def calling_drain(self) -> list[ReadLoop]:
+        loops = [reference() for reference in self._calling_drain]
+        return [loop for loop in loops if loop is not None and loop in self._loops]
 
     def add(self, loop: ReadLoop) -> None:
         self._loops[loop] = None

@@ -26,6 +26,7 @@ from functools import partial
 from itertools import islice
 
 from crdtpubsub._crdt.delta import MemberRow
+from crdtpubsub._protocol.engine.messaging.queue_groups import GroupMember
 from crdtpubsub._runtime.clients.inbox import Inbox
 from crdtpubsub._runtime.clients.loops import ReadLoop, ReadLoops
 from crdtpubsub._runtime.core import Core
@@ -56,13 +57,10 @@ class Drain:
         """Do not wait for the work that cannot continue while the caller waits in `Node.drain`.
 
         For example, the body of a loop may call `drain`, which would then wait for itself.
-        `blocks` is true if the loop's reader is the calling task or thread, or awaits that task.
+        That holds if the loop's reader is the calling task or thread, or awaits that task.
         """
-        caller = Caller()
         self._core.leader_jobs.exclude_caller()
-        for loop in self._loops.snapshot():
-            if loop.reader is not None and caller.blocks(loop.reader):
-                loop.calls_drain = True
+        self._loops.on_drain_called(Caller())
 
     def begin(self) -> None:
         core = self._core
@@ -103,13 +101,22 @@ class Drain:
         return {inbox.client for inbox in self._core.mailboxes.values() if inbox.outlives_drain}
 
     def _leave_batch(self, scope: str, rows: list[MemberRow]) -> int:
+        self._lend_to_last_workers(scope, rows)
         # Messages that are already on their way to these members must still reach them. So `depart`
         # keeps a copy of the members, by which this node routes the messages that still arrive.
         self._core.scopes[scope].departed.on_leaving(rows)
         self._keep_metas(scope, rows)
-        if any(extra.group for _, _, _, extra in rows):
-            self.has_workers = True
         return self._core.leave(scope, [(channel, client) for channel, client, _, _ in rows])
+
+    def _lend_to_last_workers(self, scope: str, rows: list[MemberRow]) -> None:
+        """The last workers of a group get this node's waiting jobs, and so can finish them."""
+        workers: dict[str, set[GroupMember]] = {}
+        for channel, client, _, extra in rows:
+            if extra.group:
+                workers.setdefault(channel, set()).add((client, self._core.status.id))
+                self.has_workers = True
+        for channel, members in workers.items():
+            self._core.dispatcher.jobs.before_removal(scope, channel, members)
 
     def _keep_metas(self, scope: str, rows: list[MemberRow]) -> None:
         """Copy the current metadata. A member may have changed or left since `rows` were listed."""
@@ -133,7 +140,13 @@ class Drain:
         has_services = bool(self.services)
 
         def operation() -> bool:
-            if self._busy_loops() or self._replies_owed() or self._core.leader_jobs.awaited():
+            if (
+                self._loops.is_still_busy()
+                or self._replies_owed()
+                or self._core.leader_jobs.awaited()
+                or any(desk.running and not desk.auto_ack for desk in self._core.desks)
+                or self._busy_loops()  # last, because it scans the idle loops too
+            ):
                 return False
             if not has_services:
                 self._core.status.seal()
@@ -182,11 +195,11 @@ class Drain:
 
     def _busy_loops(self) -> list[ReadLoop]:
         self._core.fan_out.deliver_batch()  # so that the mailboxes have all received messages
-        return [*filter(ReadLoop.is_busy, self._loops.snapshot())]
+        return self._loops.find_busy()
 
     def _replies_owed(self) -> int:
         """A loop that has itself called `drain` cannot reply, so its requests do not count."""
-        return self._replies.owed([loop for loop in self._loops.snapshot() if loop.calls_drain])
+        return self._replies.owed(self._loops.calling_drain())
 
     def is_flushed(self) -> bool:
         assert self._flush is not None

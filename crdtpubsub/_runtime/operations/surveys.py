@@ -2,7 +2,8 @@
 
 A *survey* sends one request to the peers, and collects the reply of each. Its caller calls `ask` at
 intervals, until `is_complete` is true or the time is up, and then ends the survey with `forget`.
-`member_copies.py` answers the requests for members, and this module those for statistics.
+`member_copies.py` answers the requests for members, `_runtime/storage/job_requests.py` those for
+jobs, and this module those for statistics.
 
 `reports` returns the result of a `StatsRequest`, which can ask for three costly extras:
 
@@ -16,7 +17,7 @@ A reply also lists the *troubled* peers: those that the replying node considers 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Mapping
+from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Any, Final, Generic, TypeVar
@@ -28,10 +29,13 @@ from crdtpubsub._protocol.engine.effects import Surveyed
 from crdtpubsub._protocol.engine.membership.peers import KnownPeer, PeerState
 from crdtpubsub._protocol.wire.limits import STATS_ROWS_MAX
 from crdtpubsub._protocol.wire.messages import (
+    Answer,
     ChannelTraffic,
     Copies,
     Inspect,
     InspectReply,
+    JobsReply,
+    JobsRequest,
     LinkReport,
     Opinion,
     Page,
@@ -59,7 +63,7 @@ ENDED_SHOWN_S: Final = 30.0
 
 _OPINIONS: Final = {PeerState.SUSPECT: Opinion.SUSPECT, PeerState.DOWN: Opinion.DOWN}
 
-_Reply = TypeVar("_Reply", StatsReply, Copies, Page)
+_Reply = TypeVar("_Reply", StatsReply, Copies, Page, JobsReply)
 
 
 class NodeReport(msgspec.Struct):
@@ -92,8 +96,11 @@ class Survey(Generic[_Reply]):
 
 
 class Surveys:
-    def __init__(self, core: Core) -> None:
+    def __init__(
+        self, core: Core, on_jobs_request: Callable[[NodeId, int, JobsRequest], None]
+    ) -> None:
         self._core = core
+        self._on_jobs_request = on_jobs_request
         self._last_id = 0
         self._started_at = monotonic()
         self._open: dict[int, Survey[Any]] = {}
@@ -210,9 +217,13 @@ class Surveys:
         peer = core.engine.cluster.peers.get(sender)
         if peer is None:
             return
-        core.engine.cluster.send([sender], InspectReply(record.id, self._answer(record, peer)))
+        if isinstance(record.question, JobsRequest):
+            self._on_jobs_request(sender, record.id, record.question)
+        else:
+            core.engine.cluster.send([sender], InspectReply(record.id, self._answer(record, peer)))
 
-    def _answer(self, inspect: Inspect, asker: KnownPeer) -> StatsReply | Copies | Page:
+    def _answer(self, inspect: Inspect, asker: KnownPeer) -> Answer:
+        assert not isinstance(inspect.question, JobsRequest)
         if not isinstance(inspect.question, StatsRequest):
             return member_copies.answer(self._core.engine, asker, inspect.question)
         reply = self._reply(inspect.question)

@@ -29,7 +29,9 @@ _MESSAGES: Final = {
         "Messages dropped because they were older than `max_age_s`, and requests that were still "
         "unread at their timeout."
     ),
-    "publications_received": "Messages without `confirm=`, and replies, received from peers.",
+    "publications_received": (
+        "Messages without `confirm=`, and replies, received from peers; jobs are not included."
+    ),
     "publications_lost": (
         "Messages that peers sent or held for this node and that were never delivered here."
     ),
@@ -44,32 +46,38 @@ _MESSAGES: Final = {
         "Messages ignored because their frame was late (see `late_frame`). The sender resends "
         "them, or they also count as lost."
     ),
-    "jobs_waiting": "Jobs and requests that wait on this node for a free worker with `prefetch`.",
-    "jobs_returned_busy": "Jobs and requests that a peer returned, because its workers were busy.",
-    "jobs_handed_over": (
-        "Waiting jobs that this node sent to busy workers: at a flush, a drain or a close, or "
-        "before it removed a worker."
+    "jobs_waiting": "Jobs and requests that this node owns, and has not lent to a worker.",
+    "jobs_lent": "Times that this node gave a job to a worker, on any node.",
+    "jobs_sent": "Jobs without `confirm=` that this node lent to the workers of peers.",
+    "jobs_received": "Jobs from peers that this node put into the queues of its workers.",
+    "jobs_finished": (
+        "Jobs of this node that a worker has finished, or that expired or were purged in its queue."
     ),
-    "jobs_without_worker": "Waiting jobs that were dropped, because no worker was left.",
-    "offers_lapsed": (
+    "jobs_failed": "Runs of this node's jobs that have failed, or whose worker was lost.",
+    "jobs_given_up": "Jobs that this node gave up, after three failures or for lack of a worker.",
+    "jobs_recalled": "Unread jobs that came back to this node, for another worker.",
+    "jobs_refused": "Jobs that came back to this node, because their worker was full or had left.",
+    "jobs_backed_up": "Copies of waiting jobs that this node sent to another node.",
+    "jobs_backups_refused": "Copies of other nodes' jobs that this node had no room or use for.",
+    "jobs_overflows": (
+        "Times that a peer's records about jobs exceeded a limit of this node. Both nodes then "
+        "repeat their state."
+    ),
+    "jobs_adopted": "Jobs that this node took over from another node, or from the disk.",
+    "jobs_limit_waits": "Times that a publisher waited at `Config.jobs_bytes_max`.",
+    "credits_lapsed": (
         "Times that a publisher did not answer in time when a worker of this node was free, and "
         "so lost its turn."
     ),
-    "jobs_rerouted": (
-        "Messages for a queue group that this node moved to another member: before it had sent "
-        "them, or after a peer had returned them."
-    ),
     "publications_returned": (
-        "Jobs and direct messages that a peer returned, because their client had closed or left, "
-        "and that no other worker could take; also direct messages for such a client of this node. "
-        "They are lost."
+        "Direct messages of this node that are lost, because their client had closed or left."
     ),
 }
 
 _BUFFERS: Final = {
     "publications_sent": (
         "Messages without `confirm=`, and replies, sent to peers; a message for several peers "
-        "counts once for each."
+        "counts once for each, and jobs are not included."
     ),
     "publications_acknowledged": (
         "Messages of `publications_sent` that the peers have acknowledged."
@@ -428,7 +436,7 @@ _PRECAUTIONS: Final = {
     "noted_postponed_call_failed": (
         "Calls from a signal handler or a finalizer that had to run later, and then failed."
     ),
-    "noted_state_dir_failed": "Times that the lasting channels could not be loaded or saved.",
+    "noted_state_dir_failed": "Times that lasting channels or jobs could not be loaded or saved.",
     "noted_receive_interrupted": (
         "Times that an exception interrupted the processing of a frame, so clients may have missed "
         "messages."
@@ -466,6 +474,7 @@ _STEPS: Final = {
     "requests": "discarding expired or abandoned requests",
     "seeds": "refreshing the seeds and the address of this node",
     "send": "sending frames",
+    "state_dir": "checking the state directory",
     "taken": "acknowledging received frames",
     "tick": "running timers",
     "transport": "running the transport",

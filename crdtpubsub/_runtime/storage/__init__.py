@@ -1,1 +1,1 @@
-"""The state directory: a replica of the lasting channels on disk."""
+"""The state directory: where it is, its replica of the lasting channels, and its saved jobs."""

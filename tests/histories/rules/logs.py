@@ -50,6 +50,8 @@ def needless_warning(history: History, outages: Outages) -> Violations:
             continue
         if "was deleted, and is restored" in log.text and deleted_at < log.at:
             continue
+        if log.name == "jobs_taken_up" and near(outages.seed_absences, log.at, log.at, REPEAT_S):
+            continue  # a script that has reached no seed has saved its jobs
         if "key_without_owner" in log.text and _may_lack_owner(process, log.at, history, outages):
             continue
         if not (process and _is_documented_at_exit(process, log, outages)):
@@ -71,7 +73,7 @@ def _may_lack_owner(publisher: Process, at: float, history: History, outages: Ou
 
 
 def _is_about_closing_receiver(log: records.Logged, history: History) -> bool:
-    """A keyed job or a `send` may reach a service that has just closed, and then cannot move."""
+    """A `send` may reach a service that has just closed, and then cannot move."""
     return "their receiver had closed or left" in log.text and any(
         process.is_service and log.at - REPEAT_S < process.closing_at < log.at
         for process in history.processes.values()

@@ -74,6 +74,7 @@ from crdtpubsub import (
     Token,
     Unanswered,
     UnreachableError,
+    UnsavedJobsError,
     Watch,
     WouldBlockError,
 )
@@ -103,6 +104,10 @@ def received(items: list[Message | Exit]) -> None:
 def errors(error: CrdtPubSubError) -> Mapping[str, tuple[str, object]]:
     """What each error carries."""
     match error:
+        case UnsavedJobsError():
+            assert_type(error.jobs, tuple[Message, ...])
+            assert_type(error.reason, str)
+            return error.by_group
         case DrainError():
             assert_type(error.publications, dict[str, tuple[str, int]])
             return error.publications
@@ -314,6 +319,9 @@ async def with_asyncio() -> None:  # noqa: PLR0915 - every name once
         reply = await node.request("room", 1, timeout=5, headers={"a": "b"}, exclude=client)
         assert_type(reply, Message)
         assert_type(reply.wants_reply, bool)
+        assert_type(reply.redelivered, bool)
+        reply.ack()
+        reply.nack()
         assert_type(reply.reply({"ok": True}, headers=None), Replied)
         assert_type(await reply.reply(1), bool)
         assert_type(await reply.fail("no"), bool)

@@ -8,9 +8,11 @@ from crdtpubsub._protocol.delivery.receipt import Receipt
 from crdtpubsub._protocol.engine.replication.departed_members import DepartedMembers
 from crdtpubsub._protocol.engine.replication.unknown import Need
 from crdtpubsub._protocol.engine.sharding.follows import REPEAT_S
+from crdtpubsub._protocol.wire.messages import QueueName
 from crdtpubsub.config import Config
 from crdtpubsub.errors import NoMembersError, UnreachableError
 from crdtpubsub.sim import World
+from crdtpubsub.sim.jobs.worker import SimulatedWorker, job_payload
 from tests.sim.helpers import numbers, roomy
 
 
@@ -76,30 +78,15 @@ def test_only_a_sharded_scope_waits_for_the_groups_of_a_reconnecting_worker(shar
 
 @pytest.mark.parametrize("sharded", [False, True])
 def test_first_jobs_are_spread(sharded):
-    world, *workers = crew(0, 1, 2, sharded=sharded)
+    world, *processes = crew(sharded=sharded)
+    queue = QueueName("app", "jobs", "workers")
+    workers = [SimulatedWorker(process, queue, "worker", prefetch=None) for process in processes]
+    world.run_for(1)
     script = world.slots[world.add_node()]
     script.feed(lambda writer: writer.open_scope("app", sharded=sharded))
-    script.publish(*map(job, range(90)))
-    world.run_for(2)
-    assert [len(worker.worked) for worker in workers] == [30, 30, 30]
-
-
-def test_job_that_waits_for_more_workers_hides_no_refusal():
-    world, _, worker, _ = crew(1)
-    worker.feed(lambda writer: writer.join("app", "jobs", "reader"))
-    world.pause(2)
-    script = world.slots[world.add_node()]
-    script.feed(lambda writer: writer.open_scope("app"))
-    world.run_until(lambda: script.engine.route("app", "jobs").group_names, within=1)
-    receipts = script.publish(*[job(n, 300) for n in range(20)])
-    assert script.dispatcher.late_routing.spreading
-    world.resume(2)
-    world.run_for(5)
-    accepted = [n for n, x in enumerate(receipts) if not x.owners[worker.node].refused]
-    assert accepted == [
-        int(payload) for client, _, payload in worker.delivered if client == "reader"
-    ]
-    assert 0 < len(accepted) < 20
+    script.publish(*[Outgoing("app", "jobs", job_payload(str(n), 0.1)) for n in range(90)])
+    world.run_for(3.5)
+    assert [len(worker.runs) for worker in workers] == pytest.approx([30, 30, 30], abs=1)
 
 
 def test_request_goes_to_the_member_with_the_fewest_open():
@@ -128,17 +115,16 @@ def test_request_outlasts_a_pause_but_not_a_lost_host():
     assert pending.gone
 
 
-def test_jobs_in_line_move_on_when_their_worker_dies():
-    world, caller, worker, other = crew(1, config=Config(outbox_high_water_bytes=1024))
+def test_jobs_beyond_a_full_buffer_move_on_when_their_worker_dies():
+    world, caller, _, other = crew(1, config=Config(outbox_high_water_bytes=1024))
     world.pause(1)
     caller.publish(*[job(n, 1500) for n in range(200)], blockers=[])
     hire(other)
     world.run_for(0.1)
-    assert len(caller.sender.lines[worker.node]) > 100
     world.crash(1)
     world.run_for(5)
-    assert numbers(other) == [*range(caller.publications.unknown, 200)]
-    assert caller.publications.unknown < 30
+    assert sorted(numbers(other)) == [*range(200)]
+    assert 0 < len(other.redelivered) < 30
 
 
 def test_refused_job_does_not_call_the_held_broadcast_refused():

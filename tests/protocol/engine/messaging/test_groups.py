@@ -15,7 +15,6 @@ from crdtpubsub._protocol.engine.messaging.queue_groups import (
     Grade,
     GroupMember,
     RoundRobin,
-    rotated,
 )
 from crdtpubsub._protocol.engine.messaging.routes import Router
 from crdtpubsub._protocol.wire.envelope import envelope_of
@@ -103,10 +102,12 @@ def test_turns_are_bounded() -> None:
 
 
 def test_turn_passes_to_the_member_after_a_missing_one() -> None:
-    assert rotated(("u", "w", "x"), "w") == ("w", "x", "u")
-    assert rotated(("u", "w", "x"), "v") == ("w", "x", "u")
-    assert rotated(("u", "w", "x"), "z") == ("u", "w", "x")
-    assert rotated((), "z") == ()
+    members = (("u", A), ("w", A), ("x", A))
+    at = turns()
+    at.advance_past("jobs", "workers", ("v", A))
+    assert take(at, members) == ("w", A)
+    at.advance_past("jobs", "workers", ("z", A))
+    assert take(at, members) == ("u", A)
 
 
 def routed() -> tuple[MemberSet, Router]:
@@ -134,7 +135,7 @@ def test_route_separates_queue_groups_from_plain_members() -> None:
     assert (route.links, route.unlinked, route.clients) == ((), (), ("plain",))
     assert route.counts == ((A, 1),)
     assert route.groups == (("audit", (("v", A),)), ("workers", (("u", A), ("u", B))))
-    assert route.local_groups == (("audit", ("v",)), ("workers", ("u",)))
+    assert route.local_workers == {"u", "v"}
     assert route.members == 4
     assert router.clients_for(envelope_of(MESSAGE, "s", "jobs")) == ("plain",)
     members.check()
@@ -166,7 +167,7 @@ def test_route_without_queue_groups_has_all_members() -> None:
     members, router = routed()
     members.join("room", "ann", meta=b"m")
     route = router.route("room")
-    assert (route.groups, route.local_groups, route.members) == ((), (), 1)
+    assert (route.groups, route.local_workers, route.members) == ((), frozenset(), 1)
 
 
 @pytest.mark.parametrize(("before", "after"), [("", "g"), ("g", "h"), ("g", "g")])

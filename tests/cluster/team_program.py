@@ -1,0 +1,103 @@
+"""A publisher or a worker: see `tests.cluster.team`.
+
+It calls the function that each line of stdin names, and exits as a plain script does.
+"""
+
+import json
+import logging
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import crdtpubsub
+from crdtpubsub import Config, QueueFullError, SyncNode
+
+CHANNEL = "jobs"
+WAIT_S = 20
+
+
+class Program:
+    def __init__(self, name):
+        self.name = name
+        self.begun = []
+        self.is_released = threading.Event()
+
+    def start(self, log_path, is_sharded, options, config):
+        logging.basicConfig(filename=log_path, format="%(message)s")
+        self.node = SyncNode(name=self.name, config=Config(**config), **options).start()
+        self.scope = self.node.scope("work", sharded=is_sharded)
+
+    def counters(self):
+        return dict(self.node.stats().counters)
+
+    # ---------------------------------------------------------------- the publisher
+
+    def wait_for_workers(self, count):
+        self.scope.wait_for(CHANNEL, count, timeout=WAIT_S)
+
+    def publish(self, jobs):
+        for job in jobs:
+            self.scope.publish(CHANNEL, job)
+
+    def publish_and_exit(self, jobs, ending):
+        self.publish(jobs)
+        if ending != "exit":
+            getattr(self.node, ending)()
+        print("null", flush=True)
+        sys.exit()
+
+    def flush(self):
+        self.node.flush(timeout=WAIT_S)
+
+    def flood(self, count, size_bytes):
+        """Publish large jobs until one is rejected. Return how many were accepted."""
+        for job in range(count):
+            try:
+                self.scope.publish(CHANNEL, [job, bytes(size_bytes)])
+            except QueueFullError:
+                return job
+        return count
+
+    def begin_flood(self, count, size_bytes):
+        self.flooding = ThreadPoolExecutor().submit(self.flood, count, size_bytes)
+
+    def end_flood(self):
+        return self.flooding.result()
+
+    # ---------------------------------------------------------------- a worker
+
+    def work(self, options):
+        """Work until the end. The job `long` lasts until `release`, and the others take no time."""
+        self.jobs = self.scope.subscribe(CHANNEL, id=self.name, queue="workers", **options)
+        threading.Thread(target=self._work, daemon=True).start()
+
+    def _work(self):
+        for job in self.jobs:
+            self.begun.append(job.data)
+            if job.data == "long":
+                self.is_released.wait()
+
+    def release(self):
+        self.is_released.set()
+
+    def jobs_begun(self):
+        return self.begun
+
+    def jobs_queued(self):
+        return self.jobs.client.pending
+
+    def time_first_job(self):
+        """Join, take one job, and leave. Return the seconds until that job had arrived."""
+        began_at = time.monotonic()
+        with self.scope.subscribe(CHANNEL, queue="workers", prefetch=0) as jobs:
+            self.begun.append(jobs.get(timeout=WAIT_S).data)
+            return time.monotonic() - began_at
+
+
+if __name__ == "__main__":
+    program = Program(json.loads(sys.argv[1])[1])
+    print(json.dumps(crdtpubsub.__file__), flush=True)
+    for line in sys.stdin:
+        function, *arguments = json.loads(line)
+        print(json.dumps(getattr(program, function)(*arguments)), flush=True)
