@@ -107,7 +107,8 @@ def errors(error: CrdtPubSubError) -> Mapping[str, tuple[str, object]]:
         case UnsavedJobsError():
             assert_type(error.jobs, tuple[Message, ...])
             assert_type(error.reason, str)
-            return error.by_group
+            assert_type(error.by_group, dict[tuple[str, str, str], tuple[Message, ...]])
+            return error.publications
         case DrainError():
             assert_type(error.publications, dict[str, tuple[str, int]])
             return error.publications
