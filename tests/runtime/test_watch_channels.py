@@ -220,7 +220,7 @@ async def test_watch_equals_the_list_after_an_interrupted_write():
         watch = await begun(node.watch_channels())
         listed = set()
         for point in count():
-            joining = client.join(str(point))
+            joining = client.join(str(point), wait=False)
             was_interrupted = interrupted(point, lambda: at_once(joining))  # noqa: B023
             joining.close()
             await node.add_channel(f"after-{point}")

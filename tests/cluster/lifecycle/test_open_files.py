@@ -20,6 +20,7 @@ import pytest
 from crdtpubsub import Config, SyncNode
 from crdtpubsub._protocol.engine.effects import Connect, Redial
 from crdtpubsub._runtime.runtime import Runtime
+from crdtpubsub._runtime.storage.directory import StateDirectory
 from crdtpubsub._transport import Connected, FrameIn, ZmqTransport, accept, options
 from crdtpubsub._transport.discovery.local import LocalEntry
 from tests.cluster.cluster import Cluster, Process, cpu_s, until
@@ -351,6 +352,7 @@ def test_endpoint_refused_for_lack_of_files_is_dialled_later(
         cluster="default",
         config=Config(),
     )
+    runtime.state_directory = StateDirectory(None, "default", None)
     loop = runtime._open()  # without its thread
     transport, there = runtime.core.transport, runtime.endpoint
     try:

@@ -10,7 +10,7 @@ from crdtpubsub import Address, Config, Exit, Node, UnreachableError
 from tests.cluster.remote import Remote, network, networks
 from tests.cluster.workers import QUICK
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of
+from tests.support.internals import core_of, stalled
 from tests.support.nodes import WAIT_S, at_once, joined, nodes, until
 from tests.support.ports import free_port
 
@@ -118,7 +118,7 @@ async def test_removal_goes_ahead_with_a_warning_once_its_owner_is_hidden(caplog
 async def test_removal_that_cannot_wait_goes_ahead():
     async with nodes(2) as (here, there):
         ann, _ = await joined(there, "ann", "room"), await joined(there, "bob", "hall")
-        with core_of(there).lock:
+        async with stalled(there):
             await here.publish("room", "early")
             other = asyncio.create_task(here.del_channel("hall"))
             await until(lambda: core_of(here).dispatcher.removals.pending)
