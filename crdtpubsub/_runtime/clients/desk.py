@@ -197,6 +197,9 @@ class Desk(BorrowerDesk):
     def on_close(self, error: BaseException | None, *, of_node: bool) -> None:
         """End the jobs that their readers have left behind, as this `error` demands."""
         ending = ending_of(error)
+        for key, loop in [*self._last_loops.items()]:  # the task's callback may not have run yet
+            if loop.reader is not None and (task := loop.reader.ended_task()) is not None:
+                self._on_task_done(key, task)
         if not self.running or (error is None and _is_in_signal_handler(walk_stack(None))):
             return
         closer = Caller()

@@ -52,6 +52,10 @@ class Caller:
         if self._task is not None and (task := self._task()) is not None:
             task.add_done_callback(callback)
 
+    def ended_task(self) -> asyncio.Task[Any] | None:
+        task = None if self._task is None else self._task()
+        return task if task is not None and task.done() else None
+
     def is_in_this_thread(self) -> bool:
         return self._thread == threading.get_ident()
 

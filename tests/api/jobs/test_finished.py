@@ -461,3 +461,23 @@ async def test_copy_of_a_job_cannot_be_acknowledged() -> None:
         for end in (copy.ack, copy.nack):
             with pytest.raises(ConfigError, match="on the original"):
                 end()
+
+
+@async_test
+async def test_failed_job_is_repeated_if_the_close_precedes_the_callbacks_of_its_task() -> None:
+    async with scopes("node", 1) as (home,):
+        jobs = await worker(home)
+        started = asyncio.Event()
+
+        async def loop() -> None:
+            async for _ in jobs:
+                started.set()
+                raise JobError
+
+        await publish(home, "a")
+        task = asyncio.create_task(loop())
+        await started.wait()
+        await jobs.close()
+        assert isinstance(task.exception(), JobError)
+        async with await worker(home) as successor:
+            assert (await successor.get(timeout=10)).redelivered
