@@ -53,6 +53,7 @@ class RemoteStage:
         here.wait_for("work", 1, timeout=WAIT_S)
         self.node = node_of(here)
         self.core = core_of(here)
+        self.may_come_late: set[object] = set()  # jobs that the recovery lends, once at most
 
     def asks(self) -> dict[str, tuple[Ask, tuple[SyncClient, ...]]]:
         """Provide each kind of confirmed call, with its recipients."""
@@ -89,7 +90,11 @@ class RemoteStage:
             got = [self.data(client) for _ in range(client.pending)]
             assert got.count("next") == 1, (place, got)
             assert got.count(place) in ((0, 1) if broken else (1,)), (place, got)
-            assert len(got) == 1 + got.count(place), (place, got)
+            late = self.may_come_late.intersection(got)
+            self.may_come_late -= late
+            assert len(got) == 1 + got.count(place) + len(late), (place, got)
+            if place not in got and self.core.dispatcher.jobs.table.jobs:
+                self.may_come_late.add(place)
 
     def end(self) -> None:
         """Check that the node still sends, and can close."""

@@ -70,5 +70,5 @@ def runs(pid: int) -> bool:
         return listed.stdout.strip()[:1] not in (b"", b"Z")
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except FileNotFoundError:
+    except (FileNotFoundError, ProcessLookupError):  # the second, if it ends during the read
         return False

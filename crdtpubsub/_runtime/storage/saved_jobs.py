@@ -342,7 +342,7 @@ class SavedJobs:
             f"saved {len(jobs)} unfinished job(s) in {self._directory.path / FILE_NAME}, because "
             "no other node could take them; they wait for the next node of this host"
         )
-        if self._is_on_one_host:
+        if self._is_on_one_host or self.has_had_worker:
             log.info("%s: %s", name, text, extra=log_fields("jobs_saved", name))
         else:  # the workers may run elsewhere, and no further node here
             self._core.reporter.warn("jobs_saved", text)

@@ -228,7 +228,7 @@ async def test_node_without_a_roll_names_the_likely_cause(listener, advice, capl
         observer = stack.enter_context(socket.create_connection((broker.host, broker.port)))
         observer.sendall(b"PSUBSCRIBE *\r\n")
         observer.recv(100)
-        await stack.enter_async_context(Node(broker=broker.url, name="first"))
+        await stack.enter_async_context(Node(broker=broker.url, name="first", wait_for_peers=False))
         if listener == "a busy node":  # it calls, but answers no call and no greeting
             monkeypatch.setattr(Handshake, "hello", lambda *_: None)
             await stack.enter_async_context(Node(broker=broker.url))
