@@ -7,9 +7,8 @@ import asyncio
 import pytest
 
 from crdtpubsub import NotSeenError
-from crdtpubsub._protocol.engine.replication import silent_peers
 from tests.support.coroutines import async_test
-from tests.support.internals import io_thread_busy
+from tests.support.internals import io_thread_busy, never_skip_peers
 from tests.support.nodes import PATIENT, WAIT_S, at_once, message, nodes, until
 
 pytestmark = pytest.mark.net
@@ -30,7 +29,7 @@ JOINS = {
 @pytest.fixture
 def patient(monkeypatch):
     """A peer that does not answer is not skipped."""
-    monkeypatch.setattr(silent_peers, "SILENT_S", 1000.0)
+    never_skip_peers(monkeypatch)
 
 
 @pytest.mark.usefixtures("patient")

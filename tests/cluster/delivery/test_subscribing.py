@@ -17,7 +17,7 @@ from crdtpubsub.testing import private_cluster
 from tests.cluster.cluster import ROOT
 from tests.cluster.workers import Worker
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, io_thread_busy
+from tests.support.internals import core_of, io_thread_busy, never_skip_peers
 from tests.support.nodes import PATIENT, WAIT_S, at_once, nodes, until
 from tests.support.systems import WINDOWS
 from tests.support.waiting import wait_until
@@ -40,7 +40,7 @@ with SyncNode("tcp://127.0.0.1:*", seeds=[]) as node:
 @pytest.fixture
 def patient(monkeypatch):
     """On a busy machine, a healthy peer must not count as hung."""
-    monkeypatch.setattr(silent_peers, "SILENT_S", 1000.0)
+    never_skip_peers(monkeypatch)
 
 
 @contextmanager
