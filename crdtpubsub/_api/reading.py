@@ -98,7 +98,7 @@ async def next_item(
     if (desk := mailbox.desk) is not None:
         if loop.job_ids:
             desk.finish(loop)
-        if desk.got or loop.reader is None:
+        if desk.until_next_read or loop.reader is None:
             desk.before_read()
     if loop.request is not None:
         if not loop.request.replied:  # tested here to save a call for each request
@@ -166,7 +166,7 @@ async def handle_batches(
         loop.waiting = False
         if has_prefetch:
             mailbox.end_wait(loop)
-        if mailbox.desk is not None and (mailbox.desk.got or not loop.holds_jobs):
+        if mailbox.desk is not None and (mailbox.desk.until_next_read or not loop.holds_jobs):
             mailbox.desk.before_read()
         if items := take(loop):
             handler(items)

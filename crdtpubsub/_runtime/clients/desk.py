@@ -66,7 +66,7 @@ class Desk(BorrowerDesk):
     ) -> None:
         super().__init__(client)
         self.auto_ack = auto_ack
-        self.got: list[Holder] = []  # the holders whose jobs the next read finishes
+        self.until_next_read: list[Holder] = []  # the holders whose jobs the next read finishes
         self._borrower = borrower
         self._loops = loops
         self._claim = claim
@@ -113,7 +113,9 @@ class Desk(BorrowerDesk):
             holder.job_ids = ids
         self.running.update(dict.fromkeys(ids, holder))
         if holder is not None and holder is not loop:
-            self.got.append(holder)  # last, because another thread's read may finish it at once
+            self.until_next_read.append(
+                holder
+            )  # last, because another thread's read may finish it at once
         if not self.is_watched:
             self.notify()
 
@@ -148,10 +150,10 @@ class Desk(BorrowerDesk):
 
     def before_read(self) -> None:
         """Finish the jobs of single reads, and that of a loop which this reader has left."""
-        for holder in [*self.got]:
+        for holder in [*self.until_next_read]:
             self.finish(holder)
             with suppress(ValueError):  # another thread was faster
-                self.got.remove(holder)
+                self.until_next_read.remove(holder)
         if self._last_loops:
             loop = self._last_loops.get(Caller().key)
             if loop is not None and loop.job_ids and loop not in self._loops:
@@ -166,7 +168,7 @@ class Desk(BorrowerDesk):
         elif (error := error_of(task)) is not None:
             self.end_held(loop, ending_of(error))
         elif loop not in self._loops:
-            self.got.append(loop)
+            self.until_next_read.append(loop)
 
     def end_held(self, holder: Holder, ending: Ending) -> None:
         self.end([x for x in holder.job_ids if self.running.get(x) is holder], ending)

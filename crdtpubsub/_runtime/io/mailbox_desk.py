@@ -9,21 +9,19 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
+from operator import attrgetter
 from typing import Final
 
 from crdtpubsub._protocol.delivery.jobs.job import Job
-from crdtpubsub._protocol.wire.payload import unpack_many
 from crdtpubsub._runtime.clients.desk import Desk
 from crdtpubsub._runtime.clients.job_message import JobMessage, build_job_messages
 from crdtpubsub._runtime.clients.mailbox import MAX_PENDING_BYTES, Mailbox, messages_max
-from crdtpubsub._runtime.clients.message import Message, Run
+from crdtpubsub._runtime.clients.message import Message, Run, unpack_if_small
 from crdtpubsub._runtime.core import Core
 from crdtpubsub.errors import ClosedError
 
 JOBS_SHARE: Final = 0.75
 """Jobs fill only this much of a queue's default limits, so that other messages still find room."""
-
-_SMALL_BYTES: Final = 8192
 
 
 class MailboxDesk(Desk):
@@ -53,7 +51,7 @@ class MailboxDesk(Desk):
             size_bytes = sum([job.size_bytes for job in jobs])
         if not jobs:
             return 0
-        if any(job.max_age_ms for job in jobs):
+        if any(map(attrgetter("max_age_ms"), jobs)):
             core.fan_out.expiring = True
         if core.traffic is not None:
             scope, channel, _ = jobs[0].queue
@@ -83,11 +81,8 @@ class MailboxDesk(Desk):
 
     def _build(self, jobs: Sequence[Job], *, prefetch: bool) -> list[Message]:
         messages = build_job_messages(jobs, self, self._hook)
-        are_small = sum([job.size_bytes for job in jobs]) <= len(jobs) * _SMALL_BYTES
-        if prefetch and are_small and self._hook is None:
-            unpacked = unpack_many([job.payload for job in jobs])
-            for message, data in zip(messages, unpacked or (), strict=False):
-                message.data = data
+        if prefetch and self._hook is None:
+            unpack_if_small(messages, [job.payload for job in jobs])
         return messages
 
     def take_back(self, ids: Collection[int]) -> list[int]:

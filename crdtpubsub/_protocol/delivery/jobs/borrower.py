@@ -160,7 +160,7 @@ class Borrower:
         ids = [*by_id]
         known = self._loans.keys(), self._recently_finished, self._earlier_finished
         new_jobs = [*by_id.values()]
-        if not all(table.isdisjoint(ids) for table in known):
+        if not all(table.isdisjoint(ids) for table in known if table):
             new_jobs = [job for job in new_jobs if not self._merge(account, job)]
         desk = self._desk_of(client) if is_member and not self._post.is_closing else None
         self._being_queued = desk, ids
@@ -225,7 +225,7 @@ class Borrower:
         self._collect_finished()
         mine = [x for x in recall.ids if any(a.owner == owner for a in self._loans.get(x, ()))]
         account = self._account(owner, recall.queue, recall.client)
-        self._give_back(self._take_back(mine), "returned")
+        self._give_back(self._take_back(mine))
         started = tuple([job_id for job_id in mine if job_id in self._loans])
         self._report(account, started=started, answers_recall=True)
 
@@ -239,10 +239,10 @@ class Borrower:
 
     def end(self, ids: Iterable[int], ending: Ending) -> None:
         """Report the jobs whose runs have failed, or were stopped."""
-        self._give_back(ids, "failed" if ending is Ending.FAILED else "stopped")
+        self._give_back(ids, ending)
 
-    def _give_back(self, ids: Iterable[int], field: str) -> None:
-        """Remove loans, and name them in this field of a report."""
+    def _give_back(self, ids: Iterable[int], ending: Ending | None = None) -> None:
+        """Remove loans, and report them. Without an `ending`, they are unread."""
         by_account: dict[Account, list[Job]] = {}
         for job_id in ids:
             for account in self._loans.pop(job_id, ()):
@@ -258,19 +258,24 @@ class Borrower:
             if account.owner != self._post.me:
                 copies = [job.copy() for job in jobs]
                 for copy in copies:
-                    copy.redelivered |= field != "returned"
-                    copy.failures += field == "failed"
+                    copy.redelivered |= ending is not None
+                    copy.failures += ending is Ending.FAILED
                 self.on_returned(account.owner, copies)
             account.is_behind = False  # until the next look
             self._watched_accounts[account] = None
             self.watch(account.desk)
-            self._report(account, **{field: returned})
+            self._report(
+                account,
+                returned=returned if ending is None else (),
+                failed=returned if ending is Ending.FAILED else (),
+                stopped=returned if ending is Ending.STOPPED else (),
+            )
 
     def give_all_back(self) -> None:
         """End all loans, because this node closes."""
         self.report_finished()
-        self._give_back(self._take_back(self._loans), "returned")
-        self._give_back([*self._loans], "stopped")
+        self._give_back(self._take_back(self._loans))
+        self._give_back([*self._loans], Ending.STOPPED)
 
     # ---------------------------------------------------------------- for operators
 
@@ -343,7 +348,7 @@ class Borrower:
         for job_id in self._take_back([x for x in self.loans_of(owner) if x not in lent]):
             accounts = self._loans[job_id]
             self._detach(job_id, next(x for x in accounts if x.owner == owner))
-            self._give_back([job_id], "returned")
+            self._give_back([job_id])
         self.forget_demands(owner)
         for account in [x for x in self._accounts.values() if x.owner == owner and x.desk]:
             assert account.desk is not None

@@ -30,8 +30,8 @@ class Ending(Enum):
     STOPPED = auto()  # by something that the job has not caused, such as a cancellation
 
 
-class Job(Struct, eq=False):
-    """Up to `promised_to`, the fields are those of `JobRecord`."""
+class Job(Struct, eq=False, gc=False):
+    """Up to `promised_to`, the fields are those of `JobRecord`. None of them can form a cycle."""
 
     id: int
     payload: bytes

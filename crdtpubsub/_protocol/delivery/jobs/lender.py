@@ -276,7 +276,8 @@ class Lender:
                 table.settle(job, Outcome.DELIVERED)
         if report.started:
             now = self._post.clock()
-            worker.started |= {x: now for x in report.started if x in worker.loans} | worker.started
+            for job_id in filter(worker.loans.__contains__, report.started):
+                worker.started.setdefault(job_id, now)
         if report.finished:
             newest = worker.loans.get(report.finished[-1])
             others = table.finish(worker, report.finished)

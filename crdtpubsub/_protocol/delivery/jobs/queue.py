@@ -48,7 +48,7 @@ class Caller(Protocol):
         """Send the request, which was made at `since`."""
 
 
-class OwnedJob(Job, eq=False):
+class OwnedJob(Job, eq=False, gc=True):
     after: tuple[Delta, ...] = ()  # the membership changes of its token
     caller: Caller | None = None
     rank: float = inf  # waiting jobs leave in the order of rank and id

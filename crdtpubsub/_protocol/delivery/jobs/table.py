@@ -182,15 +182,18 @@ class JobTable:
             job.rank = queue.rank_by_origin.get(job.origin, job.since)
             put_bounded(queue.rank_by_origin, job.origin, job.rank, ORIGINS_MAX)
         self.jobs[job.id] = job
-        self._count(queue, job, 1)
+        self._count_job(queue, job, 1)
         if job.caller is not None:
             self._check_by(job, job.caller.deadline)
 
-    def _count(self, queue: JobQueue, job: OwnedJob, sign: int) -> None:
-        size_bytes = sign * (job.size_bytes + JOB_BYTES)
-        queue.count += sign
+    def _count_job(self, queue: JobQueue, job: OwnedJob, sign: int) -> None:
+        self._count(queue, sign, sign * job.size_bytes, is_adopted=job.origin != self._me)
+
+    def _count(self, queue: JobQueue, jobs: int, size_bytes: int, *, is_adopted: bool) -> None:
+        size_bytes += jobs * JOB_BYTES
+        queue.count += jobs
         queue.size_bytes += size_bytes
-        if job.origin != self._me:
+        if is_adopted:
             self.adopted_bytes += size_bytes
         elif queue.name.group:
             self.published_bytes += size_bytes
@@ -200,11 +203,12 @@ class JobTable:
         jobs = self.jobs
         me = self._me
         now = self._post.clock()
-        added = 0
+        borrowers: dict[tuple[Receivers, bytes], Worker] = batch.borrowers
+        added_sizes: dict[JobQueue, list[int]] = {x.queue: [] for x in borrowers.values()}
         for receivers, (to, payload, headers, job_id, key_digest) in items:
             if to.kind != JOB:
                 continue
-            worker: Worker = batch.borrowers[receivers, to.packed]
+            worker = borrowers[receivers, to.packed]
             if job_id in jobs:
                 worker.loans[job_id] = worker.loans.pop(job_id, jobs[job_id])  # restores the order
                 continue
@@ -215,12 +219,11 @@ class JobTable:
             )
             job.worker = worker
             jobs[job_id] = worker.loans[job_id] = job
-            queue.count += 1
-            queue.size_bytes += size + JOB_BYTES
-            self.published_bytes += size + JOB_BYTES
-            added += 1
-        self._engine.counters["jobs_lent"] += added
-        self._engine.counters["jobs_sent"] += added
+            added_sizes[queue].append(size)
+        for queue, sizes in added_sizes.items():
+            self._count(queue, len(sizes), sum(sizes), is_adopted=False)
+            self._engine.counters["jobs_lent"] += len(sizes)
+            self._engine.counters["jobs_sent"] += len(sizes)
 
     def lend(self, job: OwnedJob, worker: Worker) -> None:
         queue = worker.queue
@@ -298,7 +301,7 @@ class JobTable:
                 continue
             queue = self.queues[job.queue]
             self._unplace(queue, job)
-            self._count(queue, job, -1)
+            self._count_job(queue, job, -1)
             self.set_keeper(job, None)
             queue.unprotected.pop(job.id, None)
             self._timed.pop(job, None)
@@ -307,7 +310,7 @@ class JobTable:
         if saved:
             self._driver.forget_saved(saved)
 
-    def finish(self, worker: Worker, ids: Iterable[int]) -> list[int]:
+    def finish(self, worker: Worker, ids: Sequence[int]) -> list[int]:
         """Remove the usual finished loans, at half the cost of `remove`; return the other ids."""
         queue = worker.queue
         if queue.unprotected or worker.started or worker.trial is not None or self._timed:
@@ -316,6 +319,7 @@ class JobTable:
         loans = worker.loans
         me = self._me
         others = []
+        size_bytes = 0
         for job_id in ids:
             job = loans.get(job_id)
             if job is None or job.keeper is not None or job.origin is not me or job.is_saved:
@@ -323,9 +327,8 @@ class JobTable:
                 continue
             del jobs[job_id], loans[job_id]
             job.worker = None
-            queue.count -= 1
-            queue.size_bytes -= job.size_bytes + JOB_BYTES
-            self.published_bytes -= job.size_bytes + JOB_BYTES
+            size_bytes += job.size_bytes
+        self._count(queue, len(others) - len(ids), -size_bytes, is_adopted=False)
         return others
 
     def give_up(self, jobs: Sequence[OwnedJob], cause: str) -> None:
@@ -476,7 +479,7 @@ class JobTable:
             job.lane = None
         for job in [*self.jobs.values()]:
             queue = self.queues[job.queue]
-            self._count(queue, job, 1)
+            self._count_job(queue, job, 1)
             self._check_by(job, -inf)
             self.to_review[queue] = None
             self.protect(job)
