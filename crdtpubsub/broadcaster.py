@@ -124,7 +124,7 @@ class Backend(BroadcastBackend):
         # `count=0`, a process that is alone does not wait.
         await learn_members(self._scope)
         warn = gap_warning(_log, "subscribers may have missed messages")
-        client: Client = self._scope.client(on_gap=lambda: warn(client))
+        client: Client = self._scope.client(overflow="wait", on_gap=lambda: warn(client))
         self._client = client
         self._has_subscribed = False
 

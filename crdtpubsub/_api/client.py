@@ -40,6 +40,7 @@ from crdtpubsub._runtime.clients.loops import ReadLoop
 from crdtpubsub._runtime.clients.message import Exit, Message
 from crdtpubsub._runtime.operations.memberships import JoinRow, Round
 from crdtpubsub._runtime.runtime import Runtime
+from crdtpubsub._util.concurrency.callers import Caller
 from crdtpubsub._util.concurrency.conditions import yield_gil, yield_to_threads
 from crdtpubsub._util.concurrency.signals import wait_for_ring
 from crdtpubsub._util.concurrency.threads import in_blocking_call
@@ -231,6 +232,8 @@ class Client:
             check_timeout(timeout)
             self._runtime.status.check_process()
         mailbox = self._mailbox
+        if mailbox.asks_for_reader:
+            mailbox.note_reader(Caller())
         if mailbox.desk is not None:
             mailbox.desk.before_read()
         while True:
@@ -263,6 +266,8 @@ class Client:
             check_many(at_most, timeout)
         self._runtime.status.check_process()
         mailbox = self._mailbox
+        if mailbox.asks_for_reader:
+            mailbox.note_reader(Caller())
         if mailbox.desk is not None:
             mailbox.desk.before_read()
         while True:
@@ -614,6 +619,8 @@ class Subscription:
         if not self._was_read:
             self._note_first_read()
         mailbox = self._mailbox
+        if mailbox.asks_for_reader:
+            mailbox.note_reader(Caller())
         if mailbox.desk is not None:
             mailbox.desk.before_read()
         while not (messages := self._take_messages(at_most)):

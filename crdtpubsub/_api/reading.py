@@ -106,6 +106,7 @@ async def next_item(
         loop.request = None
     if loop.reader is None:  # the first step of the iteration
         loop.reader = Caller()
+        mailbox.note_reader(loop.reader)
         if hooks is not None:
             hooks.on_first_read()
         loop.yield_at = monotonic() + YIELD_INTERVAL_S
@@ -158,6 +159,7 @@ async def handle_batches(
     """Pass each result of `take` to `handler`, until the client is closed and its queue empty."""
     loop = ReadLoop(mailbox)
     loop.reader = Caller()
+    mailbox.note_reader(loop.reader)
     has_prefetch = mailbox.has_prefetch
 
     def dispatch() -> bool:

@@ -70,7 +70,7 @@ from crdtpubsub._protocol.waits.members import members_unless_silent
 from crdtpubsub._protocol.wire.envelope import NO_HEADERS
 from crdtpubsub._protocol.wire.payload import check_headers
 from crdtpubsub._runtime.clients.inbox import Inbox
-from crdtpubsub._runtime.clients.mailbox import MAX_PENDING_BYTES, ClientOptions, Overflow
+from crdtpubsub._runtime.clients.mailbox import ClientOptions, Overflow
 from crdtpubsub._runtime.clients.message import Message
 from crdtpubsub._runtime.clients.watchers import CHANGES_MAX, ROWS_MAX, ChannelFeed, WatchFeed
 from crdtpubsub._runtime.operations.views import Views
@@ -452,8 +452,8 @@ class ScopeBase:
         id: str | None = None,
         *,
         max_pending: int | None = None,
-        max_pending_bytes: int = MAX_PENDING_BYTES,
-        overflow: Overflow = "drop_oldest",
+        max_pending_bytes: int | None = None,
+        overflow: Overflow | None = None,
         replace: bool = False,
         max_age_s: float | None = None,
         on_gap: Callable[[], object] | None = None,
@@ -465,15 +465,20 @@ class ScopeBase:
         Args:
             id: the id of the client, unique on this node, 1 to 255 bytes. None: a random id.
             max_pending: the maximum number of queued messages; see `overflow`. None:
-                `max_pending_bytes / 128` (131,072 by default), but at least 1,024. 0: the client
+                `max_pending_bytes / 128`, but at least 1,024. 0: the client
                 appears in the lists of members, and receives each `Exit`, but no messages. It then
                 uses half the memory. A receipt counts it as if it had received each message.
             max_pending_bytes: the maximum size of the queued payloads and headers, at least 1; see
-                `overflow`. An empty queue accepts a message of any size. Each message has up to 200
-                bytes of additional memory overhead.
-            overflow: the policy for a full queue: `drop_oldest` or `drop_newest` drops a message,
-                and `close` closes the client. It never applies to a job of a queue group, which
-                waits for room. `drop_oldest` drops the new message if the oldest one is a job.
+                `overflow`. None: 64 MiB if publishers wait for this queue, and otherwise 16 MiB. An
+                empty queue accepts a message of any size. Each message has up to 200 bytes of
+                additional memory overhead.
+            overflow: how the queue keeps its limits. With `wait`, its publishers wait once it has
+                an eighth of them, for as long as it is read at least every `Config.resume_s`. If it
+                fills nonetheless, as with `publish_nowait`, it drops its oldest messages. The other
+                values slow nobody: `drop_oldest` or `drop_newest` drops a message, and `close`
+                closes the client. None: `drop_oldest` if you pass a limit. Otherwise like `wait`,
+                except while most readers of a channel, and at least three, keep up. A job is never
+                dropped, and `drop_oldest` drops the new message if the oldest one is a job.
             replace: replace an older client of the same id, for a user who reconnects. If it is
                 open on this node, it is closed. If it is on another node, its memberships end in
                 all channels that the new client joins. The old client gets an `Exit` for each, with
@@ -521,8 +526,8 @@ class ScopeBase:
         # Nearly all calls use the defaults, which need no check.
         if (
             options.max_pending is not None
-            or options.max_pending_bytes is not MAX_PENDING_BYTES
-            or options.overflow != "drop_oldest"
+            or options.max_pending_bytes is not None
+            or options.overflow is not None
         ):
             check_queue(options.max_pending, options.max_pending_bytes, options.overflow)
         if options.replace is not False:
@@ -550,8 +555,8 @@ class ScopeBase:
         pattern: str | Collection[str] | None = None,
         visible: bool = True,
         max_pending: int | None = None,
-        max_pending_bytes: int = MAX_PENDING_BYTES,
-        overflow: Overflow = "drop_oldest",
+        max_pending_bytes: int | None = None,
+        overflow: Overflow | None = None,
         replace: bool = False,
         max_age_s: float | None = None,
         on_gap: Callable[[], object] | None = None,
@@ -684,7 +689,10 @@ class ScopeBase:
         In a new scope, the message is sent at once. The call then waits for the members, so that
         the receipt counts them, until at most `Config.publish_wait_max_s` after the scope opened.
 
-        Backpressure: if a healthy peer reads slowly, this call waits for up to
+        Backpressure: while a subscriber lags, this call waits before it sends, and keeps to that
+        reader's pace; see `overflow` in `client`. Other channels do not wait.
+
+        If a healthy peer receives slowly, this call waits for up to
         `Config.publish_wait_max_s`. If the send buffer for that peer is full, it waits its turn for
         up to `Config.resume_s`, while other peers get the message at once. It does not wait for a
         peer that has accepted nothing for `Config.publish_stall_s`. Messages beyond the buffer of

@@ -16,8 +16,8 @@ In a new scope, a plain message is queued at once, and only its receipt waits fo
 from __future__ import annotations
 
 import threading
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any, Final, Self
 
 from crdtpubsub._api.addressing import excluded, in_ms, key_bytes
@@ -44,8 +44,8 @@ from crdtpubsub.errors import CrdtPubSubError, QueueFullError
 from crdtpubsub.names import check_group
 
 BURST_BYTES: Final = 4 * 1024 * 1024
-"""A publishing loop yields after this much, a quarter of a default queue. Otherwise it would starve
-the I/O thread, and overrun the readers in its own event loop."""
+"""A publishing loop yields after this much, half of a default queue's mark. Otherwise it would
+starve the I/O thread, and overrun the readers in its own event loop."""
 _MESSAGE_COST_BYTES: Final = BURST_BYTES // 512
 """Each message counts as this much more than its payload, so a burst has at most 512 messages."""
 APPEND_COST_BYTES: Final = BURST_BYTES // 2048
@@ -169,10 +169,16 @@ class Sending:
     async def confirm(self, message: Outgoing, confirm: float, max_age_s: float | None) -> Receipt:
         """Wait until the receivers are known, send a message, and wait for their answers.
 
-        Both waits share the timeout `confirm`, which `max_age_s` may shorten.
+        The waits share the timeout `confirm`, which `max_age_s` may shorten. A slow reader may take
+        up to half of it.
         """
         check_seconds("confirm", confirm)
         confirm_s = confirm if max_age_s is None else min(confirm, max_age_s)
+        if self.runtime.publisher.may_lack_credit():
+            began_at = monotonic()
+            with self._sent_if_cancelled(message, confirm_s):
+                await self.runtime.publisher.wait_for_credit(message, confirm_s / 2)
+            confirm_s -= min(monotonic() - began_at, confirm_s / 2)
         if message.key is not None:
             confirm_s = await self.waiting.for_key(message, confirm_s, KEY_RECEIPT)  # what is left
             unanswered = self.waiting.names_of_missing()  # their members are still unknown
@@ -184,16 +190,23 @@ class Sending:
         # leaves `reserved_s` for the answers of the receivers that are known by then.
         reserved_s = min(confirm_s / 2, self.runtime.config.publish_wait_max_s)
         limit_s = confirm_s - reserved_s
-        try:
+        with self._sent_if_cancelled(message, confirm_s):
             unanswered = await self.waiting.for_confirmed_message(message, limit_s)
+        confirm_s -= min(monotonic() - began_at, limit_s)
+        return await self.confirm_now(message, confirm_s, unanswered)
+
+    @contextmanager
+    def _sent_if_cancelled(self, message: Outgoing, confirm_s: float) -> Iterator[None]:
+        """`publish` and `send` promise that a cancelled call has queued its message.
+
+        So queue it for the receivers that are known, without waiting for their answers.
+        """
+        try:
+            yield
         except BaseException:
-            # `publish` and `send` promise that a cancelled call has queued its message. So queue
-            # it for the receivers that are known, without waiting for their answers.
             with suppress(CrdtPubSubError):
                 self.runtime.publisher.cancel(self.runtime.publisher.confirm(message, confirm_s))
             raise
-        confirm_s -= min(monotonic() - began_at, limit_s)
-        return await self.confirm_now(message, confirm_s, unanswered)
 
     async def confirm_now(
         self, message: Outgoing, confirm_s: float, unanswered: Sequence[str] = ()

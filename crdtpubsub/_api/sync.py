@@ -35,7 +35,7 @@ from crdtpubsub._api.types import Address, Member, Peer, Stats
 from crdtpubsub._api.watch import BaseWatch, Change, Events, Item, Snapshot
 from crdtpubsub._crdt.token import Token
 from crdtpubsub._protocol.delivery.receipt import Receipt
-from crdtpubsub._runtime.clients.mailbox import MAX_PENDING_BYTES, Overflow
+from crdtpubsub._runtime.clients.mailbox import Overflow
 from crdtpubsub._runtime.clients.message import Exit, Message
 from crdtpubsub._runtime.reports.notices import Notice
 from crdtpubsub._util.concurrency.threads import run
@@ -516,8 +516,8 @@ class SyncScopeBase:
         id: str | None = None,
         *,
         max_pending: int | None = None,
-        max_pending_bytes: int = MAX_PENDING_BYTES,
-        overflow: Overflow = "drop_oldest",
+        max_pending_bytes: int | None = None,
+        overflow: Overflow | None = None,
         replace: bool = False,
         max_age_s: float | None = None,
         on_gap: Callable[[], object] | None = None,
@@ -547,8 +547,8 @@ class SyncScopeBase:
         pattern: str | Collection[str] | None = None,
         visible: bool = True,
         max_pending: int | None = None,
-        max_pending_bytes: int = MAX_PENDING_BYTES,
-        overflow: Overflow = "drop_oldest",
+        max_pending_bytes: int | None = None,
+        overflow: Overflow | None = None,
         replace: bool = False,
         max_age_s: float | None = None,
         on_gap: Callable[[], object] | None = None,

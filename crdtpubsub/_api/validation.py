@@ -115,19 +115,22 @@ def is_whole(number: object) -> bool:
     return isinstance(number, int) and 1 <= number <= maxsize
 
 
-def check_queue(max_pending: int | None, max_pending_bytes: int, overflow: str) -> None:
+def check_queue(
+    max_pending: int | None, max_pending_bytes: int | None, overflow: str | None
+) -> None:
     """Raise `ConfigError` if the limits of a client's queue are not valid."""
     if max_pending is None:
         max_pending = 1  # None is valid, so any valid number stands in for it
-    if overflow not in ("drop_oldest", "drop_newest", "close"):
+    if overflow not in (None, "wait", "drop_oldest", "drop_newest", "close"):
         raise ConfigError(
-            f"overflow must be 'drop_oldest', 'drop_newest' or 'close', got {short_repr(overflow)}"
+            "overflow must be 'wait', 'drop_oldest', 'drop_newest' or 'close', got "
+            f"{short_repr(overflow)}"
         )
     if not is_whole(max_pending) and max_pending != 0:
         raise ConfigError(
             f"max_pending must be an integer of at least 0, got {short_repr(max_pending)}"
         )
-    if not is_whole(max_pending_bytes):
+    if max_pending_bytes is not None and not is_whole(max_pending_bytes):
         raise ConfigError(
             "max_pending_bytes must be an integer of at least 1, got "
             f"{short_repr(max_pending_bytes)}"

@@ -26,7 +26,7 @@ from weakref import WeakKeyDictionary
 
 from crdtpubsub import Client, ClosedError, Message, Scope
 from crdtpubsub._api.for_integrations import (
-    MAX_PENDING_BYTES,
+    DROPPING_BYTES,
     Throttle,
     gap_warning,
     log_fields,
@@ -43,7 +43,7 @@ from crdtpubsub.django.worker_messages import enqueue
 LAPSED_MAX: Final = 10_000
 """The most listeners whose groups are remembered. Beyond that, the oldest is forgotten."""
 
-WORKER_BYTES_MAX: Final = MAX_PENDING_BYTES + 1
+WORKER_BYTES_MAX: Final = DROPPING_BYTES + 1
 """The size of a normal channel's inbox. Of a client's default size, jobs may fill only a part."""
 
 
@@ -105,7 +105,7 @@ class Inboxes:
             outlives_drain=is_specific and not scope.node.draining,
             logs_overflow=False,  # `report_losses` does, in the terms of Django
             max_pending=capacity,
-            max_pending_bytes=MAX_PENDING_BYTES if is_specific else WORKER_BYTES_MAX,
+            max_pending_bytes=DROPPING_BYTES if is_specific else WORKER_BYTES_MAX,
             overflow="drop_newest",
             max_age_s=self._expiry_s,
             auto_ack=False,

@@ -117,7 +117,7 @@ class NodeState:
         if on_gap is not None:
             # Open sockets must get their events, and their logouts, while the node drains.
             inbox: Client = open_client(
-                self.emits, on_gap=lambda: on_gap(inbox), outlives_drain=True
+                self.emits, overflow="wait", on_gap=lambda: on_gap(inbox), outlives_drain=True
             )
             self.inbox = inbox
         self.has_met = False  # `_open` has waited for the other nodes

@@ -108,7 +108,7 @@ from crdtpubsub._protocol.wire.messages import (
 from crdtpubsub._protocol.wire.payload import check_payload, pack, unpack
 from crdtpubsub._runtime.clients.candidates import ELECTION_PREFIX, leaderships
 from crdtpubsub._runtime.clients.leader_jobs import LeaderJob
-from crdtpubsub._runtime.clients.mailbox import MAX_PENDING_BYTES
+from crdtpubsub._runtime.clients.mailbox import DROPPING_BYTES
 from crdtpubsub._runtime.operations.surveys import NodeReport
 from crdtpubsub._runtime.reports.browser_counters import (
     BROWSER_COUNTERS,

@@ -11,6 +11,7 @@ from crdtpubsub._crdt.delta import USUAL, Traits
 from crdtpubsub._runtime.clients.desk import Desk, Holder
 from crdtpubsub._runtime.clients.message import Exit, Message, Run
 from crdtpubsub._util.concurrency.bell import Bell
+from crdtpubsub._util.concurrency.callers import Caller
 
 TUPLE_CHANNELS_MAX: Final = 8
 """Up to this many channel names are kept in a tuple, because a set takes 160 bytes more."""
@@ -31,6 +32,7 @@ class Inbox:
     has_prefetch: ClassVar[bool] = False  # as in `traits`; each read checks it
 
     desk: Desk | None = None
+    asks_for_reader = False  # the next single read must call `note_reader`
     bell: Bell  # wakes the readers that wait for an item
     dropped: int  # messages lost to overflow
     expired: int  # messages discarded as too old
@@ -108,6 +110,9 @@ class Inbox:
     @abstractmethod
     def ready(self) -> bool:
         """Return whether a reader can proceed without waiting."""
+
+    def note_reader(self, reader: Caller) -> None:
+        """Note who reads, because that task or thread must never wait for this queue."""
 
     def begin_wait(self, reader: object) -> None:
         """With a prefetch, count a reader as waiting. Call without the node's lock."""

@@ -53,6 +53,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from crdtpubsub._protocol.delivery.pacing.reader import MARK_SHARE
 from crdtpubsub._runtime.clients.desk import Desk, Holder
 from crdtpubsub._runtime.clients.gap_mark import OVERFLOW_GAP, GapMark
 from crdtpubsub._runtime.clients.inbox import Inbox
@@ -60,19 +61,24 @@ from crdtpubsub._runtime.clients.job_message import JobMessage
 from crdtpubsub._runtime.clients.message import Exit, Message, Run, is_direct, is_fresh, own_copies
 from crdtpubsub._runtime.clients.request import OpenRequest, RequestMessage
 from crdtpubsub._util.concurrency.bell import QueueBell
+from crdtpubsub._util.concurrency.callers import Caller
 from crdtpubsub._util.concurrency.fair_lock import FairLock
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.errors import WouldBlockError
-from crdtpubsub.names import DEFAULT_SCOPE
+from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 
-Overflow = Literal["drop_oldest", "drop_newest", "close"]
-"""What a full queue does: lose its oldest message, refuse the newest, or close its client."""
+Overflow = Literal["wait", "drop_oldest", "drop_newest", "close"]
+"""How a queue keeps its limits: its publishers wait, it loses its oldest message, it refuses the
+newest, or it closes its client."""
 
-MAX_PENDING_BYTES: Final = 16 * 1024 * 1024
-"""Default size limit of a mailbox: enough for one payload of the maximum size."""
+MAX_PENDING_BYTES: Final = 64 * 1024 * 1024
+"""Default size limit of a mailbox that paces its publishers."""
+
+DROPPING_BYTES: Final = 16 * 1024 * 1024
+"""Default size limit of the others: enough for one payload of the maximum size."""
 
 BYTES_PER_MESSAGE: Final = 128
-"""The default `max_pending` is `max_pending_bytes` divided by this: 131,072, enough for a burst.
+"""The default `max_pending` is `max_pending_bytes` divided by this, enough for a burst.
 
 Besides its payload, a queued message takes 60 bytes if it is remote, and 190 if it is local.
 """
@@ -89,8 +95,8 @@ class ClientOptions(msgspec.Struct, frozen=True):
     """
 
     max_pending: int | None = None
-    max_pending_bytes: int = MAX_PENDING_BYTES
-    overflow: Overflow = "drop_oldest"
+    max_pending_bytes: int | None = None
+    overflow: Overflow | None = None
     replace: bool = False
     max_age_s: float | None = None
     on_gap: Callable[[], object] | None = None
@@ -102,6 +108,12 @@ class ClientOptions(msgspec.Struct, frozen=True):
 @lru_cache(maxsize=64)
 def messages_max(max_pending_bytes: int) -> int:
     return max(MESSAGES_MIN, max_pending_bytes // BYTES_PER_MESSAGE)
+
+
+@lru_cache(maxsize=64)
+def _marks(max_pending: int, max_pending_bytes: int) -> tuple[int, int]:
+    """The cache lets all mailboxes share these numbers."""
+    return max_pending // MARK_SHARE, max_pending_bytes // MARK_SHARE
 
 
 @dataclass(eq=False, repr=False, slots=True)
@@ -116,6 +128,11 @@ class QueueTotals:
     """Called under the node's `lock`, with a client and the number of messages that it lost."""
     on_expired: Callable[[Mailbox, list[Message]], object] = lambda _mailbox, _jobs: None
     """Called under that lock, with the direct messages that were discarded as too old."""
+    on_above_mark: Callable[[Mailbox, NodeId, int, int], object] = lambda *_: None
+    """Called under that lock before messages enter a queue that paces and is above its mark. It
+    gets their sender, their number and their size."""
+    may_exceed: Callable[[Mailbox, NodeId], bool] = lambda _mailbox, _sender: False
+    """Called under that lock: whether a full queue that paces still takes a node's messages."""
     lock: FairLock = field(default_factory=lambda: FairLock(lambda: None))
     run: Run | None = None  # the pending batch after `seal`; some mailboxes may have it already
     delivered: int = 0  # total messages queued or taken directly
@@ -170,8 +187,11 @@ class Mailbox(Inbox):
         "_gaps",
         "_items",
         "_leading_exits",
+        "_mark",
+        "_mark_bytes",
         "_messages",
         "_swept_at",
+        "asks_for_reader",
         "auto_ack",
         "bell",
         "desk",
@@ -180,16 +200,21 @@ class Mailbox(Inbox):
         "expired",
         "gets_requests",
         "has_batch",
+        "insists",
         "logs_overflow",
         "max_age_s",
         "max_pending",
         "max_pending_bytes",
         "on_gap",
         "overflow",
+        "paces",
         "queued_bytes",
+        "reader",
+        "reads",
         "reported_gap",
         "reports_unread",
         "skipped",
+        "unread_since",
     )
 
     def __init__(
@@ -205,12 +230,24 @@ class Mailbox(Inbox):
         """
         # `super()` would add 0.1 µs to each new client.
         Inbox.__init__(self, scope, client, options.outlives_drain, options.replace)
-        if options.max_pending is None:
-            self.max_pending = messages_max(options.max_pending_bytes)
-        else:
-            self.max_pending = options.max_pending
-        self.max_pending_bytes = options.max_pending_bytes
-        self.overflow: Overflow = options.overflow
+        overflow = options.overflow
+        has_limit = options.max_pending is not None or options.max_pending_bytes is not None
+        self.insists = overflow == "wait"
+        self.paces = self.insists or (overflow is None and not has_limit)
+        self.overflow = "drop_oldest" if overflow is None or self.insists else overflow  # if full
+        default_bytes = MAX_PENDING_BYTES if self.paces else DROPPING_BYTES
+        self.max_pending_bytes = options.max_pending_bytes or default_bytes
+        self.max_pending = options.max_pending or messages_max(self.max_pending_bytes)
+        self._mark = self.max_pending  # up to the marks, a message needs no further check
+        self._mark_bytes = self.max_pending_bytes
+        self.reader: Caller | None = None
+        self.asks_for_reader = self.paces
+        self.reads = 0
+        self.unread_since = inf
+        if self.paces:
+            self._mark, self._mark_bytes = _marks(self.max_pending, self.max_pending_bytes)
+            self.reader = Caller()
+            self.unread_since = monotonic()
         self.on_gap = options.on_gap
         self.reported_gap = OVERFLOW_GAP  # the gap for which `on_gap` was last called
         self.logs_overflow = options.on_gap is None  # else the reader handles the loss
@@ -247,6 +284,11 @@ class Mailbox(Inbox):
         self.flush()
         with self._fan_out.lock:
             self.closed = True
+
+    def note_reader(self, reader: Caller) -> None:
+        self.asks_for_reader = False
+        self.unread_since = inf
+        self.reader = reader
 
     def stop_reporting_unread(self) -> None:
         self.reports_unread = False
@@ -402,11 +444,14 @@ class Mailbox(Inbox):
         if self.closed:
             return False
         size_bytes = message.size_bytes
-        fits = (  # the same as `self.fits(1, size_bytes)`, which would cost a call
-            self._messages < self.max_pending
-            and self.queued_bytes + size_bytes <= self.max_pending_bytes
+        is_below_mark = (
+            self._messages < self._mark and self.queued_bytes + size_bytes <= self._mark_bytes
         )
-        if not (fits or self.has_room(size_bytes)):
+        if not (
+            is_below_mark
+            or self.has_room(size_bytes)
+            or (overflow and self.paces and self._fan_out.may_exceed(self, message.sender))
+        ):
             if not overflow:
                 return False
             # Otherwise the new message is the one that is lost.
@@ -418,6 +463,8 @@ class Mailbox(Inbox):
                     self.closed = True
                 self._fan_out.on_drop(self.client, 1)
                 return False
+        if not is_below_mark and self.paces:
+            self._on_above_mark(message.sender, 1, size_bytes)
         if self._items is _NO_ITEMS:
             self._items = deque()
         self._messages += 1  # the same as `_append`, but with no calls
@@ -430,7 +477,15 @@ class Mailbox(Inbox):
         """Queue `run` as one item, or return False; the caller then uses `put_singly`."""
         if self.closed:
             return False
-        if not self.fits(run.count, run.size_bytes):
+        is_below_mark = (
+            self._messages + run.count <= self._mark
+            and self.queued_bytes + run.size_bytes <= self._mark_bytes
+        )
+        if not (
+            is_below_mark
+            or self.fits(run.count, run.size_bytes)
+            or (self.paces and self._fan_out.may_exceed(self, run.sender))
+        ):
             # Evicting old messages makes room for the whole run, except in these cases.
             if (
                 self.overflow != "drop_oldest"
@@ -448,9 +503,15 @@ class Mailbox(Inbox):
                 if self.put_run(run):  # the caller gets the exception, and will not count the run
                     self._fan_out.delivered += run.count
                 raise
+        if not is_below_mark and self.paces:
+            self._on_above_mark(run.sender, run.count, run.size_bytes)
         self._append(run)
         self.has_batch = False  # no calls since the run was added, so it cannot be added twice
         return True
+
+    def _on_above_mark(self, sender: NodeId, count: int, size_bytes: int) -> None:
+        self.asks_for_reader = True  # another task may have taken over
+        self._fan_out.on_above_mark(self, sender, count, size_bytes)
 
     def put_singly(self, run: Run) -> None:
         """Queue the messages of `run` one by one. If interrupted, finish before re-raising."""
@@ -647,6 +708,7 @@ class Mailbox(Inbox):
                             taken = first  # the same as `_pop`, but with no calls
                             del self._items[0]
                             self._messages -= 1
+                            self.reads += 1
                             self.queued_bytes -= first.size_bytes
                             self._fan_out.queued_bytes -= first.size_bytes
                             if first.__class__ is RequestMessage:
@@ -782,6 +844,7 @@ class Mailbox(Inbox):
                 continue
             taken += (self._pop(),)  # no calls between the removal and this addition
             wanted -= count
+            self.reads += 1
             if first.__class__ is RequestMessage:
                 first.request.read = True
         return wanted, None

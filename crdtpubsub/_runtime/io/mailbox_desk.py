@@ -15,13 +15,19 @@ from typing import Final
 from crdtpubsub._protocol.delivery.jobs.job import Job
 from crdtpubsub._runtime.clients.desk import Desk
 from crdtpubsub._runtime.clients.job_message import JobMessage, build_job_messages
-from crdtpubsub._runtime.clients.mailbox import MAX_PENDING_BYTES, Mailbox, messages_max
+from crdtpubsub._runtime.clients.mailbox import (
+    DROPPING_BYTES,
+    MAX_PENDING_BYTES,
+    Mailbox,
+    messages_max,
+)
 from crdtpubsub._runtime.clients.message import Message, Run, unpack_if_small
 from crdtpubsub._runtime.core import Core
 from crdtpubsub.errors import ClosedError
 
 JOBS_SHARE: Final = 0.75
-"""Jobs fill only this much of a queue's default limits, so that other messages still find room."""
+JOBS_BYTES: Final = int(JOBS_SHARE * DROPPING_BYTES)
+"""Jobs fill only this much of a queue with default limits, so other messages still find room."""
 
 
 class MailboxDesk(Desk):
@@ -35,10 +41,12 @@ class MailboxDesk(Desk):
         self._hook = None if core.codec is None else core.codec.object_hook
         self._jobs_max = mailbox.max_pending
         self._bytes_max = mailbox.max_pending_bytes
+        if self._bytes_max == (MAX_PENDING_BYTES if mailbox.paces else DROPPING_BYTES):
+            self._bytes_max = JOBS_BYTES
         if mailbox.max_pending == messages_max(mailbox.max_pending_bytes):
-            self._jobs_max = int(JOBS_SHARE * self._jobs_max)
-        if mailbox.max_pending_bytes == MAX_PENDING_BYTES:
-            self._bytes_max = int(JOBS_SHARE * self._bytes_max)
+            self._jobs_max = int(
+                JOBS_SHARE * messages_max(min(mailbox.max_pending_bytes, DROPPING_BYTES))
+            )
 
     def put(self, jobs: Sequence[Job], *, goes_first: bool) -> int:
         core = self._core

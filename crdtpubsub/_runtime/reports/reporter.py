@@ -69,6 +69,7 @@ REMEDIES: Final[Mapping[str, str]] = {
     "peers_full": "raise that limit",
     "postponed_call_failed": "correct that call, which a signal handler or a finalizer has made",
     "receive_interrupted": "if a signal handler raises it, use loop.add_signal_handler",
+    "slow_reader": "read faster, or subscribe with overflow='drop_oldest' if messages may be lost",
     "stranger_refused": _HANDSHAKE,
 }
 """The remedy that the log adds to each report whose text names only the cause."""

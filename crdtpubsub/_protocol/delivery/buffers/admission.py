@@ -54,6 +54,7 @@ class Admission:
         self._backpressure = queues.backpressure
         self._lines = queues.lines
         self._driver = driver
+        self._paced_at: dict[NodeId, float] = {}  # when a line last waited for a reader's credit
 
     def put(
         self,
@@ -114,6 +115,9 @@ class Admission:
             # Without `first`, `has_room` is false for any node that has a line.
             while line and self._backpressure.has_room(node_id, line[0].entry, first=True):
                 turn = line[0]
+                if turn.take_credit is not None and not turn.take_credit():
+                    self._paced_at[node_id] = queues.clock()
+                    break
                 self._backpressure.enqueue(node_id, turn.entry, [])
                 if node_id in queues.held:
                     self.on_held()
@@ -123,6 +127,7 @@ class Admission:
                 del line[0]
             if not line:
                 del self._lines[node_id]
+                self._paced_at.pop(node_id, None)
 
     def tick(self, now: float) -> None:
         """Refuse the messages for stalled peers, and those that have waited too long."""
@@ -139,7 +144,9 @@ class Admission:
                 # A stalled outbox is limited by the memory that the healthy ones leave free,
                 # instead of its own share. So more messages may fit.
                 self.advance()
-            for turn in [turn for turn in line if stalled or turn.deadline <= now]:
+            is_paced = now < self._paced_at.get(node_id, -inf) + queues.config.resume_s
+            overdue = [x for x in line if x.deadline <= now and not (is_paced and x.take_credit)]
+            for turn in [*line] if stalled else overdue:
                 self.refuse(turn)
         if self._lines:
             self._engine.set_alarm(now + CHECK_INTERVAL_S)

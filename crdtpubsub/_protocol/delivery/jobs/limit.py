@@ -9,19 +9,18 @@ A confirmed job needs no room: its caller waits for a worker anyway.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Final
 
-from crdtpubsub._protocol.delivery.buffers.admission import Blockers
-from crdtpubsub._protocol.delivery.driver import Driver, Waiter
+from crdtpubsub._protocol.delivery.buffers.unsent import Publish, Unsent
+from crdtpubsub._protocol.delivery.driver import Driver
 from crdtpubsub._protocol.delivery.jobs.post import Post
 from crdtpubsub._protocol.delivery.jobs.queue import JobQueue
 from crdtpubsub._protocol.delivery.jobs.table import JobTable, describe_queue
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
-from crdtpubsub._protocol.delivery.receipt import Receipt
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.wire.messages import QueueName
-from crdtpubsub.errors import ClosedError, CrdtPubSubError, QueueFullError
+from crdtpubsub.errors import ClosedError, QueueFullError
 
 BACKLOG_SHARE: Final = 1 / 256
 """A queue has a backlog if its jobs take more than this share of the limit."""
@@ -29,18 +28,17 @@ BACKLOG_SHARE: Final = 1 / 256
 CHECK_S: Final = 0.1
 
 
-class LimitWait(Waiter):
-    """A message in line. Once it is `ready`, it has a `receipt` or an `error`."""
-
-    receipt: Receipt
-    error: CrdtPubSubError | None = None
-
-    def __init__(self, message: Outgoing, groups: tuple[str, ...], deadline: float) -> None:
-        super().__init__()
-        self.message = message
+class LimitWait(Unsent):
+    def __init__(
+        self, limit: Limit, message: Outgoing, groups: tuple[str, ...], deadline: float
+    ) -> None:
+        super().__init__(message)
         self.groups = groups
         self.deadline = deadline
-        self.blockers: Blockers = []  # what its caller must wait for afterwards
+        self._limit = limit
+
+    def stop_waiting(self) -> None:
+        self._limit.leave(self)
 
 
 class Limit:
@@ -94,7 +92,7 @@ class Limit:
         if not can_wait or (queue is not None and not _has_workers(queue)):
             raise self._error(message, queue)
         now = self._post.clock()
-        wait = LimitWait(message, groups, now + self._engine.config.resume_s)
+        wait = LimitWait(self, message, groups, now + self._engine.config.resume_s)
         self.lines.setdefault(key, deque()).append(wait)
         self._engine.counters["jobs_limit_waits"] += 1
         self._engine.set_alarm(now + CHECK_S)
@@ -108,7 +106,7 @@ class Limit:
             f"({self.bytes_max} bytes); nothing was sent: add workers, or publish less"
         )
 
-    def advance(self, publish: Callable[[Outgoing, Blockers], Receipt]) -> None:
+    def advance(self, publish: Publish) -> None:
         now = self._post.clock()
         for line in [*self.lines.values()]:
             while line:

@@ -17,6 +17,7 @@ from typing import Final
 from crdtpubsub._crdt.delta import Delta
 from crdtpubsub._protocol.delivery.buffers.admission import Blockers
 from crdtpubsub._protocol.delivery.buffers.sender import Sender
+from crdtpubsub._protocol.delivery.buffers.unsent import Publish
 from crdtpubsub._protocol.delivery.jobs.backups import BackupSender
 from crdtpubsub._protocol.delivery.jobs.borrower import Borrower
 from crdtpubsub._protocol.delivery.jobs.driver import JobDriver
@@ -29,7 +30,6 @@ from crdtpubsub._protocol.delivery.jobs.post import Post
 from crdtpubsub._protocol.delivery.jobs.queue import Caller, OwnedJob, Partner
 from crdtpubsub._protocol.delivery.jobs.table import JobTable
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
-from crdtpubsub._protocol.delivery.receipt import Receipt
 from crdtpubsub._protocol.engine.effects import Segment
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
@@ -53,7 +53,7 @@ class Jobs:
         sender: Sender,
         driver: JobDriver,
         push_changes: Callable[[str], object],
-        publish: Callable[[Outgoing, Blockers], Receipt],
+        publish: Publish,
     ) -> None:
         """`publish` sends a message that has waited at the limit."""
         self.post = post = Post(engine, sender, push_changes)

@@ -51,6 +51,7 @@ class Target:
         "groups",
         "has_one_group",
         "has_workers",
+        "is_paced",
         "keys",
         "nodes",
         "pushed_writes",
@@ -61,7 +62,10 @@ class Target:
         "refused",
     )
 
-    def __init__(self, me: NodeId, scope: str, channel: str, route: Route) -> None:
+    def __init__(
+        self, me: NodeId, scope: str, channel: str, route: Route, *, is_paced: bool
+    ) -> None:
+        self.is_paced = is_paced  # a reader lags, so messages may need credit
         linked = [owner for owner, _ in route.links]
         worker_nodes = [owner for _, members in route.groups for _, owner in members]
         self.envelope = envelope = envelope_of(MESSAGE, scope, channel)
@@ -91,11 +95,11 @@ class Target:
         self.queue: JobQueue | None = None  # `Dispatcher` sets it if `has_one_group`
         self.keys: tuple[tuple[GroupMember, ...], Rendezvous] | None = None
         """The members of a channel without groups, and the table that maps a key to one of them."""
-        self._takes_keys = not (self.groups or route.learning)
+        self._takes_keys = not (self.groups or route.learning or is_paced)
         self._by_key: dict[GroupMember, Destination] = {}  # the results of `key_owner` so far
         # The shortcuts below do not apply if `Dispatcher` has more to do: to report a refusal, to
-        # deliver to local clients, or to keep the message for receivers that are found later.
-        is_simple = not (self.refused or route.clients or route.learning)
+        # deliver to local clients, to keep the message for later receivers, or to charge credit.
+        is_simple = not (self.refused or route.clients or route.learning or is_paced)
         self.has_one_group = is_simple and len(self.groups) == 1 and not self.receivers
         if is_simple and not self.groups:
             row_bytes = ROW_BYTES + len(envelope.packed)

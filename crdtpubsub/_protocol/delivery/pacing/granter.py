@@ -1,0 +1,213 @@
+"""The reader's node: gives credit for the queues that are above their mark.
+
+Credit counts bytes. Each message also costs `message_bytes`, so that one number covers both limits
+of a queue. Readers do no work for this: a timer, the *look*, finds out what they have taken.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+from typing import Final
+
+from crdtpubsub._protocol.delivery.pacing.reader import MARK_SHARE, PacedQueue, QueueId
+from crdtpubsub._protocol.engine.engine import Engine
+from crdtpubsub._protocol.wire.limits import CREDIT_MAX
+from crdtpubsub._protocol.wire.messages import ReaderCredit
+from crdtpubsub.names import NodeId
+
+LOOK_S: Final = 0.004
+LOOK_PER_QUEUE_S: Final = 100e-6
+"""Each watched queue adds this to the pause between two looks, which bounds their CPU share."""
+RENEW_S: Final = 1.0
+"""A credit is repeated this often, so that it does not lapse. No look comes later."""
+
+PAUSE_S: Final = 0.5
+"""After this long without a read, publishers may fill the rest of a queue. Its reader may be
+waiting for one of them, in a way that this node cannot see."""
+
+FIRST_CREDIT_SHARE: Final = 8
+"""A publisher starts with the mark divided by this, so that a quiet one never waits."""
+
+_ROW_BYTES_MIN: Final = 3  # what an empty message takes in a send buffer
+
+
+class Account:
+    """The messages of one node for one queue."""
+
+    def __init__(self, credit: int) -> None:
+        # This is less than the publisher has, by what it had sent before it got the first record.
+        self.credit = credit
+        self.unsent = credit
+        self.send_at = -inf
+        self.cost = 0  # of all its messages
+        self.sent_bytes = 0  # their least size in a send buffer
+
+    @property
+    def overdraft_bytes(self) -> float:
+        return -self.credit * self.sent_bytes / self.cost if self.credit < 0 else 0.0
+
+    def charge(self, cost: int, sent_bytes: int) -> None:
+        self.credit -= cost
+        self.cost += cost
+        self.sent_bytes += sent_bytes
+
+    def add(self, amount: int) -> None:
+        self.credit += amount
+        self.unsent += amount
+        self.send_at = -inf
+
+
+class Watched:
+    """A queue above its mark."""
+
+    def __init__(self, queue: PacedQueue, now: float) -> None:
+        self.queue = queue
+        self.limit = min(queue.max_pending_bytes, CREDIT_MAX)
+        self.message_bytes = max(self.limit // queue.max_pending, 1)
+        self.mark = self.limit // MARK_SHARE
+        self.accounts: dict[NodeId, Account] = {}
+        self.expected_load = self.load  # if nothing was taken since the last look
+        self.reads = queue.reads
+        self.read_at = now
+        self.waits_for: tuple[QueueId, ...] = ()
+
+    @property
+    def load(self) -> int:
+        return self.queue.queued_bytes + self.message_bytes * self.queue.queued
+
+    def idle_s(self, now: float) -> float:
+        queue = self.queue
+        if queue.reads != self.reads:
+            self.reads = queue.reads
+            self.read_at = now
+        return now - min(self.read_at, queue.unread_since)
+
+
+class Granter:
+    def __init__(
+        self,
+        engine: Engine,
+        clock: Callable[[], float],
+        send: Callable[[NodeId, ReaderCredit], object],
+    ) -> None:
+        config = engine.config
+        self.watched: dict[PacedQueue, Watched] = {}
+        self.by_client: dict[str, Watched] = {}  # those that give credit
+        self.blockers_of: Callable[[PacedQueue], tuple[QueueId, ...]] = lambda _queue: ()
+        """Returns the queues for which a queue's reader waits, directly or through others."""
+        self._engine = engine
+        self._clock = clock
+        self._send = send
+        self._in_flight_bytes = config.outbox_bytes_max + config.payload_bytes_max
+        self._look_at = inf
+
+    def on_arrival(self, queue: PacedQueue, sender: NodeId, count: int, size_bytes: int) -> None:
+        """Count messages that are about to enter a queue above its mark."""
+        watched = self.watched.get(queue) or self._watch(queue)
+        cost = size_bytes + count * watched.message_bytes
+        watched.expected_load += cost
+        if (account := watched.accounts.get(sender)) is not None:
+            account.charge(cost, size_bytes + count * _ROW_BYTES_MIN)
+        elif self._is_read(watched):
+            now = self._clock()
+            watched.accounts[sender] = Account(watched.mark // FIRST_CREDIT_SHARE)
+            self.by_client[queue.client] = watched
+            self._look_by(now + LOOK_S)
+            self._send_credit(watched, sender, now)
+
+    def _watch(self, queue: PacedQueue) -> Watched:
+        now = self._clock()
+        self._look_by(now + RENEW_S)
+        watched = self.watched[queue] = Watched(queue, now)
+        return watched
+
+    def _is_read(self, watched: Watched) -> bool:
+        return watched.idle_s(self._clock()) < self._engine.config.resume_s
+
+    def may_exceed(self, queue: PacedQueue, sender: NodeId) -> bool:
+        """Return whether a full queue takes more from a node, because that node may be waiting.
+
+        A node sends up to a send buffer and a message before it learns that it must wait.
+        """
+        watched = self.watched.get(queue) or self._watch(queue)
+        if not self._is_read(watched):
+            return False
+        account = watched.accounts.get(sender)
+        nodes = len(watched.accounts) + (account is None)
+        excess_bytes = queue.queued_bytes + _ROW_BYTES_MIN * queue.queued - watched.limit
+        if excess_bytes > nodes * self._in_flight_bytes:  # as after many short scripts
+            return False
+        return account is None or account.overdraft_bytes <= self._in_flight_bytes
+
+    def _look_by(self, at: float) -> None:
+        self._look_at = min(self._look_at, at)
+        self._engine.set_alarm(self._look_at)
+
+    def tick(self, now: float) -> None:
+        if now >= self._look_at:
+            pause_s = min([self._look(x, now) for x in [*self.watched.values()]], default=inf)
+            self._look_at = now + pause_s + LOOK_PER_QUEUE_S * len(self.watched)
+        self._engine.set_alarm(self._look_at)
+
+    def _look(self, watched: Watched, now: float) -> float:
+        """Return how soon the queue needs the next look."""
+        queue = watched.queue
+        load = watched.load
+        taken = max(watched.expected_load - load, 0)
+        watched.expected_load = load
+        idle_s = watched.idle_s(now)
+        is_over = queue.closed or load <= watched.mark
+        if is_over or idle_s >= self._engine.config.resume_s:
+            self._lift(watched)
+            if is_over:
+                del self.watched[queue]
+            return inf if is_over else RENEW_S
+        accounts = watched.accounts
+        may_run = self._engine.cluster.may_run
+        for node_id in [x for x in accounts if x != self._engine.me and not may_run(x)]:
+            del accounts[node_id]
+        if idle_s == 0:
+            _share(accounts, taken // 2)
+        elif idle_s >= PAUSE_S:
+            promised = sum([max(account.credit, 0) for account in accounts.values()])
+            _share(accounts, watched.limit - watched.mark - load - promised)
+        waits_for = self.blockers_of(queue)
+        has_changed = waits_for != watched.waits_for
+        watched.waits_for = waits_for
+        for node_id, account in accounts.items():
+            if has_changed or now >= account.send_at:
+                self._send_credit(watched, node_id, now)
+        return min(LOOK_S + idle_s / 10, RENEW_S / 4) if accounts else RENEW_S
+
+    def _send_credit(self, watched: Watched, node_id: NodeId, now: float) -> None:
+        queue = watched.queue
+        account = watched.accounts[node_id]
+        amount = min(account.unsent, CREDIT_MAX)
+        account.unsent = 0
+        account.send_at = now + RENEW_S
+        credit = ReaderCredit(
+            queue.scope,
+            queue.client,
+            amount,
+            watched.message_bytes,
+            queue.insists,
+            watched.waits_for,
+        )
+        self._send(node_id, credit)
+
+    def _lift(self, watched: Watched) -> None:
+        queue = watched.queue
+        for node_id in watched.accounts:
+            self._send(node_id, ReaderCredit(queue.scope, queue.client, amount=None))
+        watched.accounts.clear()
+        if self.by_client.get(queue.client) is watched:
+            del self.by_client[queue.client]
+
+
+def _share(accounts: dict[NodeId, Account], amount: int) -> None:
+    """Divide an amount among the nodes that have used their credit."""
+    needy = [account for account in accounts.values() if account.credit <= 0]
+    if needy and amount >= len(needy):
+        for account in needy:
+            account.add(amount // len(needy))

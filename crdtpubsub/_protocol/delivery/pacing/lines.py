@@ -1,0 +1,207 @@
+"""The publisher: lets messages wait for credit, and sends them in order.
+
+Each channel, and each address, has its own *line*. A message that cannot wait passes its line, and
+so does one whose caller would otherwise wait for itself:
+
+    A reads "x" and publishes to "y"    the credit of "y" says that its reader waits for "x"
+    B reads "y" and publishes to "x"    so A does not wait for that credit, and goes on reading
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Hashable, Sequence
+from math import inf
+from typing import Final
+
+from crdtpubsub._protocol.delivery.buffers.admission import Blockers
+from crdtpubsub._protocol.delivery.buffers.unsent import Unsent
+from crdtpubsub._protocol.delivery.jobs.job import size_of
+from crdtpubsub._protocol.delivery.outgoing import Outgoing
+from crdtpubsub._protocol.delivery.pacing.granter import LOOK_S, Granter
+from crdtpubsub._protocol.delivery.pacing.grants import Grant, Grants, charge
+from crdtpubsub._protocol.delivery.pacing.reader import Actor, PacedQueue, PacingDriver, QueueId
+from crdtpubsub._protocol.delivery.receipt import Receipt
+from crdtpubsub._protocol.engine.engine import Engine
+from crdtpubsub._protocol.wire.limits import WAITS_FOR_MAX
+from crdtpubsub._util.bounded import put_bounded
+from crdtpubsub.errors import ClosedError, CrdtPubSubError
+from crdtpubsub.names import NodeId
+
+WARN_AFTER_S: Final = 15.0
+"""A reader is named once it has slowed this node for so long, with no break of `BREAK_S`."""
+BREAK_S: Final = 5.0
+SLOWING_MAX: Final = 1024
+
+LineKey = tuple[str, str, NodeId | None, str]
+"""The scope, the channel, and the node and id of the client if the message is for one."""
+
+
+class CreditWait(Unsent):
+    def __init__(self, lines: Lines, message: Outgoing, actor: Actor, *, sends: bool) -> None:
+        super().__init__(message)
+        self.actor = actor
+        self.sends = sends  # if not, its caller sends the message, and only awaits its turn
+        self._lines = lines
+
+    def stop_waiting(self) -> None:
+        self._lines.release(self, can_wait=False)
+
+
+class Line:
+    def __init__(self, now: float) -> None:
+        self.waits = OrderedDict[CreditWait, None]()
+        self.moved_at = now
+
+    @property
+    def first(self) -> CreditWait:
+        return next(iter(self.waits))
+
+
+class Lines:
+    def __init__(
+        self,
+        engine: Engine,
+        clock: Callable[[], float],
+        driver: PacingDriver,
+        grants: Grants,
+        granter: Granter,
+        send: Callable[[Outgoing, Blockers | None], Receipt],
+    ) -> None:
+        """`send` queues a message that has its credit."""
+        self.lines: dict[LineKey, Line] = {}
+        self._engine = engine
+        self._clock = clock
+        self._driver = driver
+        self._grants = grants
+        self._granter = granter
+        self._send = send
+        self._by_actor: dict[Hashable, CreditWait] = {}
+        self._slowing: dict[QueueId, tuple[float, float]] = {}  # since when, and when last
+
+    def admit(self, message: Outgoing, *, can_wait: bool, sends: bool = True) -> CreditWait | None:
+        """Return a message's place in line; or None, and charge it, if it may be sent now."""
+        grants = self._grants.of(message)
+        key = key_of(message)
+        if can_wait and (key in self.lines or any(grant.credit <= 0 for grant in grants)):
+            actor = self._driver.current_actor()
+            if not self._may_pass(actor, grants):
+                wait = CreditWait(self, message, actor, sends=sends)
+                line = self.lines.get(key) or Line(self._clock())
+                line.waits[wait] = None
+                self.lines[key] = line
+                self._by_actor[actor.key] = wait
+                self._engine.counters["waited_for_reader"] += 1
+                self._engine.set_alarm(self._clock() + LOOK_S)
+                return wait
+        charge(grants, size_of(message.payload, message.headers))
+        return None
+
+    # ---------------------------------------------------------------- cycles
+
+    def _may_pass(self, actor: Actor, grants: Sequence[Grant]) -> bool:
+        """Return whether an actor would wait for itself, and for no other reader."""
+        cyclic = [grant for grant in grants if self._depends_on(grant, actor)]
+        return bool(cyclic) and all(x.credit > 0 for x in {*grants}.difference(cyclic))
+
+    def _depends_on(self, grant: Grant, actor: Actor) -> bool:
+        for node_id, client in (grant.queue_id, *grant.record.waits_for):
+            watched = self._granter.by_client.get(client) if node_id == self._engine.me else None
+            reader = None if watched is None else watched.queue.reader
+            if reader is not None and actor.blocks(reader):
+                return True
+        return False
+
+    def _wait_of(self, queue: PacedQueue) -> CreditWait | None:
+        """Return the message for which a queue's reader waits, perhaps in a task that it awaits."""
+        if not self.lines or (reader := queue.reader) is None:
+            return None
+        firsts = (line.first for line in self.lines.values())
+        return self._by_actor.get(reader.key) or next(
+            (wait for wait in firsts if wait.actor.blocks(reader)), None
+        )
+
+    def blockers_of(self, queue: PacedQueue) -> tuple[QueueId, ...]:
+        """Return the queues for which a queue's reader waits, directly or through their readers."""
+        if (wait := self._wait_of(queue)) is None:
+            return ()
+        used_up = [grant for grant in self._grants.of(wait.message) if grant.credit <= 0]
+        direct = [grant.queue_id for grant in used_up]
+        indirect = [x for grant in used_up for x in grant.record.waits_for]
+        return tuple(dict.fromkeys(direct + indirect))[:WAITS_FOR_MAX]
+
+    # ---------------------------------------------------------------- sending
+
+    def advance(self, now: float) -> None:
+        for watched in [*self._granter.by_client.values()]:
+            wait = self._wait_of(watched.queue)
+            if wait is not None and self._may_pass(wait.actor, self._grants.of(wait.message)):
+                self.release(wait)
+        for line in [*self.lines.values()]:
+            self._advance_line(line, now)
+
+    def _advance_line(self, line: Line, now: float) -> None:
+        while line.waits:
+            wait = line.first
+            used_up = [grant for grant in self._grants.of(wait.message) if grant.credit <= 0]
+            # The time limit matters if callers that do not wait keep taking all credit.
+            if used_up and now < line.moved_at + self._engine.config.resume_s:
+                self._note_slowing(used_up[0], wait.message, now)
+                return
+            line.moved_at = now
+            self.release(wait)
+            if wait.blockers:  # the rest would only wait for a send buffer, ahead of other channels
+                self._engine.set_alarm(now + LOOK_S)
+                return
+
+    def release(self, wait: CreditWait, *, can_wait: bool = True) -> None:
+        """Take a message out of its line, and send it."""
+        key = key_of(wait.message)
+        if (line := self.lines.get(key)) is None or wait not in line.waits:
+            return
+        del line.waits[wait]
+        try:
+            if not line.waits:
+                del self.lines[key]
+            if self._by_actor.get(wait.actor.key) is wait:
+                del self._by_actor[wait.actor.key]
+            self._charge_and_send(wait, can_wait=can_wait)
+        except CrdtPubSubError as error:
+            wait.error = error
+        except BaseException:
+            wait.error = ClosedError("interrupted; the message may not have been sent")
+            raise
+        finally:
+            self._driver.wake(wait)
+
+    def _charge_and_send(self, wait: CreditWait, *, can_wait: bool) -> None:
+        message = wait.message
+        if (state := self._engine.replication.scopes.get(message.scope)) is None:
+            raise ClosedError("closed while the message waited; nothing was sent")
+        charge(self._grants.of(message), size_of(message.payload, message.headers))
+        if wait.sends:
+            wait.receipt = self._send(message, wait.blockers if can_wait else None)
+        if key_of(message) not in self.lines and not self._grants.by_queue:
+            state.router.drop_routes_of([message.channel])  # so that its shortcut applies again
+
+    def release_all(self) -> None:
+        for line in [*self.lines.values()]:
+            for wait in [*line.waits]:
+                self.release(wait)
+
+    def _note_slowing(self, grant: Grant, message: Outgoing, now: float) -> None:
+        since, last = self._slowing.get(grant.queue_id, (now, -inf))
+        if now > last + BREAK_S:
+            since = now
+        elif now >= since + WARN_AFTER_S:
+            node_id, client = grant.queue_id
+            (name,) = self._engine.names_of([node_id])
+            what = f"channel {message.channel!r}" if message.channel else "its messages"
+            text = f"client {client!r} of {name} has slowed {what} for {WARN_AFTER_S:g} s"
+            self._engine.cluster.report("slow_reader", text, subject=f"{node_id}/{client}")
+            since = now
+        put_bounded(self._slowing, grant.queue_id, (since, now), SLOWING_MAX)
+
+
+def key_of(message: Outgoing) -> LineKey:
+    return message.scope, message.channel, message.owner, message.client
