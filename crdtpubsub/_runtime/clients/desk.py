@@ -217,6 +217,9 @@ class Desk(BorrowerDesk):
 
         self.end([x for x, holder in [*self.running.items()] if is_left(holder)], ending)
 
+    def runs_after_pause(self, job_id: int) -> bool:
+        return job_id in self.running and self._borrower.has_just_woken()
+
     def notify(self) -> None:
         self._run(partial(self._borrower.on_read, self))
 

@@ -15,6 +15,7 @@ from crdtpubsub.errors import ConfigError
 
 class _Desk(Protocol):
     def end(self, ids: Iterable[int], ending: Ending) -> None: ...
+    def runs_after_pause(self, job_id: int) -> bool: ...
 
 
 class JobMessage(CodedMessage):
@@ -30,7 +31,9 @@ class JobMessage(CodedMessage):
 
     @property
     def redelivered(self) -> bool:
-        return self.was_redelivered or self.job.is_stale
+        desk = self.desk
+        has_woken = desk is not None and desk.runs_after_pause(self.job.id)
+        return self.was_redelivered or has_woken or self.job.is_stale
 
     def ack(self) -> None:
         self._end(Ending.FINISHED)

@@ -162,6 +162,9 @@ class Borrower:
         new_jobs = [*by_id.values()]
         if not all(table.isdisjoint(ids) for table in known if table):
             new_jobs = [job for job in new_jobs if not self._merge(account, job)]
+        if owner != self._post.me and self.has_just_woken():  # they may have waited in a socket
+            for job in new_jobs:
+                job.redelivered = True
         desk = self._desk_of(client) if is_member and not self._post.is_closing else None
         self._being_queued = desk, ids
         count = desk.put(new_jobs, goes_first=goes_first) if desk and new_jobs else 0
@@ -326,9 +329,17 @@ class Borrower:
     def mark_redelivered(self, ids: Iterable[int]) -> None:
         for job_id in ids:
             for account in self._loans[job_id]:
-                if account.desk is not None and job_id not in account.desk.running:
-                    job = account.jobs[job_id]
-                    job.is_stale = job.redelivered = True
+                job = account.jobs[job_id]
+                job.is_stale = job.redelivered = True
+
+    def has_just_woken(self) -> bool:
+        """Return whether owners may have lent this node's jobs elsewhere during its last pause.
+
+        This needs no lock: a reader may wake before the I/O thread.
+        """
+        clock = self._engine.cluster.clock
+        pause_s = max(self._post.clock() - clock.stops_at, clock.recent_pause_s)
+        return pause_s > self._engine.config.resume_s / 2
 
     def has_loan(self, owner: NodeId, job_id: int) -> bool:
         return any(account.owner == owner for account in self._loans.get(job_id, ()))

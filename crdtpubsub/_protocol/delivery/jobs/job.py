@@ -49,7 +49,7 @@ class Job(Struct, eq=False, gc=False):
     promised_to: GroupMember | None = None
 
     is_saved: bool = False  # it is on this node's disk too
-    # Only a borrower sets this, while the job is unread: its owner may have lent it elsewhere.
+    # Only a borrower sets this: its owner may have lent it elsewhere.
     is_stale: bool = False
 
     @property

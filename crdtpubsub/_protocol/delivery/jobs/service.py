@@ -311,7 +311,7 @@ class Jobs:
 
     def on_gap(self) -> None:
         """After a long pause of this node, the owners may have lent its unread jobs elsewhere."""
-        if self._engine.cluster.clock.recent_pause_s > self._engine.config.resume_s / 2:
+        if self.borrower.has_just_woken():
             for node_id in self.post.partners:
                 self.borrower.mark_redelivered(self.borrower.loans_of(node_id))
 
