@@ -232,7 +232,7 @@ class Client:
             check_timeout(timeout)
             self._runtime.status.check_process()
         mailbox = self._mailbox
-        if mailbox.asks_for_reader:
+        if not mailbox.has_read:
             mailbox.note_reader(Caller())
         if mailbox.desk is not None:
             mailbox.desk.before_read()
@@ -266,7 +266,7 @@ class Client:
             check_many(at_most, timeout)
         self._runtime.status.check_process()
         mailbox = self._mailbox
-        if mailbox.asks_for_reader:
+        if not mailbox.has_read:
             mailbox.note_reader(Caller())
         if mailbox.desk is not None:
             mailbox.desk.before_read()
@@ -619,7 +619,7 @@ class Subscription:
         if not self._was_read:
             self._note_first_read()
         mailbox = self._mailbox
-        if mailbox.asks_for_reader:
+        if not mailbox.has_read:
             mailbox.note_reader(Caller())
         if mailbox.desk is not None:
             mailbox.desk.before_read()

@@ -52,12 +52,12 @@ async def stop_reading(messages):
         await reading
 
 
-async def blocked_flood(publisher, messages, **options):
-    """Start a flood, and return its task once that has filled the queue of a paused reader."""
+async def blocked(publishing, messages):
+    """Return the task of a publisher once that has filled the queue of a paused reader."""
     await stop_reading(messages)
-    flooding = asyncio.create_task(flood(publisher, **options))
-    await until(lambda: messages.client.pending_bytes > LIMIT * 3 / 4)
-    return flooding
+    task = asyncio.create_task(publishing)
+    await until(lambda: getattr(messages, "client", messages).pending_bytes > LIMIT * 3 / 4)
+    return task
 
 
 @where
@@ -71,7 +71,7 @@ async def test_slow_reader_gets_all_in_order(where, options):
                 read_slowly(messages), flood(publisher, **options)
             )
         assert numbers == [*range(FLOOD)]
-        assert peak_bytes <= LIMIT * 3 / 4
+        assert peak_bytes <= LIMIT
 
 
 @where
@@ -97,8 +97,9 @@ async def test_direct_messages_wait_for_their_client(where):
             for number in range(FLOOD):
                 await publisher.send(client.address, [number, BLOB])
 
-        (numbers, _), _ = await asyncio.gather(read_slowly(client), send_all())
-        assert two[0].stats().counters["waited_for_reader"]
+        sending = await blocked(send_all(), client)
+        await until(lambda: two[0].stats().counters["waited_for_reader"])
+        (numbers, _), _ = await asyncio.gather(read_slowly(client), sending)
         assert numbers == [*range(FLOOD)]
 
 
@@ -113,7 +114,8 @@ async def test_new_channel_in_each_message_waits_for_a_pattern(where):
                 await publisher.publish(f"feed.{number}", [number, BLOB])
 
         async with subscriber.subscribe(pattern="feed.*") as messages:
-            (numbers, _), _ = await asyncio.gather(read_slowly(messages), publish_all())
+            publishing = await blocked(publish_all(), messages)
+            (numbers, _), _ = await asyncio.gather(read_slowly(messages), publishing)
         assert numbers == [*range(FLOOD)]
 
 
@@ -138,7 +140,7 @@ async def test_other_channels_requests_and_presence_do_not_wait(where):
     async with nodes(2) as two, asyncio.timeout(3 * WAIT_S):
         publisher, subscriber = ends(two, where)
         async with subscriber.subscribe("feed") as messages, subscriber.subscribe("chat") as chat:
-            flooding = await blocked_flood(publisher, messages)
+            flooding = await blocked(flood(publisher), messages)
             await publisher.publish("chat", "hello")
             assert (await chat.get()).data == "hello"
             asking = asyncio.create_task(publisher.request("chat", "ping", timeout=WAIT_S))
@@ -158,7 +160,7 @@ async def test_end_of_the_reader_ends_the_wait(where, end):
     async with nodes(2) as two:
         publisher, subscriber = ends(two, where)
         async with subscriber.subscribe("feed") as messages:
-            flooding = await blocked_flood(publisher, messages)
+            flooding = await blocked(flood(publisher), messages)
             if end == "leave":
                 await messages.client.leave("feed")
             else:
@@ -172,7 +174,7 @@ async def test_cancelled_call_has_sent_its_message(where):
     async with nodes(2) as two:
         publisher, subscriber = ends(two, where)
         async with subscriber.subscribe("feed") as messages:
-            flooding = await blocked_flood(publisher, messages)
+            flooding = await blocked(flood(publisher), messages)
             waited = two[0].stats().counters["waited_for_reader"]
             last = asyncio.create_task(publisher.publish("feed", ["last"]))
             await until(
@@ -187,7 +189,7 @@ async def test_cancelled_call_has_sent_its_message(where):
 @async_test
 async def test_close_sends_the_messages_that_wait():
     async with nodes(2) as (publisher, subscriber), subscriber.subscribe("feed") as messages:
-        flooding = await blocked_flood(publisher, messages)
+        flooding = await blocked(flood(publisher), messages)
         last = asyncio.create_task(publisher.publish("feed", ["last"]))
         await asyncio.sleep(0)
         await publisher.close()
@@ -243,7 +245,7 @@ async def test_straggler_holds_up_no_crowd(where, fast, overflow, paces):
         for index in range(fast):
             tasks.create_task(count(index))
         async with subscriber.subscribe("feed", overflow=overflow) as straggler:
-            flooding = await blocked_flood(publisher, straggler)
+            flooding = await blocked(flood(publisher), straggler)
             if paces:
                 assert (await read_slowly(straggler))[0] == [*range(FLOOD)]
             await asyncio.wait_for(flooding, WAIT_S)
@@ -274,6 +276,17 @@ async def test_publisher_that_cannot_wait_overflows_the_queue():
         for number in range(FLOOD):
             node.publish_nowait("feed", [number, BLOB])
         assert LIMIT - 2 * MIB < messages.client.pending_bytes <= LIMIT
+
+
+@async_test
+async def test_small_messages_that_do_not_wait_keep_to_the_limit_in_messages():
+    async with (
+        nodes(1) as (node,),
+        node.subscribe("feed", max_pending=1000, overflow="wait") as feed,
+    ):
+        for number in range(5000):
+            node.publish_nowait("feed", number)
+        assert feed.client.pending == 1000
 
 
 @pytest.mark.parametrize("has_read", [False, True])

@@ -32,7 +32,7 @@ class Inbox:
     has_prefetch: ClassVar[bool] = False  # as in `traits`; each read checks it
 
     desk: Desk | None = None
-    asks_for_reader = False  # the next single read must call `note_reader`
+    has_read = True  # as in `PacedQueue`. If it is false, a single read calls `note_reader`
     bell: Bell  # wakes the readers that wait for an item
     dropped: int  # messages lost to overflow
     expired: int  # messages discarded as too old

@@ -71,6 +71,10 @@ Overflow = Literal["wait", "drop_oldest", "drop_newest", "close"]
 """How a queue keeps its limits: its publishers wait, it loses its oldest message, it refuses the
 newest, or it closes its client."""
 
+_PACING: Final = (None, "wait")
+"""The default, None, is like `wait` unless the queue is a straggler."""
+_EVICTING: Final = (*_PACING, "drop_oldest")
+
 MAX_PENDING_BYTES: Final = 64 * 1024 * 1024
 """Default size limit of a mailbox that paces its publishers."""
 
@@ -111,9 +115,20 @@ def messages_max(max_pending_bytes: int) -> int:
 
 
 @lru_cache(maxsize=64)
-def _marks(max_pending: int, max_pending_bytes: int) -> tuple[int, int]:
+def _marks(max_pending: int, max_pending_bytes: int, paces: bool) -> tuple[int, int]:
     """The cache lets all mailboxes share these numbers."""
-    return max_pending // MARK_SHARE, max_pending_bytes // MARK_SHARE
+    share = MARK_SHARE if paces else 1
+    return max_pending // share, max_pending_bytes // share
+
+
+class Opener(Caller):
+    """Who has opened a mailbox, and when. It counts as the reader until the first read."""
+
+    __slots__ = ("since",)
+
+    def __init__(self) -> None:
+        Caller.__init__(self)
+        self.since = monotonic()
 
 
 @dataclass(eq=False, repr=False, slots=True)
@@ -134,12 +149,22 @@ class QueueTotals:
     may_exceed: Callable[[Mailbox, NodeId], bool] = lambda _mailbox, _sender: False
     """Called under that lock: whether a full queue that paces still takes a node's messages."""
     lock: FairLock = field(default_factory=lambda: FairLock(lambda: None))
+    last_opener: Opener | None = None
     run: Run | None = None  # the pending batch after `seal`; some mailboxes may have it already
     delivered: int = 0  # total messages queued or taken directly
     dropped: int = 0  # total messages lost to overflow
     expired: int = 0  # total messages discarded as too old
     queued_bytes: int = 0  # in all queues of this node
     expiring: bool = False  # true once any message or queue has a `max_age_s`
+
+    def opener(self) -> Opener:
+        """Return the caller. The mailboxes that it opens within a second share one object."""
+        new = Opener()
+        last = self.last_opener
+        if last is not None and last.key == new.key and new.since - last.since < 1:
+            return last
+        self.last_opener = new
+        return new
 
     def deliver_batch(self) -> None:
         """Move the batch into the mailboxes. Requires the node's lock."""
@@ -191,7 +216,6 @@ class Mailbox(Inbox):
         "_mark_bytes",
         "_messages",
         "_swept_at",
-        "asks_for_reader",
         "auto_ack",
         "bell",
         "desk",
@@ -200,21 +224,18 @@ class Mailbox(Inbox):
         "expired",
         "gets_requests",
         "has_batch",
-        "insists",
+        "has_read",
         "logs_overflow",
         "max_age_s",
         "max_pending",
         "max_pending_bytes",
         "on_gap",
         "overflow",
-        "paces",
         "queued_bytes",
         "reader",
-        "reads",
         "reported_gap",
         "reports_unread",
         "skipped",
-        "unread_since",
     )
 
     def __init__(
@@ -230,24 +251,16 @@ class Mailbox(Inbox):
         """
         # `super()` would add 0.1 µs to each new client.
         Inbox.__init__(self, scope, client, options.outlives_drain, options.replace)
-        overflow = options.overflow
         has_limit = options.max_pending is not None or options.max_pending_bytes is not None
-        self.insists = overflow == "wait"
-        self.paces = self.insists or (overflow is None and not has_limit)
-        self.overflow = "drop_oldest" if overflow is None or self.insists else overflow  # if full
-        default_bytes = MAX_PENDING_BYTES if self.paces else DROPPING_BYTES
+        self.overflow = options.overflow or ("drop_oldest" if has_limit else None)
+        paces = self.overflow in _PACING
+        default_bytes = MAX_PENDING_BYTES if paces else DROPPING_BYTES
         self.max_pending_bytes = options.max_pending_bytes or default_bytes
         self.max_pending = options.max_pending or messages_max(self.max_pending_bytes)
-        self._mark = self.max_pending  # up to the marks, a message needs no further check
-        self._mark_bytes = self.max_pending_bytes
-        self.reader: Caller | None = None
-        self.asks_for_reader = self.paces
-        self.reads = 0
-        self.unread_since = inf
-        if self.paces:
-            self._mark, self._mark_bytes = _marks(self.max_pending, self.max_pending_bytes)
-            self.reader = Caller()
-            self.unread_since = monotonic()
+        # Up to the marks, a message needs no further check.
+        self._mark, self._mark_bytes = _marks(self.max_pending, self.max_pending_bytes, paces)
+        self.reader: Caller | None = fan_out.opener() if paces else None
+        self.has_read = False
         self.on_gap = options.on_gap
         self.reported_gap = OVERFLOW_GAP  # the gap for which `on_gap` was last called
         self.logs_overflow = options.on_gap is None  # else the reader handles the loss
@@ -285,9 +298,19 @@ class Mailbox(Inbox):
         with self._fan_out.lock:
             self.closed = True
 
+    @property
+    def paces(self) -> bool:
+        return self.overflow in _PACING
+
+    @property
+    def insists(self) -> bool:
+        return self.overflow == "wait"
+
+    @property
+    def unread_since(self) -> float:
+        return self.reader.since if isinstance(self.reader, Opener) else inf
+
     def note_reader(self, reader: Caller) -> None:
-        self.asks_for_reader = False
-        self.unread_since = inf
         self.reader = reader
 
     def stop_reporting_unread(self) -> None:
@@ -455,7 +478,7 @@ class Mailbox(Inbox):
             if not overflow:
                 return False
             # Otherwise the new message is the one that is lost.
-            if not (self.overflow == "drop_oldest" and self._evict_to_fit(1, size_bytes)):
+            if not (self.overflow in _EVICTING and self._evict_to_fit(1, size_bytes)):
                 self.put_gap()
                 self.dropped += 1
                 self._fan_out.dropped += 1
@@ -464,7 +487,7 @@ class Mailbox(Inbox):
                 self._fan_out.on_drop(self.client, 1)
                 return False
         if not is_below_mark and self.paces:
-            self._on_above_mark(message.sender, 1, size_bytes)
+            self._fan_out.on_above_mark(self, message.sender, 1, size_bytes)
         if self._items is _NO_ITEMS:
             self._items = deque()
         self._messages += 1  # the same as `_append`, but with no calls
@@ -488,7 +511,7 @@ class Mailbox(Inbox):
         ):
             # Evicting old messages makes room for the whole run, except in these cases.
             if (
-                self.overflow != "drop_oldest"
+                self.overflow not in _EVICTING
                 or run.count > self.max_pending
                 or run.size_bytes > self.max_pending_bytes
                 or self._fan_out.expiring  # `put` discards expired messages before it evicts others
@@ -504,14 +527,10 @@ class Mailbox(Inbox):
                     self._fan_out.delivered += run.count
                 raise
         if not is_below_mark and self.paces:
-            self._on_above_mark(run.sender, run.count, run.size_bytes)
+            self._fan_out.on_above_mark(self, run.sender, run.count, run.size_bytes)
         self._append(run)
         self.has_batch = False  # no calls since the run was added, so it cannot be added twice
         return True
-
-    def _on_above_mark(self, sender: NodeId, count: int, size_bytes: int) -> None:
-        self.asks_for_reader = True  # another task may have taken over
-        self._fan_out.on_above_mark(self, sender, count, size_bytes)
 
     def put_singly(self, run: Run) -> None:
         """Queue the messages of `run` one by one. If interrupted, finish before re-raising."""
@@ -528,7 +547,7 @@ class Mailbox(Inbox):
         except BaseException:
             # An interrupt: go on after the messages that were added or refused. The rise of
             # `dropped` counts the refused ones, except that `drop_oldest` evicts and never refuses.
-            refused = 0 if self.overflow == "drop_oldest" else self.dropped - dropped_before
+            refused = 0 if self.overflow in _EVICTING else self.dropped - dropped_before
             remaining = messages[added + refused :]
             added += sum(map(self.put, remaining))
             raise
@@ -708,7 +727,7 @@ class Mailbox(Inbox):
                             taken = first  # the same as `_pop`, but with no calls
                             del self._items[0]
                             self._messages -= 1
-                            self.reads += 1
+                            self.has_read = True
                             self.queued_bytes -= first.size_bytes
                             self._fan_out.queued_bytes -= first.size_bytes
                             if first.__class__ is RequestMessage:
@@ -810,6 +829,7 @@ class Mailbox(Inbox):
             return
         taken += run.built  # a batch always has its `Message` objects. No calls from here on
         self.has_batch = False
+        self.has_read = True
         fan_out.delivered += run.count
 
     def _move_items(self, taken: list[Any], wanted: int, at_most: int) -> tuple[int, Run | None]:
@@ -844,7 +864,7 @@ class Mailbox(Inbox):
                 continue
             taken += (self._pop(),)  # no calls between the removal and this addition
             wanted -= count
-            self.reads += 1
+            self.has_read = True
             if first.__class__ is RequestMessage:
                 first.request.read = True
         return wanted, None

@@ -18,8 +18,8 @@ SETTLE_S: Final = 1.0
 makes the warning needless has time to arrive."""
 
 LOSSES: Final[Mapping[str, str]] = {
-    "slow_consumer": "{who} lost {count} message(s), because its queue is full; read faster, raise "
-    "max_pending and max_pending_bytes, or handle the loss with on_gap",
+    "slow_consumer": "{who} lost {count} message(s), because its queue is full; read faster, "
+    "let publishers wait with overflow='wait', or handle the loss with on_gap",
     "gap": "{count} message(s) from {who} were lost, because this node was unreachable or too slow "
     "for longer than the sender buffers them; check its CPU limit and its network, or raise "
     "Config.resume_s and Config.outbox_bytes_max at the sender",

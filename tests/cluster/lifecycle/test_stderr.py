@@ -148,7 +148,7 @@ def test_script_reports_its_losses_in_one_escaped_line(start: Start, stderr: Pat
     stop(start("-c", SLOW_WORKER))
     [line] = stderr.read_text().splitlines()
     assert line.startswith(r"crdtpubsub: w\u202e: client 'ann\u2028' of channel 'jobs' lost 30 ")
-    assert "raise max_pending" in line
+    assert "overflow='wait'" in line
 
 
 SITE: Final = """

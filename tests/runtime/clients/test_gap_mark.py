@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from typing import get_args
-
 import pytest
 
 from crdtpubsub import Exit
 from crdtpubsub._api.for_integrations import gap_of
 from crdtpubsub._protocol.engine.effects import GapCause
 from crdtpubsub._runtime.clients.gap_mark import MERGED_CHANNELS_MAX, OVERFLOW_GAP, GapMark
-from crdtpubsub._runtime.clients.mailbox import GAPS_MAX, Mailbox, Overflow
+from crdtpubsub._runtime.clients.mailbox import GAPS_MAX, Mailbox
 from tests.integrations.gaps import signal_gap
 from tests.support.coroutines import async_test
 from tests.support.internals import mailbox_of
@@ -66,7 +64,7 @@ def test_gap_of_too_many_channels_concerns_all():
 
 @pytest.mark.net
 @pytest.mark.parametrize("is_read", [False, True])
-@pytest.mark.parametrize("overflow", get_args(Overflow))
+@pytest.mark.parametrize("overflow", ["drop_oldest", "drop_newest", "close"])
 @async_test
 async def test_overflow_after_another_gap_has_its_own_cause(overflow, is_read):
     async with nodes(1) as [node]:

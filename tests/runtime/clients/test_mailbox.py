@@ -62,7 +62,7 @@ class Model:
             self.dropped += 1
             if self.overflow == "close":
                 self.closed = True
-            if self.overflow != "drop_oldest":
+            if self.overflow not in ("drop_oldest", "wait"):
                 self.put_gap()
                 return False
             self.items.remove(self.messages()[0])

@@ -30,27 +30,29 @@ FIRST_CREDIT_SHARE: Final = 8
 """A publisher starts with the mark divided by this, so that a quiet one never waits."""
 
 _ROW_BYTES_MIN: Final = 3  # what an empty message takes in a send buffer
+_LOCAL_IN_FLIGHT: Final = 256  # the own messages of a node wait only in the batch for its queues
 
 
 class Account:
     """The messages of one node for one queue."""
 
-    def __init__(self, credit: int) -> None:
+    def __init__(self, credit: int, row_bytes: int) -> None:
         # This is less than the publisher has, by what it had sent before it got the first record.
         self.credit = credit
         self.unsent = credit
         self.send_at = -inf
         self.cost = 0  # of all its messages
         self.sent_bytes = 0  # their least size in a send buffer
+        self.row_bytes = row_bytes  # what each adds to that
 
     @property
     def overdraft_bytes(self) -> float:
         return -self.credit * self.sent_bytes / self.cost if self.credit < 0 else 0.0
 
-    def charge(self, cost: int, sent_bytes: int) -> None:
+    def charge(self, cost: int, count: int, size_bytes: int) -> None:
         self.credit -= cost
         self.cost += cost
-        self.sent_bytes += sent_bytes
+        self.sent_bytes += size_bytes + count * self.row_bytes
 
     def add(self, amount: int) -> None:
         self.credit += amount
@@ -68,7 +70,6 @@ class Watched:
         self.mark = self.limit // MARK_SHARE
         self.accounts: dict[NodeId, Account] = {}
         self.expected_load = self.load  # if nothing was taken since the last look
-        self.reads = queue.reads
         self.read_at = now
         self.waits_for: tuple[QueueId, ...] = ()
 
@@ -78,8 +79,8 @@ class Watched:
 
     def idle_s(self, now: float) -> float:
         queue = self.queue
-        if queue.reads != self.reads:
-            self.reads = queue.reads
+        if queue.has_read:
+            queue.has_read = False
             self.read_at = now
         return now - min(self.read_at, queue.unread_since)
 
@@ -108,10 +109,12 @@ class Granter:
         cost = size_bytes + count * watched.message_bytes
         watched.expected_load += cost
         if (account := watched.accounts.get(sender)) is not None:
-            account.charge(cost, size_bytes + count * _ROW_BYTES_MIN)
+            account.charge(cost, count, size_bytes)
         elif self._is_read(watched):
             now = self._clock()
-            watched.accounts[sender] = Account(watched.mark // FIRST_CREDIT_SHARE)
+            is_local = sender == self._engine.me
+            row_bytes = self._in_flight_bytes // _LOCAL_IN_FLIGHT if is_local else _ROW_BYTES_MIN
+            watched.accounts[sender] = Account(watched.mark // FIRST_CREDIT_SHARE, row_bytes)
             self.by_client[queue.client] = watched
             self._look_by(now + LOOK_S)
             self._send_credit(watched, sender, now)
@@ -167,9 +170,9 @@ class Granter:
         may_run = self._engine.cluster.may_run
         for node_id in [x for x in accounts if x != self._engine.me and not may_run(x)]:
             del accounts[node_id]
-        if idle_s == 0:
+        if idle_s < PAUSE_S:
             _share(accounts, taken // 2)
-        elif idle_s >= PAUSE_S:
+        else:
             promised = sum([max(account.credit, 0) for account in accounts.values()])
             _share(accounts, watched.limit - watched.mark - load - promised)
         waits_for = self.blockers_of(queue)

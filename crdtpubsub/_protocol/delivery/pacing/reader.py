@@ -32,12 +32,18 @@ class PacedQueue(Protocol):
     scope: str
     client: str
     closed: bool
-    insists: bool  # it paces even as a straggler
     max_pending: int
     max_pending_bytes: int
     queued_bytes: int
-    reads: int  # changes whenever a read takes an item
-    unread_since: float  # when it was opened; `inf` from the first attempt to read it
+    has_read: bool  # each read that takes an item sets it, and `Granter` clears it
+
+    @property
+    def insists(self) -> bool:
+        """Whether it paces even as a straggler."""
+
+    @property
+    def unread_since(self) -> float:
+        """When it was opened; `inf` from the first attempt to read it."""
 
     @property
     def queued(self) -> int:
