@@ -214,8 +214,14 @@ def limits_page() -> Iterator[str]:
         "Queues": [
             (
                 "queue of a client",
-                "set by the `max_pending` and `max_pending_bytes` arguments of `subscribe`",
-                "by default, the oldest message is dropped; the node emits a `SlowConsumer` event",
+                (
+                    "64 MiB and 524,288 messages, or the limits that you pass to `subscribe`; plus "
+                    "up to 32 MiB that a node has sent before it learns that it must wait"
+                ),
+                (
+                    "`publish` waits; if it [does not](../guide/messages.md#slow-readers), the "
+                    "oldest message is dropped, and the node emits a `SlowConsumer` event"
+                ),
             ),
             (
                 "send buffer for one peer",
