@@ -204,8 +204,6 @@ class History:
     def stall(self) -> None:
         rng, peer = self.rng, self.peer
         self.sender.backpressure.stall(peer.id)
-        if self.lossy and peer.linked and rng.random() < 0.5:
-            self.sender.links[peer.endpoint].outbox.shed(rng.choice((1, 1000, 1 << 30)))
 
     def cancel_wait(self) -> None:
         if self.turns:

@@ -9,7 +9,9 @@ from typing import Any, Final, NoReturn
 
 from crdtpubsub._protocol.delivery.buffers.batch import entries_of
 from crdtpubsub._protocol.delivery.buffers.entry import QueueEntry
+from crdtpubsub._protocol.delivery.buffers.queues import ABSENT_WAIT_S
 from crdtpubsub._protocol.delivery.buffers.sender import Sender
+from crdtpubsub._protocol.engine.membership.peers import RelayedAcks
 from crdtpubsub._protocol.engine.membership.round_trips import RoundTrips
 from crdtpubsub._protocol.engine.messaging.accounting import Inbound
 from crdtpubsub._protocol.wire import messages as msg
@@ -40,7 +42,7 @@ class Publisher:
             counters=Counter(),
             queries=SimpleNamespace(),
             is_visible=lambda node_id: self.peers[node_id].visible,
-            cluster=SimpleNamespace(peers={}, round_trips=RoundTrips()),
+            cluster=SimpleNamespace(peers={}, round_trips=RoundTrips(), clock=self),
             set_alarm=lambda _at: None,
         )
         self.sender = Sender(
@@ -52,7 +54,7 @@ class Publisher:
     def add_peer(self) -> Peer:
         peer = Peer(self, NodeId(f"{len(self.peers) + 2:032x}"))
         self.peers[peer.id] = self.peers[peer.endpoint] = peer
-        self.engine.cluster.peers[peer.id] = SimpleNamespace(ended=False)
+        self.engine.cluster.peers[peer.id] = peer
         self.sender.add_link(peer.endpoint)
         peer.link()
         return peer
@@ -99,6 +101,10 @@ class Publisher:
 class Peer:
     """A receiver, and the frames and acknowledgements on their way."""
 
+    # What the sender reads of a `KnownPeer`, besides `up`, `linked` and `down_since`.
+    ended = False
+    relayed = RelayedAcks()
+
     def __init__(self, publisher: Publisher, node_id: NodeId) -> None:
         self.publisher, self.sender = publisher, publisher.sender
         self.id, self.endpoint = node_id, f"tcp://{node_id}"
@@ -113,6 +119,11 @@ class Peer:
         self.got: list[int] = []
         self.refused: list[int] = []
         self.lost = 0
+        self.down_since = 0.0
+
+    @property
+    def up(self) -> bool:
+        return self.visible
 
     def link(self) -> None:
         if not self.linked:
@@ -122,8 +133,10 @@ class Peer:
             self.sender.bind(self.endpoint, self.id)
             self.sender.resume(self.id)
 
-    def unlink(self, *, visible: bool = False) -> None:
+    def unlink(self, *, visible: bool = False, down_s: float = ABSENT_WAIT_S) -> None:
+        """Unless the peer stays `visible`, it has been down for `down_s` already."""
         self.linked, self.visible = False, visible
+        self.down_since = self.publisher.now - down_s
         self.sender.disconnected(self.endpoint)
         self.sender.hold(self.id)
         self.stray += self.frames

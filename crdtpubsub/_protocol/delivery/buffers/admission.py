@@ -3,9 +3,9 @@
 A *line* has the messages that wait for room in one peer's buffer, and a *turn* is one of them.
 
 The rule: while a peer has a line, later messages for that peer join it or are refused. Only answers
-and records about jobs bypass it. A peer that acknowledges nothing for `publish_stall_s` is
-*stalled*, and the rest of its line is refused. A line does not count against the memory limit of
-the buffers, because it has only messages that their waiting callers would otherwise keep.
+and records about jobs bypass it. A line waits through a pause of its peer, and is refused once
+`Backpressure.is_awaited` is false. It does not count against the memory limit of the buffers,
+because it has only messages that their waiting callers would otherwise keep.
 
 A *publication* is an unconfirmed message or a reply. A refused publication is a loss, so its
 receiver gets a gap in its place. While earlier messages are still in line, the turn before it
@@ -54,7 +54,6 @@ class Admission:
         self._backpressure = queues.backpressure
         self._lines = queues.lines
         self._driver = driver
-        self._paced_at: dict[NodeId, float] = {}  # when a line last waited for a reader's credit
 
     def put(
         self,
@@ -71,7 +70,7 @@ class Admission:
         This appends to `blockers` what the caller should wait for. A caller that cannot wait passes
         None. The keywords matter only if the entry waits in line:
 
-            deadline     when to refuse the entry; it waits for `resume_s` at most
+            deadline     when to refuse the entry, even if its line still moves
             on_refused   is called after a refusal
             members      how many members the caller then subtracts from its receipt
         """
@@ -79,17 +78,10 @@ class Admission:
         backpressure = self._backpressure
         if blockers is None:
             return backpressure.publish(node_id, entry, [])
-        if backpressure.has_room(node_id, entry) or backpressure.is_stalled(node_id):
+        if backpressure.has_room(node_id, entry) or not backpressure.is_awaited(node_id):
             return backpressure.publish(node_id, entry, blockers)  # there is nothing to wait for
         now = queues.clock()
-        turn = Turn(
-            node_id,
-            entry,
-            since=now,
-            deadline=min(deadline, now + queues.config.resume_s),
-            members=members,
-            on_refused=on_refused,
-        )
+        turn = Turn(node_id, entry, now, deadline, members, on_refused)
         self._engine.set_alarm(now + CHECK_INTERVAL_S)
         blockers.append(turn)
         self._lines.setdefault(node_id, deque()).append(turn)
@@ -115,8 +107,8 @@ class Admission:
             # Without `first`, `has_room` is false for any node that has a line.
             while line and self._backpressure.has_room(node_id, line[0].entry, first=True):
                 turn = line[0]
+                turn.since = queues.clock()
                 if turn.take_credit is not None and not turn.take_credit():
-                    self._paced_at[node_id] = queues.clock()
                     break
                 self._backpressure.enqueue(node_id, turn.entry, [])
                 if node_id in queues.held:
@@ -125,28 +117,20 @@ class Admission:
                     queues.flag_gap_before_line(node_id)
                 self._driver.wake(turn)
                 del line[0]
+                if line:
+                    line[0].since = turn.since
             if not line:
                 del self._lines[node_id]
-                self._paced_at.pop(node_id, None)
 
     def tick(self, now: float) -> None:
-        """Refuse the messages for stalled peers, and those that have waited too long."""
+        """Refuse the messages that are overdue, or whose peer is not awaited any more."""
         self.advance()
         queues = self._queues
         for node_id, line in [*self._lines.items()]:
-            if not line:  # the `advance` below has emptied it, in an earlier iteration
-                continue
-            without_progress_s = now - max(line[0].since, self._backpressure.progress_at(node_id))
-            stall_s = queues.config.publish_stall_s + self._backpressure.distance_s(node_id)
-            stalled = without_progress_s >= stall_s
-            if stalled:
-                self._backpressure.stall(node_id)
-                # A stalled outbox is limited by the memory that the healthy ones leave free,
-                # instead of its own share. So more messages may fit.
-                self.advance()
-            is_paced = now < self._paced_at.get(node_id, -inf) + queues.config.resume_s
-            overdue = [x for x in line if x.deadline <= now and not (is_paced and x.take_credit)]
-            for turn in [*line] if stalled else overdue:
+            if line and now >= line[0].since + queues.config.resume_s:
+                queues.outbound.stream(node_id).on_wait_timed_out()
+            is_awaited = self._backpressure.is_awaited(node_id)
+            for turn in [x for x in line if x.deadline <= now or not is_awaited]:
                 self.refuse(turn)
         if self._lines:
             self._engine.set_alarm(now + CHECK_INTERVAL_S)
@@ -196,6 +180,8 @@ class Admission:
         del line[index]
         if not line:
             del self._lines[turn.node_id]
+        elif index == 0:  # the line has not moved, so its time keeps running
+            line[0].since = turn.since
         return True
 
     def report_refusal(self, node_id: NodeId, outcome: Outcome) -> None:

@@ -1,12 +1,20 @@
 """Decides whether a node's buffer takes a message, and whether its publisher should wait.
 
-The rule: publishers wait before a message is refused, but never for a stalled or hidden peer.
+The rule: at a full buffer, a message waits in line for as long as its peer is *awaited*.
 
     above the high-water mark          the message is queued, and its publisher waits
-    no progress for `publish_stall_s`  the peer is *stalled*: publishers stop waiting for it
-    above `outbox_bytes_max`           the message waits in line, or is refused if the peer stalled
+    no progress for `publish_stall_s`  the peer is *stalled*: the mark does not apply, so that a
+                                       pause holds up no publisher until the buffer is full
+    above `outbox_bytes_max`, or       the buffer is full, and the message waits in line
+    above its share of the budget
 
-That time grows by the peer's distance.
+That time grows by the peer's distance. A peer is not awaited in these cases:
+
+    it has ended, or its hold has            it has no buffer, so messages are refused
+    it has been hidden for `ABSENT_WAIT_S`   its full buffer drops the oldest messages
+    it has answered only through other       its full buffer refuses messages
+    nodes for that long, or its line has
+    not moved for `resume_s`
 
 A node's buffer is its held messages if it has any, and otherwise the outbox of its link.
 `LinkSender.room_bytes` and `Queues.held_room_bytes` are negative while publishers should wait.
@@ -47,17 +55,22 @@ class Backpressure:
         queues.seal()
         if not first and node_id in queues.lines:
             return False
-        if node_id in queues.held:
-            has_room = queues.queued_bytes(node_id) <= queues.outbox_bytes_max
-            # The buffer of a hidden node drops its oldest messages instead.
-            return has_room or not self._engine.is_visible(node_id)
+        return self._fits(node_id, entry) or (queues.review_absent() and self._fits(node_id, entry))
+
+    def _fits(self, node_id: NodeId, entry: QueueEntry) -> bool:
+        queues = self._queues
+        if (held := queues.held.get(node_id)) is not None:
+            if queues.drops_oldest(held):
+                return True
+            queued_bytes = queues.queued_bytes(node_id)
+            is_within_share = held.is_absent or queues.budget.fits(entry.record, queued_bytes)
+            return is_within_share and queued_bytes <= queues.outbox_bytes_max
         if (link := queues.link_of(node_id)) is None:
             return False
-        below_mark = link.room_bytes() >= 0
         # An outbox can reach its share before any publisher was told to wait: one record is long,
-        # or other outboxes have grown. Publishers must wait before they are refused. So the outbox
-        # may exceed its share until it is above its mark and a publisher waits for it.
-        may_overdraw = below_mark or not link.publisher_waits
+        # or other outboxes have grown. So it may exceed its share until it is above its mark and a
+        # publisher waits for it. A stalled one may not, or it would leave the others no room.
+        may_overdraw = not link.stalled and (link.room_bytes() >= 0 or not link.publisher_waits)
         return link.outbox.fits(entry, overdraw=may_overdraw)
 
     def publish(self, node_id: NodeId, entry: QueueEntry, full: list[str | Waiter]) -> bool:
@@ -76,7 +89,7 @@ class Backpressure:
     def enqueue(self, node_id: NodeId, entry: QueueEntry, full: list[str | Waiter]) -> None:
         queues = self._queues
         queues.add_unlimited(node_id, entry)
-        if queues.leftover.bytes:  # the new entry may need memory that held or stalled messages use
+        if queues.leftover.bytes:  # the new entry may need the memory of absent peers
             queues.trim()
         if self.progress_if_full(node_id) is not None:
             full.append(node_id)
@@ -101,7 +114,7 @@ class Backpressure:
             return self._progress_of_dials() if is_full else None
         held = queues.held.get(NodeId(queue))
         if held is not None:
-            is_full = not held.stalled and queues.held_room_bytes(held) < 0
+            is_full = queues.has_mark(held) and queues.held_room_bytes(held) < 0
             return 0.0 if is_full else None
         link = queues.link_of(NodeId(queue))
         if link is not None and link.room_bytes() < 0:
@@ -125,15 +138,12 @@ class Backpressure:
         outbox = link.outbox
         return outbox.queued_bytes > outbox.mark_bytes(self._config.outbox_high_water_bytes)
 
-    def is_stalled(self, node_id: NodeId) -> bool:
-        """Return whether waiting for room is pointless: a caller has waited, and nothing moves."""
+    def is_awaited(self, node_id: NodeId) -> bool:
+        """Return whether a message should wait for room in a node's full buffer."""
         queues = self._queues
-        if (held := queues.held.get(node_id)) is not None:
-            return held.stalled
-        if (link := queues.link_of(node_id)) is None:
-            return True
-        # A peer that acknowledges again stays `stalled` until its outbox is down to the mark.
-        return link.stalled and not link.is_recent(link.progress_at)
+        if (held := queues.held.get(node_id)) is not None and held.is_absent:
+            return False
+        return queues.has_buffer(node_id) and not queues.outbound.stream(node_id).has_timed_out
 
     def distance_s(self, queue: str) -> float:
         """Return how much longer than on one host a queue may make no progress."""
@@ -142,23 +152,8 @@ class Backpressure:
             return round_trips.reconnect_s(NodeId(queue))
         return round_trips.to(NodeId(queue))
 
-    def progress_at(self, node_id: NodeId) -> float:
-        """Return when a node last made progress, or when holding its messages began.
-
-        The caller stalls the node if this time is too long ago. So the result is `inf`, which never
-        stalls it, if nothing is queued or in flight. It is `-inf` if the node has no buffer.
-        """
-        queues = self._queues
-        link = queues.link_of(node_id)
-        held = queues.held.get(node_id)
-        if held is not None:
-            return held.since if link is None else max(held.since, link.progress_at)
-        if link is None:
-            return -inf
-        return link.progress_at if link.outbox.has_messages or link.outbox.queued_bytes else inf
-
     def stall(self, queue: str) -> None:
-        """Stop publishers from waiting for this queue until it drains.
+        """Stop publishers from waiting at the mark of this queue, until it drains.
 
         Other links without progress for `publish_stall_s` stall too, so publishers wait only once.
         """
@@ -169,11 +164,10 @@ class Backpressure:
         elif (held := queues.held.get(NodeId(queue))) is not None:
             held.stalled = True
         elif (link := queues.link_of(NodeId(queue))) is not None:
-            link.stall(queues.leftover)
+            link.stalled = True
             for other in queues.links.values():
                 if other.stalled:
                     continue
                 without_progress_since = max(other.outbox.busy_since, other.progress_at)
                 if not other.is_recent(without_progress_since):
-                    other.stall(queues.leftover)
-            queues.trim()
+                    other.stalled = True

@@ -16,7 +16,7 @@ ENTRY_BYTES: Final = 256
 
 
 class Budget:
-    """Counts the bytes queued in all outboxes, and limits each outbox accordingly.
+    """Counts the bytes in all outboxes and held queues, and limits each of them accordingly.
 
     An outbox may hold as many bytes as remain free in the budget (dynamic thresholds: Choudhury and
     Hahne, IEEE/ACM ToN 6(2), 1998). A few slow peers get much each, many get little each, and a
@@ -80,19 +80,15 @@ class Budget:
 
 
 class LeftoverBudget(Budget):
-    """Counts held messages and stalled outboxes, which get the memory that the others leave."""
+    """Counts the messages for absent peers, which get the memory that the others leave."""
 
-    __slots__ = ("_unstalled",)
+    __slots__ = ("_others",)
 
-    def __init__(self, unstalled: Budget) -> None:
-        super().__init__(unstalled.bytes_max)
-        self._unstalled = unstalled
+    def __init__(self, others: Budget) -> None:
+        super().__init__(others.bytes_max)
+        self._others = others
 
     @property
     def excess_bytes(self) -> int:
         """The bytes to drop from this budget, because the other outboxes need the room."""
-        return self.bytes + self._unstalled.bytes - self.bytes_max
-
-    def fits(self, record: bytes, queued_bytes: int, *, overdraw: bool = False) -> bool:
-        del queued_bytes, overdraw
-        return self.excess_bytes + len(record) <= 0
+        return self.bytes + self._others.bytes - self.bytes_max

@@ -58,6 +58,7 @@ class Held:
         "bytes",
         "entries",
         "follows_outbox",
+        "is_absent",
         "publications",
         "since",
         "stalled",
@@ -75,7 +76,16 @@ class Held:
         self.bytes = 0
         self.publications = 0
         self.since = 0.0  # when holding began
-        self.stalled = False  # a publisher timed out on this peer, so others do not wait for it
+        self.stalled = False  # a publisher timed out at the high-water mark, so others pass it
+        self.is_absent = False  # publishers have stopped waiting for the peer: see `queues.py`
+
+    def set_absent(self, budget: Budget, *, is_absent: bool) -> None:
+        """Note whether the peer is absent, and count the entries against `budget` from now on."""
+        for entry in self.entries:
+            self._budget.release(entry.record)
+            budget.charge(entry.record)
+        self._budget = budget
+        self.is_absent = is_absent
 
     def add(self, entry: QueueEntry) -> None:
         """Append an entry, unless it is the last one already.

@@ -64,6 +64,7 @@ class Stream(Struct):
     newest_link_number: int = 0
     gap_due: bool = False  # flag a gap on the next link
     in_use: bool = False  # it must not be evicted
+    has_timed_out: bool = False  # its line has not moved for `resume_s`, so no more callers wait
     returned: Bitmap = field(default_factory=Bitmap)  # numbers for which the node had no client
     closed_at: int | None = None  # it has no client for the numbers from this one on
     has_returns: bool = False  # one of those two is set; each acknowledgement reads this
@@ -89,11 +90,20 @@ class Stream(Struct):
         """Note that all messages for the node were dropped."""
         self.in_use = not is_purged  # a peer may return, and must then get this gap
         self.gap_due = True
+        self.has_timed_out = False
         if is_purged or has_ended:
             self.responses = []
 
+    def on_wait_timed_out(self) -> None:
+        self.has_timed_out = True
+
+    def on_peer_back(self) -> None:
+        self.has_timed_out = False
+
     def on_acknowledged(self, messages: int, *, all_frames: bool) -> None:
         self.in_flight -= messages
+        if messages:
+            self.has_timed_out = False
         if all_frames:
             self.gaps_acknowledged = self.gaps
 
