@@ -71,6 +71,7 @@ BENCHMARKS: Final = {
     ),
     "acked_jobs": Benchmark("--repeat 1 --jobs 250", standard=False),
     "slow_worker": Benchmark("--seconds 1 --repeat 1 --over tcp", standard=False),
+    "paced_channel": Benchmark("--messages 50", standard=False),
     "channel_map": Benchmark("--repeat 1 --memberships 100 1000", standard=False),
     "state_dir": Benchmark("--repeat 1 --channels 100 1000 --adds 10", standard=False),
     "large_site": Benchmark("--rooms 20 200 --sites watches-sharded", standard=False),
