@@ -48,6 +48,8 @@ LOSSES: Final[Mapping[str, str]] = {
     "Config.forget_after_s; start one, and then run `crdtpubsub jobs --retry`",
     "jobs_excess": "gave up {count} job(s) of {who}, which has no worker, because this node's jobs "
     "have reached half of Config.jobs_bytes_max; start a worker, or raise that limit",
+    "given_up_jobs_deleted": "deleted the {count} oldest given-up job(s) of {who}, because the "
+    "given-up jobs exceed Config.jobs_bytes_max; retry or purge the others with `crdtpubsub jobs`",
     "refused_no_link": "refused {count} message(s) for {who}, because there is no connection to "
     "it; if that process still runs, `crdtpubsub doctor` tests its address",
 }
@@ -61,6 +63,7 @@ BY_RECEIVER: Final = (
     "not_returned",
     "unread_jobs",
     "jobs_expired",
+    "given_up_jobs_deleted",
     *GIVEN_UP,
 )
 """The kinds whose subject is a text that names a channel or an address."""

@@ -354,16 +354,26 @@ def _delete_expired(connection: Connection, before: float) -> None:
 
 
 def _evict_given_up(connection: Connection, bytes_max: int) -> int:
-    """Delete the oldest given-up jobs, but never the one that reaches the limit."""
-    return connection.execute(
-        """DELETE FROM jobs WHERE position IN (
-            SELECT position FROM (
-                SELECT position, sum(bytes) OVER (ORDER BY position DESC) - bytes AS newer_bytes
-                FROM jobs WHERE claim = '' AND cause > ''
-            ) WHERE newer_bytes >= ?
-        )""",
+    """Delete the oldest given-up jobs of the largest groups, but not one that reaches the limit.
+
+    `group_bytes` is the size of a job's group once that job is its oldest.
+    """
+    evicted = connection.execute(
+        """WITH ranked AS (
+            SELECT position, bytes, sum(bytes) OVER (
+                PARTITION BY scope, channel, queue_group ORDER BY position DESC
+            ) AS group_bytes
+            FROM jobs WHERE claim = '' AND cause > ''
+        ), summed AS (
+            SELECT position,
+                sum(bytes) OVER (ORDER BY group_bytes, position DESC) - bytes AS kept_bytes
+            FROM ranked
+        )
+        SELECT position FROM summed WHERE kept_bytes >= ?""",
         [bytes_max],
-    ).rowcount
+    ).fetchall()
+    connection.executemany("DELETE FROM jobs WHERE position = ?", evicted)
+    return len(evicted)
 
 
 def _ms(seconds: float) -> int:

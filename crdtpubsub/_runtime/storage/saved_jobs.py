@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import os
 import time
-from collections import deque
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -32,6 +31,7 @@ from crdtpubsub._runtime.clients.unsaved_jobs import UnsavedJobsError
 from crdtpubsub._runtime.core import Core
 from crdtpubsub._runtime.reports.logs import log, log_fields
 from crdtpubsub._runtime.storage.directory import StateDirectory
+from crdtpubsub._runtime.storage.given_up_jobs import GivenUpJobs
 from crdtpubsub._runtime.storage.job_store import FILE_NAME, Changes, JobStore, existing_stores
 from crdtpubsub._runtime.storage.saved_groups import SavedGroups
 from crdtpubsub._util.concurrency.native import Thread, sleep, thread
@@ -79,8 +79,7 @@ class SavedJobs:
         self._unsaved: UnsavedJobsError | None = None
         # Guarded by the node's lock.
         self._changes = Changes()
-        self._given_up = deque[tuple[Job, str]]()
-        self._given_up_bytes = 0
+        self._given_up = GivenUpJobs()
         self._calls: dict[Hashable, Callable[[], None]] = {}
         self._is_due = False  # a round must begin
         self._is_running = False  # a thread runs, or is about to, and will see `_is_due`
@@ -123,12 +122,13 @@ class SavedJobs:
     def on_given_up(self, jobs: Sequence[Job], cause: str) -> None:
         if not self.is_on:
             return
-        self._given_up += [(job.copy(), cause) for job in jobs]
-        self._given_up_bytes += sum([job.size_bytes + JOB_BYTES for job in jobs])
-        while self._given_up_bytes > self._core.config.jobs_bytes_max and len(self._given_up) > 1:
-            evicted, _ = self._given_up.popleft()
-            self._given_up_bytes -= evicted.size_bytes + JOB_BYTES
+        self._given_up.add([(job.copy(), cause) for job in jobs])
+        if count := self._given_up.evict(self._core.config.jobs_bytes_max):
+            self._report_evicted(count)
         self._request_round()
+
+    def _report_evicted(self, count: int) -> None:
+        self._core.report("given_up_jobs_deleted", "the largest queue groups", count)
 
     def on_failed(self, jobs: Sequence[Job]) -> None:
         self._changes.failures |= {job.id: job.failures for job in jobs}
@@ -164,9 +164,7 @@ class SavedJobs:
 
     def _take_changes(self) -> Changes:
         changes, self._changes = self._changes, Changes()
-        changes.to_save += self._given_up
-        self._given_up.clear()
-        self._given_up_bytes = 0
+        changes.to_save += self._given_up.take_all()
         return changes
 
     def _is_wanted(self, name: QueueName) -> bool:
@@ -413,17 +411,12 @@ class SavedJobs:
     def _put_back(self, changes: Changes) -> None:
         self._changes.failures = changes.failures | self._changes.failures
         self._changes.removed += changes.removed
-        self._given_up.extendleft(reversed(changes.to_save))
-        self._given_up_bytes += sum([job.size_bytes + JOB_BYTES for job, _ in changes.to_save])
+        self._given_up.add([*changes.to_save, *self._given_up.take_all()])
 
     def _write(self, changes: Changes, locked_max_s: float) -> None:
         bytes_max = self._core.config.jobs_bytes_max
         if count := self._own_store().write(changes, self._claim, bytes_max, locked_max_s):
-            self._core.reporter.warn(
-                "given_up_jobs_deleted",
-                f"deleted the {count} oldest given-up job(s), because those on the disk exceed "
-                "Config.jobs_bytes_max; use `crdtpubsub jobs` to retry or purge the others",
-            )
+            self._core.mutate(partial(self._report_evicted, count))
 
     def _own_store(self) -> JobStore:
         store = JobStore(self._directory.path)

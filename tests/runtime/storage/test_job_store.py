@@ -14,6 +14,7 @@ from crdtpubsub import NodeId, StorageError
 from crdtpubsub._protocol.delivery.jobs.job import JOB_BYTES, Job, size_of
 from crdtpubsub._protocol.wire.messages import QueueName
 from crdtpubsub._runtime.claim import FINISHED, Claim, journal_if_ended
+from crdtpubsub._runtime.storage.given_up_jobs import GivenUpJobs
 from crdtpubsub._runtime.storage.job_store import CLAIMS, FILE_NAME, Changes, JobStore
 from crdtpubsub._util import system
 from crdtpubsub._util.system import monotonic
@@ -94,6 +95,29 @@ def test_given_up_jobs_are_limited_and_spare_the_saved_ones(store, claim):
     assert 60 <= summary.oldest_given_up_s < 120
     assert store.retry(QUEUE) == 3
     assert [x.id for x in store.take(QUEUE, claim, ROOM)] == [0, 6, 7, 8]
+
+
+@pytest.mark.parametrize("place", ["disk", "memory"])
+@pytest.mark.parametrize(
+    ("few", "kept"),
+    [(2, [0, 1, 16, 17, 18, 19]), (5, [2, 3, 4, 17, 18, 19])],
+    ids=["small", "large"],
+)
+def test_given_up_jobs_are_evicted_from_the_largest_group(store, place, few, kept):
+    jobs = [*map(job, range(20))]
+    for flooding in jobs[few:]:
+        flooding.queue = QUEUE._replace(group="flooded")
+    entries = [(x, "jobs_failed") for x in jobs]
+    bytes_max = 6 * (jobs[0].size_bytes + JOB_BYTES)
+    if place == "disk":
+        evicted = store.write(Changes(to_save=entries), Claim(), bytes_max)
+        ids = [x for (x,) in execute(store.path, "SELECT id FROM jobs ORDER BY position")]
+    else:
+        given_up = GivenUpJobs()
+        given_up.add(entries)
+        evicted = given_up.evict(bytes_max)
+        ids = [x.id for x, _ in given_up.take_all()]
+    assert (ids, evicted) == (kept, 14)
 
 
 def test_damaged_row_does_not_block_the_others(store, claim):
