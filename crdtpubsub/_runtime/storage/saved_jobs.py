@@ -4,9 +4,9 @@ The rule: a job that was taken up stays on the disk, under this node's `Claim`, 
 or another node has adopted it.
 
 A node takes up the jobs of a group that it publishes to, or in which it knows a worker, which may
-run on another host. A *round* writes this node's changes, and then takes up what it can. Rounds run
-in a thread that exists only while one is due: after a change, or if a *look* finds that the file
-has changed. A look has a thread too, since even `stat` blocks on a hung network file system. Only a
+run on another host. A *round* writes this node's changes, and then takes up what it can. One is due
+after a change, or if a *look* finds that the file has changed. Rounds and looks share one thread,
+since even `stat` blocks on a hung network file system. A node without jobs never starts it. Only a
 node that starts or closes uses the disk in its I/O thread.
 """
 
@@ -34,7 +34,7 @@ from crdtpubsub._runtime.storage.directory import StateDirectory
 from crdtpubsub._runtime.storage.given_up_jobs import GivenUpJobs
 from crdtpubsub._runtime.storage.job_store import FILE_NAME, Changes, JobStore, existing_stores
 from crdtpubsub._runtime.storage.saved_groups import SavedGroups
-from crdtpubsub._util.concurrency.native import Thread, sleep, thread
+from crdtpubsub._util.concurrency.native import SimpleQueue, Thread, sleep, thread
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.errors import StorageError
 
@@ -82,11 +82,11 @@ class SavedJobs:
         self._given_up = GivenUpJobs()
         self._calls: dict[Hashable, Callable[[], None]] = {}
         self._is_due = False  # a round must begin
-        self._is_running = False  # a thread runs, or is about to, and will see `_is_due`
+        self._is_running = False  # the thread is awake, or is being woken, and will see `_is_due`
         # Only the I/O thread uses these.
         self._thread: Thread | None = None
-        self._looker: Thread | None = None
-        self._is_looking = self._is_look_due = False  # the looker also uses these
+        self._wakeups: SimpleQueue[None] = SimpleQueue()  # the thread waits for an item
+        self._is_look_due = False  # the thread resets it
         self._poll_at = -inf
         self._is_closing = self._is_closed = False
         # What the last round has found.
@@ -160,7 +160,7 @@ class SavedJobs:
         self._is_due = True
         if not self._is_running:
             self._is_running = True
-            self._core.wakeups.call_soon("state_dir", self._start_thread)
+            self._core.wakeups.call_soon("state_dir", self._wake_thread)
 
     def _take_changes(self) -> Changes:
         changes, self._changes = self._changes, Changes()
@@ -209,33 +209,26 @@ class SavedJobs:
         is_onlooker = core.engine.cluster.is_observer and not self.has_had_worker
         if not self.is_on or self._is_closing or is_onlooker:
             return
-        if self.is_watching or core.dispatcher.jobs.is_in_use or self._looker is not None:
-            self._start_looker()
-        else:  # the only look of a node without jobs, at its start
-            self._check_files()
-
-    def _start_looker(self) -> None:
-        self._is_look_due = True  # first, so that a looker which ends now sees it
-        if self._is_looking:
-            return
-        self._is_look_due = False
-        self._is_looking = True
-        self._looker = self._start(self._look_at_disk, "look")
-        if self._looker is None:
-            self._is_looking = False
+        if self.is_watching or core.dispatcher.jobs.is_in_use or self._thread is not None:
+            self._is_look_due = True
+            self._wake_thread()
+        elif self._finds_work():  # the only look of a node without jobs, at its start
+            core.mutate(self._request_round)
 
     # ---------------------------------------------------------------- looks
 
-    def _look_at_disk(self) -> None:
+    def _look_if_due(self) -> None:
+        if self._is_closing or not self._is_look_due:
+            return
+        self._is_look_due = False
         try:
-            self._check_files()
+            if self._finds_work():
+                self._is_due = True
         except Exception:  # noqa: BLE001  (the next poll tries again)
             self._log_bug()
-        self._is_looking = False
-        if self._is_look_due:
-            self.look_soon()
 
-    def _check_files(self) -> None:
+    def _finds_work(self) -> bool:
+        """Look at the files, and return whether a round is needed."""
         core = self._core
         uses_jobs = self.has_had_worker or core.dispatcher.jobs.is_in_use
         if uses_jobs and not self._has_checked_environments:
@@ -244,8 +237,7 @@ class SavedJobs:
                 self._log_other_environments(others)
         has_changed = self._file_versions() != self._seen
         self.is_watching = has_changed or bool(self._left) or self.has_had_worker or self.takes_all
-        if has_changed or (self._left and core.read(self._can_take_more)):
-            core.mutate(self._request_round)
+        return has_changed or (bool(self._left) and core.read(self._can_take_more))
 
     def _file_versions(self) -> list[tuple[int, int]]:
         versions = []
@@ -267,23 +259,22 @@ class SavedJobs:
                         f"{store.path}; to take them up, set CRDTPUBSUB_CLUSTER=default",
                     )
 
-    # ---------------------------------------------------------------- starting and ending threads
+    # ---------------------------------------------------------------- waking and ending the thread
 
-    def _start_thread(self) -> None:
+    def _wake_thread(self) -> None:
         if self._is_closing:
             return
-        self._thread = self._start(self._run, "jobs")
         if self._thread is None:
-            self._seen = None
-            self._is_running = False
-
-    def _start(self, target: Callable[[], None], suffix: str) -> Thread | None:
-        created = thread(target, f"crdtpubsub-{self._core.status.name}-{suffix}")
-        try:
-            created.start()
-        except RuntimeError:  # the process is out of threads, or is exiting
-            return None
-        return created
+            created = thread(self._run, f"crdtpubsub-{self._core.status.name}-jobs")
+            try:
+                created.start()
+            except RuntimeError:  # the process is out of threads, or is exiting
+                self._seen = None
+                self._is_running = False
+                return
+            self._thread = created
+        if self._wakeups.empty():
+            self._wakeups.put(None)
 
     def begin_close(self) -> None:
         """End the thread, and take up jobs for running workers: a script has not polled yet."""
@@ -298,8 +289,9 @@ class SavedJobs:
 
     def _end_thread(self) -> None:
         self._is_closing = True
-        for started in filter(None, [self._looker, self._thread]):
-            started.join()
+        if self._thread is not None:
+            self._wakeups.put(None)
+            self._thread.join()
 
     def close(self) -> None:
         """Save the jobs that no other node has adopted, and end the claim. Idempotent."""
@@ -367,6 +359,12 @@ class SavedJobs:
     # ---------------------------------------------------------------- rounds
 
     def _run(self) -> None:
+        while not self._is_closing:
+            self._wakeups.get()
+            self._look_if_due()
+            self._run_due_rounds()
+
+    def _run_due_rounds(self) -> None:
         while self._core.mutate(self._begin_round):
             calls = self._core.mutate(self._take_calls)
             try:

@@ -59,7 +59,25 @@ def test_nothing_is_created_for_jobs_that_a_running_node_has(home):
         publish(1)
         assert jobs.get(timeout=WAIT_S).data == 1
         assert not home.exists()
-        assert not [x for x in threading.enumerate() if x.name.endswith("-jobs")]
+
+
+def test_one_thread_makes_all_looks_and_ends_with_its_node(monkeypatch):
+    lookers = []
+    sources = StateDirectory.sources
+
+    def note_thread(directory):
+        lookers.append(threading.current_thread())
+        return sources(directory)
+
+    monkeypatch.setattr("crdtpubsub._runtime.storage.saved_jobs.POLL_S", 0.0)
+    publish(1)
+    with SyncNode() as node:
+        assert read(node, 1) == [1]
+        monkeypatch.setattr(StateDirectory, "sources", note_thread)
+        polled_at = runtime_of(node).saved_jobs._poll_at
+        wait_until(lambda: runtime_of(node).saved_jobs._poll_at > polled_at + 1)
+        (looker,) = set(lookers)
+    assert not looker.is_alive()
 
 
 def test_job_keeps_its_headers_and_its_sender():
