@@ -224,7 +224,7 @@ class NodeCollector(Collector):
             if report.reply is not None
         }
         ids = {_labels(report): report.node for report in reports if report.reply is not None}
-        jobs = run(survey_jobs(node, _ALL_GROUPS, ANSWER_S, only={*ids.values()}))
+        jobs = run(survey_jobs(node, _ALL_GROUPS, ANSWER_S, node_ids={*ids.values()}))
         groups = {labels: jobs[node_id].live for labels, node_id in ids.items() if node_id in jobs}
         return [
             _workers_up(reports),

@@ -53,7 +53,7 @@ async def _change_and_save(
             await disk_thread.wait_until_saved(replica, channel)
     except StorageError as error:
         is_shared = replica.lasting.confirmations.are_changes_shared
-        if is_shared and runtime.state_directory.named is None:
+        if is_shared and runtime.state_directory.configured_path is None:
             return result  # as in a container without a writable home; the node has warned
         others = "other nodes have it too" if is_shared else "no other node has confirmed it"
         outcome = f"The change of {channel!r} is made in memory, and {others}"

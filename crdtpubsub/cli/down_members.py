@@ -35,7 +35,7 @@ async def fetch_down_nodes(scope: Node | Scope, channel: str, timeout_s: float) 
     lookups = runtime_of(scope).lookups
     linked = tuple([peer.node for peer in scope.node.peers() if peer.linked])
     request = CopiesRequest(scope=name_of(scope), channel=channel, skipped=linked)
-    survey = Survey(request, Copies, only=linked)
+    survey = Survey(request, Copies, node_ids=linked)
     await collect_replies(scope, survey, timeout_s, RESEND_S)
     offers: dict[NodeId, list[tuple[NodeId, Copy]]] = {}  # by owner: who has which copy
     for holder, answer in sorted(survey.replies.items()):
@@ -63,7 +63,7 @@ async def _fetch(
         request = PageRequest(
             scope=name_of(scope), channel=channel, owner=owner, first_seq=next_seq
         )
-        survey = Survey(request, Page, only=[holder])
+        survey = Survey(request, Page, node_ids=[holder])
         await collect_replies(scope, survey, timeout_s, RESEND_S)
         page = survey.replies.get(holder)
         if page is None or 0 < page.next_seq <= next_seq:

@@ -143,7 +143,7 @@ async def _purge(
         if counts:
             await asyncio.sleep(with_round_trips(node, PURGE_PAUSE_S))
         timeout_s = patience_s(args, node)
-        surveys = [survey_jobs(node, requests[x], timeout_s, only={x}) for x in replies]
+        surveys = [survey_jobs(node, requests[x], timeout_s, node_ids={x}) for x in replies]
         replies = {x: part[x] for part in await asyncio.gather(*surveys) for x in part}
         counts.append(_changed(replies))
     return sum(counts), replies

@@ -201,18 +201,18 @@ def _rate(
 
 
 def _busiest(
-    replies: list[StatsReply], only: str | None, members: dict[str, int]
+    replies: list[StatsReply], shown_scope: str | None, members: dict[str, int]
 ) -> list[dict[str, Any]]:
-    """Rank the channels of the scope `only`, or of all scopes if that is None.
+    """Rank the channels of the scope `shown_scope`, or of all scopes if that is None.
 
-    `members` has the member counts in the scope `only`, or else in the default scope.
+    `members` has the member counts in the scope `shown_scope`, or else in the default scope.
     """
     messages_per_s = defaultdict[tuple[str, str], float](float)  # by scope and channel
     bytes_per_s = defaultdict[tuple[str, str], float](float)
     for reply in replies:
         counted_us = max(1, dict(reply.gauges).get("counted_us", 0))
         for scope, channel, messages, size_bytes in reply.busiest:
-            if only is not None and scope != only:
+            if shown_scope is not None and scope != shown_scope:
                 continue
             messages_per_s[scope, channel] += 1e6 * messages / counted_us
             bytes_per_s[scope, channel] += 1e6 * size_bytes / counted_us
@@ -221,7 +221,7 @@ def _busiest(
         {
             "scope": scope,
             "channel": channel,
-            "members": members.get(channel, 0) if only or scope == DEFAULT_SCOPE else None,
+            "members": members.get(channel, 0) if shown_scope or scope == DEFAULT_SCOPE else None,
             "messages_per_s": round(messages_per_s[scope, channel], 1),
             "bytes_per_s": round(bytes_per_s[scope, channel], 1),
         }

@@ -53,16 +53,19 @@ async def survey_nodes(
 
 
 async def survey_jobs(
-    scope: ScopeBase, request: JobsRequest, timeout_s: float, only: Container[NodeId] | None = None
+    scope: ScopeBase,
+    request: JobsRequest,
+    timeout_s: float,
+    node_ids: Container[NodeId] | None = None,
 ) -> dict[NodeId, JobsReply]:
-    """Return the replies of this node and its peers, or of `only` some of them."""
+    """Return the replies of this node and its peers, or only those of `node_ids`."""
     runtime = runtime_of(scope)
-    survey = Survey(request, JobsReply, only=only)
+    survey = Survey(request, JobsReply, node_ids=node_ids)
     # An action is sent once, or the count in its reply would cover only the repetition.
     is_action = request.action > JobsAction.LIST
     resend_s = 2 * timeout_s if is_action else with_round_trips(scope, RESEND_S, RESEND_TRIPS)
     await collect_replies(scope, survey, timeout_s, resend_s)
-    if only is None or runtime.status.id in only:
+    if node_ids is None or runtime.status.id in node_ids:
         survey.replies[runtime.status.id] = runtime.job_requests.answer(request)
     return survey.replies
 

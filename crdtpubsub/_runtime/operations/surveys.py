@@ -89,7 +89,7 @@ class Survey(Generic[_Reply]):
     request: Question
     reply_type: type[_Reply]
     same_host: bool = False  # ask only the peers of this host
-    only: Container[NodeId] | None = None  # ask only these peers
+    node_ids: Container[NodeId] | None = None  # ask only these peers
     id: int = 0  # `ask` chooses it
     asked: set[NodeId] = field(default_factory=set)
     replies: dict[NodeId, _Reply] = field(default_factory=dict)
@@ -121,7 +121,7 @@ class Surveys:
                 survey.asked = {
                     peer.node
                     for peer in self._shown_peers()
-                    if (survey.only is None or peer.node in survey.only)
+                    if (survey.node_ids is None or peer.node in survey.node_ids)
                     and self._includes(survey, peer.process)
                 }
             self._core.engine.cluster.send(

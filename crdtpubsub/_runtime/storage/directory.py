@@ -39,11 +39,13 @@ class StateDirectory:
         self, setting: StateDirSetting, cluster: str, security: CurveSecurity | None
     ) -> None:
         self.is_on: Final = setting is not None
-        self.named: Final = setting if isinstance(setting, Path) else None
+        self.configured_path: Final = (
+            setting if isinstance(setting, Path) else None
+        )  # not a default
         self._is_unnamed = cluster is UNNAMED_CLUSTER
         self._environment = ""  # is set only if each Python environment has its own directory
-        if self.named is not None:
-            self._root = self.named
+        if self.configured_path is not None:
+            self._root = self.configured_path
             self._names = [f"state-{_hash(cluster)}"]
             return
         chosen = os.path.realpath(runtime_dir()) if runtime_dir() else ""
@@ -66,7 +68,7 @@ class StateDirectory:
         """Return `path`, which then exists and is private to this user. Raise `OSError` if not."""
         assert self.is_on
         self._root.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if self.named is None:
+        if self.configured_path is None:
             system.make_private_directory(self._root)
         else:  # may be a volume that belongs to root
             self._root.mkdir(mode=0o700, exist_ok=True)
@@ -108,7 +110,7 @@ class StateDirectory:
 
     def _existing(self, directories: list[Path]) -> list[Path]:
         existing = [*filter(os.path.isdir, directories)] if self.is_on else []
-        if existing and self.named is None:
+        if existing and self.configured_path is None:
             try:
                 system.make_private_directory(self._root)  # it exists, so this only checks it
             except OSError:  # another user may have put the content there

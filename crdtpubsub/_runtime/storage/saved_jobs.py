@@ -312,7 +312,7 @@ class SavedJobs:
         except StorageError as error:
             if unsaved := [*filterfalse(attrgetter("is_saved"), jobs)]:
                 self._on_unsaved(unsaved, str(error))
-            elif changes.to_save or changes.removed or self._directory.named is not None:
+            elif changes.to_save or changes.removed or self._directory.configured_path is not None:
                 self._report(error)  # not for the groups alone: many containers have no home
         finally:
             self._claim.end()

@@ -157,7 +157,7 @@ async def test_reply_of_another_kind_is_ignored(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(member_copies, "answer", answer_twice)
     async with nodes(3) as (a, b, _not_asked):
         request = msg.CopiesRequest("default", "room", ())
-        survey = surveys.Survey(request, msg.Copies, only=[b.id])
+        survey = surveys.Survey(request, msg.Copies, node_ids=[b.id])
         await collect_replies(a, survey, WAIT_S, resend_s=WAIT_S)
         assert survey.replies == {b.id: msg.Copies(())}
 
