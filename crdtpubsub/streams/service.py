@@ -4,7 +4,8 @@ In a thread of its own, it does so while the application computes or blocks its 
 first `Streams` block starts it, and it ends with the node. A stream has four stages:
 
     1. A writer calls `append` for each entry, which stores it and publishes it *live* to the
-       readers that listen. A reader that is late or has missed entries calls `fetch`.
+       readers that listen. A reader that is late or has missed entries calls `fetch`. At its
+       size limit, the writer first waits for its fastest reader: see `pacing.py`.
     2. In each *round* of `_copy_changes`, the thread copies the new entries to other nodes.
     3. When the writer's block ends or its node drains, `_hand_over` waits until they have it all.
     4. `keep_s` after the stream's end, `_sweep` drops it on each node.
@@ -61,6 +62,7 @@ from crdtpubsub.names import STREAMS_SCOPE
 from crdtpubsub.streams import directory
 from crdtpubsub.streams.copies import Copies, logger
 from crdtpubsub.streams.handover import Handover
+from crdtpubsub.streams.pacing import Pacing
 from crdtpubsub.streams.placement import host_of
 from crdtpubsub.streams.store import ENTRY_BYTES, Block, Store, StreamLog
 
@@ -72,7 +74,7 @@ writer does not fill the send buffers."""
 SYNCED_S: Final = 0.5
 """A new keeper waits this long, beyond the round trips, for the other nodes to learn of it."""
 SWEEP_S: Final = 1.0
-"""The interval at which expired streams are dropped."""
+"""The interval at which expired streams are dropped, and the readers' positions are reported."""
 REVIEW_SWEEPS: Final = 30
 """After this many sweeps, the keepers that have refused a copy are asked again."""
 
@@ -91,9 +93,10 @@ class StreamService:
         # This client answers requests, and is the member of the keepers. A drain should end that
         # membership; requests still reach the client's address then. Only a client that is created
         # during a drain needs `outlives_drain`, or the node would refuse it.
-        self._client = open_client(self.scope, outlives_drain=node.draining)
+        self._client = open_client(self.scope, overflow="drop_oldest", outlives_drain=node.draining)
         self.store = Store(self.scope, self._client.address)
         self.handover = Handover(self.store)
+        self.pacing = Pacing(self.store)
         self.runtime = runtime_of(node)
         self._pid = os.getpid()
         self._changed: dict[StreamLog, None] = {}  # the logs to copy in the next round
@@ -219,6 +222,11 @@ class StreamService:
             self._bell.ring()
         return total
 
+    async def wait_for_reader(self, log: StreamLog, size_bytes: int, limit_bytes: int) -> None:
+        if self.pacing.must_wait(log, size_bytes, limit_bytes):
+            self._publish(log, log.count, [], end=None)  # readers that have caught up report that
+            await self.pacing.wait_for_reader(log, size_bytes, limit_bytes)
+
     def finish(self, log: StreamLog, end: str) -> bool:
         """End the log, unless it is no longer open; return whether it was."""
         with self.store.lock:
@@ -290,6 +298,7 @@ class StreamService:
                 tasks.create_task(self._answer_requests())
                 tasks.create_task(self._copy_changes())
                 tasks.create_task(self._sweep())
+                tasks.create_task(self.pacing.run(tasks))
                 tasks.create_task(self._watch_keepers())
                 tasks.create_task(self._watch_holders())
                 await self._retire_blocks_until_closing(tasks)
@@ -369,6 +378,9 @@ class StreamService:
                 sent_at = monotonic() - request.age_s
                 block = self.store.keeping_block()
                 request.reply([await self._copies.accept(row, sent_at, block) for row in rows])
+            case ["read", list(rows)]:
+                self.pacing.on_report(request.sender, rows)
+                request.reply(None)
             case _:
                 request.fail("unknown request")
 
@@ -396,8 +408,11 @@ class StreamService:
         for number in count(1):
             await asyncio.sleep(SWEEP_S)
             self.handover.warn_of_dropped()
+            self.pacing.report_all()
             now = monotonic()
             for log in self.store.snapshot():
+                if log.readers:
+                    self.pacing.forget_gone_readers(log)
                 # The copy of an open stream expires too, in case its origin has died. While the
                 # origin is up, renew the copy: its writer may append nothing for a long time.
                 if log.end is None and self._needs_renewal(log, now) and self._origin_is_up(log):

@@ -29,9 +29,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, pairwise
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
-from crdtpubsub import Address, Client, ClosedError, QueueFullError, Scope
+from crdtpubsub import Address, Client, ClosedError, NodeId, QueueFullError, Scope
 from crdtpubsub._api.for_integrations import open_client
 from crdtpubsub._util.concurrency.bell import Bell
 from crdtpubsub._util.concurrency.native import RLock
@@ -64,6 +64,13 @@ class Block:
     progress_at: float = -inf  # when a keeper last acknowledged more of its logs
 
 
+class ReaderReport(NamedTuple):
+    """How far the fastest reader of one node is."""
+
+    position: int  # of the first entry that it lacks
+    until: float  # when this report lapses
+
+
 @dataclass(slots=True, eq=False)
 class StreamLog:
     """The entries `first` to `count - 1` of a stream. All nodes number the entries alike."""
@@ -83,13 +90,15 @@ class StreamLog:
     # the readers must fetch them.
     live_bytes: int = 0
     has_writer: bool = False  # a local writer still appends to it, or waits for its copies
+    # At the origin, by node; see `pacing.py`. None stands for readers that have yet to find it.
+    readers: dict[NodeId | None, ReaderReport] = field(default_factory=dict)
 
     targets: list[Address] | None = None  # the keepers that should hold it; None: not chosen yet
     acked: dict[Address, int] = field(default_factory=dict)  # each keeper's `progress`
     refused: tuple[Address, ...] = ()  # the keepers that have refused it
     copied: int = -1  # the `progress` that needs no more copying; an ending writer waits for it
     has_copy: bool = False  # another keeper has all of it, according to the latest answers
-    bell: Bell = field(default_factory=Bell)  # rings when `copied` or `dropped` is set
+    bell: Bell = field(default_factory=Bell)  # rings when `copied`, `dropped` or `readers` is set
 
     # All entries share one buffer: an object for each small entry would triple the memory, and
     # fragment the heap. `_bounds` has the byte offsets of the entries, counted from the start of
@@ -109,7 +118,7 @@ class StreamLog:
         """The number of entries, plus one for the end."""
         return self.count if self.end is None else self.count + 1
 
-    def _size(self, start: int, stop: int) -> int:
+    def size_between(self, start: int, stop: int) -> int:
         """Return the bytes that the entries `start` to `stop - 1` count."""
         data_bytes = self._bounds[stop - self._offset] - self._bounds[start - self._offset]
         return data_bytes + ENTRY_BYTES * (stop - start)
@@ -123,7 +132,7 @@ class StreamLog:
         if start == count - 1:  # a shortcut for the usual case: only the last entry
             return [bytes(self._data[self._bounds[-2] - base : self._bounds[-1] - base])]
         # Find the first `stop` at which the page is too large. One entry is always allowed.
-        size_until = partial(self._size, start)
+        size_until = partial(self.size_between, start)
         too_far = bisect(range(count + 1), limit_bytes, lo=start + 2, key=size_until)
         stop = too_far - 1
         bounds = self._bounds[start - self._offset : stop - self._offset + 1]
@@ -137,7 +146,7 @@ class StreamLog:
         freed_bytes = 0
         while self.size_bytes - LOG_BYTES - freed_bytes > limit_bytes and first < self.count:
             first += 1
-            freed_bytes = self._size(self.first, first)
+            freed_bytes = self.size_between(self.first, first)
         return first, freed_bytes
 
     def update(self, first: int, payloads: Sequence[bytes]) -> None:
@@ -147,8 +156,8 @@ class StreamLog:
             self.first = first
             # Compacting the buffer copies all remaining entries. So it is done only once the
             # dropped entries take an eighth of the space of those.
-            unused_bytes = self._size(self._offset, keep_from)
-            if unused_bytes * 8 >= self._size(keep_from, self.count):
+            unused_bytes = self.size_between(self._offset, keep_from)
+            if unused_bytes * 8 >= self.size_between(keep_from, self.count):
                 rest = self._bounds[keep_from - self._offset :]
                 data = self._data[rest[0] - self._bounds[0] :]
                 # This is one statement, so that an interrupt cannot separate the three stores.
@@ -158,7 +167,7 @@ class StreamLog:
             # Unlike `+=`, this overwrites any bytes that an interrupted append has left.
             self._data[bounds[-1] - bounds[0] :] = payload
             bounds.append(bounds[-1] + len(payload))
-        size_bytes = LOG_BYTES + self._size(self.first, self.count)
+        size_bytes = LOG_BYTES + self.size_between(self.first, self.count)
         if not self.dropped:
             self.block.used_bytes += size_bytes - self.size_bytes
         self.size_bytes = size_bytes

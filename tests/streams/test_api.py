@@ -170,8 +170,9 @@ async def test_expiry_frees_everything_but_open_streams() -> None:
 
 
 @async_test
-async def test_slow_reader_holds_up_nobody_and_is_told_of_trimming() -> None:
-    async with cluster(2, max_stream_bytes=67 * 3000) as (a, b):
+async def test_stalled_reader_is_told_of_trimming() -> None:
+    impatient = {"config": Config(resume_s=1.0)}
+    async with cluster(2, impatient, max_stream_bytes=67 * 3000) as (a, b):
         slow, too_slow = b.read("s"), b.read("s")
         async with a.writer("s") as writer:
             await writer.append(0)

@@ -1,0 +1,189 @@
+"""At its size limit, a writer waits for its fastest live reader, and for no other."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from dataclasses import replace
+
+import pytest
+
+from crdtpubsub import ClosedError, SyncNode
+from crdtpubsub.streams import SyncStreams, pacing
+from tests.streams.helpers import WAIT_S, cluster, new_node, outcome, until, write
+from tests.support.coroutines import async_test
+from tests.support.internals import stalled
+from tests.support.nodes import PATIENT
+
+pytestmark = pytest.mark.net
+
+LIMIT = 1_000_000
+ENTRIES = [[number, "x" * 20_000] for number in range(200)]
+"""Four times the limit."""
+FOREVER = {"config": replace(PATIENT, resume_s=10 * WAIT_S)}
+
+
+async def read_slowly(entries):
+    data = []
+    async for entry in entries:
+        data.append(entry.data)
+        await asyncio.sleep(0.002)  # the work
+    return data
+
+
+async def begin(writer, *readers):
+    """Let the readers take a first entry in other tasks, and wait until the writer knows that."""
+    await writer.append("first")
+    for reader in readers:
+        await asyncio.create_task(reader.__anext__())
+    reports = writer._log.readers
+    await until(lambda: None not in reports and any(x.position for x in [*reports.values()]))
+
+
+async def append_all(writer, entries=ENTRIES):
+    for entry in entries:
+        await writer.append(entry)
+
+
+async def blocked_appends(writer):
+    appending = asyncio.create_task(append_all(writer))
+    await until(lambda: writer._line)
+    return appending
+
+
+@pytest.fixture
+def _no_first_wait(monkeypatch):
+    monkeypatch.setattr(pacing, "FIRST_REPORT_S", 0.0)
+
+
+@pytest.mark.parametrize("limit", [LIMIT, 25_000], ids=["many entries", "one entry"])
+@pytest.mark.parametrize("where", ["origin", "copy", "elsewhere"])
+@async_test
+async def test_reader_that_awaits_a_stream_gets_all(where, limit, monkeypatch):
+    monkeypatch.setattr(pacing, "FIRST_REPORT_S", WAIT_S)
+    options = {"max_stream_bytes": limit, "keep_copies": where == "copy"}
+    async with cluster(2, FOREVER, **options) as (a, b):
+        reader = (a if where == "origin" else b).read("s")
+        data, _ = await asyncio.gather(read_slowly(reader), write(a, "s", ENTRIES))
+        assert data == ENTRIES
+
+
+@async_test
+async def test_concurrent_appends_keep_their_order():
+    entries = [[number, "x" * (number % 2) * 50_000] for number in range(100)]
+    async with cluster(2, FOREVER, max_stream_bytes=LIMIT) as (a, b):
+        reader = b.read("s")
+        async with a.writer("s") as writer:
+            await begin(writer, reader)
+            reading = asyncio.create_task(read_slowly(reader))
+            await asyncio.gather(*map(writer.append, entries))
+        assert await reading == entries
+
+
+@async_test
+async def test_blocking_writer_waits(monkeypatch):
+    monkeypatch.setattr(pacing, "FIRST_REPORT_S", WAIT_S)
+
+    def job():
+        with (
+            new_node(SyncNode) as node,
+            SyncStreams(node, keep_copies=False, max_stream_bytes=LIMIT) as streams,
+        ):
+            with streams.writer("s") as writer:
+                for entry in ENTRIES:
+                    writer.append(entry)
+            has_read.wait(WAIT_S)
+
+    has_read = threading.Event()
+    async with cluster(1) as (streams,):
+        writing = asyncio.create_task(asyncio.to_thread(job))
+        try:
+            assert await read_slowly(streams.read("s")) == ENTRIES
+        finally:
+            has_read.set()
+            await writing
+
+
+@pytest.mark.usefixtures("_no_first_wait")
+@async_test
+async def test_slower_reader_holds_up_nobody():
+    async with cluster(3, FOREVER, max_stream_bytes=LIMIT) as (a, b, c):
+        fast, slow = b.read("s"), c.read("s")
+        async with a.writer("s") as writer:
+            await begin(writer, fast, slow)
+            reading = asyncio.create_task(outcome(fast))
+            await append_all(writer)
+        assert await reading == (ENTRIES, "finished")
+        assert (await outcome(slow))[1] == "trimmed"
+
+
+@pytest.mark.usefixtures("_no_first_wait")
+@pytest.mark.parametrize("end", ["aclose", "garbage", "block", "node"])
+@async_test
+async def test_writer_goes_on_when_its_reader_ends(end, monkeypatch):
+    monkeypatch.setattr(pacing, "LAPSE_S", 10 * WAIT_S)
+    async with cluster(2, FOREVER, max_stream_bytes=LIMIT) as (a, b), a.writer("s") as writer:
+        reader = b.read("s")
+        await begin(writer, reader)
+        appending = await blocked_appends(writer)
+        if end == "aclose":
+            await reader.aclose()
+        elif end == "garbage":
+            del reader
+        elif end == "block":
+            await b.__aexit__()
+        else:
+            await b._node.close()
+        await asyncio.wait_for(appending, WAIT_S)
+        assert writer._log.first > 0
+
+
+@pytest.mark.usefixtures("_no_first_wait")
+@async_test
+async def test_writer_goes_on_when_its_reader_stalls():
+    config = replace(PATIENT, resume_s=2.0)
+    async with cluster(2, {"config": config}, max_stream_bytes=LIMIT) as (a, b):
+        reader = b.read("s")
+        async with a.writer("s") as writer:
+            await writer.append("first")
+            await anext(reader)
+            await asyncio.wait_for(append_all(writer), WAIT_S)
+        assert (await outcome(reader))[1] == "trimmed"
+
+
+@pytest.mark.usefixtures("_no_first_wait")
+@async_test
+async def test_writer_goes_on_when_the_node_of_its_reader_is_silent(monkeypatch):
+    monkeypatch.setattr(pacing, "LAPSE_S", 1.5)
+    async with cluster(2, FOREVER, max_stream_bytes=LIMIT) as (a, b), a.writer("s") as writer:
+        reader = b.read("s")
+        await begin(writer, reader)
+        async with stalled(b._node):
+            await asyncio.wait_for(append_all(writer), WAIT_S)
+        assert writer._log.first > 0
+
+
+@pytest.mark.usefixtures("_no_first_wait")
+@async_test
+async def test_writer_does_not_wait_for_itself():
+    async with cluster(1, FOREVER, max_stream_bytes=LIMIT) as (streams,):
+        reader = streams.read("s")
+        async with streams.writer("s") as writer, asyncio.timeout(WAIT_S):
+            await begin(writer, reader)
+            await writer.append("second")
+            await anext(reader)
+            await append_all(writer)
+        assert (await outcome(reader))[1] == "trimmed"
+
+
+@pytest.mark.usefixtures("_no_first_wait")
+@async_test
+async def test_closing_ends_a_waiting_append():
+    async with cluster(2, FOREVER, max_stream_bytes=LIMIT) as (a, b):
+        reader = b.read("s")
+        writer = await a.writer("s").__aenter__()
+        await begin(writer, reader)
+        appending = await blocked_appends(writer)
+        await a.__aexit__()
+        with pytest.raises(ClosedError):
+            await appending
