@@ -136,6 +136,7 @@ def _subscribe(scope: Node | Scope, args: argparse.Namespace) -> Subscription:
             queue=args.queue,
             pattern=args.pattern,
             visible=not args.unlisted,
+            overflow="drop_oldest",  # an observer must not slow the publishers
             prefetch=None if args.count is None else 0,
         )
     for problem, meant in literal_wildcards(args.channels, args.pattern):

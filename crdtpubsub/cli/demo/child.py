@@ -62,7 +62,7 @@ class Child:
     async def join(self, channel: str, client: str) -> None:
         """Make the client if it is new, and let it join."""
         if client not in self._clients:
-            mailbox = self._clients[client] = self._node.client(client)
+            mailbox = self._clients[client] = self._node.client(client, overflow="drop_oldest")
             self._tasks.append(asyncio.create_task(self._read(mailbox)))
         await self._clients[client].join(channel, wait=False)
 
