@@ -179,7 +179,10 @@ class Backend(BroadcastBackend):
         await self._client.leave(quote(channel))
 
     async def publish(self, channel: str, message: Any) -> None:
-        """Send a message to all processes that have subscribed to the channel."""
+        """Send a message to all processes that have subscribed to the channel.
+
+        This waits while one of those processes lags, but never for one of its subscribers.
+        """
         receipt = await self._scope.publish(quote(channel), message)
         # `held` names the nodes that get the message later. The warning of `_check_isolation` is
         # only for a process that publishes and has never subscribed.

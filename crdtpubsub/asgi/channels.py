@@ -221,6 +221,8 @@ class Channels:
     ) -> None:
         """Send an event to all browsers in a topic, on all processes.
 
+        This waits while a process with browsers in the topic lags, but never for a slow browser.
+
         Args:
             topic: the topic, such as `room:1`.
             payload: a dict, or bytes, which arrive as an `ArrayBuffer`. Other data arrives as

@@ -46,6 +46,7 @@ from crdtpubsub import (
 )
 from crdtpubsub._api.for_integrations import (
     GAP_CAUSES,
+    Commands,
     Throttle,
     counters_of,
     gap_of,
@@ -73,7 +74,8 @@ ENCODED_BYTES: Final = 64
 """Each so many bytes of a message count as one more delivery, for the time to encode them."""
 
 QUEUE_BYTES: Final = 64 * 1024 * 1024
-"""The limit of the backlog while the event loop is busy. Above the limit, browsers rejoin."""
+"""The limit of the backlog while the event loop is busy. Publishers wait for it. If they cannot, it
+drops messages, but no `Removal`, and browsers rejoin."""
 
 
 class Listener(Protocol):
@@ -238,9 +240,10 @@ class Rooms:
         self._client: Client = open_client(
             node,
             outlives_drain=True,  # or open sockets would miss their messages and their logouts
-            max_pending=QUEUE_BYTES // 128,  # one message for each 128 bytes, as by default
             max_pending_bytes=QUEUE_BYTES,
-            overflow="close",
+            overflow="wait",
+            # The marker of `close_after_backlog` has no channel.
+            commands=Commands(lambda message: message.channel in {REMOVALS, ""}),
             on_gap=lambda: self._rejoin(self._client),
         )
         # The process that handles a logout does not know the scope, and publishes outside it.
@@ -456,7 +459,7 @@ class Rooms:
                         self._forget_room(room)
                         room.end(frames.CLOSE if item.reason == "removed" else frames.ERROR)
         except ClosedError:
-            pass  # the node was closed; or the queue has overflowed, which `on_gap` has reported
+            pass  # the node was closed
         finally:
             self._end()
             await self._client.close()

@@ -46,6 +46,7 @@ from crdtpubsub import (
 )
 from crdtpubsub._api.for_integrations import (
     LOOPBACK,
+    Commands,
     Reach,
     Throttle,
     asyncio_version,
@@ -78,9 +79,11 @@ log: Final = child_log("socketio")
 EMITS: Final = "emits"
 """The channel in which all servers listen."""
 
+_COMMANDS: Final = frozenset({"disconnect", "enter_room", "leave_room", "close_room"})
+"""These have the header `command`, by which a full inbox keeps them."""
 
 _FLUSH_S: Final = 2.0
-"""The longest wait of an emit from a process without clients. The node goes on sending it."""
+"""How long an emit from a process without clients waits once it is sent. The node keeps it."""
 
 HAS_PRE_CONNECT: Final = hasattr(BaseManager, "pre_connect")
 """From python-socketio 5.19 on, the server calls `pre_connect` before the application's connect
@@ -117,7 +120,11 @@ class NodeState:
         if on_gap is not None:
             # Open sockets must get their events, and their logouts, while the node drains.
             inbox: Client = open_client(
-                self.emits, overflow="wait", on_gap=lambda: on_gap(inbox), outlives_drain=True
+                self.emits,
+                overflow="wait",
+                commands=Commands(lambda message: "command" in message.headers),
+                on_gap=lambda: on_gap(inbox),
+                outlives_drain=True,
             )
             self.inbox = inbox
         self.has_met = False  # `_open` has waited for the other nodes
@@ -269,16 +276,20 @@ class Base(IndexedManager):
 
     async def _publish_event(self, data: dict[str, Any]) -> None:
         text = self.json.dumps(data)
+        method = data["method"]
+        headers = {"command": method} if method in _COMMANDS else None
         try:
             state = await (self._open() if self._listens else self._join())
             if state.inbox is None:  # no client yet: a task queue may end this process at once
-                await self._emit_and_flush(state.emits, data["method"], text)
+                await self._emit_and_flush(state.emits, method, text, headers)
             else:
-                await state.emits.publish(EMITS, text, exclude=state.inbox)
+                await state.emits.publish(EMITS, text, headers=headers, exclude=state.inbox)
         except (BindError, ClosedError, DrainError, WouldBlockError) as error:
-            self._log(data["method"], error)  # the caller of `emit` has not caused these
+            self._log(method, error)  # the caller of `emit` has not caused these
 
-    async def _emit_and_flush(self, scope: Scope, method: str, text: str) -> None:
+    async def _emit_and_flush(
+        self, scope: Scope, method: str, text: str, headers: dict[str, str] | None
+    ) -> None:
         """Publish an event, and wait until the servers have it: the process may end right after.
 
         This does not use `confirm=`. On a new node, that would first wait for the members of the
@@ -288,9 +299,9 @@ class Base(IndexedManager):
             DrainError: a server has not acknowledged the event yet.
         """
         if job_flusher_of(scope.node) is None:  # the usual case: not in a job of the task queue RQ
-            receipt = await publish_and_flush(scope, EMITS, text, _FLUSH_S)
-        else:
-            receipt = await scope.publish(EMITS, text)  # in an RQ job, `publish` itself waits
+            receipt = await publish_and_flush(scope, EMITS, text, _FLUSH_S, headers)
+        else:  # in an RQ job, `publish` itself waits
+            receipt = await scope.publish(EMITS, text, headers=headers)
         # The event was sent to a server, or is held for one, or a server appears shortly.
         reached = receipt.owners or receipt.held or await has_receivers(scope, EMITS)
         # Warn at the first emit that reaches nobody, and again only after one has reached a server.

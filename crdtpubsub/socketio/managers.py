@@ -55,6 +55,10 @@ class AsyncManager(Base, AsyncPubSubManager):
     does that of a Celery or RQ task, unless a client has ever connected to its process. An event
     can have up to 16 MiB.
 
+    An emit first waits while another server lags by 8 MiB, but never for a browser. A server that
+    falls 64 MiB behind nonetheless drops its oldest events, with a warning. It keeps `disconnect`,
+    `enter_room`, `leave_room` and `close_room`, in their order.
+
     A server whose node cannot start or send logs the error, and still serves its own clients. Each
     server needs 1.3 kB for each of its own sessions, and 0.4 kB for each of another server.
 

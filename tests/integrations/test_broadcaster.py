@@ -229,3 +229,24 @@ async def test_recipe_for_fastapi_websocket_pubsub() -> None:
         assert await received.get() == {"text": "hello"}
         reader = other["endpoint"].broadcaster.get_reader_task()
     await asyncio.wait([reader])
+
+
+@async_test
+async def test_publisher_waits_for_a_slow_process_and_for_no_subscriber(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("crdtpubsub._runtime.clients.mailbox.MAX_PENDING_BYTES", 2_000_000)
+    next_published = Backend.next_published
+
+    async def read_slowly(backend: Backend) -> object:
+        await asyncio.sleep(0.002)  # the work
+        return await next_published(backend)
+
+    monkeypatch.setattr(Backend, "next_published", read_slowly)
+    texts = [f"{number:20000}" for number in range(300)]
+    async with broadcasts("a", "b") as (a, b), b.subscribe("rows") as unread:
+        for text in texts:
+            await a.publish("rows", text)
+        assert a._backend._scope.node.stats().counters["waited_for_reader"]
+        async with asyncio.timeout(WAIT_S):
+            assert [(await unread.get()).message for _ in texts] == texts

@@ -107,6 +107,7 @@ from crdtpubsub._protocol.wire.messages import (
 )
 from crdtpubsub._protocol.wire.payload import check_payload, pack, unpack
 from crdtpubsub._runtime.clients.candidates import ELECTION_PREFIX, leaderships
+from crdtpubsub._runtime.clients.commands import Commands
 from crdtpubsub._runtime.clients.leader_jobs import LeaderJob
 from crdtpubsub._runtime.clients.mailbox import DROPPING_BYTES
 from crdtpubsub._runtime.operations.surveys import NodeReport

@@ -225,23 +225,28 @@ async def confirmed_or_silent(
 
 
 async def publish_and_flush(
-    scope: ScopeBase, channel: str, data: object, timeout_s: float
+    scope: ScopeBase,
+    channel: str,
+    data: object,
+    timeout_s: float,
+    headers: dict[str, str] | None = None,
 ) -> Receipt:
     """Publish a message, and wait until the peers have acknowledged it, as `flush` does.
 
     The plain way is `publish` and then `flush`. A shortcut costs a third less: it sends one
     confirmed message, and waits for the confirmations. It applies if all nodes and their queue
-    groups are known, and this thread may wait, which the I/O thread and a reentrant call may not.
+    groups are known, no reader lags, and this thread may wait, which the I/O thread and a reentrant
+    call may not.
 
-    `timeout_s` is the limit on one host.
+    `timeout_s` is the limit on one host. It begins after the wait for a reader that lags.
     """
     sending = sending_of(scope)
     runtime = sending.runtime
     unknown = runtime.lookups.unknown(name_of(scope), channel, GROUPS.need)
     may_miss_nodes = unknown.awaited_or_overdue or runtime.lookups.is_discovering()
-    if not (may_miss_nodes or runtime.status.cannot_wait()):
+    if not (may_miss_nodes or runtime.publisher.may_lack_credit() or runtime.status.cannot_wait()):
         payload = sending.pack(data)
-        message = sending.outgoing(channel, payload, {})
+        message = sending.outgoing(channel, payload, headers or {})
         wait_s = with_round_trips(scope, timeout_s, TRANSFER_TRIPS)
         kept_s = max(wait_s, runtime.config.resume_s)  # as long as a plain message is kept
         with suppress(QueueFullError):  # nothing was sent, so take the plain way
@@ -254,6 +259,6 @@ async def publish_and_flush(
                 waited_s = monotonic() - ticket.since
                 raise DrainError(publications=missing, waited_s=waited_s, closed=False)
             return ticket.receipt(runtime.lookups.names_of)
-    receipt = await scope.publish(channel, data)
+    receipt = await scope.publish(channel, data, headers=headers)
     await scope.node.flush(timeout=await limit_after_links(scope, timeout_s))
     return receipt

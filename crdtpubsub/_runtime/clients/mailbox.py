@@ -1,7 +1,7 @@
 """The bounded queue of a client.
 
 The rule: items are read in the order in which they were queued, and an overflow drops only
-messages, but no job. With `drop_oldest`, `on_gap`, and room for two messages:
+messages, but no job and no command. With `drop_oldest`, `on_gap`, and room for two messages:
 
     queued   1, Exit, 2, and then 3
     read     the call of `on_gap`, Exit, 2, 3
@@ -54,6 +54,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from crdtpubsub._protocol.delivery.pacing.reader import MARK_SHARE
+from crdtpubsub._runtime.clients.commands import Commands
 from crdtpubsub._runtime.clients.desk import Desk, Holder
 from crdtpubsub._runtime.clients.gap_mark import OVERFLOW_GAP, GapMark
 from crdtpubsub._runtime.clients.inbox import Inbox
@@ -107,6 +108,7 @@ class ClientOptions(msgspec.Struct, frozen=True):
     outlives_drain: bool = False
     prefetch: int | None = None
     auto_ack: bool = True
+    commands: Commands | None = None  # for integrations
 
 
 @lru_cache(maxsize=64)
@@ -206,6 +208,7 @@ class Mailbox(Inbox):
 
     __slots__ = (
         "__weakref__",
+        "_commands",
         "_exits",
         "_fan_out",
         "_gap_due",
@@ -280,6 +283,7 @@ class Mailbox(Inbox):
         self.bell = QueueBell()
         self.auto_ack = options.auto_ack
         self.desk: Desk | None = None  # created when a node first has jobs for this client
+        self._commands = options.commands
         self._fan_out = fan_out
         self._items: deque[Any] = _NO_ITEMS  # of `Message`, `Run`, `Exit` and `GapMark`
         self._messages = 0  # the number of messages in `_items`, including those in runs
@@ -428,11 +432,12 @@ class Mailbox(Inbox):
         self._items += (item,)
 
     def _pop(self, index: int = 0) -> Any:
-        """Remove and return an item. Only exits and gaps may precede `index`."""
+        """Remove and return an item."""
         item = self._items[index]
         self._count(item, -1)
         del self._items[index]
-        self._leading_exits = index  # the exits and gaps before the item remain
+        if index < self._leading_exits:  # only the exits and gaps before the item still count
+            self._leading_exits = index
         return item
 
     def _replace_run_by_parts(self, parts: Sequence[Message | Run]) -> None:
@@ -462,7 +467,8 @@ class Mailbox(Inbox):
         """Queue `message`; return False if it was refused.
 
         The caller delivers the pending batch first. The argument `overflow` says whether a full
-        queue applies its policy, `self.overflow`. If not, it refuses, and counts no loss.
+        queue applies its policy, `self.overflow`. If not, it refuses all but commands, and counts
+        no loss.
         """
         if self.closed:
             return False
@@ -470,6 +476,8 @@ class Mailbox(Inbox):
         is_below_mark = (
             self._messages < self._mark and self.queued_bytes + size_bytes <= self._mark_bytes
         )
+        if not is_below_mark and self._commands is not None and self._commands.is_command(message):
+            overflow = True
         if not (
             is_below_mark
             or self.has_room(size_bytes)
@@ -517,6 +525,7 @@ class Mailbox(Inbox):
                 or self._fan_out.expiring  # `put` discards expired messages before it evicts others
                 or self.gets_requests
                 or self.desk is not None  # a job may be in the way
+                or self._commands is not None
             ):
                 return False
             try:
@@ -669,7 +678,7 @@ class Mailbox(Inbox):
             self._fan_out.on_expired(self, direct)
 
     def _evict_to_fit(self, count: int, size_bytes: int) -> bool:
-        """Return False if the oldest message is a job before there is room."""
+        """Return False if there is no room yet, and a job is the oldest or only commands remain."""
         while self._messages and not self.fits(count, size_bytes):
             index = self._index_of_oldest_message()
             item = self._items[index]
@@ -677,7 +686,11 @@ class Mailbox(Inbox):
                 return False
             count_before = self._messages
             rest = None
-            if item.__class__ is Run:
+            if self._commands is not None:
+                if (evictable := self._commands.oldest_evictable(self._items)) is None:
+                    return False
+                index, rest = evictable
+            elif item.__class__ is Run:
                 if count == 1 and index == 0:
                     # Split the run into single messages. More single evictions are likely to
                     # follow, and for each, `without_oldest` would copy the rest of the run.

@@ -1,0 +1,185 @@
+"""Emits wait for a server that lags, and a full inbox keeps the commands."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import threading
+import time
+
+import pytest
+
+pytest.importorskip("socketio", reason="python-socketio is not installed: pip install -e '.[dev]'")
+
+import socketio
+
+from crdtpubsub import Config, SyncNode
+from crdtpubsub._runtime.clients import mailbox
+from crdtpubsub.socketio import AsyncManager, Manager
+from crdtpubsub.socketio.base import EMITS
+from tests.integrations.socketio.test_managers import servers
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S, until, wait_until
+
+pytestmark = pytest.mark.net
+
+LIMIT = 2_000_000
+TEXT = "x" * 20_000
+FLOOD = 300
+"""So many texts fill an inbox three times."""
+
+
+@pytest.fixture(autouse=True)
+def _small_inbox(monkeypatch):
+    monkeypatch.setattr(mailbox, "MAX_PENDING_BYTES", LIMIT)
+
+
+def slow_down(server):
+    send = server._send_eio_packet
+
+    async def send_slowly(eio_sid, packet):
+        await asyncio.sleep(0.002)  # the work
+        await send(eio_sid, packet)
+
+    server._send_eio_packet = send_slowly
+
+
+def events(server, eio_sid):
+    """Return the first argument of each event of a client."""
+    texts = [text for to, text in server.sent if to == eio_sid]
+    return [json.loads(text[1:])[1] for text in texts if text.startswith("2")]
+
+
+async def flood(emitter, **options):
+    for number in range(FLOOD):
+        await emitter.emit("row", (number, TEXT), **options)
+
+
+def blocking_flood(emitter, **options):
+    for number in range(FLOOD):
+        emitter.emit("row", (number, TEXT), **options)
+
+
+@pytest.mark.parametrize("emitter", ["server", "write-only", "blocking write-only"])
+@async_test
+async def test_emits_wait_for_a_slow_server(emitter):
+    async with servers("slow", "other") as (slow, other):
+        await slow.connected("ann")
+        slow_down(slow)
+        if emitter == "server":
+            await other.connected("bob")
+            await flood(other)
+        elif emitter == "write-only":
+            manager = AsyncManager(write_only=True, name="other")
+            await manager.participants()  # discovery is over, as in a task that runs for long
+            await flood(manager)
+        else:
+            manager = Manager(write_only=True, name="other")
+            await asyncio.to_thread(manager.participants)
+            await asyncio.to_thread(blocking_flood, manager)
+        await until(lambda: len(slow.sent) == FLOOD)
+        assert events(slow, "ann") == [*range(FLOOD)]
+
+
+@async_test
+async def test_servers_that_emit_in_their_listeners_do_not_block_each_other():
+    """The listener runs the handler of a `disconnect` that another process has sent."""
+    async with servers("a", "b", "admin") as (a, b, admin):
+        sids = []
+        for server in (a, b):
+            await server.connected("stays")
+            sids.append(await server.connected("leaves"))
+
+            async def on_disconnect(_sid, _reason=None, server=server):
+                await flood(server)
+
+            server.on("disconnect", on_disconnect)
+        await asyncio.gather(*[admin.manager.disconnect(sid, "/") for sid in sids])
+        await until(lambda: all(FLOOD - 1 in events(x, "stays")[FLOOD:] for x in (a, b)))
+
+
+@pytest.mark.parametrize("listens", [True, False], ids=["server", "write-only"])
+@async_test
+async def test_full_inbox_keeps_the_commands_in_order(listens, caplog):
+    async with servers("busy", "admin", config=Config(resume_s=1.0)) as (busy, admin):
+        names = ("leaves", "enters", "closed", "disconnected")
+        sid = {name: await busy.connected(name) for name in names}
+        await busy.enter_room(sid["leaves"], "staff")
+        await busy.enter_room(sid["closed"], "old")
+        if listens:
+            await admin.connected("admin")
+        await admin.manager.participants()
+
+        # The listener is stuck in a send, and the inbox overflows before and after each command.
+        is_stuck, may_go_on = asyncio.Event(), asyncio.Event()
+        send = busy._send_eio_packet
+
+        async def get_stuck(eio_sid, packet):
+            is_stuck.set()
+            await may_go_on.wait()
+            await send(eio_sid, packet)
+
+        busy._send_eio_packet = get_stuck
+        await admin.emit("text", "before", room="staff")
+        await is_stuck.wait()
+        inbox = busy.manager._state.inbox
+        emits = admin.manager._state.emits
+        filler = json.dumps({"method": "emit", "event": "x", "data": [TEXT], "room": "nobody"})
+
+        async def overflow():
+            dropped = inbox.dropped
+            while inbox.dropped < dropped + FLOOD:
+                await emits.publish(EMITS, filler)
+                await asyncio.sleep(0)
+
+        await overflow()
+        await admin.manager.leave_room(sid["leaves"], "/", "staff")
+        await admin.manager.close_room("old")
+        await overflow()
+        await admin.manager.disconnect(sid["disconnected"], "/")
+        await overflow()
+        early = {"method": "emit", "event": "text", "data": ["early"], "room": "staff"}
+        await emits.publish(EMITS, json.dumps({**early, "namespace": "/"}))
+        await admin.manager.enter_room(sid["enters"], "/", "staff")
+        await emits.node.flush()
+        may_go_on.set()
+        await until(lambda: not inbox.pending)
+        for room in ("staff", "old", None):
+            await admin.emit("text", room or "all", room=room)
+        await until(lambda: "all" in events(busy, "enters"))
+        assert {name: events(busy, name) for name in names} == {
+            "leaves": ["before", "all"],
+            "enters": ["staff", "all"],
+            "closed": ["all"],
+            "disconnected": [],
+        }
+    assert "may have missed events" in caplog.text
+
+
+class BlockingServer(socketio.Server):
+    def __init__(self, node):
+        super().__init__(client_manager=Manager(node=node), async_mode="threading")
+        self.sent = []
+        self.manager_initialized = True
+        self.manager.initialize()
+        self.manager.connect("ann", "/")
+
+    def _send_eio_packet(self, eio_sid, eio_pkt):
+        if threading.current_thread() is self.manager.thread:
+            time.sleep(0.002)  # the work
+        self.sent.append((eio_sid, eio_pkt.data))
+
+    def sleep(self, seconds=0):
+        if seconds:  # the listener waits for a new node
+            raise SystemExit
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+def test_blocking_server_waits_for_a_slow_one():
+    with SyncNode() as one, SyncNode() as two:
+        fast, slow = BlockingServer(one), BlockingServer(two)
+        blocking_flood(fast)
+        wait_until(lambda: len(slow.sent) == FLOOD)
+        assert events(slow, "ann") == [*range(FLOOD)]
+    for server in (fast, slow):
+        server.manager.thread.join(WAIT_S)

@@ -1,0 +1,61 @@
+"""A full queue evicts around its commands."""
+
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from crdtpubsub._protocol.wire.payload import pack
+from crdtpubsub._runtime.clients.commands import Commands
+from crdtpubsub._runtime.clients.mailbox import ClientOptions, Mailbox, QueueTotals
+from crdtpubsub._runtime.clients.message import Message, Run
+from crdtpubsub.names import NodeId
+
+SENDER = NodeId("0" * 32)
+READ = None
+steps = st.lists(st.none() | st.lists(st.booleans(), min_size=1, max_size=5), max_size=30)
+"""Each is a read, or a run of messages; True is a command."""
+
+
+def mailbox_for(count):
+    commands = Commands(lambda message: message.channel == "command")
+    options = ClientOptions(max_pending=count, on_gap=lambda: None, commands=commands)
+    return Mailbox(fan_out=QueueTotals(), options=options)
+
+
+def message(channel, number):
+    return Message(channel, pack(number, 100), SENDER, {})
+
+
+@given(steps)
+def test_commands_are_kept_in_their_order(steps):
+    limit = max(sum(sum(step or ()) for step in steps), 1)
+    mailbox = mailbox_for(limit)
+    sent, read = [], []
+    for step in steps:
+        if step is READ:
+            read.append(mailbox.take())
+            continue
+        messages = [message("command" if x else "event", len(sent) + i) for i, x in enumerate(step)]
+        sent += messages
+        if not mailbox.put_run(run := Run.of(messages)):
+            mailbox.put_singly(run)
+        assert mailbox.pending <= limit
+    numbers = [x.data for x in [*read, *iter(mailbox.take, None)] if x is not None]
+    assert numbers == sorted(set(numbers))
+    assert {x.data for x in sent if x.channel == "command"} <= set(numbers)
+    assert len(numbers) + mailbox.dropped == len(sent)
+
+
+def test_confirmed_command_evicts_an_event():
+    mailbox = mailbox_for(1)
+    assert mailbox.put(message("event", 0))
+    assert not mailbox.put(message("event", 1), overflow=False)
+    assert mailbox.put(message("command", 2), overflow=False)
+    assert mailbox.take().data == 2
+
+
+def test_queue_that_is_full_of_commands_refuses_more():
+    mailbox = mailbox_for(2)
+    assert [mailbox.put(message("command", x)) for x in range(3)] == [True, True, False]
+    assert mailbox.dropped == 1
