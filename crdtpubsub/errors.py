@@ -332,10 +332,10 @@ class QueueFullError(CrdtPubSubError, RuntimeError):
 
     Raised by `publish` and `publish_nowait` at `Config.jobs_bytes_max`, by the former after a wait;
     by `publish_nowait` if no node accepted the message; by `publish` and `send` with
-    `confirm=`, `request`, and `join` of a remote client if all receivers are stalled and their send
-    buffers are full; by `reply` if unsent replies pile up; by `token` after too many unconfirmed
-    changes; by a stream's writer at `max_bytes`; and by `add_channel` at the limits of lasting
-    channels.
+    `confirm=`, `request`, and `join` of a remote client if the send buffers for all receivers are
+    full, and a wait for them has timed out; by `reply` if unsent replies pile up; by `token` after
+    too many unconfirmed changes; by a stream's writer at `max_bytes`; and by `add_channel` at the
+    limits of lasting channels.
 
     Nothing was queued, and the loss is counted. Publish less often, use `await publish(...)` for
     backpressure, or raise the limit.

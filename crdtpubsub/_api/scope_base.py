@@ -692,11 +692,11 @@ class ScopeBase:
         Backpressure: while a subscriber lags, this call waits before it sends, and keeps to that
         reader's pace; see `overflow` in `client`. Other channels do not wait.
 
-        If a healthy peer receives slowly, this call waits for up to
-        `Config.publish_wait_max_s`. If the send buffer for that peer is full, it waits its turn for
-        up to `Config.resume_s`, while other peers get the message at once. It does not wait for a
-        peer that has accepted nothing for `Config.publish_stall_s`. Messages beyond the buffer of
-        such a peer are refused: the receipt reports that, and its clients' `on_gap` is called.
+        If a peer receives slowly, this call waits for up to `Config.publish_wait_max_s`. If the
+        send buffer for that peer is full, it waits its turn, while other peers get the message at
+        once. It waits through a pause or a broken connection, until the peer has ended or has been
+        down for 10 s. Later calls then do not wait: the peer misses the messages that do not fit,
+        and its clients' `on_gap` is called.
 
         With `confirm`, the members' nodes acknowledge the message. A client whose queue is full
         refuses it, and does not drop an older message for it.
@@ -746,9 +746,10 @@ class ScopeBase:
         Raises:
             PayloadError, PayloadTooLargeError, InvalidNameError: nothing was sent.
             ClosedError, ForkedError: nothing was sent.
-            QueueFullError: with `confirm`: all receivers are stalled, and the send buffers for
-                them are full. Without it: the jobs were at `Config.jobs_bytes_max` for
-                `Config.resume_s`, or their group has no worker. Nothing was sent to any node.
+            QueueFullError: with `confirm`: the send buffers for all receivers are full, and an
+                earlier wait for them has timed out. Without it: the jobs were at
+                `Config.jobs_bytes_max` for `Config.resume_s`, or their group has no worker. Nothing
+                was sent to any node.
             ConfigError: `confirm` or another argument is not valid.
             NotSeenError: with `after` and `confirm`: some nodes did not know the changes in time.
                 Nothing was sent.
@@ -955,8 +956,9 @@ class ScopeBase:
             TimeoutError: no reply arrived in time; the message names the member. The request may
                 have been carried out, or the member may still be working on it. A late reply is
                 dropped, and counted as `replies_late`.
-            QueueFullError: each node that could be asked is stalled, and the send buffer for it is
-                full; or too many requests wait for a free member. Nothing was sent.
+            QueueFullError: the send buffer for each node that could be asked is full, and an
+                earlier wait for it has timed out; or too many requests wait for a free member.
+                Nothing was sent.
             ConfigError: an argument is not valid; `key` and `exclude` need a channel.
             PayloadError, PayloadTooLargeError, InvalidNameError: nothing was sent.
             ClosedError: the node or the scope is closed, or the node was closed while this waited.

@@ -1,4 +1,4 @@
-"""Peers that never answer cost a publisher no time, and bounded memory for a bounded time."""
+"""Peers that never answer cost a publisher one wait, and bounded memory for a bounded time."""
 
 from __future__ import annotations
 

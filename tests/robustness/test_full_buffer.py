@@ -40,7 +40,8 @@ CALLS = {
 
 @asynccontextmanager
 async def staged_with_stalled_peer():
-    async with staged(replace(SMALL, publish_stall_s=0.05)) as stage, Streams(stage.there):
+    """A caller has waited for the peer in vain, so its full buffer refuses messages."""
+    async with staged(replace(SMALL, resume_s=0.2)) as stage, Streams(stage.there):
         await stage.here.met(1, timeout=WAIT_S)
         stage.fill()
         receipt = await stage.here.publish("room", "it")
@@ -219,8 +220,7 @@ async def test_closing_the_node_ends_every_wait_in_line():
 
 
 @async_test
-async def test_one_stall_may_empty_the_lines_of_several_peers():
-    """They wait for the shared budget, of which stalled peers have another share."""
+async def test_peers_that_share_the_budget_lose_nothing_in_a_pause():
     config = replace(PATIENT, outboxes_bytes_max=17 * 1024 * 1024)
     async with nodes(3, config=config) as (here, *others):
         lines, sends, data = core_of(here).sender.lines, [], bytes(256 * 1024)
@@ -228,10 +228,11 @@ async def test_one_stall_may_empty_the_lines_of_several_peers():
         for node in others:
             hold(here, node, held=True)
         counters = core_of(here).counters
-        while len(lines) < len(others) and not counters["stalled"]:
+        while len(lines) < len(others):
             sends += [asyncio.create_task(here.send(to, data, confirm=WAIT_S)) for to in addresses]
             await asyncio.sleep(0)
-        await until(lambda: not lines)
+        excess_bytes = len(others) * 2 * len(data)
+        assert here.stats().counters["outboxes_bytes"] <= config.outboxes_bytes_max + excess_bytes
         for node in others:
             hold(here, node, held=False)
         assert all(receipt.complete for receipt in await asyncio.gather(*sends))

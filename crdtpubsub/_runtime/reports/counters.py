@@ -101,8 +101,8 @@ _BUFFERS: Final = {
     "outboxes_bytes": "Bytes of memory that the send buffers use; each message counts once.",
     "waited_in_line": "Messages that had to wait for space in a full send buffer (backpressure).",
     "stalled": (
-        "Times that publishers stopped waiting for a send buffer, because it made no progress for "
-        "`Config.publish_stall_s`."
+        "Times that publishers stopped waiting at a send buffer's high-water mark, because it made "
+        "no progress for `Config.publish_stall_s`."
     ),
 }
 

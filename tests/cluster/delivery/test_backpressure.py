@@ -7,11 +7,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
+from itertools import product
 
 import pytest
 
 from crdtpubsub import Node, Outcome, QueueFullError, SyncNode, UnreachableError
 from tests.support.coroutines import async_test
+from tests.support.internals import core_of, shorten_absent_wait, silence
 from tests.support.lines import Line
 from tests.support.nodes import PATIENT, WAIT_S, joined, message, nothing_before, until
 from tests.support.ports import free_port
@@ -172,20 +174,147 @@ async def test_wait_ends_at_the_timeout_of_the_call_or_at_resume_s():
 
 
 @async_test
-async def test_stalled_peer_costs_one_wait():
-    async with pair(publish_stall_s=0.5) as (line, here, there, _):
+async def test_visible_peer_that_takes_nothing_costs_one_wait():
+    async with pair(publish_stall_s=0.05, resume_s=1) as (line, here, there, _):
         line.silence()
         began = time.monotonic()
         await asyncio.gather(*await flood(here))
-        assert time.monotonic() - began >= 0.5
+        assert time.monotonic() - began >= 1
         waited = in_line(here)
         for _ in range(COUNT):
             receipt = await here.publish("room", PADDING)
-        assert time.monotonic() - began < 5
         assert in_line(here) == waited
         assert receipt.owners == {there.id: Outcome.REFUSED_LAGGING}
         with pytest.raises(QueueFullError):
             await here.request("room", PADDING, timeout=WAIT_S)
+
+
+async def call_in_turn(call):
+    for number in range(COUNT):
+        await call([number, PADDING])
+
+
+PAUSED_CALLS = {
+    "publish": lambda scope, _: partial(scope.publish, "chat"),
+    "key": lambda scope, _: partial(scope.publish, "chat", key=1),
+    "send": lambda scope, reader: partial(scope.send, reader.address),
+    "confirmed": lambda scope, _: partial(scope.publish, "chat", confirm=60),
+}
+
+
+@pytest.mark.parametrize("sharded", [False, True])
+@pytest.mark.parametrize(
+    ("kind", "pause"),
+    [
+        *product(["publish", "key", "send"], ["stalled", "hidden", "broken link"]),
+        ("confirmed", "hidden"),
+    ],
+)
+@async_test
+async def test_burst_waits_through_a_pause(kind, pause, sharded):
+    async with pair(publish_stall_s=0.02) as (line, here, there, _):
+        scope, gaps = here.scope("app", sharded=sharded), []
+        reader = there.scope("app", sharded=sharded).client(on_gap=lambda: gaps.append(1))
+        await reader.join("chat", wait="all")
+        await scope.wait_for("chat", timeout=WAIT_S)
+        await scope.publish("chat", [-1], confirm=WAIT_S)
+        await here.converged(timeout=WAIT_S)
+        line.silence()
+        if pause == "hidden":
+            silence(here, there.id)
+        burst = asyncio.create_task(call_in_turn(PAUSED_CALLS[kind](scope, reader)))
+        await until(lambda: in_line(here))
+        if pause == "broken link":
+            await line.drop()
+        await call_in_turn(partial(here.publish, "no member there"))
+        assert not burst.done()
+        line.mend()
+        await burst
+        assert await numbers(reader, COUNT + 1) == [*range(-1, COUNT)]
+        assert pause == "hidden" or not gaps  # a peer that was marked as down always gets one
+
+
+@async_test
+async def test_peer_that_stays_down_costs_one_wait(monkeypatch):
+    shorten_absent_wait(monkeypatch, 0.5)
+    async with pair() as (line, here, there, reader):
+        line.silence()
+        silence(here, there.id)
+        await asyncio.gather(*await flood(here))
+        waited = in_line(here)
+        await call_in_turn(partial(here.publish, "room"))
+        assert in_line(here) == waited
+        assert here.stats().counters["outboxes_bytes"] <= SMALL.outbox_bytes_max
+        line.mend()
+        assert await numbers(reader, 2) == [COUNT - 2, COUNT - 1]
+
+
+@async_test
+async def test_confirmed_message_reports_a_copy_that_found_no_room_in_time():
+    async with pair() as (line, here, there, _):
+        line.silence()
+        silence(here, there.id)
+        calls = await flood(here)
+        receipt = await here.publish("room", "late", confirm=0.05)
+        assert (receipt.complete, receipt.held) == (False, ())
+        line.mend()
+        await asyncio.gather(*calls)
+
+
+@async_test
+async def test_wait_ends_when_the_peer_closes():
+    async with pair() as (line, here, there, _):
+        line.silence()
+        calls = await flood(here)
+        await there.close()
+        async with asyncio.timeout(WAIT_S):
+            receipts = await asyncio.gather(*calls)
+        assert receipts[-1].owners[there.id].refused
+
+
+@async_test
+async def test_starting_node_waits_at_a_full_replay_log():
+    config = replace(SMALL, publish_stall_s=0.02)
+    async with behind_a_line() as (line, there):
+        reader = await joined(there, "reader", "room")
+        line.silence()
+        async with Node(
+            ANY_PORT, seeds=[line.endpoint], config=config, wait_for_peers=False
+        ) as new:
+            sender = core_of(new).sender
+            await until(sender.is_replay_awaited)
+            burst = asyncio.create_task(call_in_turn(partial(new.publish, "room")))
+            await until(lambda: sender.replay.overflows)
+            calls = [asyncio.create_task(new.publish("room", [-1, PADDING])) for _ in range(9)]
+            await until(lambda: sender.replay.publications == 3 + len(calls))
+            assert not any(call.done() for call in (burst, *calls))
+            line.mend()
+            await asyncio.gather(burst, *calls)
+            assert await numbers(reader, COUNT + 9) == [0, 1, 2, *[-1] * 9, *range(3, COUNT)]
+
+
+@async_test
+async def test_django_group_send_waits_at_a_full_buffer():
+    pytest.importorskip("channels")
+    from crdtpubsub.django import ChannelLayer  # noqa: PLC0415
+
+    async with pair() as (line, here, there, _):
+        server, sender = [ChannelLayer(node=node, secret_key="k") for node in (there, here)]
+        channel = await server.new_channel()
+        await server.group_add("room", channel)
+        assert await sender.group_channels("room") == [channel]
+        line.silence()
+        burst = asyncio.create_task(
+            call_in_turn(lambda data: sender.group_send("room", {"type": "tick", "data": data}))
+        )
+        await until(lambda: in_line(here))
+        await asyncio.wait([burst], timeout=0.3)
+        assert in_line(here) == 1
+        line.mend()
+        await burst
+        async with asyncio.timeout(WAIT_S):
+            received = [await server.receive(channel) for _ in range(COUNT)]
+        assert [event["data"][0] for event in received] == [*range(COUNT)]
 
 
 @async_test

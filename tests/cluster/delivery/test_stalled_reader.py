@@ -80,9 +80,8 @@ async def test_consumer_that_never_reads_costs_bounded_memory() -> None:
             c.signal(signal.SIGCONT)
         assert counters["outbox_bytes"] <= 17 * MIB  # one message may exceed the limit
         assert grown_at_a <= 16 * MIB + SLACK_BYTES
-        assert flooded["outcomes"].get("refused: lagging", 0) > 0 or (
-            flooded["outcomes"].get("refused: no link", 0) > 0
-        ), flooded
+        assert flooded["stalls"] <= 2  # at the high-water mark, and at the full buffer
+        assert counters["dropped_publications"] > 100
         print(
             f"grown at the publisher {grown_at_a / MIB:.1f} MiB, at the consumer "
             f"{grown_at_c / MIB:.1f} MiB; a small message {quiet_s * 1000:.0f} ms before, "

@@ -10,7 +10,8 @@ from random import Random
 
 import pytest
 
-from tests.cluster.cluster import Cluster, Refused, equals, until
+from crdtpubsub._protocol.delivery.buffers.queues import ABSENT_WAIT_S
+from tests.cluster.cluster import Cluster, Process, Refused, equals, until, until_down
 from tests.conftest import NIGHTLY, scaled
 from tests.support.coroutines import async_test
 
@@ -82,8 +83,28 @@ async def test_random_pauses_of_two_seconds_hide_no_member() -> None:
         assert [await process.ask("downs") for process in processes] == [0] * 8
 
 
+async def has_received(process: Process, count: int) -> bool:
+    return bool((await process.ask("stats"))["delivered"] >= count)
+
+
 @async_test
-async def test_paused_peer_blocks_a_publisher_only_briefly() -> None:
+async def test_wait_at_a_full_buffer_ends_when_the_paused_peer_is_killed() -> None:
+    async with Cluster() as cluster:
+        a, b, c = await cluster.start_all("a", "b", "c")
+        for process in (b, c):
+            await process.join("room", "reader")
+        await equals(partial(a.sees, "room"), {("b", "reader"), ("c", "reader")})
+        b.signal(signal.SIGSTOP)
+        flooding = asyncio.create_task(a.ask("flood", channel="room", size_bytes=2**20, count=40))
+        await until(partial(has_received, c, 17))  # so the buffer for b is full
+        await until_down(c, b.id)
+        await b.kill()
+        async with asyncio.timeout(ABSENT_WAIT_S / 2):
+            await flooding
+
+
+@async_test
+async def test_publisher_waits_through_a_pause_and_loses_nothing() -> None:
     async with Cluster() as cluster:
         a, b, c = await cluster.start_all("a", "b", "c")
         for process in (b, c):
@@ -101,13 +122,17 @@ async def test_paused_peer_blocks_a_publisher_only_briefly() -> None:
                 return False
 
             await until(silent)
-            flood = await a.ask("flood", channel="room", size_bytes=65_536, count=300)
-            print(flood)
-            assert flood["outcomes"].get("refused: lagging", 0) > 0 or b.id not in await a.linked()
-            # Waiting for the peer would never end, and one wait for each message takes minutes.
-            assert flood["stalls"] < 10
+            flooding = asyncio.create_task(
+                a.ask("flood", channel="room", size_bytes=65_536, count=400, patience_s=60)
+            )
+
+            await until(partial(has_received, c, 256))
+            await until_down(c, b.id)
+            assert not flooding.done()
         finally:
             b.signal(signal.SIGCONT)
+        assert (await flooding)["outcomes"].keys() == {"queued"}
+        assert (await a.ask("stats"))["dropped_publications"] == 0
         await equals(partial(a.sees, "room"), {("b", "reader"), ("c", "reader")})
 
         async def drained() -> bool:

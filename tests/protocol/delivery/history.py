@@ -18,7 +18,7 @@ from crdtpubsub._protocol.delivery.buffers.admission import Admission, Blockers
 from crdtpubsub._protocol.delivery.buffers.batch import batch_in
 from crdtpubsub._protocol.delivery.buffers.entry import GAP as GAP_KIND
 from crdtpubsub._protocol.delivery.buffers.entry import Audience, Barrier, QueueEntry, Unrouted
-from crdtpubsub._protocol.delivery.buffers.queues import Turn
+from crdtpubsub._protocol.delivery.buffers.queues import ABSENT_WAIT_S, Turn
 from crdtpubsub._protocol.delivery.buffers.streams import Stream
 from crdtpubsub._protocol.engine.effects import Report
 from crdtpubsub.config import Config
@@ -46,8 +46,7 @@ class State(Enum):
     LINK_BROKE_WITH_QUEUED_AND_HELD = auto()
     LINK_BROKE_WITH_QUEUED_GAP = auto()
     LINK_BROKE_WITH_LINE = auto()
-    OVERFLOW_BEHIND_BARRIER = auto()
-    OVERFLOW_BEHIND_UNROUTED = auto()
+    TRIMMED = auto()
     LINE_BEHIND_OUTBOX = auto()
     LINE_BEHIND_HELD = auto()
     ADMITTED_FROM_LINE = auto()
@@ -199,11 +198,10 @@ class History:
             self.reached.add(State.LINK_BROKE_WITH_QUEUED_GAP)
         if peer.id in sender.lines:
             self.reached.add(State.LINK_BROKE_WITH_LINE)
-        peer.unlink(visible=self.rng.random() < 0.5)
+        peer.unlink(visible=self.rng.random() < 0.5, down_s=ABSENT_WAIT_S - self.rng.random() / 20)
 
     def stall(self) -> None:
-        rng, peer = self.rng, self.peer
-        self.sender.backpressure.stall(peer.id)
+        self.sender.backpressure.stall(self.peer.id)
 
     def cancel_wait(self) -> None:
         if self.turns:
@@ -212,17 +210,13 @@ class History:
     def trim(self) -> None:
         """Let other peers use nearly all of the memory budget for a moment."""
         sender = self.sender
-        held = sender.held.get(self.peer.id)
-        blocker = held.unrouted[0] if held and held.follows_outbox and held.unrouted else None
+        sender.review_absent()
         unsent = sender.outbound.unsent
         left_bytes = self.rng.choice((0, 1000, 10_000))
         with patch.object(sender.leftover, "bytes_max", sender.budget.bytes + left_bytes):
             sender.trim()
-        if blocker is not None and sender.outbound.unsent > unsent:
-            if isinstance(blocker, Barrier):
-                self.reached.add(State.OVERFLOW_BEHIND_BARRIER)
-            else:
-                self.reached.add(State.OVERFLOW_BEHIND_UNROUTED)
+        if sender.outbound.unsent > unsent:
+            self.reached.add(State.TRIMMED)
 
     def give_up(self) -> None:
         """End a hold as the effect `Release` does."""

@@ -8,10 +8,12 @@ from hypothesis import strategies as st
 
 from crdtpubsub._protocol.delivery.buffers.admission import Admission
 from crdtpubsub._protocol.delivery.buffers.batch import batch_in
+from crdtpubsub._protocol.delivery.buffers.queues import Turn
+from crdtpubsub._protocol.engine.membership.peers import RelayedAcks
 from crdtpubsub._protocol.wire import messages as msg
 from crdtpubsub._protocol.wire.envelope import ANSWER_ENVELOPE, envelope_of
 from crdtpubsub.config import Config
-from tests.protocol.delivery.pair import MIB, Publisher
+from tests.protocol.delivery.pair import GAP, MIB, Publisher
 from tests.protocol.engine.helpers import engine
 from tests.support.strategies import rows
 
@@ -31,7 +33,7 @@ def test_splitting_by_link_keeps_the_order_of_each_node(items):
 
 @pytest.mark.parametrize(
     ("case", "expected"),
-    [("reads", [0, 1, 2]), ("withdrawn", [0, 2]), ("late", [0, 2]), ("stalls", [0])],
+    [("reads", [0, 1, 2]), ("withdrawn", [0, 2]), ("late", [0, 2]), ("pauses", [0, 1, 2])],
 )
 def test_messages_wait_in_line_at_a_full_buffer(case, expected):
     publisher = Publisher(Config(outbox_bytes_max=MIB))
@@ -40,16 +42,82 @@ def test_messages_wait_in_line_at_a_full_buffer(case, expected):
     publisher.publish(peer, size=2 * MIB)
     for number in (1, 2):
         entry = sender.entry((envelope_of(msg.MESSAGE, "s", "c"), b"%d" % number, {}, 0, 0))
-        assert admission.put(peer.id, entry, turns, deadline=0.1 if number == 1 else 9)
+        assert admission.put(
+            peer.id, entry, turns, deadline=0.1 if (case, number) == ("late", 1) else 9
+        )
     if case == "withdrawn":
         assert admission.withdraw(peer.id, turns[0].entry)
-    publisher.now = {"late": 0.2, "stalls": 1}.get(case, 0)
+    publisher.now = {"late": 0.2, "pauses": 8}.get(case, 0)
     admission.tick(publisher.now)
     peer.exchange()
     admission.advance()
     peer.settle()
     assert (peer.got, sender.lines) == (expected, {})
-    assert [turn.refused for turn in turns] == [case in ("late", "stalls"), case == "stalls"]
+    assert [turn.refused for turn in turns] == [case == "late", False]
+
+
+class FullBuffer:
+    """Two messages wait in line for one peer."""
+
+    def __init__(self):
+        self.publisher = Publisher(Config(outbox_bytes_max=MIB))
+        self.sender, self.peer = self.publisher.sender, self.publisher.add_peer()
+        self.admission = Admission(engine(), self.sender, Mock())
+        self.publisher.publish(self.peer, size=2 * MIB)
+        self.turns = [self.publish(), self.publish()]
+
+    def publish(self):
+        """Return the message's turn, or else whether it is queued."""
+        _, entry = self.publisher.next_entry(size=2 * MIB, count=1, max_age_ms=0)
+        blockers = []
+        is_queued = self.admission.put(self.peer.id, entry, blockers)
+        return next((turn for turn in blockers if isinstance(turn, Turn)), is_queued)
+
+    def waiting_at(self, now):
+        self.publisher.now = now
+        self.admission.tick(now)
+        return len(self.sender.lines.get(self.peer.id, ()))
+
+
+def test_line_waits_until_its_peer_has_been_down_for_ten_seconds():
+    full = FullBuffer()
+    assert full.waiting_at(3) == 2
+    full.peer.unlink(down_s=0)
+    assert (full.waiting_at(12.9), full.waiting_at(13)) == (2, 0)
+    assert full.publish() is True
+    full.peer.settle()
+    assert full.peer.got == [GAP, 3]
+    full.publisher.publish(full.peer, size=2 * MIB)
+    assert isinstance(full.publish(), Turn)
+
+
+def test_line_waits_for_ten_seconds_if_its_peer_answers_only_through_others():
+    full = FullBuffer()
+    full.peer.unlink(visible=True)
+    full.peer.relayed = RelayedAcks(count=1)
+    assert (full.waiting_at(9.9), full.waiting_at(10)) == (2, 0)
+    assert [turn.refused for turn in full.turns] == [True, True]
+    assert full.publish() is False
+
+
+def test_visible_peer_that_takes_nothing_costs_one_wait():
+    full = FullBuffer()
+    assert (full.waiting_at(59), full.waiting_at(60)) == (2, 0)
+    assert full.publish() is False
+    full.peer.settle()
+    full.publisher.publish(full.peer, size=2 * MIB)
+    assert isinstance(full.publish(), Turn)
+
+
+def test_line_that_moves_has_no_time_limit():
+    full = FullBuffer()
+    full.publisher.now = 50
+    full.peer.exchange()
+    assert (full.waiting_at(50), full.waiting_at(100)) == (1, 1)
+    full.peer.exchange()
+    assert full.waiting_at(100) == 0
+    full.peer.settle()
+    assert full.peer.got == [0, 1, 2]
 
 
 def test_answers_exceed_a_full_buffer_up_to_a_bound(monkeypatch):

@@ -6,7 +6,6 @@ from typing import NamedTuple
 
 import pytest
 
-from crdtpubsub._protocol.delivery.buffers.held import Held
 from crdtpubsub._protocol.delivery.buffers.outbox import Outbox
 from crdtpubsub._protocol.delivery.buffers.queues import Queues
 from tests.protocol.delivery.history import QUICK_SEEDS, Mode, run_histories
@@ -28,9 +27,6 @@ BUGS = {
     ),
     "messages of a broken link go behind the held ones": Bug(
         Queues, "_unbind_and_hold", "[*entries,", "[*held.take(), *entries,", Mode.LOSSY, "in order"
-    ),
-    "overflow behind a barrier flags no gap": Bug(
-        Held, "shrink", "self.follows_outbox or ", "", Mode.LOSSY, "no gap for"
     ),
     "no second gap behind a line": Bug(
         Queues, "flag_gap", "gap_follows = True", "gap_follows", Mode.STABLE_LINK, "precedes"

@@ -22,6 +22,7 @@ from tests.protocol.delivery.pair import CLUSTER, GAP, MIB, Publisher
 from tests.protocol.engine.helpers import ME
 
 LINK_BREAKS = {
+    State.TRIMMED,
     State.ROUTED_WITHOUT_LINK,
     State.LINK_BROKE_WITH_QUEUED_AND_HELD,
     State.LINK_BROKE_WITH_QUEUED_GAP,
@@ -154,35 +155,6 @@ def test_messages_of_a_broken_link_stay_ahead_of_a_barrier() -> None:
     assert peer.got == [0, 1]
 
 
-def test_overflow_behind_a_barrier_is_a_gap() -> None:
-    publisher = Publisher(Config())
-    peer = publisher.add_peer()
-    sender = publisher.sender
-    sender.add_unlimited(peer.id, Barrier("s", 0.0))
-    publisher.publish(peer)
-    sender.held[peer.id].shrink(0, publisher.now)  # as `Queues.trim` does
-    sender.resume(peer.id)
-    publisher.publish(peer)
-    peer.settle()
-    assert peer.got == [GAP, 1]
-
-
-def test_overflow_behind_a_barrier_is_a_gap_of_its_own() -> None:
-    publisher = Publisher(Config())
-    peer = publisher.add_peer()
-    sender = publisher.sender
-    sender.flag_gap(peer.id)
-    publisher.publish(peer)
-    sender.add_unlimited(peer.id, Barrier("s", 0.0))
-    publisher.publish(peer)
-    sender.held[peer.id].shrink(0, publisher.now)
-    publisher.drain()
-    sender.resume(peer.id)
-    publisher.publish(peer)
-    peer.settle()
-    assert peer.got == [GAP, 0, GAP, 2]
-
-
 def test_trim_ends_with_a_short_queue_behind_a_barrier(monkeypatch: pytest.MonkeyPatch) -> None:
     shrink = Held.shrink
     calls = count()
@@ -194,21 +166,21 @@ def test_trim_ends_with_a_short_queue_behind_a_barrier(monkeypatch: pytest.Monke
 
     monkeypatch.setattr(Held, "shrink", counted_shrink)
     publisher = Publisher(Config(outboxes_bytes_max=17 * MIB))
-    live, stalled, blocked = [publisher.add_peer() for _ in range(3)]
-    publisher.sender.backpressure.stall(stalled.id)
-    for _ in range(150):
-        publisher.publish(stalled, size=100_000)
+    live, blocked = [publisher.add_peer() for _ in range(2)]
     publisher.sender.add_unlimited(blocked.id, Barrier("s", 0.0))
     publisher.publish(blocked)
+    blocked.unlink()
+    publisher.sender.review_absent()
+    publisher.sender.leftover.bytes_max = MIB
     for _ in range(70):
         publisher.publish(live, size=100_000)
-    assert publisher.memory_bytes <= 17 * MIB
+    assert publisher.sender.leftover.bytes == 0
 
 
 # ---------------------------------------------------------------- memory
 
 
-def test_held_queue_keeps_the_newest_and_never_slows_the_publisher() -> None:
+def test_absent_peer_keeps_the_newest_and_never_slows_the_publisher() -> None:
     publisher = Publisher(Config(outbox_bytes_max=MIB))
     peer = publisher.add_peer()
     peer.unlink()
@@ -220,17 +192,12 @@ def test_held_queue_keeps_the_newest_and_never_slows_the_publisher() -> None:
 
 
 @pytest.mark.parametrize("shared", [False, True])
-@pytest.mark.parametrize("stalled", [False, True])
-def test_idle_queues_yield_their_memory_to_a_live_peer(stalled: bool, shared: bool) -> None:
+def test_absent_peers_yield_their_memory_to_a_live_peer(shared: bool) -> None:
     budget_bytes = 17 * MIB
     publisher = Publisher(Config(outboxes_bytes_max=budget_bytes))
     live, *idle = [publisher.add_peer() for _ in range(6)]
     for peer in idle:
-        if stalled:
-            publisher.now += 1
-            publisher.sender.backpressure.stall(peer.id)
-        else:
-            peer.unlink()
+        peer.unlink()
     for to in [idle] * 150 if shared else [[peer] for peer in idle] * 30:
         publisher.publish(*to, size=100_000)
     assert publisher.memory_bytes > 14 * MIB
@@ -246,6 +213,31 @@ def test_idle_queues_yield_their_memory_to_a_live_peer(stalled: bool, shared: bo
     for peer in idle:
         assert GAP in peer.got or len(peer.got) == (150 if shared else 30)
     assert any(GAP in peer.got for peer in idle)
+    assert publisher.memory_bytes == 0
+
+
+@pytest.mark.parametrize("hidden", [False, True])
+def test_paused_peers_keep_their_messages_and_leave_room_for_a_live_one(hidden: bool) -> None:
+    budget_bytes = 17 * MIB
+    publisher = Publisher(Config(outboxes_bytes_max=budget_bytes))
+    live, *paused = [publisher.add_peer() for _ in range(6)]
+    for peer in paused:
+        publisher.now += 1
+        publisher.sender.backpressure.stall(peer.id)
+        if hidden:
+            peer.unlink(down_s=0)
+    published = {peer: list[int]() for peer in (live, *paused)}
+    for peer in paused * 40:
+        published[peer] += publisher.publish(peer, size=100_000)
+    assert all(peer.refused for peer in paused)  # a caller that can wait would stand in line
+    for _ in range(30):
+        published[live] += publisher.publish(live, size=1_000_000)
+        assert 13 * MIB < publisher.memory_bytes <= budget_bytes
+        live.exchange()
+    assert not live.refused
+    for peer, numbers in published.items():
+        peer.settle()
+        assert [x for x in peer.got if x != GAP] == [x for x in numbers if x not in peer.refused]
     assert publisher.memory_bytes == 0
 
 

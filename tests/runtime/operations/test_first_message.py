@@ -20,7 +20,7 @@ from tests.api.adapters import KINDS, create_node, scope_of
 from tests.runtime.gaps import GAP, Log
 from tests.runtime.pairs import existing, newcomer
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, mailbox_of, stalled
+from tests.support.internals import core_of, mailbox_of, shorten_absent_wait, stalled
 from tests.support.nodes import (
     PATIENT,
     WAIT_S,
@@ -215,8 +215,9 @@ async def test_first_message_through_the_directory() -> None:
 
 
 @async_test
-async def test_subscriber_is_told_if_the_first_messages_exceed_the_limit() -> None:
+async def test_subscriber_is_told_if_the_first_messages_exceed_the_limit(monkeypatch) -> None:
     """The publisher waits once for the node that has not answered."""
+    shorten_absent_wait(monkeypatch, 0.2)
     config = replace(PATIENT, outbox_bytes_max=2**20, publish_stall_s=0.02)
     async with existing("node", 1) as [other]:
         log = Log()

@@ -177,6 +177,7 @@ async def invites_full(here: Node, there: Node) -> str:
 async def requests_full(here: Node, there: Node) -> str:
     ann, data = there.client("ann"), bytes(1 << 20)
     async with stalled(there):
+        core_of(here).sender.outbound.stream(there.id).on_wait_timed_out()  # as after `resume_s`
         while (await here.send(ann.address, data)).members:
             pass
         with pytest.raises(QueueFullError, match="nothing was sent"):

@@ -123,7 +123,7 @@ def lost(caplog: pytest.LogCaptureFixture, words: str) -> int:
 @pytest.mark.tcp("the warning names a peer on TCP")
 @async_test
 async def test_publisher_warns_of_refused_messages(caplog) -> None:
-    config = replace(PATIENT, outbox_bytes_max=2**20, outbox_high_water_bytes=2**18)
+    config = replace(PATIENT, outbox_bytes_max=2**20, outbox_high_water_bytes=2**18, resume_s=0.5)
     async with nodes(2, config=config) as (a, b):
         _client = await joined(b, "ann", "room")
         async with stalled(b):

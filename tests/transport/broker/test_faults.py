@@ -4,6 +4,7 @@ import asyncio
 import signal
 import socket
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from dataclasses import replace
 from itertools import count
 
 import pytest
@@ -76,6 +77,26 @@ async def test_outage_shows_in_events_and_readiness_but_not_in_health(broker):
             assert (await anext(changes)).connected
             assert nodes[0].connected
         await changes.aclose()
+
+
+@async_test
+async def test_burst_waits_at_a_full_buffer_through_an_outage(broker):
+    config = replace(PATIENT, outbox_bytes_max=2**20, publish_stall_s=0.02)
+    async with brokered(broker.url, broker.url, config=config) as (reader, writer):
+        client = reader.client()
+        await client.join("room", wait="all", timeout=WAIT_S)
+        await writer.wait_for("room", timeout=WAIT_S)
+        broker.kill()
+
+        async def burst():
+            for number in range(30):
+                await writer.publish("room", [number, bytes(100_000)])
+
+        publishing = asyncio.create_task(burst())
+        await until(lambda: writer.stats().counters["waited_in_line"])
+        broker.start()
+        await publishing
+        assert [(await client.get(timeout=WAIT_S)).data[0] for _ in range(30)] == [*range(30)]
 
 
 @pytest.mark.slow

@@ -39,7 +39,7 @@ node id, so that a wait continues when a link breaks or comes up."""
 
 
 class Backpressure:
-    """All methods require the lock, except `progress_if_full` and `distance_s`."""
+    """All methods require the lock, except `progress_if_full`, `has_replay_room`, `distance_s`."""
 
     def __init__(self, engine: Engine, queues: Queues) -> None:
         self._engine = engine
@@ -96,12 +96,26 @@ class Backpressure:
             if (link := queues.link_of(node_id)) is not None:
                 link.publisher_waits = True
 
-    def keep_for_replay(self, entry: Unrouted, full: list[str | Waiter]) -> None:
+    def keep_for_replay(self, entry: Unrouted, full: list[str | Waiter] | None) -> None:
+        """`full` is None if the caller cannot wait."""
         queues = self._queues
         queues.seal()
-        queues.replay.add(entry)
-        if self.progress_if_full(REPLAY_LOG) is not None:
+        # The log has no line. So it takes the messages of concurrent callers, who then wait.
+        will_wait = full is not None and queues.replay.full and queues.is_replay_awaited()
+        queues.replay.add(entry, self._config.outboxes_bytes_max if will_wait else 0)
+        if full is not None and self.may_wait_for_replay():
             full.append(REPLAY_LOG)
+
+    def may_wait_for_replay(self) -> bool:
+        """Return whether a message for the replay log must pass `keep_for_replay`."""
+        queues = self._queues
+        if not queues.replay.full:
+            return False
+        return self.progress_if_full(REPLAY_LOG) is not None or queues.is_replay_awaited()
+
+    def has_replay_room(self) -> bool:
+        """Return False while the replay log is above its limit, and has to keep all messages."""
+        return not (self._queues.replay.overflows and self._queues.is_replay_awaited())
 
     def progress_if_full(self, queue: str) -> float | None:
         """Return None if publishers need not wait for a queue; else when it last made progress.

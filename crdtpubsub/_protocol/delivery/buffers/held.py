@@ -23,7 +23,7 @@ and then c was published. So `Stream.next_number` is back at 5, and `Stream.sent
     withdraw   no   no   yes
 
 If `shrink` drops a, the next link starts at number 6. So a peer that lacks a detects the loss.
-With `follows_outbox`, the next numbers belong to the outbox, so `shrink` flags a gap instead.
+Only the entries for a peer without a link are ever dropped.
 
 `shrink` never drops a removal. It moves it to `Stream.removals`, which the next link sends first.
 """
@@ -196,6 +196,7 @@ class Held:
             left: report no lost replies. The peer has said goodbye, so no caller waits there.
             counts_direct: also report how many of the lost messages are direct, which is slow.
         """
+        assert not self.follows_outbox
         stream = self.stream
         number = self._first_number()  # of the entry that is dropped next
         lost: list[QueueEntry] = []
@@ -234,18 +235,14 @@ class Held:
                 self.unrouted.appendleft(barrier)
                 self._count(barrier)
 
-        # Both `lose` and `skip` count and report the loss on this node. `skip` also advances the
-        # stream past the lost numbers, from which the peer detects the loss. That cannot work if
-        # the outbox or the kept removals take the next numbers, so the peer gets a gap then.
-        if lost and (self.follows_outbox or stream.removals):
+        # `skip` reports the loss on this node, and advances the stream past the lost numbers, from
+        # which the peer detects it. If the kept removals take those numbers, the peer gets a gap.
+        if lost and stream.removals:
             stream.owe_gap()
-        if self.follows_outbox:
-            self._outbound.lose(stream, unsent=lost, counts_direct=counts_direct)
-        else:
-            only_guesses = _are_guesses(lost, guesses) if guesses else False
-            only_replies = left and all(map(_has_only_replies, lost))
-            is_harmless = only_guesses or only_replies
-            self._outbound.skip(stream, lost, harmless=is_harmless, counts_direct=counts_direct)
+        only_guesses = _are_guesses(lost, guesses) if guesses else False
+        only_replies = left and all(map(_has_only_replies, lost))
+        is_harmless = only_guesses or only_replies
+        self._outbound.skip(stream, lost, harmless=is_harmless, counts_direct=counts_direct)
 
     def recount(self) -> None:
         """Repair the counts after an interrupt. The caller clears the budget first."""

@@ -23,7 +23,8 @@ from crdtpubsub.names import NodeId
 class ReplayLog:
     """The newest messages in call order, for nodes that are found later.
 
-    The log holds `bytes_max`, plus one entry at most. Publishers wait above half of that.
+    The log holds `bytes_max`, plus one entry at most. Publishers wait above half of that,
+    until the log stalls, and again above `bytes_max` while they await a process.
     """
 
     def __init__(self, bytes_max: int) -> None:
@@ -41,11 +42,18 @@ class ReplayLog:
         return 2 * self.bytes > self._bytes_max
 
     @property
+    def overflows(self) -> bool:
+        return self.bytes > self._bytes_max
+
+    @property
     def publications(self) -> int:
         return publications_in(self.entries)
 
-    def add(self, entry: Unrouted) -> None:
-        """Append an entry, unless it is the last one already, as after an interrupted call."""
+    def add(self, entry: Unrouted, extra_bytes: int = 0) -> None:
+        """Append an entry, unless it is the last one already, as after an interrupted call.
+
+        The log may exceed its limit by `extra_bytes`.
+        """
         entries = self.entries
         if entries and entries[-1] is entry:
             return
@@ -56,7 +64,7 @@ class ReplayLog:
             self.addressed.add(entry.audience.owner)
         entries.append(entry)
         self.bytes += len(entry.record)
-        while was_full and self.bytes > self._bytes_max and len(entries) > 1:
+        while was_full and self.bytes > self._bytes_max + extra_bytes and len(entries) > 1:
             self.dropped += entries[0].publications  # first: an interrupt must not hide a loss
             self._dropped_until = entries[0].since
             self.bytes -= len(entries[0].record)

@@ -148,9 +148,6 @@ class Stream(Struct):
         """Remember a gap that has no place in a queue yet."""
         self.gap_due = True
 
-    def on_gap_queued(self) -> None:
-        self.gap_due = False
-
     def count_gap_now(self) -> None:
         """Count a gap at once, ahead of all queued messages. One gap covers `gap_due` too."""
         self.count_gap()

@@ -25,7 +25,7 @@ class Outcome(StrEnum):
         DELIVERED: it is in the queues of clients on that node. If the full queue of another client
             there has refused it, `Receipt.complete` is False.
         REFUSED_NO_LINK: there is no connection to that node, and nothing is held for it.
-        REFUSED_LAGGING: the send buffer for that node is full, and the node has stalled or the call
+        REFUSED_LAGGING: the send buffer for that node is full, and the call could not wait, or
             could wait no longer.
         REFUSED_SILENT: never reported. It exists for programs and pickles that name it.
         REFUSED_NOBODY: that node has no such member any more. For a job: its group had no worker.
