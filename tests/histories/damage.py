@@ -19,10 +19,12 @@ from tests.histories.judge import judge
 from tests.histories.records import DRIVER, Record, Records
 from tests.histories.settings import (
     ALL,
+    FEEDS,
     JOBS,
     KEYS,
     NEWS,
     POOLS,
+    RESUME_S,
     SHIFTS,
     TASKS,
     UPLINK,
@@ -218,6 +220,42 @@ def signal_gap_after_next_message(history: History) -> None:
 def lose_broadcast_with_gap(history: History) -> None:
     lost = _last_pair(history, ALL, ALL)[0]
     _replace_by_gap(history, lost, lost.at)
+
+
+@noticed_by("needless_loss", without_faults=True)
+def lose_broadcast_in_pause_below_resume_s(history: History) -> None:
+    _lose_in_pauses(history, (-2, RESUME_S - 7))
+
+
+@noticed_by("needless_loss", without_faults=True)
+def lose_broadcast_in_first_of_two_pauses(history: History) -> None:
+    _lose_in_pauses(history, (-2, 2), (7, 11))
+
+
+@noticed_by("needless_loss", without_faults=True)
+def overflow_queue_that_paces(history: History) -> None:
+    lost = _last_paced_delivery(history)
+    _replace_by_gap(history, lost, lost.at)
+
+
+@noticed_by("silent_loss", without_faults=True)
+def drop_paced_broadcast(history: History) -> None:
+    lost = _last_paced_delivery(history)
+    _drop(history, lost)
+    _remove_all(history, lost.subscription.process, records.GapSignalled)
+
+
+@noticed_by("unpaced_publishers")
+def never_wait_for_a_reader(history: History) -> None:
+    for _, closing in history.all(records.Closing):
+        closing.waited_for_reader = 0
+
+
+@noticed_by("false_slow_reader")
+def name_a_quick_reader(history: History) -> None:
+    text = f"client 'inbox' of nobody has slowed channel {FEEDS[0]!r} for 15 s"
+    log = records.Logged(logging.WARNING, text, "slow_reader", at=history.ended_at)
+    _add(history, history.survivors[0], log)
 
 
 @noticed_by("needless_gap")
@@ -663,6 +701,24 @@ def _last_delivery(history: History, *channels: str, before_s: float = 0) -> Del
     )
 
 
+def _last_paced_delivery(history: History) -> Delivery:
+    """Return one that a slow reader took between two others of its publisher, without a stall."""
+    return _last(
+        middle
+        for reader in history.subscriptions()
+        if reader.paces and reader.process in history.survivors
+        for publisher in history.survivors
+        for first, middle, last in _triples(
+            [each for each in reader.deliveries if each.call.process is publisher]
+        )
+        if last.at - first.call.at < RESUME_S / 2 and last.at < history.ended_at - 2
+    )
+
+
+def _triples(items: list[T]) -> Iterable[tuple[T, T, T]]:
+    return zip(items, items[1:], items[2:], strict=False)
+
+
 def _last_moved_job(history: History) -> Delivery:
     return _last(
         job
@@ -784,6 +840,15 @@ def _replace_by_gap(history: History, delivery: Delivery, at: float) -> None:
     _add(
         history, subscription.process, records.GapSignalled(subscription.opened.subscription, at=at)
     )
+
+
+def _lose_in_pauses(history: History, *pauses_s: tuple[float, float]) -> None:
+    """Lose a broadcast with a gap. The times of its subscriber's pauses count from its call."""
+    lost = _last_pair(history, ALL, ALL)[0]
+    _replace_by_gap(history, lost, lost.at)
+    name, at = lost.subscription.process.name, lost.call.at
+    for since_s, until_s in pauses_s:
+        history.records[DRIVER].append(records.Fault("pause", at + since_s, name, at=at + until_s))
 
 
 def _swap(first: Delivery, second: Delivery) -> None:

@@ -7,12 +7,22 @@ from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import pairwise
 from math import inf
 from typing import Final, TypeVar
 
 from tests.histories import records
 from tests.histories.records import DRIVER, Record, Records
-from tests.histories.settings import HOSTS, POOLS, REMOVALS, RPC, scope_name
+from tests.histories.settings import (
+    FEEDS,
+    HOSTS,
+    IN_FLIGHT_S,
+    POOLS,
+    REMOVALS,
+    RESUME_S,
+    RPC,
+    scope_name,
+)
 
 R = TypeVar("R", bound=Record)
 MESSAGE_OPERATIONS: Final = ("broadcast", "job", "send", "request")
@@ -94,6 +104,11 @@ class Call:
         )
 
     @property
+    def is_paced(self) -> bool:
+        """Whether it may wait for a reader's credit. It is then sent just before it returns."""
+        return self.operation == "broadcast" and self.target in FEEDS
+
+    @property
     def receivers(self) -> list[Process]:
         return [delivery.subscription.process for delivery in self.deliveries]
 
@@ -142,6 +157,25 @@ class Subscription:
 
     def __str__(self) -> str:
         return f"{self.process}/{self.opened.subscription}"
+
+    @property
+    def paces(self) -> bool:
+        return any(channel in FEEDS for channel in self.opened.channels)
+
+    @property
+    def takes_time(self) -> bool:
+        """Whether it may read a message long after the other subscriptions of its node."""
+        return self.opened.is_slow or self.paces
+
+    @cached_property
+    def stalls(self) -> list[tuple[float, float]]:
+        """The periods of `resume_s` or more between two reads."""
+        reads_at = [self.opened.since, *[delivery.at for delivery in self.deliveries]]
+        return [
+            (since, until)
+            for since, until in pairwise(reads_at)
+            if until - since > RESUME_S - IN_FLIGHT_S
+        ]
 
     def is_addressed_by(self, call: Call) -> bool:
         is_inbox = RPC in self.opened.channels

@@ -17,6 +17,7 @@ from tests.histories.rules import (
     logs,
     losses,
     membership,
+    pacing,
     prefetch,
     removals,
     short_outages,
@@ -30,7 +31,7 @@ NOTABLE_CORES: Final = 0.2
 RULES: Final = {
     rule.__name__: rule
     for module in (
-        *(deliveries, losses, jobs, prefetch, calls, membership),
+        *(deliveries, losses, pacing, jobs, prefetch, calls, membership),
         *(short_outages, removals, tokens, streams, logs),
     )
     for rule in module.RULES
@@ -68,6 +69,9 @@ class Verdict:
         repeated = sum(len(call.deliveries) > 1 for call in history.calls("job"))
         saved = sum(call.is_on_disk for call in history.calls("job"))
         line += f"{adopted} adopted, {repeated} repeated, {saved} left on disk, "
+        waits = sum(each.waited_for_reader for _, each in history.all(records.Closing))
+        stalls = sum(len(each.stalls) for each in history.subscriptions() if each.paces)
+        line += f"{waits} waits for a reader, {stalls} stalled readers, "
         line += f"{len(list(history.all(records.Exited)))} exits"
         if pipe_writes := sum(each.pipe_writes for _, each in history.all(records.Closing)):
             line += f", {pipe_writes} pipe writes"

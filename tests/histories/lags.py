@@ -65,7 +65,7 @@ def measure_lags(history: History) -> Iterator[Lag]:
 def _shows_lag(delivery: Delivery) -> bool:
     """Leave out the readers that take their time, and the jobs, which may wait or move."""
     call, reader = delivery.call, delivery.subscription
-    if reader.opened.is_slow or call.target in POOLS.values() or call.process is reader.process:
+    if reader.takes_time or call.target in POOLS.values() or call.process is reader.process:
         return False
     return call.operation == "broadcast" or call.receiver is not None
 

@@ -27,6 +27,7 @@ from tests.histories.settings import (
     SETTLE_S,
     SHORT_OUTAGE_S,
     UPLINK,
+    WAKE_S,
     kill_detection_s,
 )
 
@@ -230,8 +231,32 @@ class Outages:
         return min((kill.at for kill in kills), default=inf)
 
     def outlasts_resume(self, one: Process, other: Process, at: float) -> bool:
-        span = self.around(one, other, at)
-        return span is not None and span[1] - span[0] > RESUME_S - RECONNECT_S
+        """Whether the outage around `at` may have lasted for `resume_s`, with its reconnects."""
+        span = self.long_outage_around(one, other, at)
+        if span is None:
+            return False
+        of_discovery = self.of_discovery(one, other)
+        since = until = -inf
+        faults = near(self.between(one, other) + of_discovery, *span, after_s=0)
+        for fault in sorted(faults, key=lambda fault: fault.since):
+            if is_short(fault):
+                continue
+            if fault.since >= until:
+                since = fault.since
+            is_quick = fault not in of_discovery and self._wakes_quickly(fault, one, other)
+            until = max(until, fault.at + (WAKE_S + self.connect_s if is_quick else RECONNECT_S))
+            is_affected = since - IN_FLIGHT_S <= at <= max(until, fault.at + RECONNECT_S)
+            if is_affected and until - since > RESUME_S:
+                return True
+        return False
+
+    def _wakes_quickly(self, fault: Fault, one: Process, other: Process) -> bool:
+        """Whether the fault is a pause, after which both nodes have enough CPU time."""
+        if fault.name != "pause" or one.is_throttled or other.is_throttled:
+            return False
+        period = fault.at, fault.at + RECONNECT_S
+        is_starved = any(x.since < period[1] and period[0] < x.at for x in self.starvations)
+        return not is_starved and not near(self.stalls, *period, after_s=0)
 
     def may_lose(self, sender: Process, receiver: Process, at: float) -> bool:
         """Whether a message is beyond this promise, so that its loss only has to be reported.
@@ -283,7 +308,8 @@ def _was_stalled(sender: Process, receiver: Process, at: float) -> bool:
 
     On full cores the delays of both nodes and of their proxies add up, and none of them is starved.
     """
-    deliveries = [x for each in receiver.subscriptions.values() for x in each.deliveries]
+    readers = [each for each in receiver.subscriptions.values() if not each.paces]
+    deliveries = [x for each in readers for x in each.deliveries]
     theirs = sorted([x for x in deliveries if x.call.process is sender], key=lambda x: x.at)
     silences = [(max(last.at, then.call.at), then.at) for last, then in pairwise(theirs)]
     return any(

@@ -1,4 +1,4 @@
-"""Bugs in the keeping of jobs, which the processes of a run can plant in themselves."""
+"""Bugs in jobs and in pacing, which the processes of a run can plant in themselves."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from crdtpubsub._protocol.delivery.jobs.job import Ending
 from crdtpubsub._protocol.delivery.jobs.keeper import Keeper
 from crdtpubsub._protocol.delivery.jobs.lender import Lender
 from crdtpubsub._protocol.delivery.jobs.table import JobTable
+from crdtpubsub._protocol.delivery.pacing.granter import Granter
+from crdtpubsub._protocol.delivery.pacing.grants import Grants
 from crdtpubsub._runtime.clients.desk import Desk
 from crdtpubsub._runtime.clients.prefetch_mailbox import PrefetchMailbox
 
@@ -48,6 +50,14 @@ def _ignore_prefetch() -> None:
     patch.object(PrefetchMailbox, "jobs_wanted", lambda _: 100).start()
 
 
+def _drop_messages_in_flight() -> None:
+    patch.object(Granter, "may_exceed", lambda *_: False).start()
+
+
+def _ignore_credit() -> None:
+    patch.object(Grants, "on_credit", lambda *_: None).start()
+
+
 PLANTED: Final[dict[str, tuple[Callable[[], None], str]]] = {
     "the owner drops a refused job": (_drop_refused_jobs, "silent_job_loss"),
     "a failed job counts as finished": (_finish_failed_jobs, "silent_job_loss"),
@@ -55,5 +65,7 @@ PLANTED: Final[dict[str, tuple[Callable[[], None], str]]] = {
     "a recalled job stays in its queue": (_leave_recalled_jobs_queued, "needless_repeat"),
     "a repeat is not marked": (_hide_repeats, "unmarked_repeat"),
     "a busy worker asks for more jobs": (_ignore_prefetch, "exceeded_prefetch"),
+    "a full queue drops what was on its way": (_drop_messages_in_flight, "needless_loss"),
+    "a publisher ignores its credit": (_ignore_credit, "unpaced_publishers"),
 }
 """By name: the function that plants the bug, and the rule that must notice it."""

@@ -108,6 +108,7 @@ class Closing(Record):
     pipe_writes: int = 0
     jobs_adopted: int = 0
     credits_lapsed: int = 0
+    waited_for_reader: int = 0
 
 
 @dataclass

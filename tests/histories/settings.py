@@ -30,6 +30,8 @@ CONFIG: Final = {
 
 RECONNECT_S: Final = 6.0
 """The `resume_s` period "includes a few seconds for reconnecting"."""
+WAKE_S: Final = 3.0
+"""A process that was only paused reconnects sooner: no dial of its peers has failed meanwhile."""
 SHORT_OUTAGE_S: Final = 1.5
 """An outage of one node is only a pause up to this length."""
 RECOVERY_S: Final = 3.0
@@ -78,6 +80,8 @@ STEADY_HOSTS: Final = HOSTS[:2]
 """Their inboxes stay in the groups of `SHIFTS`. The other hosts have the temporary workers."""
 POOLS: Final = {"pool": "pool_news", "sharded.pool": "sharded.pool_news"}
 """The queue groups whose workers have a prefetch, and the channel of each one's broadcasts."""
+FEEDS: Final = ("feed", "sharded.feed")
+"""The channels whose slow readers pace their publishers."""
 GROUP: Final = "workers"
 """The name of every queue group."""
 JOB_CHANNELS: Final = (JOBS, KEYS, *TASKS.values(), *SHIFTS, *POOLS)

@@ -13,6 +13,7 @@ from tests.histories.records import DRIVER, Record, Records
 from tests.histories.settings import (
     ALL,
     DUTY,
+    FEEDS,
     HOSTS,
     JOBS,
     KEYS,
@@ -36,6 +37,9 @@ GUESTS: Final = dict(zip(SCOPES, count(3)))
 POOL: Final = next(iter(POOLS))
 POOL_WORKER: Final = 6
 """The number of the subscription with `prefetch=0` that each of `STEADY_HOSTS` has."""
+FEED: Final = FEEDS[0]
+FEED_READER: Final = 8
+"""The number of the subscription of `h2` that paces."""
 
 
 class Builder:
@@ -63,7 +67,7 @@ class Builder:
                 *[records.Event("PeerUp", peer, at=0.1) for peer in HOSTS if peer != host],
                 records.Watched(True, {}, at=0.3),
                 records.FinalView({}, list(HOSTS), leads=host == "h0", at=END_S - 1),
-                records.Closing(at=END_S + 1),
+                records.Closing(waited_for_reader=1, at=END_S + 1),
             )
         for host in STEADY_HOSTS:
             self.add(
@@ -72,6 +76,7 @@ class Builder:
                 records.Subscribed(POOL_WORKER, 0.1, [POOLS[POOL]], prefetch=0, at=0.2),
                 records.JoinedGroup(POOL_WORKER, POOL, at=0.2),
             )
+        self.add("h2", records.Subscribed(FEED_READER, 0.1, [FEED], at=0.2))
         self.add(DRIVER, records.RunEnded(at=END_S))
 
     def build(self) -> Records:
@@ -184,6 +189,17 @@ class Builder:
             received = records.Received(POOL_WORKER, process, number, queued=queued, at=read_at)
             self.add("h1", received)
 
+    def send_to_feed(self, at: float, read_at: float | None, waits_s: float = 0.001) -> None:
+        """Add a broadcast of `h1` for the reader that paces."""
+        number = next(self._numbers)
+        self.add(
+            "h1",
+            records.Called(number, "broadcast", 10, FEED, at=at),
+            records.Returned(number, owners={"h2": "queued"}, at=at + waits_s),
+        )
+        if read_at is not None:
+            self.add("h2", records.Received(FEED_READER, "h1", number, at=read_at))
+
     def work_shift(self, process: str, since: float, until: float) -> int:
         """Add a temporary worker, and return the number of its subscription."""
         number = next(self._numbers)
@@ -252,6 +268,8 @@ def healthy_history() -> Records:
     builder.call("h3", "flush", 49.0)
     _add_request(builder, at=50.0)
     _add_stream(builder, at=60.0)
+    for at in (70.0, 71.0, 72.0):
+        builder.send_to_feed(at, read_at=at + 0.5)
     for host in HOSTS:  # these prove that all earlier messages were due
         for at in (52.0, 53.0, 54.0, 55.0):
             builder.send(host, NEWS, at)

@@ -32,6 +32,7 @@ from tests.histories.settings import (
     meeting,
 )
 from tests.histories.synthetic import (
+    FEED_READER,
     GUESTS,
     INBOX,
     POOL,
@@ -109,6 +110,28 @@ def test_loss_needs_a_long_outage_or_a_full_buffer_and_a_gap(
     if has_gap:
         builder.add("h2", records.GapSignalled(INBOX, at=30.1 + pause_s))
     assert broken_rules(builder) == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "periods", "is_allowed"),
+    [
+        ("pause", [(10, 23)], False),
+        ("pause", [(10, 14), (19, 23)], False),
+        ("pause", [(10, 14), (19, 40)], False),
+        ("pause", [(10, 26)], True),
+        ("pause", [(10, 18), (19, 27)], True),
+        ("broker_restart", [(10, 21)], False),
+        ("broker_restart", [(10, 23)], True),
+    ],
+)
+def test_outage_must_outlast_resume_s_with_its_reconnect(name, periods, is_allowed):
+    builder = Builder()
+    for since, until in periods:
+        builder.add(DRIVER, records.Fault(name, since, "h2" if name == "pause" else None, at=until))
+    builder.send("h1", ALL, 12, lost_at=["h2"])
+    builder.send("h1", ALL, 41)
+    builder.add("h2", records.GapSignalled(INBOX, at=periods[0][1] + 0.1))
+    assert broken_rules(builder) == (set() if is_allowed else {"needless_loss"})
 
 
 @pytest.mark.parametrize(
@@ -306,6 +329,45 @@ def test_job_of_a_script_dies_only_with_both_of_its_copies(kills, expected):
     for host, at in kills.items():
         builder.kill(host, at)
     assert broken_job_rules(builder) == expected
+
+
+@pytest.mark.parametrize(("ways", "expected"), [([["h2", "h3"]], set()), ([["h3", "h4"]], SILENT)])
+def test_only_a_cut_of_its_owner_leaves_a_job_with_one_copy(ways, expected):
+    builder = Builder()
+    builder.start("script0", at=30)
+    builder.call("script0", "job", 30.1, {"target": JOBS}, owners={"h2": "queued"})
+    builder.add("script0", records.Closing(at=30.2))
+    builder.add(DRIVER, records.Fault("cut", 29, ways=ways, at=35))
+    builder.kill("h2", 31)
+    assert broken_job_rules(builder) == expected
+
+
+@pytest.mark.parametrize(("paused", "expected"), [("h2", set()), ("h3", SILENT)])
+def test_pause_of_a_third_node_excuses_no_job_that_was_lent(paused, expected):
+    builder = Builder()
+    builder.pause(paused, 11, 25)
+    lose_jobs(builder, 12)
+    builder.kill("h1", 20)
+    assert broken_job_rules(builder) == expected
+
+
+@pytest.mark.parametrize(("paused", "is_allowed"), [("h2", True), ("h4", False)])
+def test_only_a_worker_that_was_cut_off_runs_the_original_after_the_repeat(paused, is_allowed):
+    builder = Builder()
+    builder.pause(paused, 29, 55)
+    number = builder.send("h1", JOBS, 30, to=["h2"], delay_s=25)
+    builder.add("h3", records.Received(INBOX, "h1", number, redelivered=True, at=50))
+    assert breaks("unmarked_repeat", builder) != is_allowed
+
+
+@pytest.mark.parametrize(("outcome", "is_allowed"), [("delivered", False), ("unknown", True)])
+def test_confirmed_job_keeps_the_order_of_its_key(outcome, is_allowed):
+    builder = Builder()
+    called = {"target": KEYS, "key": 7, "wait_s": 5}
+    number = builder.call("h1", "job", 30, called, owners={"h2": outcome})
+    builder.send("h1", KEYS, 31, to=["h2"], key=7)
+    builder.add("h2", records.Received(INBOX, "h1", number, at=32))
+    assert breaks("wrong_key_order", builder) != is_allowed
 
 
 @pytest.mark.parametrize(
@@ -880,6 +942,73 @@ def test_only_an_accepted_job_may_move_to_a_node_that_was_refused(other, expecte
     number = builder.call("h3", "job", 30, {"target": POOL}, owners=owners)
     builder.add("h1", records.Received(POOL_WORKER, "h3", number, at=30.5))
     assert set(judge(builder.build(), ["refused_but_arrived"]).violations) == expected
+
+
+# ---------------------------------------------------------------- readers that pace
+
+
+@pytest.mark.parametrize(
+    ("pause_s", "has_gap", "expected"),
+    [
+        (RESUME_S + 1, True, set()),
+        (RESUME_S + 1, False, {"silent_loss"}),
+        (RESUME_S - 2, True, {"needless_loss", "needless_gap"}),
+    ],
+)
+def test_reader_that_paces_loses_a_message_only_in_a_stall(pause_s, has_gap, expected):
+    builder = Builder()
+    builder.send_to_feed(30, read_at=30.1)
+    builder.send_to_feed(31, read_at=None)
+    builder.send_to_feed(32, read_at=30.1 + pause_s)
+    if has_gap:
+        builder.add("h2", records.GapSignalled(FEED_READER, at=30.09 + pause_s))
+    assert broken_rules(builder) == expected
+
+
+@pytest.mark.parametrize("lost_at", [10.5, 51])
+def test_stall_excuses_no_earlier_or_later_message(lost_at):
+    builder = Builder()
+    for at in (10, 11, 50, 52):
+        builder.send_to_feed(at, read_at=at + 0.1)
+    builder.send_to_feed(lost_at, read_at=None)
+    builder.add("h2", records.GapSignalled(FEED_READER, at=lost_at + 0.1))
+    assert breaks("needless_loss", builder)
+
+
+@pytest.mark.parametrize(("is_overtaken", "expected"), [(False, set()), (True, {"silent_loss"})])
+def test_killed_reader_misses_only_the_end_of_its_queue(is_overtaken, expected):
+    builder = Builder()
+    builder.send_to_feed(30, read_at=None)
+    builder.send_to_feed(31, read_at=32 if is_overtaken else None)
+    builder.kill("h2", 45)
+    builder.add_traffic()
+    assert set(judge(builder.build(), ["silent_loss"]).violations) == expected
+
+
+def test_call_that_waits_for_credit_is_sent_when_it_returns():
+    builder = Builder()
+    builder.send_to_feed(20, read_at=None, waits_s=10)
+    builder.send("h1", ALL, 21)
+    builder.add(DRIVER, records.Fault("cut", 29, ways=[["h1", "h2"]], at=60))
+    builder.add("h2", records.GapSignalled(FEED_READER, at=60.1))
+    assert broken_rules(builder) == set()
+
+
+@pytest.mark.parametrize(("waits_s", "is_allowed"), [(RESUME_S, True), (2 * RESUME_S, False)])
+def test_wait_for_credit_is_bounded(waits_s, is_allowed):
+    builder = Builder()
+    builder.send_to_feed(20, read_at=60, waits_s=waits_s)
+    assert breaks("hang", builder) != is_allowed
+
+
+@pytest.mark.parametrize(
+    ("named", "waits_s", "is_allowed"), [("h2", 16, True), ("h3", 16, False), ("h2", 5, False)]
+)
+def test_slow_reader_warning_names_a_reader_that_has_paced(named, waits_s, is_allowed):
+    builder = Builder()
+    builder.send_to_feed(20, read_at=37, waits_s=waits_s)
+    builder.warn("h1", f"client 'x' of {named} has slowed channel 'feed'", 35, "slow_reader")
+    assert broken_rules(builder) == (set() if is_allowed else {"false_slow_reader"})
 
 
 # ---------------------------------------------------------------- backlogs

@@ -25,6 +25,7 @@ def hang(history: History, outages: Outages) -> Violations:
     failures.md, on full buffers: "Calls wait for room [...] up to their timeout or `resume_s`".
     On overload: "`subscribe` and `join` wait for a slow peer for up to `resume_s`", and "Failure
     detection takes up to eight times as long on a node that lacks CPU time", also in an outage.
+    A reader slows a publisher "until it has read nothing for `resume_s`".
     """
     for call in history.calls():
         process, limit_s = call.process, call.called.limit_s
@@ -36,6 +37,8 @@ def hang(history: History, outages: Outages) -> Violations:
         is_overloaded = process.is_throttled or outages.is_behind(call.at, until)
         if call.operation == "subscribe" and is_overloaded:
             limit_s = RESUME_S
+        if call.is_paced:
+            limit_s += RESUME_S
         stopped_s = sum(
             max(0, min(stall.at, until) - max(stall.since, call.at))
             for stall in process.all(records.Stalled) + outages.stalls

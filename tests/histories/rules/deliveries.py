@@ -83,7 +83,8 @@ def wrong_key_order(history: History, outages: Outages) -> Violations:
             if key is None or delivery.received.redelivered or call.has_moved:
                 continue
             previous = newest.setdefault((call.process.name, key), call)
-            is_placed = call.returned.has_members and not call.wait_s
+            is_confirmed = "delivered" in call.outcomes.values()
+            is_placed = call.returned.has_members and (is_confirmed or not call.wait_s)
             if is_placed and call.ended_at < previous.at:
                 yield delivery.at, f"{subscription} received {call} AFTER {previous}"
             if call.called.number > previous.called.number:
@@ -95,12 +96,14 @@ def precedes(first: Call, second: Call, outages: Outages) -> bool:
 
     Calls of one event loop have one even if they overlap, with this exception of rare-failures.md:
     "Calls with `after=` [...] calls that need a member list: on a new node, on one that has just
-    found a running peer, or in a sharded scope".
+    found a running peer, or in a sharded scope". A call that waits for a reader has none either.
     """
     if first.ended_at < second.at:
         return True
     process = first.process
     if not process.started.is_asyncio or first.called.number >= second.called.number:
+        return False
+    if first.is_paced and first.target != second.target:
         return False
     needs_members = first.wait_s or first.called.key is not None
     if needs_members and outages.finds_running_peer(process, first.at, second.at):

@@ -10,18 +10,18 @@ No pause, cut, drain, exit, full buffer or report excuses a lost job. Only these
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import pairwise
+from itertools import pairwise, product
 from math import inf
 from typing import Final
 
 from tests.histories.history import Call, Delivery, History, Process
-from tests.histories.outages import READ_S, Outages, is_short, near
+from tests.histories.outages import READ_S, Outages, is_short, near, sent_much
 from tests.histories.records import Fault
 from tests.histories.rules import Violations
 from tests.histories.rules.logs import REPEAT_S
 from tests.histories.rules.loss_reports import LossReports
 from tests.histories.rules.losses import was_hidden_at_start
-from tests.histories.settings import KEYS, PROPAGATION_S, RECONNECT_S, RESUME_S
+from tests.histories.settings import KEYS, POOLS, PROPAGATION_S, RECONNECT_S, RESUME_S, SHIFTS
 
 
 def silent_job_loss(history: History, outages: Outages) -> Violations:
@@ -72,7 +72,7 @@ def unmarked_repeat(history: History, outages: Outages) -> Violations:
     for run, repeat in _repeats(history):
         originals = [each for each in run.call.deliveries if not each.received.redelivered]
         is_late_original = originals == [repeat] and _was_cut_off(run, repeat, outages)
-        if repeat in originals and not is_late_original:
+        if repeat in originals and not (is_late_original and _was_delayed(repeat, outages)):
             yield repeat.at, _describe(run, repeat)
 
 
@@ -118,6 +118,14 @@ def _was_cut_off(run: Delivery, repeat: Delivery, outages: Outages) -> bool:
     return ends_at < repeat.at or lasted_s > RESUME_S - RECONNECT_S
 
 
+def _was_delayed(run: Delivery, outages: Outages) -> bool:
+    """Whether a fault kept the job from this worker. No record names the node that adopts a job."""
+    publisher, worker = run.call.process, run.subscription.process
+    if publisher.gone_at < run.at or outages.is_behind(run.call.at, run.at, publisher, worker):
+        return True
+    return bool(near(outages.between(publisher, worker), run.call.at, run.at, RECONNECT_S))
+
+
 # ---------------------------------------------------------------- losses
 
 
@@ -149,7 +157,7 @@ def _was_accepted(call: Call) -> bool:
 
 
 def _was_unsent_at_kill(call: Call, history: History, outages: Outages) -> bool:
-    """Whether the publisher was killed before another node surely had the job. Any may keep it."""
+    """Whether the publisher was killed before another node surely had the job."""
     publisher = call.process
     if not publisher.was_killed or any(x is not publisher for x in call.receivers):
         return False
@@ -159,10 +167,29 @@ def _was_unsent_at_kill(call: Call, history: History, outages: Outages) -> bool:
         return False
     return any(
         publisher.killed_at < outages.arrived_by(publisher, other, call.ended_at) + READ_S
+        for other in _second_nodes(call, history, outages)
+    )
+
+
+def _second_nodes(call: Call, history: History, outages: Outages) -> list[Process]:
+    """Return the worker that was lent the job at once. If it may have waited, any may keep it."""
+    publisher = call.process
+    others = [
+        other
         for other in history.processes.values()
         if other.is_service and other is not publisher
         if other.started.at < call.at + PROPAGATION_S and other.gone_at > publisher.killed_at
-    )
+    ]
+    may_wait = call.target in (KEYS, *POOLS, *SHIFTS) or call.held
+    if may_wait or sent_much(publisher, call.at - RECONNECT_S, call.ended_at):
+        return others
+    borrowers = [
+        worker
+        for worker in call.chosen_workers
+        if worker in others and call.returned.has_members
+        if not near(outages.between(publisher, worker), call.at, publisher.killed_at)
+    ]
+    return borrowers or others
 
 
 def _lost_all_copies(call: Call, history: History, outages: Outages) -> bool:
@@ -176,7 +203,12 @@ def _lost_all_copies(call: Call, history: History, outages: Outages) -> bool:
             kills = [x for x in outages.endings if x.name == "kill" and x.process != owner.name]
             if near(kills, killed_at, killed_at, _takeover_s(history)):
                 return True
-            cuts = [fault for fault in outages.all if not is_short(fault)]
+            cuts = [
+                fault
+                for holder, other in product((owner, publisher), history.processes.values())
+                for fault in outages.between(holder, other)
+                if not is_short(fault)
+            ]
             if near(cuts, killed_at, killed_at, READ_S) and publisher is not owner:
                 return True
     return False

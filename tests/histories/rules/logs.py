@@ -39,7 +39,8 @@ def needless_warning(history: History, outages: Outages) -> Violations:
     causes = outages.all + outages.stalls + outages.backlogs + kills
     deleted_at = min((each.at for _, each in history.all(records.DirectoryDeleted)), default=inf)
     for name, log in history.all(records.Logged):
-        if log.level != logging.WARNING or log.name == "peer_behind":  # see `false_peer_behind`
+        has_own_rule = log.name in ("peer_behind", "slow_reader")
+        if log.level != logging.WARNING or has_own_rule:
             continue
         if near(causes, log.at, log.at, RESUME_S + REPEAT_S):
             continue

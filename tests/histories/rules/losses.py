@@ -35,6 +35,7 @@ class Miss:
     def __post_init__(self) -> None:
         self.publisher, self.subscriber = self.call.process, self.subscription.process
         self.publisher_knew = self.subscriber in self.call.addressees
+        self.sent_at = self.call.ended_at if self.call.is_paced else self.call.at
         self.gap_at = min(
             (at for at in self.subscription.gaps_at if at > self.call.at), default=inf
         )
@@ -77,6 +78,9 @@ def _is_gap_late(miss: Miss, outages: Outages) -> bool:
 def needless_loss(history: History, outages: Outages) -> Violations:
     """Enforces "Messages survive pauses, broken connections and partitions of up to `resume_s` (60
     s), as long as they fit in the buffers." This rule is about losses that were reported.
+
+    "A slow reader slows its publishers", and so loses nothing, "until it has read nothing for
+    `resume_s`".
     """
     for miss in _misses(history, outages):
         if _is_reported(miss, history, outages) and not _has_cause(miss, outages):
@@ -88,14 +92,23 @@ def _has_cause(miss: Miss, outages: Outages) -> bool:
     # A message with `confirm=` that times out before it is sent leaves a gap in its place.
     reconnected_at = outages.healed_at(publisher, subscriber, call.at) + RECONNECT_S
     timed_out = call.wait_s and call.at + call.wait_s <= min(call.ended_at, reconnected_at)
+    may_have_waited = call.called.token or call.is_paced
     return (
         timed_out
         or miss.subscription.opened.is_slow
+        or _was_queued_in_stall(miss)
         or outages.may_lose(publisher, subscriber, call.at)
-        or (call.called.token and outages.may_lose(publisher, subscriber, call.ended_at))
+        or (may_have_waited and outages.may_lose(publisher, subscriber, call.ended_at))
         or _may_have_skipped(miss, outages)
         or was_hidden_at_start(subscriber, publisher, call.at, outages)
     )
+
+
+def _was_queued_in_stall(miss: Miss) -> bool:
+    """Whether the message was the next of its publisher while its reader was stalled."""
+    overtaken_at = min((each.at for each in miss.successors), default=inf)
+    stalls = miss.subscription.stalls if miss.subscription.paces else []
+    return any(miss.call.at < until <= overtaken_at for _, until in stalls)
 
 
 def needless_gap(history: History, outages: Outages) -> Violations:
@@ -112,11 +125,22 @@ def needless_gap(history: History, outages: Outages) -> Violations:
             causes.append(records.Fault("timeout", call.at, at=call.at + call.wait_s))
     for subscription in history.subscriptions():
         for at in [] if subscription.opened.is_slow else subscription.gaps_at:
+            if subscription.paces and any(x < at <= until for x, until in subscription.stalls):
+                continue
+            since = _gap_queued_since(subscription, at)
             senders = history.processes.values()
-            if not near(causes, at, at, RESUME_S + RECONNECT_S) and not any(
-                sent_much(sender, at - RECONNECT_S, at) for sender in senders
+            if not near(causes, since, at, RESUME_S + RECONNECT_S) and not any(
+                sent_much(sender, since - RECONNECT_S, at) for sender in senders
             ):
                 yield at, f"on_gap of {subscription}"
+
+
+def _gap_queued_since(subscription: Subscription, read_at: float) -> float:
+    """In the queue of a slow reader, a gap waits behind the earlier messages."""
+    if not subscription.paces:
+        return read_at
+    sent_at = [each.call.at for each in subscription.deliveries if each.at < read_at]
+    return max(sent_at, default=subscription.opened.since)
 
 
 def warned_at_exit(call: Call, receiver: Process, history: History, outages: Outages) -> bool:
@@ -213,7 +237,7 @@ def _successors(call: Call, subscription: Subscription, outages: Outages) -> lis
     """Return the deliveries that prove that the message would have arrived in time."""
     node = subscription.process
     # A killed process or a slow reader may not have read its queue as far as another one.
-    is_behind = node.was_killed or subscription.opened.is_slow
+    is_behind = node.was_killed or subscription.takes_time
     return [
         delivery
         for witness in ([subscription] if is_behind else node.subscriptions.values())
@@ -234,9 +258,11 @@ def _was_due(miss: Miss, history: History, outages: Outages) -> bool:
     # A skipped peer causes the gap when it "answers again or exits", maybe after its held messages.
     if miss.successors and not _may_have_skipped(miss, outages):
         return True
+    if miss.subscription.paces and miss.subscriber.was_killed:
+        return False  # it may have been in the queue
     pair, settled_at = (miss.publisher, miss.subscriber), call.ended_at
-    if outages.around(*pair, call.at) or _may_have_skipped(miss, outages):
-        settled_at = outages.healed_at(*pair, call.at) + SETTLE_S
+    if outages.around(*pair, miss.sent_at) or _may_have_skipped(miss, outages):
+        settled_at = outages.healed_at(*pair, miss.sent_at) + SETTLE_S
     # The driver ends the run only after all backlogs.
     due_at = min(outages.read_by(*pair, settled_at), history.ended_at)
     return not miss.publisher.was_killed and left_at > due_at

@@ -86,7 +86,7 @@ class Actor:
     def _begin_closing(self):
         self.is_working, self.is_closing = False, True
         counters = self.node.stats().counters
-        names = ("pipe_writes", "jobs_adopted", "credits_lapsed")
+        names = ("pipe_writes", "jobs_adopted", "credits_lapsed", "waited_for_reader")
         self.record(records.Closing(**{name: counters[name] for name in names}))
 
     def spawn(self, coroutine):

@@ -86,7 +86,6 @@ class Receiver:
                 *([] if by_pattern else channels),
                 pattern=f"{channels[0]}*" if by_pattern else None,
                 on_gap=lambda: actor.record(records.GapSignalled(number)),
-                max_pending_bytes=2**28,
                 **options,
             )
             await stack.enter_async_context(actor.style.enter(subscription))

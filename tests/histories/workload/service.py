@@ -7,7 +7,16 @@ from contextlib import AsyncExitStack
 from typing import Final
 
 from tests.histories import settings
-from tests.histories.workload import crowd, meetings, membership, pools, shifts, streaming, tokens
+from tests.histories.workload import (
+    crowd,
+    feeds,
+    meetings,
+    membership,
+    pools,
+    shifts,
+    streaming,
+    tokens,
+)
 from tests.histories.workload.receiving import Receiver
 from tests.histories.workload.sending import Sender
 
@@ -34,6 +43,7 @@ class Service:
             actor.spawn(self._sender.keep_sending())
         await meetings.open_guests(actor)
         await receiver.open_slow_reader()
+        await feeds.open_reader(actor, receiver)
         streams = await self._enter(style.streams_class(actor.node))
         self._election = await self._enter(style.election_class(actor.node, "boss"))
         for activity in (
@@ -43,6 +53,7 @@ class Service:
             shifts.keep_sending_jobs(actor, self._sender),
             *[pools.work(actor, receiver, channel) for channel in settings.POOLS],
             pools.keep_sending(actor, self._sender),
+            *[feeds.keep_sending(actor, self._sender, channel) for channel in settings.FEEDS],
             crowd.keep_changing(actor),
             crowd.make_waves(actor),
             crowd.keep_waiting(actor),
