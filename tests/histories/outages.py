@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 from functools import cached_property
-from itertools import pairwise
 from math import inf
 from typing import Final
 
-from crdtpubsub import Config
 from tests.histories import records
 from tests.histories.arrivals import Arrivals
 from tests.histories.history import History, Process
@@ -33,7 +31,8 @@ from tests.histories.settings import (
 
 READ_S: Final = 2.0
 """A running worker has read a message this long after it arrived at its node."""
-STALL_S: Final = Config().publish_stall_s
+DOWN_WAIT_S: Final = 10.0
+"""At a full send buffer, `publish` waits until the peer has been down for this long."""
 HARMLESS_PAUSE_S: Final = 1.5
 """No node is hidden, and no leader resigns, during a pause of up to this length."""
 
@@ -231,7 +230,10 @@ class Outages:
         return min((kill.at for kill in kills), default=inf)
 
     def outlasts_resume(self, one: Process, other: Process, at: float) -> bool:
-        """Whether the outage around `at` may have lasted for `resume_s`, with its reconnects."""
+        return self._outlasts(RESUME_S, one, other, at)
+
+    def _outlasts(self, limit_s: float, one: Process, other: Process, at: float) -> bool:
+        """Whether the outage around `at` may have lasted for longer, with its reconnects."""
         span = self.long_outage_around(one, other, at)
         if span is None:
             return False
@@ -246,7 +248,7 @@ class Outages:
             is_quick = fault not in of_discovery and self._wakes_quickly(fault, one, other)
             until = max(until, fault.at + (WAKE_S + self.connect_s if is_quick else RECONNECT_S))
             is_affected = since - IN_FLIGHT_S <= at <= max(until, fault.at + RECONNECT_S)
-            if is_affected and until - since > RESUME_S:
+            if is_affected and until - since > limit_s:
                 return True
         return False
 
@@ -280,14 +282,17 @@ class Outages:
         return span is not None and min(sender.killed_at, receiver.gone_at) < span[1] + RECOVERY_S
 
     def may_overflow(self, sender: Process, receiver: Process, at: float) -> bool:
-        """Whether the send buffer may have been full while the receiver did not empty it."""
+        """Whether the send buffer may have been full for so long that publishers stop waiting.
+
+        Nobody waits for a node that is not discovered yet.
+        """
         span = self.around(sender, receiver, at)
         is_new = at < max(sender.started.at, receiver.started.at) + RECONNECT_S
         is_starved = near(self.stalls, at, at + RECONNECT_S, RECONNECT_S)
         since, until = span or (at - RECONNECT_S, at)
         if self.is_behind(at, at, sender, receiver):
             since = min(since, self.arrivals.unread_since(sender, receiver, at))
-        elif span is None and not (is_new or is_starved or _was_stalled(sender, receiver, at)):
+        elif not (is_new or is_starved or self._outlasts(DOWN_WAIT_S, sender, receiver, at)):
             return False
         return sent_much(sender, since - 2 * IN_FLIGHT_S, until + RECONNECT_S)
 
@@ -301,21 +306,6 @@ def sent_much(sender: Process, since: float, until: float) -> bool:
     """Whether the payloads of this period, with their overhead, could fill a send buffer."""
     sent = sender.all(records.Called) + sender.all(records.Replying)
     return sum(each.size_bytes for each in sent if since <= each.at <= until) > OUTBOX_BYTES * 0.8
-
-
-def _was_stalled(sender: Process, receiver: Process, at: float) -> bool:
-    """Whether nothing of the sender arrived for `publish_stall_s`, although a message was waiting.
-
-    On full cores the delays of both nodes and of their proxies add up, and none of them is starved.
-    """
-    readers = [each for each in receiver.subscriptions.values() if not each.paces]
-    deliveries = [x for each in readers for x in each.deliveries]
-    theirs = sorted([x for x in deliveries if x.call.process is sender], key=lambda x: x.at)
-    silences = [(max(last.at, then.call.at), then.at) for last, then in pairwise(theirs)]
-    return any(
-        until - since >= STALL_S and since < at + IN_FLIGHT_S and at < until
-        for since, until in silences
-    )
 
 
 def _is_starvation(name: str, stall: records.Stalled, history: History) -> bool:

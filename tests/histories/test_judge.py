@@ -95,8 +95,10 @@ def test_each_rule_has_a_damage() -> None:
     ("pause_s", "size_bytes", "has_gap", "expected"),
     [
         (5, 0, True, {"needless_loss"}),
-        (5, OUTBOX_BYTES, True, set()),
-        (5, OUTBOX_BYTES, False, {"silent_loss"}),
+        (5, OUTBOX_BYTES, True, {"needless_loss"}),
+        (11, 0, True, {"needless_loss"}),
+        (11, OUTBOX_BYTES, True, set()),
+        (11, OUTBOX_BYTES, False, {"silent_loss"}),
         (RESUME_S + 1, 0, True, set()),
         (RESUME_S + 1, 0, False, {"silent_loss"}),
     ],
@@ -135,14 +137,11 @@ def test_outage_must_outlast_resume_s_with_its_reconnect(name, periods, is_allow
 
 
 @pytest.mark.parametrize(
-    ("size_bytes", "delay_s", "expected"),
-    [
-        (OUTBOX_BYTES, 0.7, set()),
-        (OUTBOX_BYTES, 0.3, {"needless_loss"}),
-        (0, 0.7, {"needless_loss", "needless_gap"}),
-    ],
+    ("size_bytes", "expected"),
+    [(OUTBOX_BYTES, {"needless_loss"}), (0, {"needless_loss", "needless_gap"})],
 )
-def test_loss_without_a_fault_needs_a_full_buffer_and_a_stalled_peer(size_bytes, delay_s, expected):
+def test_slow_peer_loses_nothing_even_at_a_full_buffer(size_bytes, expected):
+    delay_s = 0.7
     builder = Builder()
     builder.send("h1", ALL, 30)
     builder.send("h1", ALL, 31, size_bytes=size_bytes, delay_s=delay_s)

@@ -33,7 +33,7 @@ SLOW_S: Final = 0.01
 
 NIGHTLY_SETUPS: Final = [pytest.param(x, marks=pytest.mark.nightly) for x in ("seeds", "redis")]
 each_setup = pytest.mark.parametrize("team", ["local", *NIGHTLY_SETUPS], indirect=True)
-wait_until = partial(waiting.wait_until, timeout=50)
+wait_until = partial(waiting.wait_until, timeout=50, poll_s=0.05)
 
 
 @pytest.fixture
@@ -66,16 +66,14 @@ def wait_until_finished(publishers: list[Worker]) -> None:
     wait_until(lambda: all(each.ask("has_finished") for each in publishers))
 
 
-def read_to_the_end(reader: Worker) -> dict:
-    """Return the reader's report. Its node has acknowledged all messages before this call."""
+def read_to_the_end(reader: Worker, floods: int = 1) -> dict:
+    """Return the reader's report, once each message is read or dropped."""
     reader.ask("read_each_in", 0)
 
     def has_read_all() -> bool:
         received = sum(map(len, reader.ask("report")["received"].values()))
-        counted = reader.ask("counter", "mailbox_dropped") + received
-        return (
-            counted > 0 and counted % (len(PUBLISHERS) * FLOOD) == 0 and not reader.ask("pending")
-        )
+        dropped = reader.ask("counter", "mailbox_dropped")
+        return received + dropped == floods * FLOOD * len(PUBLISHERS)
 
     wait_until(has_read_all, lambda: str(reader.ask("report")))
     return reader.ask("report")
@@ -155,7 +153,7 @@ def test_stalled_reader_stops_pacing_until_it_reads_again(team: Team) -> None:
     wait_until_finished(publishers)
     second_flood = [*range(FLOOD, 2 * FLOOD)]
     received = {name: before["received"].get(name, []) + second_flood for name in PUBLISHERS}
-    assert read_to_the_end(stalled) == {"received": received, "gaps": before["gaps"]}
+    assert read_to_the_end(stalled, floods=2) == {"received": received, "gaps": before["gaps"]}
 
 
 @pytest.mark.nightly
