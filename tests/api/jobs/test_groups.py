@@ -24,7 +24,7 @@ from tests.api.jobs.helpers import (
     worker,
 )
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S
+from tests.support.nodes import WAIT_S, until
 
 pytestmark = pytest.mark.net
 
@@ -113,6 +113,25 @@ async def test_only_named_jobs_outlast_forget_after_s(caplog: pytest.LogCaptureF
             await nothing_else(node, jobs)
     (error,) = [x.getMessage() for x in caplog.records if x.levelno >= logging.ERROR]
     assert "has had no worker for Config.forget_after_s" in error
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("at", [0, 1], ids=["local", "remote"])
+@async_test
+async def test_forget_after_s_covers_the_unread_jobs_of_a_closed_worker(at: int) -> None:
+    config = Config(forget_after_s=0.5, suspicion_mult=0.05, suspicion_max_mult=1)
+    async with scopes("node", 2, config=config) as homes:
+        publisher = homes[0]
+        events = publisher.events()
+        closed = await worker(homes[at])
+        await publish(publisher, "given up")
+        await publish(publisher, "named", queue="workers")
+        await until(lambda: closed.client.pending == 2)
+        await closed.close()
+        assert await next_lost(events) == Lost(publisher.id, 1, "given up")
+        async with await worker(publisher) as jobs:
+            assert await take(jobs) == fresh("named")
+            await nothing_else(publisher, jobs)
 
 
 # ---------------------------------------------------------------- publish(queue=)

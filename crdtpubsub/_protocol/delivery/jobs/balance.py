@@ -4,7 +4,7 @@
 2. For a worker that has finished a much newer job: that oldest job alone, which then goes first in
    its queue. With more than one, busy workers would pass their backlog around.
 3. From a worker that has left: all, once another worker can take them. Until then, those that
-   have expired, because nobody may read its queue again.
+   have expired, because nobody may read its queue again; and those that are to be given up.
 
 The first two skip the jobs with a key.
 """
@@ -91,6 +91,19 @@ class Balance:
                 self.recall(worker, worker.loans.values(), taker=None)
             elif not worker.is_recalled:
                 self._recall_expired(worker)
+
+    def recall_to_give_up(self, queue: JobQueue) -> bool:
+        """Recall the jobs that named no group from former workers that no longer read.
+
+        Return whether any are on their way back.
+        """
+        awaits_jobs = False
+        for worker in [x for x in queue.departed if self._post.is_linked(x.node) and not x.started]:
+            if unnamed := [job for job in worker.loans.values() if not job.is_named]:
+                awaits_jobs = True
+                if not worker.is_recalled:
+                    self.recall(worker, unnamed, taker=None)
+        return awaits_jobs
 
     def _recall_expired(self, worker: Worker) -> None:
         """Only from the head of its queue, so that the cost does not grow with its length."""

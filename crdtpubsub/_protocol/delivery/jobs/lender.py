@@ -598,7 +598,8 @@ class Lender:
         if left_s > 0:
             self._table.review_at(queue, self._post.clock() + left_s + ASK_ALL_S)
             return
-        queue.unserved_since = self._engine.cluster.clock.now
+        if not (queue.name.group and self.balance.recall_to_give_up(queue)):
+            queue.unserved_since = self._engine.cluster.clock.now
         unnamed = [job for job in queue.waiting_jobs() if not job.is_named]
         self._table.give_up(unnamed, "jobs_without_worker")
 
