@@ -21,6 +21,7 @@ LOSS_KINDS: Final = frozenset(
         "close_dropped",
         "drain_unread_jobs",
         "jobs_of_other_environment",
+        "jobs_saved",
         "key_without_owner",
         "lasting_full",
         "lasting_lost",

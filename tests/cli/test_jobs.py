@@ -10,7 +10,7 @@ from crdtpubsub import SyncNode
 from crdtpubsub._api.for_integrations import asyncio_version, runtime_of
 from crdtpubsub._runtime.storage.job_store import FILE_NAME
 from crdtpubsub._util import system
-from tests.cli.helpers import WITHIN_S, records, run, running
+from tests.cli.helpers import WITHIN_S, records, run, run_process, running
 from tests.support.nodes import WAIT_S, wait_until
 from tests.support.systems import needs_unix
 
@@ -334,3 +334,24 @@ def test_sub_that_is_stopped_has_finished_the_jobs_that_it_has_printed(world, ho
             assert [sub.line() for _ in range(3)] == ["0", "1", "2"]
             sub.end(how)
         assert counts(world) == {}
+
+
+@pytest.mark.parametrize("has_worker", [True, False], ids=["worker", "idle node"])
+@pytest.mark.parametrize("publisher", ["command", "script"])
+def test_later_publisher_passes_saved_jobs_to_another_host(world, publisher, has_worker):
+    """The other host's node has no state directory, so it cannot take them up itself."""
+    bind = "tcp://127.0.0.1:*"
+    first = run_process(world, "pub", "mail", "old", "--queue", "senders", "--bind", bind)
+    assert (first.returncode, "saved 1 unfinished job(s)" in first.stderr) == (0, True)
+    with SyncNode(bind, state_dir=None) as node, ExitStack() as stack:
+        if has_worker:
+            worker = stack.enter_context(node.subscribe("mail", queue="senders"))
+        if publisher == "command":
+            later = run(world, "pub", "mail", "new", "--queue", "senders", "--seed", node.endpoint)
+            assert (later.returncode, later.stderr) == (0, "")
+        else:
+            with SyncNode(seeds=[node.endpoint]) as script:
+                script.publish("mail", "new", queue="senders")
+        if not has_worker:
+            worker = stack.enter_context(node.subscribe("mail", queue="senders"))
+        assert {worker.get(timeout=WAIT_S).data for _ in range(2)} == {"old", "new"}

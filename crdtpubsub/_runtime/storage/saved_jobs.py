@@ -180,10 +180,17 @@ class SavedJobs:
             return (name.channel, name.group) in state.group_gossip.groups_with_workers()
         return bool(state.router.workers(name.channel, name.group))
 
-    def _has_remote_worker(self, name: QueueName) -> bool:
-        table = self._core.dispatcher.jobs.table
-        workers = table.queue(name).listed if name in table.queues else []
-        return any(worker.node != self._core.engine.me for worker in workers)
+    def _can_pass_on(self, name: QueueName) -> bool:
+        """Return whether this node uses a queue, and a peer could adopt its saved jobs."""
+        engine = self._core.engine
+        jobs = self._core.dispatcher.jobs
+        if name not in jobs.table.queues:
+            return False
+        if any(worker.node != engine.me for worker in jobs.table.queue(name).listed):
+            return True
+        if self._is_on_one_host:  # the peers will find those jobs on the disk themselves
+            return False
+        return any(jobs.backups.can_keep(node_id, name.scope) for node_id in engine.cluster.up())
 
     def _room_bytes(self) -> int:
         return self._core.config.jobs_bytes_max - self._core.dispatcher.jobs.table.adopted_bytes
@@ -277,15 +284,15 @@ class SavedJobs:
             self._wakeups.put(None)
 
     def begin_close(self) -> None:
-        """End the thread, and take up jobs for running workers: a script has not polled yet."""
+        """End the thread, and take up jobs for running nodes: a script has not polled yet."""
         core = self._core
         self._end_thread()
-        if not self.is_on or core.engine.cluster.is_observer:
-            return
         has_jobs = bool(core.dispatcher.jobs.table.queues)
+        if not self.is_on or (core.engine.cluster.is_observer and not has_jobs):
+            return
         has_other_sources = any(x != self._directory.path for x in self._directory.sources())
         if (has_jobs or has_other_sources) and (self._left or self._file_versions() != self._seen):
-            self._try_round(self._has_remote_worker)
+            self._try_round(self._can_pass_on)
 
     def _end_thread(self) -> None:
         self._is_closing = True
@@ -330,7 +337,8 @@ class SavedJobs:
         name = self._core.status.name
         text = (
             f"saved {len(jobs)} unfinished job(s) in {self._directory.path / FILE_NAME}, because "
-            "no other node could take them; they wait for the next node of this host"
+            "no other node could take them; they wait until a node of this host works for their "
+            "group or publishes to it, or `crdtpubsub node` runs here"
         )
         if self._is_on_one_host or self.has_had_worker:
             log.info("%s: %s", name, text, extra=log_fields("jobs_saved", name))
