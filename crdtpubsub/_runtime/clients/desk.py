@@ -6,7 +6,7 @@ A job that a read has returned is *running*, and has a *holder*, which decides w
     a `for` loop               that loop asks for the next item
     a `handle` call            the handler returns
     `get`, `get_many`, `next`  the client is read again, by any reader
-    none, with `auto_ack` off  it is acknowledged
+    none, with `auto_ack` off  it is acknowledged; it fails if its message is garbage-collected
 
 Python does not tell an iterator whether a `break` or an exception has ended its loop. So the job of
 an ended loop, like that of `get`, is decided by what happens next: the client or its node closes,
@@ -28,6 +28,7 @@ from inspect import getargvalues
 from traceback import walk_stack, walk_tb
 from types import FrameType
 from typing import Any
+from weakref import WeakValueDictionary
 
 from crdtpubsub._protocol.delivery.jobs.borrower import Borrower
 from crdtpubsub._protocol.delivery.jobs.borrower import Desk as BorrowerDesk
@@ -74,6 +75,8 @@ class Desk(BorrowerDesk):
         self._claimed = claim.ids
         self._is_hungry = False  # the last read has found the queue empty
         self._last_loops: dict[Hashable, Holder] = {}  # by reader
+        self._messages = WeakValueDictionary[int, JobMessage]()  # by job id; without `auto_ack`
+        self._dropped: set[int] = set()  # what the last `fail_dropped` has found
 
     @abstractmethod
     def on_expired(self, messages: Iterable[Message]) -> None:
@@ -108,6 +111,10 @@ class Desk(BorrowerDesk):
         if self._claimed:
             jobs = [item.job for item in items if item.__class__ is JobMessage]
             self._claim.note([(job.id, min(job.failures + 1, FAILURES_MAX)) for job in jobs])
+        if not self.auto_ack:
+            for item in items:
+                if item.__class__ is JobMessage:
+                    self._messages[item.job.id] = item
         holder = None if not self.auto_ack else self._holder_for(loop)
         if holder is not None:
             holder.job_ids = ids
@@ -169,6 +176,18 @@ class Desk(BorrowerDesk):
             self.end_held(loop, ending_of(error))
         elif loop not in self._loops:
             self.until_next_read.append(loop)
+
+    def fail_dropped(self) -> int:
+        """Fail the jobs that nobody can acknowledge any more, and return their number.
+
+        A job must be found by two calls. A cancelled task also drops its message, and the close
+        that usually follows ends that job without a failure.
+        """
+        dropped = [job_id for job_id in [*self.running] if job_id not in self._messages]
+        failed = [job_id for job_id in dropped if job_id in self._dropped]
+        self._dropped = set(dropped).difference(failed)
+        self.end(failed, Ending.FAILED)
+        return len(failed)
 
     def end_held(self, holder: Holder, ending: Ending) -> None:
         self.end([x for x in holder.job_ids if self.running.get(x) is holder], ending)

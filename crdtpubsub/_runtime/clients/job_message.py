@@ -19,7 +19,7 @@ class _Desk(Protocol):
 
 
 class JobMessage(CodedMessage):
-    __slots__ = ("desk", "job", "was_redelivered")
+    __slots__ = ("__weakref__", "desk", "job", "was_redelivered")
 
     desk: _Desk | None  # None once `ack` or `nack` was called
     job: Job

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import pickle
 import signal
 import sys
@@ -410,6 +411,30 @@ async def test_unacknowledged_job_is_repeated_after_its_node_closes(kind: str) -
         await home.close()
         job.ack()  # too late
         await check_successor(publisher, publisher, STOPPED)
+
+
+@pytest.mark.parametrize("is_closed", [False, True], ids=["open", "closed"])
+@both_apis
+@async_test
+async def test_job_fails_if_its_message_is_dropped_without_an_ack(
+    kind: str, is_closed: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("crdtpubsub._runtime.io.thread.CHECK_DROPPED_S", 0.0)
+    async with scopes(kind, 2) as (publisher, home):
+        jobs = await worker(home, auto_ack=False)
+        await publish(publisher, "kept", "dropped")
+        kept = await jobs.get(timeout=WAIT_S)
+        await jobs.get(timeout=WAIT_S)
+        if is_closed:
+            await jobs.close()
+            jobs = await worker(publisher)
+        gc.collect()
+        again = await jobs.get(timeout=WAIT_S)
+        assert (again.data, again.redelivered) == ("dropped", True)
+        again.ack()
+        kept.ack()
+        await until_counted(publisher, jobs_finished=2, jobs_failed=1)
+        await until(lambda: "were garbage-collected without ack" in caplog.text)
 
 
 @async_test
