@@ -24,8 +24,8 @@ from crdtpubsub.cli.output import notify, prepare_streams
 
 VERBS: Final = frozenset(
     {
-        "bench", "channels", "demo", "doctor", "jobs", "keygen", "members", "node", "peers",
-        "pub", "request", "sim", "sub", "top", "watch",
+        "backup", "bench", "channels", "demo", "doctor", "jobs", "keygen", "members", "node",
+        "peers", "pub", "request", "sim", "sub", "top", "watch",
     }
 )  # fmt: skip
 """Each command, which is also the name of its module."""
@@ -125,6 +125,7 @@ def _import_verbs(first_argument: str) -> list[ModuleType]:
         return [import_module(f"crdtpubsub.cli.{first_argument}")]
     # This must remain a statement: PyInstaller bundles only the modules that statements name.
     from crdtpubsub.cli import (
+        backup,
         bench,
         channels,
         demo,
@@ -143,8 +144,8 @@ def _import_verbs(first_argument: str) -> list[ModuleType]:
     )
 
     return [
-        demo, node, sub, pub, request, members, channels, peers, watch, top, jobs, doctor, bench,
-        sim, keygen,
+        demo, node, sub, pub, request, members, channels, peers, watch, top, jobs, doctor, backup,
+        bench, sim, keygen,
     ]  # fmt: skip
 
 

@@ -58,6 +58,7 @@ def test_help_describes_every_option_and_its_examples_parse(verb: str) -> None:
 @pytest.mark.parametrize("verb", VERBS)
 def test_unknown_option_exits_with_2(verb: str, capsys: pytest.CaptureFixture[str]) -> None:
     needed = {"sub": ["room"], "pub": ["room"], "request": ["room"], "members": ["room"]}
+    needed["backup"] = ["state", "copy"]
     with pytest.raises(SystemExit) as left:
         main([verb, *needed.get(verb, []), "--nonsense"])
     assert left.value.code == 2

@@ -32,7 +32,6 @@ PACKAGES: Final = {
     "openssl": "apt-get install openssl",
     "redis-server": "apt-get install redis-server",
     "promtool": "apt-get download prometheus, dpkg -x it, and put its usr/bin on PATH",
-    "sqlite3": "apt-get install sqlite3",
     "ss": "apt-get install iproute2",
     "tini": "apt-get install tini",
     "unshare": "apt-get install util-linux",

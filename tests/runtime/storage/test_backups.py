@@ -1,28 +1,30 @@
 """The commands of docs/deployment.md back up and restore a state directory."""
 
 import shlex
+import sqlite3
 import stat
 import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 import pytest
 
 from crdtpubsub import StorageError, SyncNode
+from crdtpubsub._runtime.storage import backup
 from crdtpubsub._runtime.storage.database import FILE_NAME
+from tests.cli.helpers import COMMAND
 from tests.project.pages import snippets
 from tests.runtime.storage.helpers import added, checked_channels, stored_scope
-from tests.support import tools
+from tests.support.nodes import WAIT_S
 from tests.support.systems import needs_unix
 from tests.support.waiting import wait_until
 
-pytestmark = [
-    needs_unix("POSIX shell"),
-    pytest.mark.skipif(bool(tools.missing("sqlite3")), reason=str(tools.missing("sqlite3"))),
-]
+pytestmark = needs_unix("POSIX shell")
 
+BACKUP = "copy.sqlite3\n"
+RESTORE = "--restore"
 COPY = "copy.sqlite3"
 
 KILLED_WRITER = """if True:
@@ -40,13 +42,15 @@ def run_command(word, state):
     (command,) = [text for text in snippets("docs/deployment.md", "sh") if word in text]
     assert "/var/lib/shop" in command
     command = command.replace("/var/lib/shop", shlex.quote(str(state)))
-    return subprocess.run(["sh", "-c", command], cwd=state, check=False).returncode == 0
+    program, *arguments = shlex.split(command)
+    words = [*COMMAND, *arguments] if program == "crdtpubsub" else ["sh", "-c", command]
+    return subprocess.run(words, check=False).returncode == 0
 
 
 def channels_of_copy(state, tmp_path_factory):
     other = tmp_path_factory.mktemp("other")
     (other / COPY).write_bytes((state / COPY).read_bytes())
-    assert run_command(".restore", other)
+    assert run_command(RESTORE, other)
     return checked_channels(other)
 
 
@@ -82,7 +86,7 @@ def node_that_writes(state):
 def state(tmp_path):
     """A directory whose backup has the channel "old", and whose file has "new" too."""
     stored_scope(tmp_path).save([added(1, "old")])
-    assert run_command(".backup", tmp_path)
+    assert run_command(BACKUP, tmp_path)
     stored_scope(tmp_path).save([added(2, "new")])
     return tmp_path
 
@@ -92,27 +96,72 @@ def test_backup_during_writes_has_all_confirmed_channels(state, tmp_path_factory
     with node_that_writes(state) as confirmed:
         for _ in range(10):
             expected = {"old", "new", *confirmed}
-            assert run_command(".backup", state)
+            assert run_command(BACKUP, state)
             assert expected <= set(channels_of_copy(state, tmp_path_factory))
 
 
 def test_backup_beside_a_leftover_journal_omits_the_unfinished_write(state, tmp_path_factory):
     leave_journal(state)
-    assert run_command(".backup", state)
+    assert run_command(BACKUP, state)
     assert channels_of_copy(state, tmp_path_factory) == ["new", "old"]
 
 
 def test_backup_of_a_missing_file_fails_and_keeps_the_last_copy(state, tmp_path_factory):
     (state / FILE_NAME).unlink()
-    assert not run_command(".backup", state)
+    assert not run_command(BACKUP, state)
     assert channels_of_copy(state, tmp_path_factory) == ["old"]
+
+
+@pytest.mark.parametrize("damage", ["zeroed page", "wrong index", "damaged row", "empty"])
+def test_backup_of_a_damaged_file_fails_and_keeps_the_last_copy(damage, state, tmp_path_factory):
+    path = state / FILE_NAME
+    data = path.read_bytes()
+    if damage == "damaged row":  # SQLite's own check accepts it
+        with closing(sqlite3.connect(path)) as connection, connection:
+            connection.execute("UPDATE deltas SET data = zeroblob(length(data))")
+    else:
+        damaged = {
+            "zeroed page": data[:-4096] + bytes(4096),
+            "wrong index": data.replace(b"default", b"Default", 1),
+            "empty": b"",
+        }
+        path.write_bytes(damaged[damage])
+    assert not run_command(BACKUP, state)
+    assert channels_of_copy(state, tmp_path_factory) == ["old"]
+    assert {x.name for x in state.iterdir()} == {FILE_NAME, COPY}
+
+
+def test_backup_of_a_file_that_stays_locked_fails(state, monkeypatch):
+    monkeypatch.setattr(backup, "LOCKED_MAX_S", 0.01)
+    with closing(sqlite3.connect(state / FILE_NAME)) as connection:
+        connection.execute("BEGIN EXCLUSIVE")
+        with pytest.raises(OSError, match="another process keeps it locked"):
+            backup.copy_checked(state / FILE_NAME, state / COPY)
+
+
+@pytest.mark.net
+def test_restore_repeats_no_finished_job_and_keeps_the_saved_ones(state):
+    def publish(job):
+        with SyncNode(state_dir=state) as node:
+            node.publish("jobs", job, queue="workers")
+
+    def work():
+        with SyncNode(state_dir=state) as node, node.subscribe("jobs", queue="workers") as jobs:
+            return jobs.get(timeout=WAIT_S).data
+
+    publish("before the backup")
+    assert run_command(BACKUP, state)
+    assert work() == "before the backup"
+    publish("after the backup")
+    assert run_command(RESTORE, state)
+    assert work() == "after the backup"
 
 
 @pytest.mark.net
 def test_restore_during_writes_loses_no_confirmed_channel(state):
     with node_that_writes(state) as confirmed:
         for _ in range(10):
-            assert run_command(".restore", state)
+            assert run_command(RESTORE, state)
     assert checked_channels(state) == ["new", "old", *confirmed]
 
 
@@ -130,7 +179,7 @@ def test_restore_gives_exactly_the_backup(file, has_journal, state):
         path.unlink()
     elif file == "damaged":
         assert run_command("mv ", state)
-    assert run_command(".restore", state)
+    assert run_command(RESTORE, state)
     assert checked_channels(state) == ["old"]
     assert [stat.S_IMODE(x.stat().st_mode) for x in (path, state / COPY)] == [0o600, 0o600]
 
@@ -146,5 +195,5 @@ def test_restore_of_a_bad_copy_fails_and_changes_nothing(copy, state):
     }
     if copy in bad:
         (state / COPY).write_bytes(bad[copy])
-    assert not run_command(".restore", state)
+    assert not run_command(RESTORE, state)
     assert checked_channels(state) == ["new", "old"]
