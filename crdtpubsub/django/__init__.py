@@ -2,7 +2,7 @@
 
     CHANNEL_LAYERS = {"default": {"BACKEND": "crdtpubsub.django.ChannelLayer"}}
 
-`PubSubChannelLayer` is the variant for streams. The layers are imported lazily, and need the
+`PubSubChannelLayer` trades order for speed. The layers are imported lazily, and need the
 package `channels`. `get_user` needs only Django.
 """
 

@@ -35,6 +35,7 @@ from crdtpubsub._util.concurrency.threads import run
 from crdtpubsub._util.requirements import require_version
 from crdtpubsub.django.addressing import SUFFIX_DIGITS, project_key, scope_name
 from crdtpubsub.django.inbox import ChannelInbox
+from crdtpubsub.django.limits import Capacity, Expiry
 from crdtpubsub.django.local import LocalLayer, close_dropped, drop
 from crdtpubsub.django.passwords import reject_password_in_settings
 from crdtpubsub.django.ports import shared_node, with_port_range
@@ -62,6 +63,9 @@ _HINTS: Final = {
 _MESSAGE_BYTES_MAX: Final = PAYLOAD_BYTES_MAX - 5
 """A node packs the serialized message once more, which adds a header of up to 5 bytes."""
 
+_IDLE_S: Final = 60
+"""The default time after which an unread channel is closed."""
+
 _CACHED_BYTES_MAX: Final = 1024
 _IMMUTABLE: Final = frozenset([type(None), bool, int, float, str, bytes])
 
@@ -78,7 +82,11 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
     """
 
     extensions: ClassVar = ["groups", "flush"]
+    ChannelFull: ClassVar = ChannelFull
+    MessageTooLarge: ClassVar = MessageTooLarge
     _backend_name: ClassVar = "ChannelLayer"
+    _default_capacity: ClassVar = 100
+    _default_expiry_s: ClassVar = 60
     _local_type: ClassVar[type[LocalLayer]] = LocalLayer
 
     if not hasattr(BaseChannelLayer, "require_valid_group_name"):  # older Channels has other names
@@ -89,9 +97,9 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         self,
         *,
         prefix: str = "asgi",
-        expiry: float = 60,
+        expiry: float | None = None,
         group_expiry: float = 86400,
-        capacity: int = 100,
+        capacity: int | None = None,
         channel_capacity: Mapping[str | re.Pattern[str], int] | None = None,
         node: Node | Scope | None = None,
         secret_key: str | bytes | None = None,
@@ -101,12 +109,14 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
 
         Args:
             prefix: layers of one project with different prefixes are separate.
-            expiry: seconds after which a message that was not received is dropped.
+            expiry: seconds after which a message that was not received is dropped. None: a message
+                waits as long as its consumer runs, and 60 s for a worker.
             group_expiry: seconds without a reader after which a normal channel leaves its groups,
                 if the process that added it has read it. A consumer stays while it runs. With
                 `math.inf`, no channel expires.
             capacity: the maximum number of queued messages per consumer; further ones are refused.
-                A queue is also full at 16 MiB.
+                None: `send` is refused at 100, and `group_send` at 524,288. A queue is also full at
+                64 MiB, and a worker's queue refuses `send` at 16 MiB.
             channel_capacity: a dict of capacities for channel names that match a glob or a compiled
                 regular expression. The first match wins.
             node: the node, or a scope that is not sharded. The layer never closes either. Layers in
@@ -134,12 +144,18 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
             raise ConfigError(f"node must not be a sharded scope, got {node!r}")
         check_node(node, (Node, Scope), node_options)
         _check_secret_key(secret_key)
-        _check_expiry(expiry)
         _check_group_expiry(group_expiry)
-        _check_capacity("capacity", capacity)
+        if expiry is not None:
+            _check_expiry(expiry)
+        if capacity is not None:
+            _check_capacity("capacity", capacity)
         for pattern, value in (channel_capacity or {}).items():
             _check_capacity(f"channel_capacity[{pattern!r}]", value)
-        super().__init__(expiry=expiry, capacity=capacity)
+        super().__init__(
+            expiry=expiry or self._default_expiry_s, capacity=capacity or self._default_capacity
+        )
+        self._has_expiry = expiry is not None
+        self._has_capacity = capacity is not None
         self.channel_capacity = self.compile_capacities(channel_capacity or {})
         self.prefix = prefix
         self.group_expiry = group_expiry
@@ -192,13 +208,26 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         new = self._local_type(
             without_first_wait(scope),
             self._suffix,
-            expiry_s=self.expiry,
+            expiry=self._expiry(),
             group_expiry_s=self.group_expiry,
         )
         await new.peers.meet()  # waits briefly for the other processes to answer
         self._local = self._locals.setdefault(node.id, new)  # another task may have been faster
         self._inboxes = self._local.inboxes.by_name
         return self._local
+
+    def _expiry(self) -> Expiry:
+        is_set = self._has_expiry or self.expiry != self._default_expiry_s  # or was assigned
+        return Expiry(self.expiry, self.expiry if is_set else _IDLE_S, is_set)
+
+    def _capacity_of(self, channel: str) -> Capacity:
+        messages = self.get_capacity(channel)
+        is_set = (
+            self._has_capacity
+            or messages != self._default_capacity  # it was assigned, or a subclass chose it
+            or any(pattern.match(channel) for pattern, _ in self.channel_capacity)
+        )
+        return Capacity(messages, is_set)
 
     # ---------------------------------------------------------------- messages
 
@@ -207,7 +236,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         local = await self._ready()
         channel = f"{prefix}.{local.client_prefix}!{secrets.token_hex(8)}"
         self.require_valid_channel_name(channel)
-        local.inbox(channel, self.get_capacity(channel))
+        local.inbox(channel, self._capacity_of(channel))
         return channel
 
     async def send(self, channel: str, message: Any) -> None:
@@ -236,8 +265,9 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
     async def receive(self, channel: str) -> Any:
         """Wait for the next message, and return it. A cancelled call loses none.
 
-        A channel of `new_channel` that is not read for `expiry` leaves its groups. The next call
-        adds it again, and logs a warning.
+        A channel of `new_channel` loses its messages and leaves its groups 5 s after the end of the
+        task that created and read it. If other tasks read it, that happens once none has for
+        `expiry`, or for 60 s. The next call adds it to its groups again, and logs a warning.
 
         Raises:
             AssertionError: the name belongs to a consumer of another process.
@@ -260,7 +290,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
     async def _inbox(self, channel: str) -> ChannelInbox:
         self.require_valid_channel_name(channel)
         local = await self._ready()
-        capacity = self.get_capacity(channel)
+        capacity = self._capacity_of(channel)
         if "!" not in channel:
             return await local.reader(channel, capacity)
         if not local.owns(channel):
@@ -302,7 +332,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         self.require_valid_group_name(group)
         self.require_valid_channel_name(channel)
         local = await self._ready()
-        await local.add(group, channel, self.get_capacity(channel))
+        await local.add(group, channel, self._capacity_of(channel))
 
     async def group_discard(self, group: str, channel: str) -> None:
         """Remove a consumer from a group; do nothing if the consumer is not a member."""
@@ -315,7 +345,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         """Send a message to all consumers in a group; skip full ones, with a warning.
 
         When this returns, the processes of the consumers have the message. For the exception, see
-        `PubSubChannelLayer`.
+        `PubSubChannelLayer`. The call never waits for a consumer to read.
 
         Raises:
             MessageTooLarge, TypeError, ValueError: as for `send`.
@@ -323,7 +353,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         self.require_valid_group_name(group)
         data = self._packed(message)
         local = await self._ready()
-        await local.publish(group, data, self.get_capacity)
+        await local.publish(group, data, self._capacity_of)
 
     async def group_channels(self, group: str) -> list[str]:
         """Return the channel names of all consumers in a group, on all servers, from memory."""
@@ -334,7 +364,10 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
     # ---------------------------------------------------------------- shutdown
 
     async def flush(self) -> None:
-        """Remove all members of all groups, on all servers, and all messages in this process."""
+        """Remove all members of all groups, and all unread messages, in all processes.
+
+        A process that does not answer within 5 s may keep its messages, which is logged.
+        """
         local = await self._ready()
         await local.flush()
 

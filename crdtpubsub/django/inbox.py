@@ -1,8 +1,8 @@
 """The queue of a consumer or worker, and the detection of readers that have ended.
 
 A *consumer* is a consumer of Django Channels. A *listener* is any other code that calls `receive`.
-A *normal* channel is one that workers share. `expiry` is the layer's setting for how long a message
-may wait. A maintenance thread calls `check_abandoned` regularly, and closes abandoned inboxes.
+A *normal* channel is one that workers share. A maintenance thread calls `check_abandoned`
+regularly, and closes abandoned inboxes.
 """
 
 from __future__ import annotations
@@ -16,13 +16,15 @@ from weakref import ref
 
 from crdtpubsub import Client, Exit, Message
 from crdtpubsub._api.for_integrations import losses_of
+from crdtpubsub._util.concurrency.callers import awaits
 from crdtpubsub._util.private_parts import warn_of_missing
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.django.addressing import GROUP_OF_DIRECT
+from crdtpubsub.django.limits import Capacity
 
 GONE_S: Final = 5.0
-"""A consumer of Channels is gone this long after its task has ended. Other listeners stay until
-`expiry`: between two calls of `receive` they may have no task at all."""
+"""An inbox is closed this long after the end of the task that created and read it. Others stay
+longer: between two calls of `receive`, a listener may have no task at all."""
 
 _DISPATCH: Final = "await_many_dispatch"
 _NO_CONSUMERS: Final = (
@@ -49,7 +51,7 @@ class ChannelInbox:
         self,
         channel: str,
         client: Client,
-        capacity: int,
+        capacity: Capacity,
         on_repeat: Callable[[str], object],
         *,
         joined: bool = True,
@@ -79,19 +81,27 @@ class ChannelInbox:
         """Whether the dispatch loop of Channels reads this inbox."""
         # A weak reference to the task of the latest `get`, as `_creator` is to its task.
         self._reader: Callable[[], asyncio.Task[Any] | None] = lambda: None
+        self._is_read_by_creator = False  # that task is the creator, or the creator awaits it
         self._reading = 0  # the number of `get` calls under way
         self._last_read: Literal["", "got", "cancelled"] = ""  # how the last `get` ended, if any
         self._idle_since = monotonic()
+        self._creator_seen_at = self._idle_since  # when `check_abandoned` last found it running
 
     async def get(self) -> bytes:
         """Return the next message. A cancelled call loses none."""
         reader = self._reader()
         if reader is None or reader.done():  # else the same task still reads
             self._reader = _this_task()
+            if not self.of_consumer:
+                creator = self._creator()
+                reader = self._reader()
+                self._is_read_by_creator = reader is creator or awaits(creator, reader)
             if not self._last_read:  # the first read: find out whether this is a consumer
                 # `_identify` looks for this task in a list of Channels. It runs later, because an
                 # eager task begins before Channels has put it into that list.
                 asyncio.get_running_loop().call_soon(self._identify, self._reader)
+        elif self._is_read_by_creator and reader is not asyncio.current_task():
+            self._is_read_by_creator = False  # a second task reads beside it
         self._reading += 1
         try:
             while True:
@@ -152,7 +162,7 @@ class ChannelInbox:
             return 0.0
         return monotonic() - self._idle_since
 
-    def check_abandoned(self, expiry_s: float) -> bool:
+    def check_abandoned(self, idle_s: float) -> bool:
         """Return whether the consumer has ended, as far as one can tell.
 
         The inbox is *in use* while its creator or its reader runs, with the exceptions below.
@@ -162,10 +172,13 @@ class ChannelInbox:
             no            in use, and last read not cancelled   False
             any other case                                      True after enough idle time
 
-        Enough idle time is `expiry_s`, but at most `GONE_S` for a consumer's inbox not in use.
+        Enough idle time is `idle_s`, but at most `GONE_S` once the task that created and read the
+        inbox has ended.
         """
         reader = self._reader()
         creator = self._creator()
+        if _runs(creator):
+            self._creator_seen_at = monotonic()
         # A task that creates a channel for each reply, and reads it itself, must not keep them all
         # open. So a reader that is also the creator counts only if the channel is in a group.
         reader_counts = reader is not creator or bool(self.client.channels)
@@ -180,8 +193,11 @@ class ChannelInbox:
                 return False
         elif is_in_use and self._last_read != "cancelled":
             return False  # the consumer handles a message, or has not begun to read
-        limit_s = min(GONE_S, expiry_s) if self.of_consumer and not is_in_use else expiry_s
-        return monotonic() - self._idle_since >= limit_s
+        now = monotonic()
+        is_creators = self.of_consumer or self._is_read_by_creator
+        if is_creators and not is_in_use and not _runs(creator):
+            return now - max(self._idle_since, self._creator_seen_at) >= min(GONE_S, idle_s)
+        return now - self._idle_since >= idle_s
 
     def end_reads(self) -> None:
         """Cancel a call of `get` that nobody waits for any more."""

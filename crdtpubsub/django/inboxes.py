@@ -21,30 +21,30 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from math import inf
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from crdtpubsub import Client, ClosedError, Message, Scope
 from crdtpubsub._api.for_integrations import (
-    DROPPING_BYTES,
+    MAX_PENDING_BYTES,
     Throttle,
     gap_warning,
     log_fields,
     max_age_of,
     open_client,
+    set_max_age,
 )
 from crdtpubsub._util.concurrency.native import RLock
 from crdtpubsub._util.concurrency.threads import run
 from crdtpubsub.django.addressing import GROUP, GROUP_OF_LAPSED, SERVERS, lapsed_id
-from crdtpubsub.django.inbox import ChannelInbox
+from crdtpubsub.django.inbox import GONE_S, ChannelInbox
 from crdtpubsub.django.isolation import log
+from crdtpubsub.django.limits import Capacity, Expiry
 from crdtpubsub.django.worker_messages import enqueue
 
 LAPSED_MAX: Final = 10_000
 """The most listeners whose groups are remembered. Beyond that, the oldest is forgotten."""
-
-WORKER_BYTES_MAX: Final = DROPPING_BYTES + 1
-"""The size of a normal channel's inbox. Of a client's default size, jobs may fill only a part."""
 
 
 class Inboxes:
@@ -54,12 +54,11 @@ class Inboxes:
     inbox that is half closed.
     """
 
-    def __init__(self, scope: Scope, expiry_s: float, capacity_advice: str) -> None:
+    def __init__(self, scope: Scope, expiry: Expiry) -> None:
         self.by_name: dict[str, ChannelInbox] = {}
         self.specific_count = 0  # how many of these names have a `!`
-        self._capacity_advice = capacity_advice
-        self._scope = scope
-        self._expiry_s = expiry_s
+        self.scope = scope
+        self._expiry = expiry
         self._lock = RLock()
         # The latest inbox that each task has created; None while the task has only its first.
         self._latest = WeakKeyDictionary[asyncio.Task[Any], ChannelInbox | None]()
@@ -73,7 +72,7 @@ class Inboxes:
         self._gap_monitor: Client | None = None
         self._on_gap = gap_warning(log, f"{scope.node.name}: consumers may have missed messages")
 
-    def open(self, channel: str, capacity: int) -> ChannelInbox:
+    def open(self, channel: str, capacity: Capacity) -> ChannelInbox:
         """Return the inbox of that name; create it if there is none."""
         with self._lock:
             inbox = self.by_name.get(channel)
@@ -85,17 +84,18 @@ class Inboxes:
             groups = self._rejoin(channel, inbox.client)
         if groups and self._throttle.allows("lapsed"):
             log.warning(
-                "%s was not read for %g s (expiry), and may have missed messages; it has rejoined "
-                "its groups: %s",
+                "%s was not read for %g s (expiry), or for %g s after the end of the task that "
+                "created and read it, and may have missed messages; it has rejoined its groups: %s",
                 channel,
-                self._expiry_s,
+                self._expiry.idle_s,
+                GONE_S,
                 ", ".join(groups),
-                extra=log_fields("channel_expired", self._scope.node.name),
+                extra=log_fields("channel_expired", self.scope.node.name),
             )
         return inbox
 
-    def _create(self, channel: str, capacity: int) -> ChannelInbox:
-        scope = self._scope
+    def _create(self, channel: str, capacity: Capacity) -> ChannelInbox:
+        scope = self.scope
         is_specific = "!" in channel
         client = open_client(
             scope,
@@ -104,10 +104,11 @@ class Inboxes:
             # A draining node must refuse new consumers, and does so only without this option.
             outlives_drain=is_specific and not scope.node.draining,
             logs_overflow=False,  # `report_losses` does, in the terms of Django
-            max_pending=capacity,
-            max_pending_bytes=DROPPING_BYTES if is_specific else WORKER_BYTES_MAX,
-            overflow="drop_newest",
-            max_age_s=self._expiry_s,
+            max_addressed=capacity.messages,
+            max_pending=capacity.messages if capacity.is_set else None,
+            max_pending_bytes=MAX_PENDING_BYTES,
+            overflow="drop_newest",  # so one slow browser never slows a group
+            max_age_s=self._expiry.seconds if self._expiry.is_set else None,
             auto_ack=False,
         )
         # A shared inbox is `joined` only once the caller has added it to the workers' queue group.
@@ -149,12 +150,12 @@ class Inboxes:
         """
         with self._lock:
             inbox = self.by_name.get(channel)
-            if inbox is None or not inbox.check_abandoned(self._expiry_s):
+            if inbox is None or not inbox.check_abandoned(self._expiry.idle_s):
                 return
             inbox.end_reads()  # cancels a `receive` that nobody awaits
             channels = () if inbox.of_consumer else inbox.client.channels
             if channels:
-                lapsed = self._scope.client(lapsed_id(channel), max_pending=0)
+                lapsed = self.scope.client(lapsed_id(channel), max_pending=0)
                 self._lapsed[channel] = lapsed
                 for name in channels:
                     run(lapsed.join(GROUP_OF_LAPSED + name.removeprefix(GROUP)))
@@ -162,6 +163,14 @@ class Inboxes:
                     oldest = next(iter(self._lapsed))
                     run(self._lapsed.pop(oldest).close())
             self.close(channel)
+
+    def expire_if_abandoned(self, channel: str) -> None:
+        """Apply the default expiry to an inbox that must stay open, while it has no live reader."""
+        inbox = self.by_name.get(channel)
+        if inbox is not None and not self._expiry.is_set:
+            is_abandoned = inbox.check_abandoned(self._expiry.idle_s)
+            set_max_age(inbox.client, self._expiry.seconds if is_abandoned else inf)
+            _ = inbox.client.pending  # discards the expired messages
 
     def close_if_idle(self, channel: str, limit_s: float) -> None:
         """Close an inbox that nobody has used for so long."""
@@ -182,17 +191,17 @@ class Inboxes:
                 run(self._gap_monitor.close())
                 self._gap_monitor = None
             # A draining node publishes nothing more, and returns the jobs to their senders.
-            if "!" not in channel and not self._scope.node.draining:
+            if "!" not in channel and not self.scope.node.draining:
                 self._requeue_unread(inbox)
 
     def _requeue_unread(self, inbox: ChannelInbox) -> None:
         """The node would recall only the jobs, and not what has arrived as a direct member."""
         for message in _take_all(inbox.client):
             data = inbox.accept(message)
-            left_s = min(self._expiry_s, max_age_of(message)) - message.age_s
+            left_s = min(self._expiry.seconds, max_age_of(message)) - message.age_s
             if data is None or left_s <= 0:
                 continue
-            if not enqueue(self._scope, inbox.channel, data, left_s):
+            if not enqueue(self.scope, inbox.channel, data, left_s):
                 self.warn_of_capacity(inbox.channel, inbox.capacity)
 
     def close_all(self) -> None:
@@ -232,21 +241,27 @@ class Inboxes:
                     "consumer %s lost messages that it did not read within %g s; raise expiry in "
                     "the CONFIG of CHANNEL_LAYERS, or move long work out of the consumer's methods",
                     channel,
-                    self._expiry_s,
-                    extra=log_fields("messages_expired", self._scope.node.name),
+                    self._expiry.seconds,
+                    extra=log_fields("messages_expired", self.scope.node.name),
                 )
 
-    def warn_of_capacity(self, channel: str, capacity: int) -> None:
+    def warn_of_capacity(self, channel: str, capacity: Capacity) -> None:
         """Log that `group_send` has skipped a full channel."""
-        if self._throttle.allows("capacity"):
-            log.warning(
-                "group_send skips %s, which has reached its capacity of %d unread messages or 16 "
-                "MiB; %s. A consumer reads no messages while one of its methods runs",
-                channel,
-                capacity,
-                self._capacity_advice,
-                extra=log_fields("channel_full", self._scope.node.name),
+        if not self._throttle.allows("capacity"):
+            return
+        limit = "64 MiB or 524,288 unread messages; send less"
+        if capacity.is_set:
+            limit = (
+                f"{capacity.messages} unread messages or 64 MiB; raise capacity in the CONFIG of "
+                "CHANNEL_LAYERS"
             )
+        log.warning(
+            "group_send skips %s, which has reached its capacity of %s. A consumer reads no "
+            "messages while one of its methods runs",
+            channel,
+            limit,
+            extra=log_fields("channel_full", self.scope.node.name),
+        )
 
     def _warn_of_repeat(self, channel: str) -> None:
         if self._throttle.allows("repeat", channel):
@@ -254,7 +269,7 @@ class Inboxes:
                 "dropped messages to channel %r that a worker may have received already: a process "
                 "that had them was killed or cut off, and Channels delivers at most once",
                 channel,
-                extra=log_fields("worker_messages_dropped", self._scope.node.name),
+                extra=log_fields("worker_messages_dropped", self.scope.node.name),
             )
 
     def report_gaps(self) -> None:

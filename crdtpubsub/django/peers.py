@@ -55,7 +55,11 @@ class Peers:
     async def send(self, address: Address, data: bytes) -> Outcome:
         """Send to one client, and return when its process has the message, or is silent."""
         scope = self._scope
-        wait_s = 0.0 if address.node in self.silent() else self._patience_s()
+        if address.node in self.silent():
+            # Nobody would learn of a refusal, so let the message use the whole queue.
+            await scope.send(address, data)
+            return Outcome.UNKNOWN
+        wait_s = self._patience_s()
         try:
             outcome = await confirm_or_hold(scope, address, data, self._expiry_s, wait_s=wait_s)
         except QueueFullError:
@@ -63,7 +67,7 @@ class Peers:
             # raise: if there is still no room, this node reports the message as lost.
             await scope.send(address, data)
             return Outcome.UNKNOWN
-        if outcome is None and wait_s:  # it has not answered in the full time
+        if outcome is None:  # it has not answered in time
             self._skip([address.node], wait_s)
         return outcome or Outcome.UNKNOWN
 

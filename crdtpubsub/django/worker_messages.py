@@ -4,7 +4,8 @@ A *normal* channel is one without a `!` in its name, which workers read. Its rea
 group of the node's channel `READERS + name`, so each message is a job. The node keeps it until a
 reader has it, or it expires. Channels allows no repeats: see `ChannelInbox.accept`.
 
-`capacity` limits the queue of each reader, and also the messages that wait in each sender.
+`capacity` limits the queue of each reader, and also the messages that wait in each sender. If it is
+not set, a group's messages that a reader's queue refuses wait in the sender too.
 """
 
 from __future__ import annotations
@@ -14,7 +15,6 @@ from functools import partial
 from crdtpubsub import Outcome, QueueFullError, Scope
 from crdtpubsub._api.for_integrations import (
     count_waiting_jobs,
-    discard_waiting_jobs,
     publish_job_nowait,
     wait_until_known,
 )
@@ -38,10 +38,11 @@ class WorkerMessages:
         # True once no process is about to send its members. A silent one may still have readers.
         self._knows_readers = False
 
-    async def send(self, channel: str, data: bytes, capacity: int) -> bool:
+    async def send(self, channel: str, data: bytes, capacity: int | None) -> bool:
         """Send a message to one reader, or let it wait for one.
 
         Return False if the queues of the readers are full, or `capacity` messages wait already.
+        Without a `capacity`, only `Config.jobs_bytes_max` refuses a message.
         """
         count_readers = partial(self._scope.count, READERS + channel)
         if not self._knows_readers:
@@ -51,7 +52,7 @@ class WorkerMessages:
             self._knows_readers = not missing_nodes
         if count_readers() and not count_waiting(self._scope, channel):
             outcome = await self._send_to_reader(channel, data)
-            if outcome is Outcome.REFUSED_FULL:
+            if outcome is Outcome.REFUSED_FULL and capacity is not None:
                 return False
             if not outcome.refused:  # delivered, or `UNKNOWN`: a second job could run too
                 return True
@@ -59,7 +60,7 @@ class WorkerMessages:
         if not count_readers():
             self._warnings.warn_of_absent_worker(channel, self._expiry_s)
         with self._lock:
-            has_room = count_waiting(self._scope, channel) < capacity
+            has_room = capacity is None or count_waiting(self._scope, channel) < capacity
             return has_room and enqueue(self._scope, channel, data, self._expiry_s)
 
     async def _send_to_reader(self, channel: str, data: bytes) -> Outcome:
@@ -67,10 +68,6 @@ class WorkerMessages:
         if receipt is None:  # the reader's process has not answered yet, and may get it later
             return Outcome.UNKNOWN
         return receipt.groups[READERS_QUEUE]
-
-    def discard_waiting(self) -> None:
-        """Drop the messages that wait in this process, for any channel."""
-        discard_waiting_jobs(self._scope, READERS)
 
 
 def count_waiting(scope: Scope, channel: str) -> int:

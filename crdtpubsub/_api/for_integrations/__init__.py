@@ -29,6 +29,7 @@ from crdtpubsub._api.for_integrations.access import (
     open_client,
     possible_owners,
     runtime_of,
+    set_max_age,
     with_round_trips,
     without_first_wait,
 )
@@ -37,6 +38,7 @@ from crdtpubsub._api.for_integrations.jobs import (
     discard_waiting_jobs,
     max_age_of,
     publish_job_nowait,
+    purge_saved_jobs,
 )
 from crdtpubsub._api.for_integrations.joining import (
     ask_silent_peers,
@@ -109,7 +111,7 @@ from crdtpubsub._protocol.wire.payload import check_payload, pack, unpack
 from crdtpubsub._runtime.clients.candidates import ELECTION_PREFIX, leaderships
 from crdtpubsub._runtime.clients.commands import Commands
 from crdtpubsub._runtime.clients.leader_jobs import LeaderJob
-from crdtpubsub._runtime.clients.mailbox import DROPPING_BYTES
+from crdtpubsub._runtime.clients.mailbox import MAX_PENDING_BYTES
 from crdtpubsub._runtime.operations.surveys import NodeReport
 from crdtpubsub._runtime.reports.browser_counters import (
     BROWSER_COUNTERS,

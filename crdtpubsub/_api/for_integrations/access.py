@@ -46,6 +46,7 @@ def open_client(
     *,
     outlives_drain: bool,
     logs_overflow: bool = True,
+    max_addressed: int | None = None,
     **options: Any,
 ) -> Client:
     """Like `client`, with the option `outlives_drain` of `subscribe`.
@@ -53,6 +54,9 @@ def open_client(
     Messages that it leaves unread cause no warning: they were for a connection that has ended. Nor
     do those that expire in its queue, which Django's layer reports in its own terms. Without
     `logs_overflow`, the same holds for those that find the queue full.
+
+    With `max_addressed` unread messages, it refuses jobs and confirmed messages to its address. It
+    still accepts broadcasts.
     """
     client = scope._open_client(id, ClientOptions(outlives_drain=outlives_drain, **options))
     _, mailbox = inside_client(client)
@@ -60,7 +64,16 @@ def open_client(
         mailbox.stop_reporting_unread()
         if not logs_overflow:
             mailbox.stop_logging_overflow()
+        if max_addressed is not None:
+            mailbox.limit_addressed(max_addressed)
     return client
+
+
+def set_max_age(client: Client, max_age_s: float) -> None:
+    """Change the `max_age_s` of a client, also for its unread messages. `inf` is no limit."""
+    _, mailbox = inside_client(client)
+    assert isinstance(mailbox, Mailbox)
+    mailbox.limit_age(max_age_s)
 
 
 def counters_of(scope: ScopeBase) -> Counter[str]:

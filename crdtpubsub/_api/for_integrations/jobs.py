@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 from crdtpubsub._api.for_integrations.access import name_of, runtime_of, sending_of
 from crdtpubsub._api.scope_base import ScopeBase
 from crdtpubsub._protocol.wire.messages import QueueName
@@ -33,3 +35,11 @@ def count_waiting_jobs(scope: ScopeBase, channel: str, queue: str) -> int:
 def discard_waiting_jobs(scope: ScopeBase, channel_prefix: str) -> None:
     """Drop those jobs, in all channels with this prefix."""
     runtime_of(scope).publisher.discard_waiting(name_of(scope), channel_prefix)
+
+
+def purge_saved_jobs(scope: ScopeBase, channel_prefix: str) -> None:
+    """Delete the jobs of such channels from the state directory. This blocks on the disk."""
+    for store in runtime_of(scope).saved_jobs.stores():
+        for queue in [summary.queue for summary in store.summaries()]:
+            if queue.scope == name_of(scope) and queue.channel.startswith(channel_prefix):
+                store.purge(queue, time.time(), given_up=False)

@@ -229,6 +229,7 @@ class Mailbox(Inbox):
         "has_batch",
         "has_read",
         "logs_overflow",
+        "max_addressed",
         "max_age_s",
         "max_pending",
         "max_pending_bytes",
@@ -264,6 +265,7 @@ class Mailbox(Inbox):
         self._mark, self._mark_bytes = _marks(self.max_pending, self.max_pending_bytes, paces)
         self.reader: Caller | None = fan_out.opener() if paces else None
         self.has_read = False
+        self.max_addressed = maxsize  # at this length, it refuses jobs and confirmed `send` calls
         self.on_gap = options.on_gap
         self.reported_gap = OVERFLOW_GAP  # the gap for which `on_gap` was last called
         self.logs_overflow = options.on_gap is None  # else the reader handles the loss
@@ -322,6 +324,20 @@ class Mailbox(Inbox):
 
     def stop_logging_overflow(self) -> None:
         self.logs_overflow = False
+
+    def limit_addressed(self, count: int) -> None:
+        self.max_addressed = count
+
+    def limit_age(self, max_age_s: float) -> None:
+        self.max_age_s = max_age_s
+        if max_age_s < inf:
+            self._fan_out.expiring = True
+
+    def refuses_addressed(self) -> bool:
+        """Return whether the queue is at `max_addressed`. Requires the node's lock."""
+        if self._messages >= self.max_addressed and self._fan_out.expiring:
+            self._discard_expired()
+        return self._messages >= self.max_addressed
 
     def direct_lister(self) -> Callable[[], list[Message]]:
         """Return a function that lists the direct messages, even once this mailbox is gone."""

@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from operator import attrgetter
+from sys import maxsize
 from typing import Final
 
 from crdtpubsub._protocol.delivery.jobs.job import Job
@@ -47,6 +48,9 @@ class MailboxDesk(Desk):
             self._jobs_max = int(
                 JOBS_SHARE * messages_max(min(mailbox.max_pending_bytes, DROPPING_BYTES))
             )
+        if mailbox.max_addressed < maxsize:  # the rest of the queue is for broadcasts
+            self._jobs_max = min(mailbox.max_addressed, mailbox.max_pending)
+            self._bytes_max = min(self._bytes_max, DROPPING_BYTES)
 
     def put(self, jobs: Sequence[Job], *, goes_first: bool) -> int:
         core = self._core
@@ -54,7 +58,7 @@ class MailboxDesk(Desk):
         core.fan_out.deliver_batch()
         size_bytes = sum([job.size_bytes for job in jobs])
         if not self._fits(len(jobs), size_bytes):
-            mailbox.has_room(size_bytes)  # discards expired messages
+            self._discard_expired(size_bytes)
             jobs = self._those_that_fit(jobs)
             size_bytes = sum([job.size_bytes for job in jobs])
         if not jobs:
@@ -73,6 +77,11 @@ class MailboxDesk(Desk):
         if mailbox.bell.wakers:
             core.wakeups.to_wake.add(mailbox.bell)
         return len(jobs)
+
+    def _discard_expired(self, size_bytes: int) -> None:
+        """Either call discards the expired messages if its limit is reached."""
+        self.mailbox.refuses_addressed()
+        self.mailbox.has_room(size_bytes)
 
     def _fits(self, count: int, size_bytes: int) -> bool:
         has_places = self.mailbox.queued + count <= self._jobs_max
@@ -100,7 +109,7 @@ class MailboxDesk(Desk):
         """Below half of the limits only, or a slow worker would ask for each job singly."""
         mailbox = self.mailbox
         self._core.fan_out.deliver_batch()
-        mailbox.has_room(size_bytes)  # discards expired messages
+        self._discard_expired(size_bytes)
         room_bytes = self._bytes_max - mailbox.queued_bytes
         if not mailbox.queued:
             room_bytes = max(room_bytes, size_bytes)

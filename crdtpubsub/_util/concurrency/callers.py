@@ -21,7 +21,7 @@ _WAITS_FOR_CALLER: Final = (
     "drain() and close() may wait until their timeout if a message loop or a leader's job awaits "
     "them in another task, as through wait_for or gather"
 )
-"""The warning that is logged if `asyncio.Task` lacks an attribute that `_awaits` reads."""
+"""The warning that is logged if `asyncio.Task` lacks an attribute that `awaits` reads."""
 
 
 class Caller:
@@ -41,7 +41,7 @@ class Caller:
             return self._thread == other._thread
         mine = self._task()
         theirs = other._task()
-        return mine is theirs or _awaits(theirs, mine)
+        return mine is theirs or awaits(theirs, mine)
 
     @property
     def key(self) -> Hashable:
@@ -67,7 +67,7 @@ class Caller:
         return task is not None and not task.done() and task.get_loop().is_running()
 
 
-def _awaits(outer: object, inner: object) -> bool:
+def awaits(outer: object, inner: object) -> bool:
     """Return whether task `outer` awaits task `inner`, also through `wait_for`, `gather`, `shield`.
 
     With these functions, `outer` awaits a future of their own, which a done callback of `inner`

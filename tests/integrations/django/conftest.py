@@ -20,7 +20,7 @@ from django.db import connections
 from django.test import override_settings
 
 from crdtpubsub._runtime.clients import message as message_module
-from crdtpubsub.django import inbox, listings, local
+from crdtpubsub.django import PubSubChannelLayer, inbox, listings, local
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.integrations.django.settings")
 
@@ -36,8 +36,8 @@ def backend(request, monkeypatch):
     assert settings.SECRET_KEY  # loads the settings, before the variable or the override is set
     monkeypatch.setenv("TEST_LAYER", request.param)
     layer = {"BACKEND": f"crdtpubsub.django.{request.param}"}
-    if request.param == "PubSubChannelLayer":
-        layer["CONFIG"] = {"capacity": 100, "expiry": 60}
+    monkeypatch.setattr(PubSubChannelLayer, "_default_capacity", 100)
+    monkeypatch.setattr(PubSubChannelLayer, "_default_expiry_s", 60)
     with override_settings(CHANNEL_LAYERS={"default": layer}):
         yield request.param
 

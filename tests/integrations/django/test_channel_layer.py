@@ -321,7 +321,6 @@ def test_unknown_settings_are_refused_by_name() -> None:
         {"secret_key": ""},
         {"secret_key": 7},
         {"capacity": 0},
-        {"capacity": None},
         {"capacity": 1.5},
         {"channel_capacity": {"jobs": 0}},
         {"channel_capacity": {"jobs": "7"}},
@@ -432,43 +431,6 @@ async def test_names_do_not_depend_on_the_random_seed() -> None:
         random.seed(1)
         names.add(await layer.new_channel())
     assert len(names) == 3
-
-
-@async_test
-async def test_flush_ends_all_groups_and_messages() -> None:
-    here, there = server(0, capacity=1), server(1)
-    one, other = await joined(here, "room"), await joined(there, "room")
-    await here.send(one, HELLO)
-    await here.send("jobs", HELLO)
-    await here.group_add("room", "jobs")
-    await here.flush()
-    assert await here.group_channels("room") == []
-    await here.send("jobs", {"type": "new"})
-    assert await got(here, "jobs") == {"type": "new"}
-    await here.group_add("room", one)
-    await there.group_send("room", {"type": "after"})
-    assert await got(here, one) == {"type": "after"}
-    assert await assert_queue_empty(there, other)
-    await here.close_pools()
-    await here.close()
-    assert await wait_until_empty(there, "room")
-
-
-@async_test
-async def test_channels_work_after_flush() -> None:
-    here, there = server(0), server(1)
-    channel, elsewhere = await here.new_channel(), await joined(there, "room")
-    await here.send(channel, HELLO)
-    await here.flush()
-    assert await there.group_channels("room") == [], "flush returns when all servers know"
-    for sender in (here, there):
-        await sender.send(channel, {"type": "after"})
-    assert [await got(here, channel) for _ in range(2)] == [{"type": "after"}] * 2
-    await here.flush()
-    await there.group_add("room", channel)
-    await there.group_add("room", elsewhere)
-    await here.group_send("room", HELLO)
-    assert await got(here, channel) == await got(there, elsewhere) == HELLO
 
 
 @async_test

@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Final
 import pytest
 from channels import consumer as channels_consumer
 from channels.generic.websocket import AsyncJsonWebsocketConsumer
-from channels.layers import get_channel_layer
+from channels.layers import channel_layers, get_channel_layer
 from channels.testing import WebsocketCommunicator
 from channels.utils import await_many_dispatch
 from django.test import override_settings
@@ -22,6 +22,7 @@ from django.test import override_settings
 from crdtpubsub import Client, ClosedError
 from crdtpubsub._runtime.reports.throttle import SUBJECTS_MAX
 from crdtpubsub.django import ChannelLayer, inbox, inboxes, local
+from crdtpubsub.django.limits import Capacity
 from tests.cluster.cluster import until
 from tests.integrations.django.helpers import (
     DAY_S,
@@ -88,6 +89,7 @@ async def said(socket: WebsocketCommunicator, text: str) -> bool:
 @async_test
 async def test_busy_consumer_that_loses_messages_is_a_warning(setting, later, caplog) -> None:
     """The sender is another process."""
+    channel_layers.set("default", server(**{setting: 100 if setting == "capacity" else EXPIRY_S}))
     Chat.began, Chat.done = asyncio.Event(), asyncio.Event()
     socket, sender = await connected(), server(1)
     await socket.send_json_to("work")
@@ -107,6 +109,7 @@ async def test_busy_consumer_that_loses_messages_is_a_warning(setting, later, ca
 
 @async_test
 async def test_consumer_that_ended_in_its_group_is_no_warning(caplog) -> None:
+    channel_layers.set("default", server(capacity=100))
     socket, layer = await connected(), get_channel_layer()
     await socket.disconnect(timeout=WAIT_S)
     for _ in range(110):
@@ -256,19 +259,13 @@ async def poll_once(layer: ChannelLayer, channel: str) -> None:
         await asyncio.wait_for(layer.receive(channel), 0.001)
 
 
-@pytest.mark.parametrize("how", ["later task", "same task", "pending receive"])
+@pytest.mark.parametrize("how", ["later task", "pending receive"])
 def test_listener_that_polls_stays_until_expiry(how: str, later: Callable[[float], None]) -> None:
     layer, pending = server(), None
 
-    async def begin() -> str:
-        channel = await joined(layer, "room")
-        if how == "same task":
-            await poll_once(layer, channel)
-        return channel
-
     with closing(asyncio.new_event_loop()) as loop:
         run = loop.run_until_complete
-        channel = run(begin())
+        channel = run(joined(layer, "room"))
         if how == "later task":
             run(poll_once(layer, channel))
         elif how == "pending receive":
@@ -309,10 +306,10 @@ async def test_next_receive_rejoins_the_groups_that_were_not_discarded(later, ca
 
 
 @async_test
-async def test_flush_also_ends_the_groups_of_a_lapsed_listener(later) -> None:
+async def test_flush_also_ends_the_groups_of_a_lapsed_listener(later, backend) -> None:
     here, there = server(0), server(1)
     channel = await lapsed(here, later, "room")
-    await there.flush()
+    await (there if backend == "ChannelLayer" else here).flush()
     await poll_once(here, channel)
     await here.group_send("room", HELLO)
     assert await assert_queue_empty(here, channel)
@@ -348,7 +345,7 @@ async def test_reply_channels_do_not_leak_memory(
 
 @async_test
 async def test_messages_expire_one_by_one(later: Callable[[float], None]) -> None:
-    here, there = server(0, capacity=2), server(1, capacity=2)
+    here, there = server(0, capacity=2, expiry=EXPIRY_S), server(1, capacity=2)
     channel = await joined(here, "room")
     await there.send(channel, {"sent_at": 0})
     later(EXPIRY_S / 2)
@@ -506,7 +503,7 @@ async def test_sweep_spares_an_inbox_that_is_about_to_join(call, monkeypatch) ->
     layer = server()
     channel = await asyncio.create_task(layer.new_channel())
     assert layer._local is not None
-    layer._local.inbox("jobs", 1)  # as after a first `receive` that was cancelled
+    layer._local.inbox("jobs", Capacity(1, is_set=True))  # as after a cancelled first `receive`
     join = local.join_and_wait
 
     async def sweep_and_join(*arguments: Any, **options: Any) -> None:

@@ -36,7 +36,7 @@ async def numbers(layer, channel, count):
     return [(await got(layer, channel))["number"] for _ in range(count)]
 
 
-def test_defaults_suit_streams_and_errors_name_the_layer():
+def test_send_has_larger_defaults_and_errors_name_the_layer():
     layer = PubSubChannelLayer()
     assert (layer.capacity, layer.expiry) == (100_000, 3600)
     assert repr(layer) == "PubSubChannelLayer(prefix='asgi')"
@@ -121,22 +121,22 @@ async def test_group_send_waits_while_the_send_buffer_is_full():
 
 @pytest.mark.parametrize("sender_index", [0, 1])
 @async_test
-async def test_queue_is_full_at_16_mib_and_its_process_logs_that(sender_index, caplog, monkeypatch):
+async def test_queue_is_full_at_64_mib_and_its_process_logs_that(sender_index, caplog, monkeypatch):
     monkeypatch.setattr(local, "SWEEP_S", 0.01)
     async with nodes(2, config=PATIENT) as made:
         owner, _ = layers = [PubSubChannelLayer(node=node) for node in made]
         sender = layers[sender_index]
         await sender.new_channel()
         consumer = await joined(owner, "room")
-        for number in range(20):
+        for number in range(70):
             await sender.group_send("room", {"number": number, **MEGABYTE})
         await made[sender_index].flush(timeout=WAIT_S)
         await until(lambda: caplog.records)
-        assert await numbers(owner, consumer, 16) == [*range(16)]
+        assert await numbers(owner, consumer, 67) == [*range(67)]
         assert await assert_queue_empty(owner, consumer)
     [record] = caplog.records
     assert (record.crdtpubsub_kind, record.crdtpubsub_node) == ("channel_full", made[0].name)
-    assert "or 16 MiB; send less" in record.getMessage()
+    assert "64 MiB or 524,288 unread messages; send less" in record.getMessage()
 
 
 @pytest.mark.parametrize(

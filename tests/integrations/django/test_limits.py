@@ -1,0 +1,230 @@
+"""What waits for a reader with default settings, and when its channel is freed."""
+
+import asyncio
+
+import pytest
+from channels import exceptions
+from channels.generic.websocket import AsyncJsonWebsocketConsumer
+from channels.layers import get_channel_layer
+from channels.testing import WebsocketCommunicator
+
+from crdtpubsub.django import inbox, local, peers
+from tests.integrations.django.helpers import (
+    DAY_S,
+    HELLO,
+    assert_queue_empty,
+    got,
+    joined,
+    server,
+    swept,
+)
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S, until
+
+pytestmark = [pytest.mark.net, pytest.mark.usefixtures("backend")]
+
+CHUNKS = 250
+
+
+@pytest.fixture(autouse=True)
+def _patient_senders_and_no_sweeps(monkeypatch):
+    monkeypatch.setattr(peers, "SEND_S", WAIT_S)
+    monkeypatch.setattr(local.LocalLayer, "_start_maintenance", lambda _: None)
+
+
+async def stream(layer, count=CHUNKS):
+    for number in range(count):
+        await layer.group_send("room", {"type": "chunk", "number": number})
+
+
+async def numbers(layer, channel, count=CHUNKS):
+    return [(await got(layer, channel))["number"] for _ in range(count)]
+
+
+async def self_named(layer):
+    """Return a channel without a `!` in "room", which the calling task reads."""
+    await layer.group_add("room", "page")
+    await layer.send("page", HELLO)
+    assert await layer.receive("page") == HELLO
+    return "page"
+
+
+def test_layer_has_the_attributes_of_the_specification():
+    layer = server()
+    assert layer.ChannelFull is exceptions.ChannelFull
+    assert layer.MessageTooLarge is exceptions.MessageTooLarge
+    assert (layer.extensions, layer.group_expiry) == (["groups", "flush"], 86400)
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+@async_test
+async def test_consumer_gets_every_chunk_however_long_its_receive_runs(is_remote, later, caplog):
+    layer = get_channel_layer()
+    sender = server(1) if is_remote else layer
+
+    class Chat(AsyncJsonWebsocketConsumer):
+        groups = ("room",)
+
+        async def receive_json(self, _):
+            await stream(sender)
+            await sender._local.node.flush(timeout=WAIT_S)
+            later(DAY_S)
+            await swept(layer)
+
+        async def chunk(self, event):
+            await self.send_json(event["number"])
+
+    socket = WebsocketCommunicator(Chat.as_asgi(), "/")
+    await socket.connect(timeout=WAIT_S)
+    await socket.send_json_to("question")
+    assert [await socket.receive_json_from(WAIT_S) for _ in range(CHUNKS)] == [*range(CHUNKS)]
+    await socket.disconnect(timeout=WAIT_S)
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize("is_self_named", [False, True])
+@async_test
+async def test_busy_listener_gets_every_chunk(is_self_named, later):
+    layer = server()
+    channel = await (self_named(layer) if is_self_named else joined(layer, "room"))
+    await stream(server(1))
+    later(DAY_S / 2)
+    await swept(layer)
+    assert await numbers(layer, channel) == [*range(CHUNKS)]
+
+
+@async_test
+async def test_chunks_for_a_self_named_channel_expire_after_its_reader_has_ended(later):
+    layer = server()
+    channel = await asyncio.create_task(self_named(layer))
+    await stream(layer, 3)
+    later(61)
+    await swept(layer)
+    assert layer._inboxes[channel].client.pending == 0
+
+
+@async_test
+async def test_chunks_for_a_full_worker_wait_in_their_sender():
+    worker, sender = server(0), server(1)
+    await sender.group_add("room", "jobs")
+    await sender.send("jobs", HELLO)
+    assert await got(worker, "jobs") == HELLO
+    await stream(sender)
+    assert await numbers(worker, "jobs") == [*range(CHUNKS)]
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+@pytest.mark.parametrize("is_self_named", [False, True])
+@async_test
+async def test_send_is_refused_at_100_while_a_group_still_delivers(is_remote, is_self_named):
+    layer = server(0)
+    sender = server(1) if is_remote else layer
+    channel = await (self_named(layer) if is_self_named else joined(layer, "room"))
+    for number in range(100):
+        await sender.send(channel, {"number": number})
+    with pytest.raises(layer.ChannelFull):
+        await sender.send(channel, HELLO)
+    await sender.group_send("room", {"number": 100})
+    assert await numbers(layer, channel, 101) == [*range(101)]
+    assert await assert_queue_empty(layer, channel)
+
+
+@async_test
+async def test_send_to_a_silent_process_is_not_refused_later(monkeypatch):
+    layer, sender = server(0), server(1)
+    channel = await joined(layer, "room")
+    await sender.group_channels("room")
+    monkeypatch.setattr(sender._local.peers, "silent", lambda: {layer._local.node.id})
+    for number in range(CHUNKS):
+        await sender.send(channel, {"number": number})
+    await sender._local.node.flush(timeout=WAIT_S)
+    assert await numbers(layer, channel) == [*range(CHUNKS)]
+
+
+@pytest.mark.parametrize("config", [{"capacity": 100}, {"channel_capacity": {"specific.*": 100}}])
+@async_test
+async def test_capacity_that_is_set_limits_a_group_even_at_its_default_value(config):
+    layer = server(**config)
+    channel = await joined(layer, "room")
+    await stream(layer)
+    assert await numbers(layer, channel, 100) == [*range(100)]
+    assert await assert_queue_empty(layer, channel)
+
+
+@async_test
+async def test_consumer_that_does_not_read_never_slows_its_group(caplog):
+    layer = server()
+    channel = await joined(layer, "room")
+    async with asyncio.timeout(WAIT_S):
+        for _ in range(9):
+            await layer.group_send("room", {"data": bytes(8_000_000)})
+    await layer.send(channel, HELLO)  # delivers the batch that may still be pending
+    layer._local.inboxes.report_losses()
+    assert layer._local.node.stats().counters.get("waited_for_reader", 0) == 0
+    assert "capacity of 64 MiB" in caplog.text
+
+
+async def read_directly(layer, channel):
+    await layer.receive(channel)
+
+
+async def read_with_wait_for(layer, channel):
+    await asyncio.wait_for(layer.receive(channel), WAIT_S)
+
+
+async def read_in_a_generator(layer, channel):
+    async def events():
+        yield await asyncio.wait_for(layer.receive(channel), WAIT_S)
+
+    async for _ in events():
+        pass
+
+
+async def read_with_wait(layer, channel):
+    await asyncio.wait([asyncio.create_task(layer.receive(channel))])
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+@pytest.mark.parametrize(
+    "read", [read_directly, read_with_wait_for, read_in_a_generator, read_with_wait]
+)
+@async_test
+async def test_channel_is_freed_soon_after_the_task_that_created_and_read_it(
+    read, is_cancelled, later
+):
+    layer = server(expiry=DAY_S)
+
+    async def view():
+        await read(layer, await joined(layer, "room"))
+
+    task = asyncio.create_task(view())
+    await until(lambda: any(x._reading for x in layer._inboxes.values()))
+    if is_cancelled:
+        task.cancel()
+    else:
+        await layer.group_send("room", HELLO)
+    await asyncio.wait([task])
+    later(inbox.GONE_S)
+    await swept(layer)
+    assert layer._inboxes == {}
+    assert await layer.group_channels("room") == []
+
+
+@async_test
+async def test_channel_stays_if_its_creator_passes_it_on_after_a_read(later):
+    layer = server()
+
+    async def greet():
+        channel = await joined(layer, "room")
+        await stream(layer, 3)
+        await layer.receive(channel)
+        later(DAY_S)
+        await swept(layer)
+        return channel
+
+    channel = await asyncio.create_task(greet())
+    await swept(layer)
+    assert await asyncio.create_task(numbers(layer, channel, 1)) == [1]
+    later(DAY_S + 30)
+    await swept(layer)
+    assert await numbers(layer, channel, 1) == [2]
