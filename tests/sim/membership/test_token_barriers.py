@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 from crdtpubsub._protocol.delivery.ordering import token_barriers
+from crdtpubsub._protocol.delivery.outgoing import Outgoing
+from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub.sim import Weather, World
 
 PUBLISHER, READER = range(2)
@@ -69,3 +71,39 @@ def test_later_tokens_do_not_extend_the_wait_for_a_denied_token(monkeypatch):
         world.run_for(0.5)
     assert "user0" in received(world)
     assert {note.kind for note in world.slots[PUBLISHER].notes} == {"token_unconfirmed"}
+
+
+def test_confirmed_broadcast_that_times_out_behind_a_barrier_leaves_a_gap():
+    world = distant_reader()
+    publisher, reader = world.slots
+    publish_behind_barrier(world, "ada")
+    ticket = publisher.confirm(Outgoing("default", "room", b"hasty"), ROUND_TRIP_S / 4)
+    world.publish(PUBLISHER, "room", b"later")
+    world.run_for(3.0)
+    assert ticket.ungrouped == {reader.node: Outcome.REFUSED_LAGGING}
+    assert (received(world), reader.gaps_at) == (["ada", "later"], [1])
+
+
+def test_node_that_is_found_late_sees_a_leave_that_all_others_have_confirmed():
+    world = World(1, nodes=2, weather=Weather(delay_s=0.05, jitter_s=0), settle=True)
+    reader, listed = world.slots[READER], []
+    reader.on_delivery = lambda _: listed.append(world.members(READER, "users"))
+    world.join(READER, "room", "reader")
+    world.run_for(4.0)
+    writer = world.slots[world.add_node()]
+    world.partition([READER])
+
+    def publish():
+        token = writer.engine.seen_tokens.token("default")
+        writer.publish(Outgoing("default", "room", b"hi", after=token))
+
+    world.join(writer.index, "users", "ada")
+    publish()
+    world.leave(writer.index, "users", "ada")
+    world.run_for(8.0)  # the known peer confirms the leave, so later tokens omit it
+    world.join(writer.index, "users", "bob")
+    publish()
+    world.heal()
+    world.run_for(8.0)
+    assert len(listed) == 2
+    assert listed[-1] == {"bob@2"}
