@@ -9,6 +9,7 @@ from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.receipt import Receipt
 from crdtpubsub._protocol.delivery.responses.requests import PendingRequest
 from crdtpubsub._protocol.delivery.responses.ticket import Ticket
+from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub.sim.process import Process
 from crdtpubsub.sim.world import World
 
@@ -143,10 +144,20 @@ class History:
             self._check_order(process)
             self._check_ages(process)
             may_gap = self.has_fault or any(process.node not in x for x in self.known_at_close)
-            if not may_gap and any(at >= self.since for at in process.gap_times):
+            has_gap = any(at >= self.since for at in process.gap_times)
+            if has_gap and not (may_gap or self._has_missed_confirmed_broadcast(process)):
                 self._fail(f"on_gap on node {process.index} without a fault")
         if wrong := self.unfinished():
             self._fail(wrong)
+
+    def _has_missed_confirmed_broadcast(self, receiver: Process) -> bool:
+        """Return whether one was still unsent at its timeout, and so was refused for this node."""
+        return any(
+            isinstance(call.result, Ticket)
+            and call.message.owner is None
+            and call.result.ungrouped.get(receiver.node) is Outcome.REFUSED_LAGGING
+            for call in self.calls.values()
+        )
 
     def unfinished(self) -> str | None:
         """Describe a call that still lacks an arrival, a report or an answer."""
