@@ -24,6 +24,7 @@ The parts, each of which imports only those below it:
     granter   the reader's node: watches the queues above their mark, and gives credit
     reader    what these parts need from a real or a simulated node
 
-The record is `ReaderCredit`. It is not resent: if one is lost, the queue shrinks below its mark
-or the credit lapses, and either ends the wait.
+The record is `ReaderCredit`. It is not resent. If the first is lost, the publisher's next messages
+cause another. If a later one is, the queue shrinks below its mark or the credit lapses, and either
+ends the wait.
 """

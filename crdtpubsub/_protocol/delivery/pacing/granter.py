@@ -29,6 +29,10 @@ waiting for one of them, in a way that this node cannot see."""
 FIRST_CREDIT_SHARE: Final = 8
 """A publisher starts with the mark divided by this, so that a quiet one never waits."""
 
+URGENT_QUEUES_MAX: Final = 64
+"""The credit of this many queues passes the messages of their own node, which could delay it, or
+leave no room for it. That of thousands would evict a link's other urgent records."""
+
 _ROW_BYTES_MIN: Final = 3  # what an empty message takes in a send buffer
 _LOCAL_IN_FLIGHT: Final = 256  # the own messages of a node wait only in the batch for its queues
 
@@ -41,6 +45,7 @@ class Account:
         self.credit = credit
         self.unsent = credit
         self.send_at = -inf
+        self.repeat_below = 0  # a lower credit suggests that the last record was lost
         self.cost = 0  # of all its messages
         self.sent_bytes = 0  # their least size in a send buffer
         self.row_bytes = row_bytes  # what each adds to that
@@ -63,8 +68,9 @@ class Account:
 class Watched:
     """A queue above its mark."""
 
-    def __init__(self, queue: PacedQueue, now: float) -> None:
+    def __init__(self, queue: PacedQueue, now: float, *, is_urgent: bool) -> None:
         self.queue = queue
+        self.is_urgent = is_urgent  # never changes, so that its records keep their order
         self.limit = min(queue.max_pending_bytes, CREDIT_MAX)
         self.message_bytes = max(self.limit // queue.max_pending, 1)
         self.mark = self.limit // MARK_SHARE
@@ -90,8 +96,9 @@ class Granter:
         self,
         engine: Engine,
         clock: Callable[[], float],
-        send: Callable[[NodeId, ReaderCredit], object],
+        send: Callable[[NodeId, ReaderCredit, bool], object],
     ) -> None:
+        """The last argument of `send` says whether the record is urgent."""
         config = engine.config
         self.watched: dict[PacedQueue, Watched] = {}
         self.by_client: dict[str, Watched] = {}  # those that give credit
@@ -100,7 +107,9 @@ class Granter:
         self._engine = engine
         self._clock = clock
         self._send = send
-        self._in_flight_bytes = config.outbox_bytes_max + config.payload_bytes_max
+        self._in_flight_bytes = (
+            config.link_credit_bytes + config.outbox_bytes_max + config.payload_bytes_max
+        )
         self._look_at = inf
 
     def on_arrival(self, queue: PacedQueue, sender: NodeId, count: int, size_bytes: int) -> None:
@@ -110,6 +119,8 @@ class Granter:
         watched.expected_load += cost
         if (account := watched.accounts.get(sender)) is not None:
             account.charge(cost, count, size_bytes)
+            if account.credit < account.repeat_below:
+                self._send_credit(watched, sender, self._clock())
         elif self._is_read(watched):
             now = self._clock()
             is_local = sender == self._engine.me
@@ -122,7 +133,8 @@ class Granter:
     def _watch(self, queue: PacedQueue) -> Watched:
         now = self._clock()
         self._look_by(now + RENEW_S)
-        watched = self.watched[queue] = Watched(queue, now)
+        is_urgent = len(self.watched) < URGENT_QUEUES_MAX
+        watched = self.watched[queue] = Watched(queue, now, is_urgent=is_urgent)
         return watched
 
     def _is_read(self, watched: Watched) -> bool:
@@ -131,7 +143,7 @@ class Granter:
     def may_exceed(self, queue: PacedQueue, sender: NodeId) -> bool:
         """Return whether a full queue takes more from a node, because that node may be waiting.
 
-        A node sends up to a send buffer and a message before it learns that it must wait.
+        A node sends up to a window, a send buffer and a message before it learns that it must wait.
         """
         watched = self.watched.get(queue) or self._watch(queue)
         if not self._is_read(watched):
@@ -189,6 +201,7 @@ class Granter:
         amount = min(account.unsent, CREDIT_MAX)
         account.unsent = 0
         account.send_at = now + RENEW_S
+        account.repeat_below = min(account.credit, 0) - watched.mark // FIRST_CREDIT_SHARE
         credit = ReaderCredit(
             queue.scope,
             queue.client,
@@ -197,12 +210,13 @@ class Granter:
             queue.insists,
             watched.waits_for,
         )
-        self._send(node_id, credit)
+        self._send(node_id, credit, watched.is_urgent)
 
     def _lift(self, watched: Watched) -> None:
         queue = watched.queue
+        lifted = ReaderCredit(queue.scope, queue.client, amount=None)
         for node_id in watched.accounts:
-            self._send(node_id, ReaderCredit(queue.scope, queue.client, amount=None))
+            self._send(node_id, lifted, watched.is_urgent)
         watched.accounts.clear()
         if self.by_client.get(queue.client) is watched:
             del self.by_client[queue.client]

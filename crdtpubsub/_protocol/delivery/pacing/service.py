@@ -59,11 +59,11 @@ class Pacing:
         charge(grants, size_of(message.payload, message.headers))
         return True
 
-    def _send_credit(self, node_id: NodeId, record: ReaderCredit) -> None:
+    def _send_credit(self, node_id: NodeId, record: ReaderCredit, is_urgent: bool) -> None:
         if node_id == self._engine.me:
             self.on_credit(node_id, record)
         else:
-            self._engine.cluster.send([node_id], record)
+            self._engine.cluster.send([node_id], record, urgent=is_urgent)
 
     def on_credit(self, node_id: NodeId, record: ReaderCredit) -> None:
         self.grants.on_credit(node_id, record)
