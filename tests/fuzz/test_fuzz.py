@@ -57,6 +57,7 @@ def test_node_survives_hostile_messages(
     output = capsys.readouterr().out
     for path in ("late_frame", "claimed", "births_skipped", "fact_refused", "loopback_refused"):
         assert path in output, f"the fuzzer does not reach {path} any more"
+    assert "waited_for_reader" in output, "no credit of a peer lets a message wait any more"
     assert "frames in order" in output
     assert all(f"rows of kind {kind}" in output for kind in (0, 1, 2, 4, 5, 6, 7))
 

@@ -124,6 +124,8 @@ class Notation:
             return "yes" if value else "no"
         if name in ("first", "closed_at", "below", "resend_from") and value is not None:
             return f"{name}=#{value}"  # the number of a message, where 0 is no default
+        if name == "amount":  # of credit, where neither 0 nor None is empty
+            return f"{name}={value}"
         if isinstance(value, Enum):
             return value.name
         if not value:

@@ -8,7 +8,9 @@ from collections import Counter
 from functools import partial
 from pathlib import Path
 
+from crdtpubsub._protocol.delivery.buffers.unsent import Unsent
 from crdtpubsub._protocol.delivery.jobs.borrower import Desk
+from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.waits.digests import CatchUp
 from crdtpubsub._protocol.waits.removal import RemovalCall
 from crdtpubsub._protocol.wire.decode import decode
@@ -19,6 +21,7 @@ from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.sim import Weather
 from crdtpubsub.sim.pipes import PipedWorld, SimulatedPipes
 from crdtpubsub.sim.process import CLUSTER
+from crdtpubsub.sim.queue import Queue
 from tests.protocol.traces.notation import PADDING, Notation, format_payload
 from tests.sim import subscribers
 
@@ -46,6 +49,10 @@ def run_script(trace):
             getattr(commands, name)(*arguments)
             lines += [INDENT + output for output in world.take_output()]
     return "\n".join(lines) + "\n"
+
+
+def parse_size(text):
+    return int(text.removesuffix("KiB")) * 1024
 
 
 def is_periodic(record):
@@ -318,6 +325,18 @@ class Commands:
             process.desks[client] = ScriptedDesk(process, client)
         process.feed(lambda _writer: process.desks[client].read())
 
+    def add_queue(self, node, client, size):
+        """Give a client a queue that paces. Only `take` reads it."""
+        process = self._process(node)
+        granter = process.dispatcher.pacing.granter
+        size_bytes = parse_size(size)
+        process.queues[client] = Queue(granter, self._scope, client, size_bytes, size_bytes)
+
+    def take(self, node, client):
+        process = self._process(node)
+        payload = process.queues[client].take()
+        self._world.log_event(process, f"{client} reads {format_payload(payload)}")
+
     def leave(self, node, channel, client):
         self._world.leave(self._process(node).index, channel, client, scope=self._scope)
 
@@ -341,8 +360,18 @@ class Commands:
         self._world.log_when_done(process, call, lambda: wait is None or wait.done)
 
     def publish(self, node, channel, text, size="0KiB"):
-        payload = text.encode().ljust(int(size.removesuffix("KiB")) * 1024, PADDING)
+        payload = text.encode().ljust(parse_size(size), PADDING)
         self._world.publish(self._process(node).index, channel, payload, scope=self._scope)
+
+    def await_publish(self, node, channel, text, size):
+        """Publish as a caller that can wait for credit."""
+        process = self._process(node)
+        payload = text.encode().ljust(parse_size(size), PADDING)
+        blockers = []
+        process.publish(Outgoing(self._scope, channel, payload), blockers=blockers)
+        if blockers and isinstance(wait := blockers[0], Unsent):
+            self._world.log_event(process, f'publish of "{text}" waits')
+            self._world.log_when_done(process, f'publish of "{text}"', lambda: wait.ready)
 
     def del_channel(self, node, channel):
         # `World.del_channel` does not wait for the owners, as the public call does.

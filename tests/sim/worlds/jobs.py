@@ -21,7 +21,7 @@ from tests.sim.worlds.broker import BrokerWorld
 _ROUNDS: Final = 8
 
 
-class _Faults:
+class Faults:
     def __init__(self, world: World, rng: Random) -> None:
         self._world = world
         self._rng = rng
@@ -81,7 +81,7 @@ def run_jobs(seed: int, *, trace: bool = False) -> World:
     world_type = BrokerWorld if seed % 3 == 2 else World
     world = world_type(seed, rng.randint(3, 5), weather=weather, config=config, trace=trace)
     work = JobWork(world, seed, closes_max=4)
-    faults = _Faults(world, rng)
+    faults = Faults(world, rng)
     for _ in range(_ROUNDS):
         for process in world.running():
             if not process.paused:

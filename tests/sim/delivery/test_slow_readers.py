@@ -1,0 +1,112 @@
+"""Slow readers slow their publishers, and random clusters detect the bugs planted in `pacing/`."""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Final
+
+import pytest
+
+from crdtpubsub._protocol.delivery.outgoing import Outgoing
+from crdtpubsub._protocol.delivery.pacing import grants, lines
+from crdtpubsub._protocol.delivery.pacing.granter import Granter, Watched
+from crdtpubsub._protocol.delivery.pacing.lines import Lines
+from crdtpubsub.sim import Weather, World
+from crdtpubsub.sim.queue import Queue
+from tests.conftest import NIGHTLY, scaled
+from tests.sim.helpers import first_seeds
+from tests.sim.pinned import Plant, cases
+from tests.sim.worlds.readers import run_readers
+
+PUBLISHER, READER = range(2)
+DELAY_S = 0.05
+ABOVE_MARK = bytes(10_000)
+
+
+class Roomy(World):
+    outbox_bytes_max = 2**20
+
+
+def slow_reader():
+    world = Roomy(1, nodes=2, weather=Weather(delay_s=DELAY_S, jitter_s=0), settle=True)
+    reader = world.slots[READER]
+    granter = reader.dispatcher.pacing.granter
+    reader.queues["slow"] = Queue(granter, "default", "slow", 1024, 2**16)
+    world.join(READER, "room", "slow")
+    world.join(PUBLISHER, "back", "fast")
+    world.run_for(4.0)
+    return world
+
+
+def knows_of_slow_reader(world):
+    return bool(world.slots[PUBLISHER].dispatcher.pacing.grants.by_queue)
+
+
+@pytest.mark.parametrize("messages", [50, 200], ids=["backlog", "full buffer"])
+def test_credit_passes_the_messages_of_the_reader_s_node(messages):
+    world = slow_reader()
+    world.slots[READER].publish(*[Outgoing("default", "back", ABOVE_MARK)] * messages)
+    world.publish(PUBLISHER, "room", ABOVE_MARK)
+    world.run_for(2.5 * DELAY_S)
+    assert knows_of_slow_reader(world)
+
+
+def test_lost_credit_is_repeated_when_more_messages_arrive():
+    world = slow_reader()
+    world.publish(PUBLISHER, "room", ABOVE_MARK)
+    world.run_for(1.5 * DELAY_S)
+    for link in world.links_to(world.slots[PUBLISHER]):
+        for flight in link.flights.values():
+            flight.lost = True
+    world.run_for(DELAY_S)
+    assert not knows_of_slow_reader(world)
+    world.publish(PUBLISHER, "room", ABOVE_MARK)
+    world.run_for(2.5 * DELAY_S)
+    assert knows_of_slow_reader(world)
+
+
+# ---------------------------------------------------------------- random worlds
+
+
+@pytest.mark.parametrize("seed", first_seeds(scaled(100) if NIGHTLY else 6))
+def test_random_worlds_lose_messages_only_in_the_documented_cases(seed):
+    run_readers(seed)
+
+
+def credit_is_not_charged(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(lines, "charge", lambda *_: None)
+
+
+def straggler_paces(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(grants, "CROWD_MIN", inf)
+
+
+def cycle_is_not_detected(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Lines, "blockers_of", lambda *_: ())
+
+
+def stalled_reader_keeps_pacing(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Watched, "idle_s", lambda *_: 0.0)
+
+
+def full_queue_drops_what_was_in_flight(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Granter, "may_exceed", lambda *_: False)
+
+
+def limit_is_never_lifted(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Granter, "_lift", lambda *_: None)
+
+
+PLANTS: Final[tuple[tuple[Plant, str], ...]] = (
+    (credit_is_not_charged, "overflows"),
+    (straggler_paces, "which is a straggler"),
+    (cycle_is_not_detected, "deadlock"),
+    (stalled_reader_keeps_pacing, "no queue that is read lags"),
+    (full_queue_drops_what_was_in_flight, "overflows"),
+    (limit_is_never_lifted, "no queue that is read lags"),
+)
+
+
+@pytest.mark.parametrize(("plant", "failure"), cases(PLANTS))
+def test_random_worlds_detect_a_planted_bug(plant, failure, pinned):
+    pinned(plant, run_readers, failure)
