@@ -21,7 +21,7 @@ from crdtpubsub.errors import ClosedError, ForkedError, WouldBlockError
 from crdtpubsub.names import NodeId
 
 CLOSE_MAX_S: Final = 8.0
-"""Maximum time that a closing node waits for slow peers that still make progress.
+"""The longest that a closing node waits while no peer makes progress.
 
 Less than the 10 s that `docker stop` and supervisord give a process.
 """
@@ -41,6 +41,7 @@ class Status:
         self.refusing = False  # asked to close, sealed or forked: one flag for a fast test
         self.draining = False  # no new clients and joins; implied by `sealed`
         self.close_max_s = CLOSE_MAX_S
+        self.is_close_limited = False  # `close_max_s` holds even if peers make progress
         self.awaits_reconnects = True
         self.drain_deadline = inf
         self.io_thread: int | None = None  # the thread id
@@ -93,6 +94,7 @@ class Status:
 
     def limit_close(self, wait_s: float) -> None:
         self.close_max_s = min(self.close_max_s, wait_s)
+        self.is_close_limited = True
 
     def trust_empty_broker(self) -> None:
         """Let no flush wait for other nodes to reconnect to an empty broker."""

@@ -26,6 +26,7 @@ from collections.abc import Mapping
 from math import inf
 from typing import Final, NamedTuple
 
+from crdtpubsub._protocol.delivery.buffers.link import LinkSender
 from crdtpubsub._protocol.delivery.ordering.last_removals import LastRemovals
 from crdtpubsub._protocol.engine.membership.discovery import patience_s
 from crdtpubsub._protocol.trips import ANSWER_TRIPS
@@ -116,12 +117,14 @@ class FinalFlush:
     The I/O thread uses this class after publishing has stopped. The node waits while any peer makes
     progress. It gives up after `patience_s` without progress, 4 s by default: by then other nodes
     have hidden that peer. The node also waits for pending dials if the replay log has messages.
+
+    All waits end `close_max_s` after the last advance, which `_has_advanced` defines.
     """
 
     def __init__(self, core: Core, now: float) -> None:
         self._core = core
-        drain_deadline = max(core.status.drain_deadline, now + LAST_WAIT_S)
-        self._deadline = min(now + core.status.close_max_s, drain_deadline)
+        self._drain_deadline = max(core.status.drain_deadline, now + LAST_WAIT_S)
+        self._deadline = min(now + core.status.close_max_s, self._drain_deadline)
         self._jobs_deadline = max(self._deadline, now + JOBS_WAIT_MIN_S)
         self._has_jobs = False
         self._silence_s = patience_s(core.config)
@@ -136,11 +139,20 @@ class FinalFlush:
         self._began_at = inf  # the first call of `should_wait`
         self._owing_at_last_goodbye: set[NodeId] | None = None
         self._progress: dict[NodeId, _Progress] = {}
+        self._least_owed: dict[
+            NodeId, tuple[int, LinkSender]
+        ] = {}  # and the peer's link at that time
+        self._fewest_jobs = inf
 
     def should_wait(self, now: float) -> bool:
         self._began_at = min(self._began_at, now)
         with self._core.lock:
             self._update(now)
+            has_advanced = self._has_advanced(now)
+        status = self._core.status
+        if has_advanced and not status.is_close_limited:
+            self._deadline = min(now + status.close_max_s, self._drain_deadline)
+            self._jobs_deadline = max(self._jobs_deadline, self._deadline)
         changed_at = [self._progress[node_id].changed_at for node_id in self._owed]
         progressing = now - max(changed_at, default=-inf) < self._silence_s
         replicating = self._replicating and now < self._replicating_until
@@ -181,6 +193,30 @@ class FinalFlush:
             before = self._progress.get(node_id)
             if before is None or before.owed != count or before.accepted_at != accepted_at:
                 self._progress[node_id] = _Progress(count, accepted_at, changed_at=now)
+
+    def _has_advanced(self, now: float) -> bool:
+        """Return whether messages or jobs have come closer to their peers. Requires the lock.
+
+        Frames of a long message count only on one link. If each link breaks in the middle of that
+        message, the wait would otherwise never end.
+        """
+        core = self._core
+        has_advanced = False
+        for node_id, count in self._owed.items():
+            link = core.sender.links.get(core.engine.link_of(node_id) or "")
+            if link is None:
+                continue
+            least, its_link = self._least_owed.get(node_id, (inf, None))
+            if count < least:
+                self._least_owed[node_id] = count, link
+                has_advanced = True
+            elif link is its_link and self._progress[node_id].changed_at == now:
+                has_advanced = True
+        jobs_left = core.dispatcher.jobs.hand_over.steps_left()
+        if jobs_left < self._fewest_jobs:
+            self._fewest_jobs = jobs_left
+            has_advanced = True
+        return has_advanced
 
     def _awaited_publishers(self, now: float) -> list[NodeId]:
         engine = self._core.engine

@@ -74,6 +74,7 @@ _RELEASE: Final = "UPDATE jobs SET claim = '', redelivered = 1 WHERE claim = ?"
 # The copy that is saved last is unclaimed: the claimant may have just passed the job to its writer.
 _SAVE: Final = """INSERT INTO jobs VALUES (NULL, ?, ?, ?, ?, '', ?, ?, ?, ?, ?, ?, ?)
     ON CONFLICT (id) DO UPDATE SET claim = '', cause = excluded.cause,
+        details = excluded.details,
         failures = max(failures, excluded.failures),
         redelivered = redelivered OR excluded.redelivered"""
 
@@ -177,6 +178,19 @@ class JobStore(Database):
             return _evict_given_up(connection, given_up_bytes_max) if has_given_up else 0
 
         return self.run(work, locked_max_s)
+
+    def save_claimed(self, jobs: list[Job], claim: Claim, locked_max_s: float = inf) -> None:
+        """Save jobs that their node still owns. Other nodes get them only if the claim ends."""
+
+        def work(connection: Connection) -> None:
+            claim.hold(self.path.with_name(CLAIMS))
+            wall_offset_s = time.time() - monotonic()
+            connection.executemany(_SAVE, (_values_of(job, "", wall_offset_s) for job in jobs))
+            connection.executemany(
+                "UPDATE jobs SET claim = ? WHERE id = ?", [(claim.name, job.id) for job in jobs]
+            )
+
+        self.run(work, locked_max_s)
 
     def groups(self, locked_max_s: float = inf) -> dict[QueueName, float]:
         """Return when each remembered group is forgotten, on the wall clock."""

@@ -8,6 +8,9 @@ run on another host. A *round* writes this node's changes, and then takes up wha
 after a change, or if a *look* finds that the file has changed. Rounds and looks share one thread,
 since even `stat` blocks on a hung network file system. A node without jobs never starts it. Only a
 node that starts or closes uses the disk in its I/O thread.
+
+A closing node may be killed while it waits for its peers. So it writes *checkpoints*: its jobs go
+to the disk under its claim, as if it had taken them up, and are deleted when a peer adopts them.
 """
 
 from __future__ import annotations
@@ -51,6 +54,9 @@ INHERIT_S: Final = 3.0
 """When a process is killed, its peers adopt the jobs that it had taken up. For this long, each node
 claims only those that it has. If one took up the others too, all of those would run twice."""
 
+CHECKPOINT_S: Final = 1.0
+"""The time between two checkpoints. Most closes end before the first, which `SIGTERM` advances."""
+
 SLICE_JOBS: Final = 1000
 """This many jobs are taken up at a time under the node's lock."""
 
@@ -77,6 +83,7 @@ class SavedJobs:
         self.has_had_worker = False
         self._is_look_queued = False
         self._unsaved: UnsavedJobsError | None = None
+        self._checkpoint_at: float | None = None
         # Guarded by the node's lock.
         self._changes = Changes()
         self._given_up = GivenUpJobs()
@@ -116,6 +123,10 @@ class SavedJobs:
         """Poll from now on, because the disk has jobs. Any thread may call this."""
         self.is_watching = True
         self.look_soon()
+
+    def save_before_waiting(self) -> None:
+        """Have the close begin with a checkpoint. Any thread may call this."""
+        self._checkpoint_at = -inf
 
     # ---------------------------------------------------------------- under the node's lock
 
@@ -294,6 +305,32 @@ class SavedJobs:
         if (has_jobs or has_other_sources) and (self._left or self._file_versions() != self._seen):
             self._try_round(self._can_pass_on)
 
+    def checkpoint_if_due(self) -> None:
+        core = self._core
+        if self._checkpoint_at is None:
+            self._checkpoint_at = monotonic() + CHECKPOINT_S
+        if not self.is_on or monotonic() < self._checkpoint_at:
+            return
+        self._end_thread()
+        try:
+            if jobs := core.run_locked(self._copy_unsaved):
+                self._own_store().save_claimed(_in_order(jobs), self._claim, LOCKED_MAX_S)
+                core.mutate(partial(self._on_checkpoint_saved, [job.id for job in jobs]))
+            self._write_pending()
+        except StorageError:  # `close` tries again, and reports it
+            self._checkpoint_at = inf
+        else:
+            self._checkpoint_at = monotonic() + CHECKPOINT_S
+
+    def _copy_unsaved(self) -> list[Job]:
+        self._core.sender.seal()  # the open batch may have jobs
+        jobs = self._core.dispatcher.jobs.table.jobs.values()
+        return [job.copy() for job in jobs if not job.is_saved]
+
+    def _on_checkpoint_saved(self, ids: list[int]) -> None:
+        kept = set(self._mark_saved(ids))
+        self._changes.removed += [job_id for job_id in ids if job_id not in kept]
+
     def _end_thread(self) -> None:
         self._is_closing = True
         if self._thread is not None:
@@ -465,14 +502,20 @@ class SavedJobs:
     def _recognize(self, ids: list[int]) -> list[int]:
         """Return those of these saved jobs that this node has adopted or finished."""
         jobs = self._core.dispatcher.jobs
-        adopted = [job_id for job_id in ids if job_id in jobs.table.jobs]
-        for job_id in adopted:
-            jobs.table.jobs[job_id].is_saved = True
-        self._claim.ids.update(adopted)
+        adopted = self._mark_saved(ids)
         finished = [x for x in ids if x not in jobs.table.jobs and jobs.borrower.has_finished(x)]
         self._changes.removed += finished
         self._is_due |= bool(finished)
         return adopted + finished
+
+    def _mark_saved(self, ids: list[int]) -> list[int]:
+        """Note that these jobs are on the disk; return those that this node owns."""
+        jobs = self._core.dispatcher.jobs.table.jobs
+        owned = [job_id for job_id in ids if job_id in jobs]
+        for job_id in owned:
+            jobs[job_id].is_saved = True
+        self._claim.ids.update(owned)
+        return owned
 
     def _restore_groups(self, groups: dict[QueueName, float]) -> None:
         self.groups.on_loaded(groups)

@@ -174,6 +174,10 @@ class HandOver:
             partner.asked_at = min(partner.asked_at, post.clock())
             post.send(partner.node, Adopt(queue.name, tuple([job.id for job in its_jobs])))
 
+    def steps_left(self) -> int:
+        """Count each job that awaits its adoption, and twice if it needs a backup first."""
+        return sum([queue.count + len(queue.unprotected) for queue in self.queues])
+
     def is_done(self) -> bool:
         """Return whether no other node can take more. The remaining jobs go to the disk."""
         post = self._post
