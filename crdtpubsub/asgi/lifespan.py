@@ -52,7 +52,7 @@ async def serve_lifespan(
         3. The nodes are flushed, before the server learns that the shutdown is complete.
     """
     # uvicorn ends its process with a signal, which skips the exit handlers; the hook closes the
-    # nodes first. A node that started before the server could not install it.
+    # nodes first. A node that started earlier, in another thread, has no hook at all.
     install_uvicorn_hook()
     app_has_lifespan = False
 

@@ -67,7 +67,7 @@ def test_node_runs_and_closes_while_logging_is_locked(
 
 def test_handler_may_close_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(logs, "CLOSE_MAX_S", 10 * WAIT_S)  # a wait for itself would show
-    monkeypatch.setattr("crdtpubsub._api.suspending.CLOSE_WAIT_MAX_S", 10 * WAIT_S)
+    monkeypatch.setattr("crdtpubsub._runtime.runtime.CLOSE_WAIT_MAX_S", 10 * WAIT_S)
     returned = []
     with SyncNode(BIND) as node, handled_by(lambda _: returned.append(node.close())):
         cause_warning(node)
@@ -139,7 +139,7 @@ def test_handler_in_the_io_thread_may_publish_but_not_wait() -> None:
 def test_close_returns_if_the_io_thread_waits_for_the_caller(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("crdtpubsub._api.suspending.CLOSE_WAIT_MAX_S", 0.2)
+    monkeypatch.setattr("crdtpubsub._runtime.runtime.CLOSE_WAIT_MAX_S", 0.2)
     with SyncNode(BIND) as node, caplog.handler.lock:
         cause_warning(node)
         node.close()

@@ -1,16 +1,18 @@
 """Fork and exit hooks for the nodes of this process.
 
 The rule: a process closes its own nodes when it exits, and a forked child never closes those of its
-parent. `atexit` is not enough: the workers of `multiprocessing` and Celery skip it, and so does
-uvicorn after SIGTERM. Each of these gets a hook of its own. A node may also start after its hook
-has run, so the last step of the exit closes such *late* nodes.
+parent. `atexit` is not enough: a signal skips it, and so do forked workers, which end with
+`os._exit`. A node may also start after its hook has run, so the last step of the exit closes such
+*late* nodes.
 
-    process                   closes its nodes in      and the late ones in
-    a normal program          `_ExitHook.__call__`     `_ExitHook.__del__`
-    `multiprocessing` worker  `_close_in_worker`       `_FlushHook`
-    Celery worker             its shutdown signal
-    uvicorn after SIGTERM     `_CapturedSignals`
-    RQ job                    `_JobExit`
+    process                    closes its nodes in       and the late ones in
+    a normal program           `_ExitHook.__call__`      `_ExitHook.__del__`
+    an unhandled SIGTERM       `_close_at_sigterm`
+    `multiprocessing` worker   `_WorkerExit`
+    RQ job                     `_WorkerExit`
+    Celery's child             its shutdown signal       `_WorkerExit`
+    Celery after SIGHUP        `_BeforeCeleryRestart`
+    uvicorn after SIGTERM      `_CapturedSignals`, if the node started after the server
 
 Each hook also logs the last losses, such as the jobs that a loop was still reading when its node
 closed earlier.
@@ -22,16 +24,16 @@ its `otherwise` text, and returns None.
 from __future__ import annotations
 
 import atexit
+import inspect
 import os
 import signal
 import sys
-import threading
 import weakref
 from collections.abc import Callable, Iterator
-from types import ModuleType
 from typing import Final, NoReturn, Protocol
 
 from crdtpubsub._api.hooks.rq import is_in_job
+from crdtpubsub._api.hooks.sigterm import SigtermHandler
 from crdtpubsub._api.hooks.uwsgi import UwsgiSupport, install_post_fork_hook
 from crdtpubsub._runtime.reports.logs import wait_for_log_threads
 from crdtpubsub._runtime.runtime import Runtime
@@ -50,11 +52,10 @@ class LossReporter(Protocol):
 _created: weakref.WeakSet[Runtime] = weakref.WeakSet()
 _running: weakref.WeakSet[Runtime] = weakref.WeakSet()
 _loss_reporters: weakref.WeakSet[LossReporter] = weakref.WeakSet()
-_worker_hooks_installed = False  # see `_install_worker_hooks`
 _uwsgi: Final = UwsgiSupport(lambda: list(_running))
 
-EXIT_PRIORITY: Final = -100
-"""Exit priority: after the queues and children of `multiprocessing`, which may need a node."""
+POOL_PACKAGES: Final = ("multiprocessing", "billiard")
+"""These end their forked workers with `os._exit`. billiard is Celery's copy of the first."""
 
 JOB_FLUSH_MAX_S: Final = 0.25
 """How long the node of an RQ job waits for its peers at the exit. Its calls have waited already."""
@@ -77,10 +78,10 @@ def register_started(node: Runtime) -> None:
     if sys.is_finalizing():  # Python 3.11 would wait for ever for the node's thread
         raise RuntimeError("can't create new thread at interpreter shutdown")
     _running.add(node)
-    _install_worker_hooks()
-    _install_late_worker_hook()
+    _sigterm.install_if_default()
+    _install_worker_exit()
+    _install_celery_hooks()
     install_uvicorn_hook()
-    _install_job_hook()
     _uwsgi.on_start(node.status.name)
 
 
@@ -89,14 +90,35 @@ def report_losses_at_exit(reporter: LossReporter) -> None:
     _loss_reporters.add(reporter)
 
 
-def _close_all(**_signal_args: object) -> None:  # Celery's signal passes keywords
+def _close_all(cause: BaseException | None = None) -> None:
     detect_fork()
     nodes = list(_running)
     for node in nodes:  # stop all first, so that they close in parallel
-        node.on_process_exit()
+        node.on_process_exit(cause or _cause_of_exit())
     for node in nodes:
         node.close()
     wait_for_log_threads()
+    _report_last_losses()
+
+
+def _cause_of_exit() -> BaseException | None:
+    """Return the exception that may have ended the program, and so has interrupted its job.
+
+    `atexit` cannot see a `SystemExit`. The application's `SIGTERM` handler may have raised one.
+    """
+    error: BaseException | None = getattr(sys, "last_value", None)
+    has_own_handler = callable(signal.getsignal(signal.SIGTERM)) and not _sigterm.is_installed()
+    return KeyboardInterrupt() if error is None and has_own_handler else error
+
+
+def _close_at_sigterm() -> None:
+    """The signal may have interrupted the holder of any lock, so each wait here has a limit."""
+    nodes = list(_running)
+    for node in nodes:
+        node.saved_jobs.save_before_waiting()  # a `SIGKILL` may follow at any time
+        node.on_process_exit(KeyboardInterrupt())
+    for node in nodes:
+        node.join_unless_stuck()
     _report_last_losses()
 
 
@@ -136,95 +158,88 @@ class _ExitHook:
             _close_late_nodes()
 
 
-def _install_worker_hooks() -> None:
-    """Install exit hooks for forked workers, which end with `os._exit` and so skip `atexit`.
+def _install_worker_exit() -> None:
+    """Wrap `os._exit`, unless this process cannot be a forked worker."""
+    exit_now = vars(os)["_exit"]
+    may_be_worker = "multiprocessing.util" in sys.modules or is_in_job()
+    if may_be_worker and not isinstance(exit_now, _WorkerExit):
+        vars(os)["_exit"] = _WorkerExit(exit_now)
 
-    Before a worker exits, `multiprocessing` runs its finalizers and Celery sends a signal. If
-    neither is imported, this process is not their worker. A process that is killed, or calls
-    `os._exit` in any other way, sends no goodbye.
+
+class _WorkerExit:
+    """Replaces `os._exit`, and first closes the nodes if a pool or RQ ends its worker with it.
+
+    The threads of a `multiprocessing` worker have ended by then. If the application itself calls
+    `os._exit`, the process still ends at once.
     """
-    global _worker_hooks_installed  # noqa: PLW0603  (process-wide state)
-    if _worker_hooks_installed:
-        return
-    _worker_hooks_installed = True
-    if (util := sys.modules.get("multiprocessing.util")) is not None:
-        _add_finalizer(util)
-        # A forkserver's worker imports the main module, which may start a node, and then clears its
-        # finalizers. So add the finalizer again after that.
-        util.register_after_fork(util, _add_finalizer)
-    if (signals := sys.modules.get("celery.signals")) is not None:
-        signals.worker_process_shutdown.connect(_close_all, weak=False)
+
+    def __init__(self, exit_now: Callable[[int], NoReturn]) -> None:
+        self._exit_now = exit_now
+
+    def __call__(self, status: int) -> NoReturn:
+        try:
+            frame = inspect.currentframe()
+            caller = frame and frame.f_back and frame.f_back.f_globals.get("__package__")
+            if caller in POOL_PACKAGES:
+                if _running:  # the handler of Celery's child would interrupt the close
+                    _sigterm.install()
+                _close_all(SystemExit(status) if status else None)
+            elif is_in_job():
+                _stop_after_job()
+        finally:
+            self._exit_now(status)  # whatever was raised, such as a `TimeoutError`
 
 
-def _add_finalizer(util: ModuleType) -> None:
-    util.Finalize(None, _close_in_worker, exitpriority=EXIT_PRIORITY)
-
-
-def _close_in_worker() -> None:
-    """Close the nodes of a `multiprocessing` worker, once it has failed or its threads ended."""
-    multiprocessing = sys.modules["multiprocessing"]
-    if multiprocessing.current_process().name == "MainProcess":
-        return  # `atexit` closes the main process's nodes, after the application's handlers
+def _stop_after_job() -> None:
+    """Stop the nodes, and wait until they have ended, or raise `TimeoutError`."""
+    detect_fork()
+    until = monotonic() + JOB_EXIT_MAX_S
+    nodes = list(_running)
+    for node in nodes:
+        # A node that waits for an unresponsive peer may say no goodbye. So end that wait early.
+        node.status.limit_close(node.lookups.with_round_trips(JOB_FLUSH_MAX_S))
+        node.on_process_exit(_cause_of_exit())
     try:
-        # Up to 3.12, a worker runs finalizers, then prints its error, and then joins its threads.
-        # Those threads may still use the nodes, so join them here first. After a failure, do not:
-        # the wait would delay the error.
-        has_succeeded = isinstance(sys.exception(), SystemExit | None)
-        # A worker of billiard, Celery's fork of `multiprocessing`, has no `parent_process`. It
-        # never joins its threads.
-        if _running and multiprocessing.parent_process() and has_succeeded:
-            _join_threads()
+        for node in nodes:
+            run(wait_until(node.end_bell, node.stopped, timeout_s=until - monotonic()))
     finally:
+        _report_last_losses()
+
+
+def _install_celery_hooks() -> None:
+    if (signals := sys.modules.get("celery.signals")) is not None:
+        # `_WorkerExit` alone is too late: a child first sleeps for a second, in which its parent
+        # may kill it. Connect anew, to run after the receivers of the application.
+        signals.worker_process_shutdown.disconnect(_close_in_celery_child)
+        signals.worker_process_shutdown.connect(_close_in_celery_child, weak=False)
+    if (platforms := sys.modules.get("celery.platforms")) is not None:
+        close_fds = private_attribute(
+            platforms,
+            "close_open_fds",
+            of="celery.platforms",
+            otherwise="a worker that restarts after SIGHUP may lose its last messages",
+        )
+        if close_fds is not None and not isinstance(close_fds, _BeforeCeleryRestart):
+            vars(platforms)["close_open_fds"] = _BeforeCeleryRestart(close_fds)
+
+
+def _close_in_celery_child(**_signal_args: object) -> None:
+    _close_all()
+
+
+class _BeforeCeleryRestart:
+    """Closes the nodes before Celery closes all descriptors, and replaces its process.
+
+    It does so in the first `atexit` function. Its signal `worker_shutdown` would not do as a hook:
+    a worker that runs inside a test sends that too, and the process goes on.
+    """
+
+    def __init__(self, close_fds: Callable[..., object]) -> None:
+        self._close_fds = close_fds
+
+    def __call__(self, *args: object, **kwargs: object) -> object:
         _close_all()
-
-
-def _join_threads() -> None:
-    """Wait for the other threads, as the interpreter does at its exit.
-
-    `Thread.join` would hang: only `threading._shutdown` ends thread pools, and wakes the threads
-    that join the main thread.
-    """
-    shutdown = private_attribute(
-        threading,
-        "_shutdown",
-        of="threading",
-        otherwise="a multiprocessing worker closes its nodes before its other threads have ended",
-    )
-    if shutdown is not None:
-        shutdown()  # idempotent
-
-
-def _install_late_worker_hook() -> None:
-    """If a `multiprocessing` worker is past its finalizers, close its nodes after its threads.
-
-    Up to 3.12, such a worker only joins its threads, and flushes stdout and stderr. So the hook
-    replaces the function that flushes them.
-    """
-    util = sys.modules.get("multiprocessing.util")
-    if util is None or not util.is_exiting():
-        return
-    flush = private_attribute(
-        util,
-        "_flush_std_streams",
-        of="multiprocessing.util",
-        otherwise="a node that starts after a worker's target has returned may lose its messages",
-    )
-    if flush is not None and not isinstance(flush, _FlushHook):
-        vars(util)["_flush_std_streams"] = _FlushHook(flush)
-
-
-class _FlushHook:
-    """Closes the late nodes, and then flushes the standard streams."""
-
-    def __init__(self, flush: Callable[[], object]) -> None:
-        self._flush = flush
-
-    def __call__(self) -> None:
-        # `Process.start` flushes too. Only at the exit is the main thread marked as not alive.
-        main = threading.main_thread()
-        if threading.current_thread() is main and not main.is_alive():
-            _close_late_nodes()
-        self._flush()
+        return self._close_fds(*args, **kwargs)
 
 
 def install_uvicorn_hook() -> None:
@@ -261,50 +276,13 @@ class _CapturedSignals(list[int]):
         return super().__reversed__()
 
 
-def _install_job_hook() -> None:
-    """In the process of an RQ job, close the nodes before RQ calls `os._exit`."""
-    exit_now = vars(os)["_exit"]
-    if is_in_job() and not isinstance(exit_now, _JobExit):
-        vars(os)["_exit"] = _JobExit(exit_now)
-
-
-class _JobExit:
-    """Replaces `os._exit`: gives the nodes a moment to say goodbye, and then ends the process."""
-
-    def __init__(self, exit_now: Callable[[int], NoReturn]) -> None:
-        self._exit_now = exit_now
-
-    def __call__(self, status: int) -> NoReturn:
-        try:
-            _stop_after_job()
-        finally:
-            self._exit_now(status)  # whatever was raised, such as a `TimeoutError`
-
-
-def _stop_after_job() -> None:
-    """Stop the nodes, and wait until they have ended, or raise `TimeoutError`."""
-    detect_fork()
-    until = monotonic() + JOB_EXIT_MAX_S
-    nodes = list(_running)
-    for node in nodes:
-        # A node that waits for an unresponsive peer may say no goodbye. So end that wait early.
-        node.status.limit_close(node.lookups.with_round_trips(JOB_FLUSH_MAX_S))
-        node.on_process_exit()
-    try:
-        for node in nodes:
-            run(wait_until(node.end_bell, node.stopped, timeout_s=until - monotonic()))
-    finally:
-        _report_last_losses()
-
-
 def _forget_in_child() -> None:
-    global _worker_hooks_installed  # noqa: PLW0603
     for node in list(_created):
         node.after_fork()  # a node that was started then raises `ForkedError`
     _running.clear()  # the parent closes its own nodes
     _loss_reporters.clear()
-    _worker_hooks_installed = False
 
 
+_sigterm: Final = SigtermHandler(lambda: list(_running), _close_at_sigterm)
 atexit.register(_ExitHook())
 after_fork_in_child(_forget_in_child)

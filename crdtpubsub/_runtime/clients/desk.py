@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import asyncio
 import signal
-import sys
 from abc import abstractmethod
 from collections.abc import Callable, Container, Hashable, Iterable, Sequence
 from contextlib import suppress
@@ -265,14 +264,3 @@ def _has_interrupted(frame: FrameType) -> bool:
     if varargs is not None and isinstance(rest := values.get(varargs), tuple):
         arguments += rest
     return frame.f_back is not None and any(x is frame.f_back for x in arguments)
-
-
-def cause_of_exit() -> BaseException | None:
-    """At the exit of the process, return the exception that may have ended the program.
-
-    `atexit` cannot see a `SystemExit`. So if `SIGTERM` has a handler, that may have raised it.
-    """
-    error: BaseException | None = getattr(sys, "last_value", None)
-    if error is None and callable(signal.getsignal(signal.SIGTERM)):
-        return KeyboardInterrupt()
-    return error

@@ -160,6 +160,11 @@ def thread(target: Callable[[], object], name: str) -> Thread:
     return threading.Thread(target=target, name=name, daemon=True)
 
 
+def start_raw_thread(target: Callable[[], object]) -> None:
+    """Start a native thread that `threading` does not know. Safe in a signal handler: no locks."""
+    _original("_thread", "start_new_thread")(target, ())
+
+
 @cache
 def _create_first_hub() -> None:
     """Create a hub before a new thread may create its own.

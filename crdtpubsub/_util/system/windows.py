@@ -40,6 +40,7 @@ SELECT_CAN_SLEEP: Final[bool] = False  # `select` fails if it is given no socket
 
 LISTS_EPOLLS: Final[bool] = False  # no /proc shows the sockets that an epoll instance watches
 KILL_SIGNAL: Final[int] = signal.SIGTERM  # `os.kill` calls TerminateProcess
+CAN_HANDLE_SIGTERM: Final[bool] = False
 NEW_GROUP_FLAGS: Final[int] = subprocess.CREATE_NEW_PROCESS_GROUP  # keeps Ctrl-C from a child
 
 
@@ -64,6 +65,18 @@ def wiped_on_fork() -> bytearray:
 def on_termination(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> None:
     """Run `callback` at Ctrl-Break. Beside Ctrl-C, no other request to end can be handled."""
     signal.signal(signal.SIGBREAK, lambda *_: loop.call_soon_threadsafe(callback))
+
+
+def has_c_handler(_number: int) -> bool:
+    return False
+
+
+def block_signal(_number: int) -> bool:
+    return False
+
+
+def unblock_signal(_number: int) -> None:
+    """Do nothing: Windows has no signal masks."""
 
 
 def host_name() -> str:

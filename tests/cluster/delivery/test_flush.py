@@ -72,36 +72,6 @@ def test_messages_arrive_although_their_process_exits(how: str, payloads: list[i
             wait_until(lambda: not node.peers())  # it said goodbye
 
 
-CELERY: Final = """
-import os, sys, types
-from crdtpubsub import SyncNode
-
-class Signal:
-    def connect(self, receiver, weak=True):
-        self.receiver = receiver
-
-signals = sys.modules["celery.signals"] = types.ModuleType("celery.signals")
-signals.worker_process_shutdown = Signal()
-node = SyncNode("tcp://127.0.0.1:*", name="worker", seeds=["{seed}"]).start()
-node.wait_for("room", 1, timeout=30)
-node.publish("room", b"x" * 100_000)
-print("ready", flush=True)
-signals.worker_process_shutdown.receiver(sender=None, pid=os.getpid(), exitcode=0)
-os._exit(0)
-"""
-
-
-def test_celery_worker_sends_a_goodbye() -> None:
-    """Processes of its pool end by `os._exit` and run no finalizer; only a signal is sent."""
-    with (
-        SyncNode("tcp://127.0.0.1:*") as node,
-        node.subscribe("room") as reader,
-        script(CELERY.format(seed=node.endpoint)),
-    ):
-        assert reader.get(timeout=WAIT_S).data == b"x" * 100_000
-        wait_until(lambda: not node.peers())
-
-
 HANGS: Final = """
 import sys
 from crdtpubsub import SyncNode
@@ -190,28 +160,3 @@ def test_node_serves_the_last_code_of_its_process(how: str, tmp_path: Path) -> N
         command = [sys.executable, "-W", "ignore", str(path), node.endpoint, how]
         subprocess.run(command, env={**os.environ, "PYTHONPATH": str(ROOT)}, timeout=60, check=True)
         assert len(reader.get(timeout=WAIT_S).data) == 3_000_000
-
-
-WITHOUT_SHUTDOWN: Final = """
-import multiprocessing, sys, types
-from crdtpubsub import SyncNode
-from crdtpubsub._api.hooks import lifecycle
-
-lifecycle.threading = types.ModuleType("threading")  # multiprocessing needs the real `_shutdown`
-
-def publish():
-    node = SyncNode.shared(seeds=sys.argv[1:])
-    node.wait_for("room", timeout=30)
-    node.publish("room", bytes(3_000_000))
-
-multiprocessing.get_context("fork").Process(target=publish).start()
-"""
-
-
-@pytest.mark.slow
-def test_worker_that_cannot_join_its_threads_warns_and_closes_its_node() -> None:
-    with SyncNode("tcp://127.0.0.1:*") as node, node.subscribe("room") as reader:
-        command = [sys.executable, "-c", WITHOUT_SHUTDOWN, node.endpoint]
-        ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
-        assert len(reader.get(timeout=WAIT_S).data) == 3_000_000
-    assert ran.stderr.count("cannot find threading._shutdown, so a multiprocessing worker") == 1

@@ -84,12 +84,11 @@ async def test_handled_sigterm_sends_a_goodbye() -> None:
 
 @pytest.mark.slow
 @async_test
-async def test_unhandled_sigterm_is_detected_as_a_failure() -> None:
+async def test_unhandled_sigterm_sends_a_goodbye() -> None:
     async with Cluster() as cluster:
         (witness,) = await cluster.start_all("witness", config=NO_SUSPICION)
         assert await end(witness, number=signal.SIGTERM) == (-signal.SIGTERM, "")
-        ((_, name, state, _),) = await witness.ask("peers")
-        assert (name, state) == ("leaver", "down")
+        assert await witness.ask("peers") == []
 
 
 @pytest.mark.slow

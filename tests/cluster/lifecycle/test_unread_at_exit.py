@@ -17,7 +17,7 @@ from tests.support.systems import WINDOWS
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 
 PROGRAM: Final = '''
-import atexit, multiprocessing, os, signal, sys, threading, types
+import atexit, multiprocessing, os, signal, sys, threading
 
 way, closer = sys.argv[1:]
 kept = []
@@ -69,14 +69,9 @@ if __name__ == "__main__":
         leave_jobs()
     elif way == "atexit":
         atexit.register(leave_jobs)
-    elif way == "celery":
-        receivers = []
-        signals = sys.modules["celery.signals"] = types.ModuleType("celery.signals")
-        connect = lambda receiver, weak: receivers.append(receiver)
-        signals.worker_process_shutdown = types.SimpleNamespace(connect=connect)
+    elif way == "sigterm":
         leave_jobs()
-        receivers[0](sender=None, pid=os.getpid(), exitcode=0)
-        os._exit(0)
+        signal.raise_signal(signal.SIGTERM)
     elif way == "uvicorn":
         import uvicorn
 
@@ -94,13 +89,13 @@ if __name__ == "__main__":
         context.Process(target=target).start()
 '''
 
-WAYS: Final = ("normal", "atexit", "fork", "forkserver", "spawn", "late thread", "celery", "rq")
+WAYS: Final = ("normal", "atexit", "fork", "forkserver", "spawn", "late thread", "sigterm", "rq")
 
 
 @pytest.mark.parametrize("closer", ["application", "hook"])
 @pytest.mark.parametrize("way", [*WAYS, "uvicorn"])
 def test_jobs_are_saved_and_direct_messages_logged(way: str, closer: str, tmp_path) -> None:
-    if WINDOWS and way in ("fork", "forkserver", "uvicorn"):
+    if WINDOWS and way in ("fork", "forkserver", "sigterm", "uvicorn"):
         pytest.skip("Windows has neither fork nor SIGTERM")
     if way in ("atexit", "late thread") and sys.version_info >= (3, 12):
         pytest.skip("this Python may refuse to start a thread during the exit")

@@ -1,0 +1,152 @@
+"""The processes of a real Celery worker deliver their last messages, and send a goodbye."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from crdtpubsub import SyncNode
+from tests.cluster.cluster import ROOT, WAIT_S
+from tests.support.systems import needs_unix
+from tests.support.waiting import wait_until
+
+pytest.importorskip("celery", reason="celery is not installed: pip install -e '.[nightly]'")
+
+pytestmark = [pytest.mark.net, pytest.mark.nightly, needs_unix("fork")]
+
+COUNT: Final = 30
+
+TASKS: Final = f"""
+import os, time
+from celery import Celery, signals
+from celery.worker import state
+from crdtpubsub import SyncNode
+
+app = Celery(broker="filesystem://")
+app.conf.worker_enable_remote_control = False
+app.conf.broker_transport_options = {{
+    **dict.fromkeys(["data_folder_in", "data_folder_out", "control_folder"], "broker"),
+    "polling_interval": 0.02,
+}}
+kept = []
+
+def start_node(**_):
+    kept.append(SyncNode.shared())
+
+def burst(node=None):
+    node = node or SyncNode.shared()
+    node.wait_for("news", timeout=30)
+    for number in range({COUNT}):
+        node.publish_nowait("news", [number, node.id, bytes(100_000)])
+
+@signals.worker_ready.connect
+def send_first_task(**_):
+    with open("starts", "a") as file:
+        if file.tell() == 0:
+            job.delay()
+        file.write("x")
+"""
+
+RECYCLED: Final = """
+@app.task
+def job():
+    open(f"ran.{os.getpid()}", "w").close()
+
+@signals.worker_process_shutdown.connect
+def say_goodbye(**_):
+    if os.path.exists(f"ran.{os.getpid()}"):
+        burst(*kept[-1:] if USES_KEPT else ())
+"""
+IN_CHILD: Final = "signals.worker_process_init.connect(start_node)\n"
+
+
+@contextmanager
+def worker(directory: Path, tasks: str, *options: str) -> Iterator[subprocess.Popen[bytes]]:
+    (directory / "broker").mkdir()
+    (directory / "tasks.py").write_text(TASKS + tasks)
+    # `python -m celery` cannot restart itself.
+    (directory / "run.py").write_text("from celery.__main__ import main\nmain()\n")
+    path = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
+    with subprocess.Popen(
+        [sys.executable, "run.py", "-A", "tasks", "worker", "-c", "1", *options],
+        cwd=directory,
+        env={**os.environ, "PYTHONPATH": path},
+        stdout=subprocess.DEVNULL,  # in a terminal, Celery ignores SIGHUP
+        start_new_session=True,
+    ) as process:
+        try:
+            yield process
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+def check_burst_and_goodbye(node: SyncNode, news) -> None:
+    received = [news.get(timeout=WAIT_S).data for _ in range(COUNT)]
+    assert [number for number, _, _ in received] == [*range(COUNT)]
+    _, sender, _ = received[0]
+    wait_until(lambda: sender not in [peer.node for peer in node.peers()], timeout=WAIT_S)
+
+
+@pytest.mark.parametrize(
+    "setup",
+    [
+        "USES_KEPT = False",
+        "USES_KEPT = False; start_node()",
+        IN_CHILD + "USES_KEPT = True",
+        IN_CHILD + "USES_KEPT = True; start_node()",
+    ],
+    ids=["first use", "node in the parent", "node in the child", "node in both"],
+)
+def test_recycled_child_publishes_in_its_shutdown_signal(setup: str, tmp_path: Path) -> None:
+    with (
+        SyncNode() as node,
+        node.subscribe("news") as news,
+        worker(tmp_path, setup + RECYCLED, "--max-tasks-per-child", "1"),
+    ):
+        check_burst_and_goodbye(node, news)
+
+
+RESTARTED: Final = """
+@app.task
+def job():
+    {task}
+    open("running", "w").close()
+    while state.should_stop is None:
+        time.sleep(0.01)
+    {after_signal}
+
+@signals.worker_shutdown.connect
+def say_goodbye(**_):
+    {at_shutdown}
+"""
+
+
+@pytest.mark.parametrize(
+    ("pool", "task", "after_signal", "at_shutdown"),
+    [
+        ("threads", "start_node()", "burst()", "pass"),
+        ("solo", "start_node()", "burst()", "pass"),
+        ("solo", "start_node()", "", "burst(*kept)"),
+        ("prefork", "return open('running', 'w').close()", "", "burst()"),
+    ],
+)
+def test_restart_by_sighup(pool, task, after_signal, at_shutdown, tmp_path: Path) -> None:
+    tasks = RESTARTED.format(task=task, after_signal=after_signal, at_shutdown=at_shutdown)
+    with (
+        SyncNode() as node,
+        node.subscribe("news") as news,
+        worker(tmp_path, tasks, "--pool", pool) as process,
+    ):
+        wait_until((tmp_path / "running").exists, timeout=WAIT_S)
+        process.send_signal(signal.SIGHUP)
+        check_burst_and_goodbye(node, news)
+        wait_until(lambda: (tmp_path / "starts").read_text() == "xx", timeout=WAIT_S)
