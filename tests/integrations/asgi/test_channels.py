@@ -23,6 +23,7 @@ from tests.integrations.asgi.client import Browser, browser, served
 from tests.integrations.asgi.direct import site
 from tests.integrations.gaps import signal_gap
 from tests.support.coroutines import async_test
+from tests.support.internals import core_of
 from tests.support.nodes import nodes, until
 
 pytestmark = pytest.mark.net
@@ -592,8 +593,9 @@ async def test_browsers_join_again_after_messages_were_lost(
     monkeypatch.setattr(rooms, "QUEUE_BYTES", 100_000)
     async with workers(1) as (here,), here.browser("Ann") as ann:
         await ann.join("room:1")
-        for _ in range(20):  # the event loop has no time to send them
-            here.node.publish_nowait("web:room:1", {"text": "x" * 10_000})
+        (backlog,) = core_of(here.node).clients.gap_mailboxes.values()
+        while not backlog.dropped:  # the event loop has no time to send them
+            here.node.publish_nowait("web:room:1", {"text": "x" * 90_000})
         await ann.event("phx_error")
         assert "browsers must rejoin" in caplog.text
         await ann.join("room:1", join_ref="2")

@@ -95,7 +95,9 @@ async def test_servers_that_emit_in_their_listeners_do_not_block_each_other():
 
             server.on("disconnect", on_disconnect)
         await asyncio.gather(*[admin.manager.disconnect(sid, "/") for sid in sids])
-        await until(lambda: all(FLOOD - 1 in events(x, "stays")[FLOOD:] for x in (a, b)))
+        for server in (a, b):
+            await until(lambda x=server: sum(to == "stays" for to, _ in x.sent) == 2 * FLOOD)
+            assert sorted(events(server, "stays")) == sorted([*range(FLOOD)] * 2)
 
 
 @pytest.mark.parametrize("listens", [True, False], ids=["server", "write-only"])
