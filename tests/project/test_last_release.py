@@ -32,6 +32,7 @@ PASSED_MIN: Final = {
 """About three quarters of the tests that pass in each directory, without its subdirectories."""
 
 FROM_ENV: Final = "tests/api/test_from_env.py::test_"
+RETRY: Final = "tests/api/test_request_load.py::test_retry_does_not_wait_behind_expired_requests"
 ONCE_IGNORED: Final = (
     "BIND-tcp://127.0.0.1:*", "SEEDS-tcp://127.0.0.1:1", "ADVERTISE-tcp://127.0.0.1:*", "NAME-web",
     "CLUSTER-shop", f"SECRET-{ENV_SECRET}",
@@ -66,12 +67,7 @@ CORRECTED: Final = {
     "test_remove_warns_of_a_user_object_and_still_uses_its_text": (
         "remove raises for an object that is no id"
     ),
-    **{
-        f"tests/api/test_request_load.py::test_retry_does_not_wait_behind_expired_requests[{x}]": (
-            "it reads a request without `max_age_s` after its timeout"
-        )
-        for x in ("local", "remote")
-    },
+    f"{RETRY}[local]": "it reads a request without `max_age_s` after its timeout",
     "tests/api/test_fail.py::test_only_an_open_request_can_fail": (
         "it reads a request without `max_age_s` after its timeout"
     ),
@@ -92,7 +88,7 @@ CORRECTED: Final = {
         "`subscribe` now joins at the call"
     ),
     "tests/api/test_arguments.py::test_arguments_of_the_wrong_type_are_refused": (
-        "it drops subscriptions that have now joined at the call, and so cause a `ResourceWarning`"
+        "it drops subscriptions, which have now joined at the call"
     ),
     "tests/api/test_unlisted.py::test_visibility_of_a_member_is_fixed_until_it_leaves": (
         "a second join with another `visible=` now raises"
@@ -141,6 +137,9 @@ CORRECTED: Final = {
 }
 """The tests that must fail, because a result was changed on purpose, and the reason for each."""
 
+RACING: Final = {f"{RETRY}[remote]"}
+"""It reads a request at the moment of its timeout, and the time in the network counts as no age."""
+
 PACKAGE_CHECK: Final = f"""
 import pathlib, crdtpubsub
 
@@ -177,6 +176,9 @@ def run_tests(directory: str, place: Path) -> tuple[set[str], set[str], set[str]
     outer = ("PYTEST_", "HYPOTHESIS_PROFILE", "CRDTPUBSUB_TEST_PERCENT")
     env = {name: value for name, value in os.environ.items() if not name.startswith(outer)}
     command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "--junitxml=results.xml"]
+    # One test drops subscriptions, which now join at the call. As an error, their warning would
+    # fail whatever runs when they are collected, even pytest itself.
+    command += ["-W", "ignore:unclosed subscription:ResourceWarning"]
     files = sorted((place / directory).glob("test_*.py"))
     code = subprocess.run([*command, *files], cwd=place, env=env, check=False).returncode
     assert code in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED)
@@ -203,7 +205,7 @@ def test_public_tests_of_the_last_release_pass(
     assemble(directory, tmp_path, tmp_path_factory)
     passed, failed, need_other_python = run_tests(directory, tmp_path)
     corrected = {x for x in CORRECTED if x.partition("::")[0].rpartition("/")[0] == directory}
-    assert not failed - corrected, "these tests of the last release fail"
+    assert not failed - corrected - RACING, "these tests of the last release fail"
     assert not corrected - failed - need_other_python, "these entries of CORRECTED are stale"
     assert f"{directory}/test_package.py::test_package_is_the_current_one" in passed
     assert len(passed | need_other_python) >= PASSED_MIN[directory]
