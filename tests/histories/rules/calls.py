@@ -20,9 +20,10 @@ INJECTION_S: Final = 0.1
 
 
 def hang(history: History, outages: Outages) -> Violations:
-    """Enforces the timeout of each call, and "Backpressure is bounded."
+    """Enforces the timeout of each call, and "Backpressure is bounded": `publish` "waits until the
+    peer has been down for 10 s, or has accepted nothing for `resume_s`".
 
-    failures.md, on full buffers: "Calls wait for room [...] up to their timeout or `resume_s`".
+    failures.md, on full buffers: "A call with a timeout waits up to that."
     On overload: "`subscribe` and `join` wait for a slow peer for up to `resume_s`", and "Failure
     detection takes up to eight times as long on a node that lacks CPU time", also in an outage.
     A reader slows a publisher "until it has read nothing for `resume_s`".
