@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.pacing.reader import QueueId
 from crdtpubsub._protocol.engine.engine import Engine
+from crdtpubsub._protocol.engine.membership.clock import LocalClock
 from crdtpubsub._protocol.engine.messaging.queue_groups import NO_GROUP
 from crdtpubsub._protocol.engine.messaging.routes import Route
 from crdtpubsub._protocol.wire.messages import ReaderCredit
@@ -20,6 +21,10 @@ from crdtpubsub.names import NodeId
 
 LAPSE_S: Final = 10.0
 """A grant ends if it is not renewed for this long."""
+
+OVERDUE_S: Final = 2.0
+"""A renewal is overdue after this time. If its node keeps sending other frames for as long again,
+the record that lifted the limit was lost with a link."""
 
 CROWD_MIN: Final = 3
 """A straggler does not pace if at least this many readers keep up, and they are the majority."""
@@ -36,7 +41,20 @@ class Grant:
         self.queue_id = queue_id
         self.record = record  # the latest
         self.credit = 0
-        self.lapses_at = inf
+        self.lapses_at = inf  # on the local clock, which an overloaded node slows
+        self._renewed_at = inf
+        self._overdue_at = inf  # the first frame of its node after a renewal was overdue
+
+    def renew(self, clock: LocalClock) -> None:
+        self.lapses_at = clock.now + LAPSE_S
+        self._renewed_at = clock.monotonic
+        self._overdue_at = inf
+
+    def was_lifted(self, heard_at: float) -> bool:
+        """Note when its node was last heard; return whether that node has stopped renewing it."""
+        if heard_at > self._renewed_at + OVERDUE_S:
+            self._overdue_at = min(self._overdue_at, heard_at)
+        return heard_at > self._overdue_at + OVERDUE_S
 
 
 class Laggards(NamedTuple):
@@ -71,7 +89,7 @@ class Grants:
         grant.credit = min(
             grant.credit + record.amount, max(grant.credit, record.amount, SAVED_MAX)
         )
-        grant.lapses_at = self._engine.cluster.clock.now + LAPSE_S
+        grant.renew(self._engine.cluster.clock)
 
     def _end(self, grant: Grant) -> None:
         self._drop_routes(grant.record.scope)
@@ -85,7 +103,9 @@ class Grants:
         cluster = self._engine.cluster
         for (node_id, _), grant in [*self.by_queue.items()]:
             has_ended = node_id != self._engine.me and not cluster.may_run(node_id)
-            if has_ended or cluster.clock.now >= grant.lapses_at:
+            peer = cluster.peers.get(node_id)
+            was_lifted = peer is not None and grant.was_lifted(peer.heard_at)
+            if has_ended or was_lifted or cluster.clock.now >= grant.lapses_at:
                 self._end(grant)
 
     def laggards(self, scope: str, channel: str, route: Route) -> Laggards:
