@@ -79,6 +79,10 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
 
     Each process runs a node, which starts with the first call. Layers with another `SECRET_KEY` or
     `prefix` are separate. All methods can be called in any thread and event loop.
+
+    Attributes:
+        ChannelFull: the exception of that name in `channels.exceptions`.
+        MessageTooLarge: the exception of that name in `channels.exceptions`.
     """
 
     extensions: ClassVar = ["groups", "flush"]

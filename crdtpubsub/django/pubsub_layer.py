@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from crdtpubsub import Receipt
 from crdtpubsub.django.addressing import GROUP
 from crdtpubsub.django.channel_layer import ChannelLayer
 from crdtpubsub.django.local import LocalLayer
+from crdtpubsub.django.passwords import reject_password_in_settings
 
 
 class _LocalPubSubLayer(LocalLayer):
@@ -29,12 +32,25 @@ class PubSubChannelLayer(ChannelLayer):
 
     By default, `send` raises `ChannelFull` at 100,000 messages, and a message waits an hour for a
     worker.
+
+    Attributes:
+        ChannelFull: the exception of that name in `channels.exceptions`.
+        MessageTooLarge: the exception of that name in `channels.exceptions`.
     """
 
     _backend_name = "PubSubChannelLayer"
     _default_capacity = 100_000
     _default_expiry_s = 3600
     _local_type = _LocalPubSubLayer
+
+    def __init__(self, **config: Any) -> None:
+        """Configure the layer with `CONFIG` of the setting `CHANNEL_LAYERS`. Nothing is started.
+
+        Args:
+            config: the arguments of `ChannelLayer`.
+        """
+        reject_password_in_settings(config)  # the debug page shows this frame too
+        super().__init__(**config)
 
     async def flush(self) -> None:
         """Remove the group members and the unread messages of this process only."""

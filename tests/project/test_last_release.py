@@ -130,6 +130,29 @@ CORRECTED: Final = {
         }.items()
         for layer in ("ChannelLayer", "PubSubChannelLayer")
     },
+    **{
+        f"tests/integrations/django/{name.format(layer)}": reason
+        for name, reason in {
+            "test_channel_layer.py::test_unknown_settings_are_refused_by_name[{}]": (
+                "None is now the default of `capacity`"
+            ),
+            **{
+                "test_consumers.py::test_busy_consumer_that_loses_messages_is_a_warning"
+                f"[{{}}-{setting}]": "it loses none unless that setting is given"
+                for setting in ("capacity", "expiry")
+            },
+            "test_consumers.py::test_listener_that_polls_stays_until_expiry[{}-same task]": (
+                "a channel is freed after the end of the task that created and read it"
+            ),
+        }.items()
+        for layer in ("ChannelLayer", "PubSubChannelLayer")
+    },
+    **{
+        f"tests/integrations/django/test_channel_layer.py::test_{name}[PubSubChannelLayer]": (
+            "its `flush` empties only its own process"
+        )
+        for name in ("flush_ends_all_groups_and_messages", "channels_work_after_flush")
+    },
     "tests/integrations/django/test_pubsub_layer.py::"
     "test_messages_for_an_absent_worker_are_bounded[PubSubChannelLayer-16]": (
         "`Config.jobs_bytes_max` replaces the limit of 16 MiB for each channel"
