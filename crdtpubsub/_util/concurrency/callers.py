@@ -46,7 +46,8 @@ class Caller:
     @property
     def key(self) -> Hashable:
         """Is equal for the same task, or for the same thread."""
-        return self._thread if self._task is None else self._task
+        # A weak reference cannot be hashed once its task is gone.
+        return self._thread if self._task is None else id(self._task())
 
     def on_task_done(self, callback: Callable[[asyncio.Task[Any]], object]) -> None:
         if self._task is not None and (task := self._task()) is not None:

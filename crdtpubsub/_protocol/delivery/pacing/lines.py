@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Sequence
+from itertools import islice
 from math import inf
 from typing import Final
 
@@ -33,6 +34,11 @@ WARN_AFTER_S: Final = 15.0
 BREAK_S: Final = 5.0
 SLOWING_MAX: Final = 1024
 
+SEARCH_PAIRS_MAX: Final = 2000
+"""One search for cycles compares at most this many readers with waiting tasks, or with one task."""
+SEARCH_PAUSE_S: Final = 20e-6
+"""The next search waits this long for each comparison, which bounds their CPU share."""
+
 LineKey = tuple[str, str, NodeId | None, str]
 """The scope, the channel, and the node and id of the client if the message is for one."""
 
@@ -42,6 +48,7 @@ class CreditWait(Unsent):
         super().__init__(message)
         self.actor = actor
         self.sends = sends  # if not, its caller sends the message, and only awaits its turn
+        self.blocked = [actor.key]  # and the keys of the readers that were found to await the actor
         self._lines = lines
 
     def stop_waiting(self) -> None:
@@ -77,6 +84,8 @@ class Lines:
         self._granter = granter
         self._send = send
         self._by_actor: dict[Hashable, CreditWait] = {}
+        self._search_at = -inf
+        self._search_from = 0  # the index of a line
         self._slowing: dict[QueueId, tuple[float, float]] = {}  # since when, and when last
 
     def admit(self, message: Outgoing, *, can_wait: bool, sends: bool = True) -> CreditWait | None:
@@ -101,8 +110,10 @@ class Lines:
 
     def _may_pass(self, actor: Actor, grants: Sequence[Grant]) -> bool:
         """Return whether an actor would wait for itself, and for no other reader."""
-        cyclic = [grant for grant in grants if self._depends_on(grant, actor)]
-        return bool(cyclic) and all(x.credit > 0 for x in {*grants}.difference(cyclic))
+        used_up = (grant for grant in grants if grant.credit <= 0)
+        if not all(self._depends_on(grant, actor) for grant in used_up):
+            return False
+        return any(self._depends_on(grant, actor) for grant in grants)
 
     def _depends_on(self, grant: Grant, actor: Actor) -> bool:
         for node_id, client in (grant.queue_id, *grant.record.waits_for):
@@ -116,10 +127,39 @@ class Lines:
         """Return the message for which a queue's reader waits, perhaps in a task that it awaits."""
         if not self.lines or (reader := queue.reader) is None:
             return None
-        firsts = (line.first for line in self.lines.values())
-        return self._by_actor.get(reader.key) or next(
-            (wait for wait in firsts if wait.actor.blocks(reader)), None
-        )
+        wait = self._by_actor.get(reader.key)
+        return wait if wait is not None and wait.actor.blocks(reader) else None
+
+    def _break_cycles(self, now: float) -> None:
+        """Send the messages whose callers wait for themselves."""
+        queues = [watched.queue for watched in self._granter.by_client.values()]
+        if not (queues and self.lines):
+            return
+        if now < self._search_at:
+            self._engine.set_alarm(self._search_at)
+            return
+        firsts = self._next_to_search(max(SEARCH_PAIRS_MAX // len(queues), 1))
+        self._search_at = now + SEARCH_PAUSE_S * len(queues) * len(firsts)
+        for queue in queues:
+            wait = self._wait_of(queue) or self._find_wait_of(queue, firsts)
+            if wait is not None and self._may_pass(wait.actor, self._grants.of(wait.message)):
+                self.release(wait)
+
+    def _next_to_search(self, count: int) -> list[CreditWait]:
+        """Return the first messages of some lines. The lines take turns."""
+        start = self._search_from if self._search_from < len(self.lines) else 0
+        self._search_from = start + count
+        return [line.first for line in islice(self.lines.values(), start, start + count)]
+
+    def _find_wait_of(self, queue: PacedQueue, waits: Sequence[CreditWait]) -> CreditWait | None:
+        if (reader := queue.reader) is None:
+            return None
+        for wait in waits:
+            if not wait.ready and wait.actor.blocks(reader):
+                wait.blocked.append(reader.key)
+                self._by_actor[reader.key] = wait
+                return wait
+        return None
 
     def blockers_of(self, queue: PacedQueue) -> tuple[QueueId, ...]:
         """Return the queues for which a queue's reader waits, directly or through their readers."""
@@ -133,10 +173,7 @@ class Lines:
     # ---------------------------------------------------------------- sending
 
     def advance(self, now: float) -> None:
-        for watched in [*self._granter.by_client.values()]:
-            wait = self._wait_of(watched.queue)
-            if wait is not None and self._may_pass(wait.actor, self._grants.of(wait.message)):
-                self.release(wait)
+        self._break_cycles(now)
         for line in [*self.lines.values()]:
             self._advance_line(line, now)
 
@@ -153,18 +190,22 @@ class Lines:
             if wait.blockers:  # the rest would only wait for a send buffer, ahead of other channels
                 self._engine.set_alarm(now + LOOK_S)
                 return
+            if not wait.sends:  # callers that are woken together resume in any order
+                self._engine.set_alarm(now)
+                return
 
     def release(self, wait: CreditWait, *, can_wait: bool = True) -> None:
         """Take a message out of its line, and send it."""
         key = key_of(wait.message)
         if (line := self.lines.get(key)) is None or wait not in line.waits:
             return
+        for blocked in wait.blocked:
+            if self._by_actor.get(blocked) is wait:
+                del self._by_actor[blocked]
         del line.waits[wait]
         try:
             if not line.waits:
                 del self.lines[key]
-            if self._by_actor.get(wait.actor.key) is wait:
-                del self._by_actor[wait.actor.key]
             self._charge_and_send(wait, can_wait=can_wait)
         except CrdtPubSubError as error:
             wait.error = error

@@ -3,23 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
+from math import inf
 from typing import Final
 
 from crdtpubsub._protocol.delivery.buffers.admission import Blockers
+from crdtpubsub._protocol.delivery.buffers.queues import Turn
 from crdtpubsub._protocol.delivery.jobs.job import size_of
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.pacing.granter import Granter
-from crdtpubsub._protocol.delivery.pacing.grants import Grants, charge
+from crdtpubsub._protocol.delivery.pacing.grants import Grant, Grants, charge
 from crdtpubsub._protocol.delivery.pacing.lines import Lines
 from crdtpubsub._protocol.delivery.pacing.reader import PacingDriver
 from crdtpubsub._protocol.delivery.receipt import Receipt
 from crdtpubsub._protocol.engine.engine import Engine
+from crdtpubsub._protocol.engine.membership.discovery import patience_s
 from crdtpubsub._protocol.engine.messaging.routes import Route
 from crdtpubsub._protocol.wire.messages import ReaderCredit
 from crdtpubsub.names import NodeId
 
 CHECK_S: Final = 0.1
 """How often a publisher looks for grants that have lapsed, or whose node has ended."""
+
+CLOSING_WAIT_S: Final = 2.0
+"""A closing node stops pacing after this long without credit, before it would give up the peer."""
 
 
 class Pacing:
@@ -40,6 +47,7 @@ class Pacing:
         self._engine = engine
         self._clock = clock
         self._check_at = 0.0
+        self._paces_until = inf  # finite once the node closes
 
     @property
     def is_in_use(self) -> bool:
@@ -51,13 +59,43 @@ class Pacing:
             return True
         return self.grants.laggards(message.scope, message.channel, route).any
 
-    def take_credit(self, message: Outgoing, node_id: NodeId) -> bool:
+    def pace_turn(self, message: Outgoing, turn: Turn) -> None:
+        """Let a message that lines up for a send buffer pay when it gets room, unless it has paid.
+
+        Concurrent callers can line up there before the first credit, or after it has lapsed.
+        """
+        if self._is_closing or not self._grants_at(turn.node_id, message):
+            turn.take_credit = partial(self._take_credit, message, turn.node_id)
+
+    def _grants_at(self, node_id: NodeId, message: Outgoing) -> list[Grant]:
+        return [grant for grant in self.grants.of(message) if grant.queue_id[0] == node_id]
+
+    def _take_credit(self, message: Outgoing, node_id: NodeId) -> bool:
         """Charge a message that has waited for a send buffer; return False if it lacks credit."""
-        grants = [grant for grant in self.grants.of(message) if grant.queue_id[0] == node_id]
+        grants = self._grants_at(node_id, message)
         if any(grant.credit <= 0 for grant in grants):
-            return False
+            return self._clock() >= self._paces_until
         charge(grants, size_of(message.payload, message.headers))
+        if self._is_closing:
+            self._extend_closing_wait()
         return True
+
+    @property
+    def _is_closing(self) -> bool:
+        return self._paces_until < inf
+
+    def _extend_closing_wait(self) -> None:
+        self._paces_until = self._clock() + min(CLOSING_WAIT_S, patience_s(self._engine.config) / 2)
+
+    def close(self) -> None:
+        """Pass the waiting messages on to the send buffers, for which a closing node waits.
+
+        A reader's queue takes what fits a send buffer even without credit. The rest is still paced.
+        """
+        self._extend_closing_wait()
+        self.lines.release_all()
+        for grant in self.grants.by_queue.values():
+            grant.credit = max(grant.credit, 0)
 
     def _send_credit(self, node_id: NodeId, record: ReaderCredit, is_urgent: bool) -> None:
         if node_id == self._engine.me:
