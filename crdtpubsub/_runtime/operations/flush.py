@@ -26,7 +26,6 @@ from collections.abc import Mapping
 from math import inf
 from typing import Final, NamedTuple
 
-from crdtpubsub._protocol.delivery.buffers.link import LinkSender
 from crdtpubsub._protocol.delivery.ordering.last_removals import LastRemovals
 from crdtpubsub._protocol.engine.membership.discovery import patience_s
 from crdtpubsub._protocol.trips import ANSWER_TRIPS
@@ -139,16 +138,15 @@ class FinalFlush:
         self._began_at = inf  # the first call of `should_wait`
         self._owing_at_last_goodbye: set[NodeId] | None = None
         self._progress: dict[NodeId, _Progress] = {}
-        self._least_owed: dict[
-            NodeId, tuple[int, LinkSender]
-        ] = {}  # and the peer's link at that time
+        # Each peer's lowest: the messages that it owes, and minus the sent bytes of a long one.
+        self._least_owed: dict[NodeId, tuple[int, int]] = {}
         self._fewest_jobs = inf
 
     def should_wait(self, now: float) -> bool:
         self._began_at = min(self._began_at, now)
         with self._core.lock:
             self._update(now)
-            has_advanced = self._has_advanced(now)
+            has_advanced = self._has_advanced()
         status = self._core.status
         if has_advanced and not status.is_close_limited:
             self._deadline = min(now + status.close_max_s, self._drain_deadline)
@@ -194,23 +192,19 @@ class FinalFlush:
             if before is None or before.owed != count or before.accepted_at != accepted_at:
                 self._progress[node_id] = _Progress(count, accepted_at, changed_at=now)
 
-    def _has_advanced(self, now: float) -> bool:
-        """Return whether messages or jobs have come closer to their peers. Requires the lock.
+    def _has_advanced(self) -> bool:
+        """Return whether messages or jobs are closer to their peers than ever. Requires the lock.
 
-        Frames of a long message count only on one link. If each link breaks in the middle of that
-        message, the wait would otherwise never end.
+        Mere acknowledgements do not count: if each link breaks in the middle of a long message,
+        they never end.
         """
         core = self._core
         has_advanced = False
         for node_id, count in self._owed.items():
-            link = core.sender.links.get(core.engine.link_of(node_id) or "")
-            if link is None:
-                continue
-            least, its_link = self._least_owed.get(node_id, (inf, None))
-            if count < least:
-                self._least_owed[node_id] = count, link
-                has_advanced = True
-            elif link is its_link and self._progress[node_id].changed_at == now:
+            link = core.sender.link_of(node_id)
+            owed = count, 0 if link is None else -link.outbox.chunked_bytes
+            if owed < self._least_owed.get(node_id, (inf, 0)):
+                self._least_owed[node_id] = owed
                 has_advanced = True
         jobs_left = core.dispatcher.jobs.hand_over.steps_left()
         if jobs_left < self._fewest_jobs:

@@ -39,7 +39,7 @@ os._exit(0)  # no exit hook goes on waiting
     ("queue", "count", "size", "limit_s"),
     [
         pytest.param("", 40, 10_000, 2, id="messages"),
-        pytest.param("", 1, 400_000, 2, id="one long message", marks=pytest.mark.nightly),
+        pytest.param("", 1, 700_000, 4, id="one long message", marks=pytest.mark.nightly),
         pytest.param("workers", 400, 1000, 2, id="jobs", marks=pytest.mark.nightly),
         pytest.param("", 160, 10_000, "", id="default limits", marks=pytest.mark.nightly),
     ],
@@ -88,5 +88,9 @@ async def test_close_ends_if_each_link_breaks_within_a_long_message() -> None:
         publisher = await asyncio.create_subprocess_exec(
             sys.executable, "-c", PUBLISHER, *arguments, cwd=ROOT, stderr=asyncio.subprocess.PIPE
         )
-        _, errors = await asyncio.wait_for(publisher.communicate(), WAIT_S)
+        try:
+            _, errors = await asyncio.wait_for(publisher.communicate(), WAIT_S)
+        except TimeoutError:
+            publisher.kill()
+            raise
         assert b"closed, and dropped messages" in errors
