@@ -33,7 +33,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, NoReturn, Protocol
 
 from crdtpubsub._api.hooks.rq import is_in_job
-from crdtpubsub._api.hooks.sigterm import SigtermHandler
+from crdtpubsub._api.hooks.sigterm import SigtermHandler, is_multiprocessing_worker
 from crdtpubsub._api.hooks.uwsgi import UwsgiSupport, install_post_fork_hook
 from crdtpubsub._runtime.reports.logs import wait_for_log_threads
 from crdtpubsub._runtime.runtime import Runtime
@@ -149,7 +149,8 @@ class _ExitHook:
 
     def __call__(self) -> None:
         self._pid = os.getpid()  # a forked child that gets here is exiting too: see `__del__`
-        _close_all()
+        # A spawned worker gets here too, and leaves no trace of an exception that has ended it.
+        _close_all(KeyboardInterrupt() if is_multiprocessing_worker() else None)
 
     def __del__(self) -> None:
         # From Python 3.13, a new `multiprocessing` worker drops the inherited hooks as it starts.

@@ -60,8 +60,7 @@ class SigtermHandler:
             signal.signal(signal.SIGTERM, self)
         except ValueError:  # only the main thread can set a handler
             return
-        multiprocessing = sys.modules.get("multiprocessing")
-        if multiprocessing is not None and multiprocessing.parent_process():
+        if is_multiprocessing_worker():
             self._start_watchdog()
 
     def __call__(self, _number: int, _frame: object) -> None:
@@ -133,6 +132,11 @@ class SigtermHandler:
             close(writer)
         self._unblock()
         self._forking_threads.clear()
+
+
+def is_multiprocessing_worker() -> bool:
+    multiprocessing = sys.modules.get("multiprocessing")
+    return multiprocessing is not None and multiprocessing.parent_process() is not None
 
 
 def _signal_again() -> None:

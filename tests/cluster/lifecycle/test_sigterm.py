@@ -414,6 +414,14 @@ def test_only_an_interrupted_job_runs_again(end: str, start: str, expected) -> N
     assert sorted(next_jobs(len(expected))) == expected
 
 
+@pytest.mark.usefixtures("state")
+def test_job_that_fails_in_a_spawned_worker_runs_again() -> None:
+    source = PRELUDE + WORKER.format(end="raise KeyError") + "work()"
+    arguments = source, {}
+    run(f"multiprocessing.get_context('spawn').Process(target=exec, args={arguments}).start()")
+    assert sorted(next_jobs(2)) == [(1, True), (2, False)]
+
+
 PEER: Final = """
 node = SyncNode(config=Config(suspicion_mult=200, forget_after_s=100_000)).start()
 news = node.subscribe("news")
