@@ -7,6 +7,7 @@ from math import inf
 from crdtpubsub._protocol.waits.changes import seen_by_all
 from crdtpubsub._protocol.waits.digests import CatchUp
 from crdtpubsub.names import DEFAULT_SCOPE
+from tests.sim.helpers import roomy
 from tests.sim.worlds.broker import BrokerWorld
 
 
@@ -48,6 +49,7 @@ def test_questions_are_not_repeated_during_a_broker_outage():
 
 def test_tokens_share_a_question_during_a_broker_outage():
     world, publisher, reader = pair()
+    roomy(publisher)
     world.outage(3.0)
     before = publisher.sent["Ask"]
     for number in range(25):
