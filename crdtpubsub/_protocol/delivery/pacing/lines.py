@@ -103,6 +103,7 @@ class Lines:
                 self._engine.counters["waited_for_reader"] += 1
                 self._engine.set_alarm(self._clock() + LOOK_S)
                 return wait
+            grants = _with_credit(grants)
         charge(grants, size_of(message.payload, message.headers))
         return None
 
@@ -219,7 +220,7 @@ class Lines:
         message = wait.message
         if (state := self._engine.replication.scopes.get(message.scope)) is None:
             raise ClosedError("closed while the message waited; nothing was sent")
-        charge(self._grants.of(message), size_of(message.payload, message.headers))
+        charge(_with_credit(self._grants.of(message)), size_of(message.payload, message.headers))
         if wait.sends:
             wait.receipt = self._send(message, wait.blockers if can_wait else None)
         if key_of(message) not in self.lines and not self._grants.by_queue:
@@ -242,6 +243,14 @@ class Lines:
             self._engine.cluster.report("slow_reader", text, subject=f"{node_id}/{client}")
             since = now
         put_bounded(self._slowing, grant.queue_id, (since, now), SLOWING_MAX)
+
+
+def _with_credit(grants: Sequence[Grant]) -> list[Grant]:
+    """Return the grants that a message pays if it leaves its line, or passes it.
+
+    With debts, the readers of a cycle would run in turns, and move all its messages to one queue.
+    """
+    return [grant for grant in grants if grant.credit > 0]
 
 
 def key_of(message: Outgoing) -> LineKey:

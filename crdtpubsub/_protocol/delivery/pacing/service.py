@@ -94,8 +94,6 @@ class Pacing:
         """
         self._extend_closing_wait()
         self.lines.release_all()
-        for grant in self.grants.by_queue.values():
-            grant.credit = max(grant.credit, 0)
 
     def _send_credit(self, node_id: NodeId, record: ReaderCredit, is_urgent: bool) -> None:
         if node_id == self._engine.me:
