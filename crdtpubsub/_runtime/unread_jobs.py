@@ -101,7 +101,11 @@ class UnreadJobs:
 
     def watch(self, inbox: Inbox) -> bool:
         """Note a closed client; return whether it has unread jobs. Requires the lock."""
-        if not (isinstance(inbox, Mailbox) and inbox.reports_unread and inbox.direct_lister()()):
+        if not (
+            isinstance(inbox, Mailbox)
+            and inbox.integration.reports_unread
+            and inbox.direct_lister()()
+        ):
             return False
         queue = _Queue(self._status.id, inbox.client, inbox.max_age_s, inbox.direct_lister())
         self._queues[ref(inbox, self.collected.append)] = queue

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from copy import copy
+from sys import maxsize
 from typing import Any, TypeVar
 
 from crdtpubsub._api.client import Client
@@ -21,9 +22,10 @@ from crdtpubsub._api.sending import Sending
 from crdtpubsub._api.sync import SyncNode, SyncScopeBase
 from crdtpubsub._api.types import Member
 from crdtpubsub._protocol.trips import ANSWER_TRIPS
+from crdtpubsub._runtime.clients.commands import Commands
 from crdtpubsub._runtime.clients.gap_mark import GapMark
 from crdtpubsub._runtime.clients.inbox import Inbox
-from crdtpubsub._runtime.clients.mailbox import ClientOptions, Mailbox
+from crdtpubsub._runtime.clients.mailbox import ClientOptions, IntegrationOptions, Mailbox
 from crdtpubsub._runtime.runtime import Runtime
 from crdtpubsub.names import NodeId
 
@@ -46,7 +48,8 @@ def open_client(
     *,
     outlives_drain: bool,
     logs_overflow: bool = True,
-    max_addressed: int | None = None,
+    max_addressed: int = maxsize,
+    commands: Commands | None = None,
     **options: Any,
 ) -> Client:
     """Like `client`, with the option `outlives_drain` of `subscribe`.
@@ -58,15 +61,15 @@ def open_client(
     With `max_addressed` unread messages, it refuses jobs and confirmed messages to its address. It
     still accepts broadcasts.
     """
-    client = scope._open_client(id, ClientOptions(outlives_drain=outlives_drain, **options))
-    _, mailbox = inside_client(client)
-    if isinstance(mailbox, Mailbox):
-        mailbox.stop_reporting_unread()
-        if not logs_overflow:
-            mailbox.stop_logging_overflow()
-        if max_addressed is not None:
-            mailbox.limit_addressed(max_addressed)
-    return client
+    integration = IntegrationOptions(
+        reports_unread=False,
+        logs_overflow=logs_overflow,
+        max_addressed=max_addressed,
+        commands=commands,
+    )
+    return scope._open_client(
+        id, ClientOptions(outlives_drain=outlives_drain, integration=integration, **options)
+    )
 
 
 def set_max_age(client: Client, max_age_s: float) -> None:

@@ -92,6 +92,15 @@ MESSAGES_MIN: Final = 1024
 """Lower bound of the default `max_pending`."""
 
 
+class IntegrationOptions(msgspec.Struct, frozen=True):
+    """The options that only an integration sets. All other mailboxes share the defaults."""
+
+    reports_unread: bool = True  # see `UnreadJobs`
+    logs_overflow: bool = True
+    max_addressed: int = maxsize  # at this length, it refuses jobs and confirmed `send` calls
+    commands: Commands | None = None
+
+
 class ClientOptions(msgspec.Struct, frozen=True):
     """The options of a new client, as `ScopeBase.client` and `subscribe` document them.
 
@@ -108,7 +117,7 @@ class ClientOptions(msgspec.Struct, frozen=True):
     outlives_drain: bool = False
     prefetch: int | None = None
     auto_ack: bool = True
-    commands: Commands | None = None  # for integrations
+    integration: IntegrationOptions = IntegrationOptions()
 
 
 @lru_cache(maxsize=64)
@@ -208,7 +217,6 @@ class Mailbox(Inbox):
 
     __slots__ = (
         "__weakref__",
-        "_commands",
         "_exits",
         "_fan_out",
         "_gap_due",
@@ -228,8 +236,7 @@ class Mailbox(Inbox):
         "gets_requests",
         "has_batch",
         "has_read",
-        "logs_overflow",
-        "max_addressed",
+        "integration",
         "max_age_s",
         "max_pending",
         "max_pending_bytes",
@@ -238,7 +245,6 @@ class Mailbox(Inbox):
         "queued_bytes",
         "reader",
         "reported_gap",
-        "reports_unread",
         "skipped",
     )
 
@@ -265,11 +271,9 @@ class Mailbox(Inbox):
         self._mark, self._mark_bytes = _marks(self.max_pending, self.max_pending_bytes, paces)
         self.reader: Caller | None = fan_out.opener() if paces else None
         self.has_read = False
-        self.max_addressed = maxsize  # at this length, it refuses jobs and confirmed `send` calls
         self.on_gap = options.on_gap
         self.reported_gap = OVERFLOW_GAP  # the gap for which `on_gap` was last called
-        self.logs_overflow = options.on_gap is None  # else the reader handles the loss
-        self.reports_unread = True  # see `UnreadJobs`
+        self.integration = options.integration
         self.dropped = 0
         self.skipped = 0  # confirmed broadcasts that found the queue full
         self.max_age_s = inf
@@ -285,7 +289,6 @@ class Mailbox(Inbox):
         self.bell = QueueBell()
         self.auto_ack = options.auto_ack
         self.desk: Desk | None = None  # created when a node first has jobs for this client
-        self._commands = options.commands
         self._fan_out = fan_out
         self._items: deque[Any] = _NO_ITEMS  # of `Message`, `Run`, `Exit` and `GapMark`
         self._messages = 0  # the number of messages in `_items`, including those in runs
@@ -319,14 +322,10 @@ class Mailbox(Inbox):
     def note_reader(self, reader: Caller) -> None:
         self.reader = reader
 
-    def stop_reporting_unread(self) -> None:
-        self.reports_unread = False
-
-    def stop_logging_overflow(self) -> None:
-        self.logs_overflow = False
-
-    def limit_addressed(self, count: int) -> None:
-        self.max_addressed = count
+    @property
+    def logs_overflow(self) -> bool:
+        """With `on_gap`, the reader handles a loss."""
+        return self.on_gap is None and self.integration.logs_overflow
 
     def limit_age(self, max_age_s: float) -> None:
         self.max_age_s = max_age_s
@@ -335,9 +334,9 @@ class Mailbox(Inbox):
 
     def refuses_addressed(self) -> bool:
         """Return whether the queue is at `max_addressed`. Requires the node's lock."""
-        if self._messages >= self.max_addressed and self._fan_out.expiring:
+        if self._messages >= self.integration.max_addressed and self._fan_out.expiring:
             self._discard_expired()
-        return self._messages >= self.max_addressed
+        return self._messages >= self.integration.max_addressed
 
     def direct_lister(self) -> Callable[[], list[Message]]:
         """Return a function that lists the direct messages, even once this mailbox is gone."""
@@ -492,8 +491,8 @@ class Mailbox(Inbox):
         is_below_mark = (
             self._messages < self._mark and self.queued_bytes + size_bytes <= self._mark_bytes
         )
-        if not is_below_mark and self._commands is not None and self._commands.is_command(message):
-            overflow = True
+        if not is_below_mark and (commands := self.integration.commands) is not None:
+            overflow = overflow or commands.is_command(message)
         if not (
             is_below_mark
             or self.has_room(size_bytes)
@@ -541,7 +540,7 @@ class Mailbox(Inbox):
                 or self._fan_out.expiring  # `put` discards expired messages before it evicts others
                 or self.gets_requests
                 or self.desk is not None  # a job may be in the way
-                or self._commands is not None
+                or self.integration.commands is not None
             ):
                 return False
             try:
@@ -690,7 +689,7 @@ class Mailbox(Inbox):
     def _report_expired(self, expired: list[Message]) -> None:
         if self.desk is not None:
             self.desk.on_expired(expired)
-        if self.reports_unread and (direct := [*filter(is_direct, expired)]):
+        if self.integration.reports_unread and (direct := [*filter(is_direct, expired)]):
             self._fan_out.on_expired(self, direct)
 
     def _evict_to_fit(self, count: int, size_bytes: int) -> bool:
@@ -702,8 +701,8 @@ class Mailbox(Inbox):
                 return False
             count_before = self._messages
             rest = None
-            if self._commands is not None:
-                if (evictable := self._commands.oldest_evictable(self._items)) is None:
+            if (commands := self.integration.commands) is not None:
+                if (evictable := commands.oldest_evictable(self._items)) is None:
                     return False
                 index, rest = evictable
             elif item.__class__ is Run:

@@ -48,8 +48,8 @@ class MailboxDesk(Desk):
             self._jobs_max = int(
                 JOBS_SHARE * messages_max(min(mailbox.max_pending_bytes, DROPPING_BYTES))
             )
-        if mailbox.max_addressed < maxsize:  # the rest of the queue is for broadcasts
-            self._jobs_max = min(mailbox.max_addressed, mailbox.max_pending)
+        if mailbox.integration.max_addressed < maxsize:  # the rest of the queue is for broadcasts
+            self._jobs_max = min(mailbox.integration.max_addressed, mailbox.max_pending)
             self._bytes_max = min(self._bytes_max, DROPPING_BYTES)
 
     def put(self, jobs: Sequence[Job], *, goes_first: bool) -> int:

@@ -17,7 +17,7 @@ from crdtpubsub import Config, SyncNode
 from crdtpubsub._runtime.clients import mailbox
 from crdtpubsub.socketio import AsyncManager, Manager
 from crdtpubsub.socketio.base import EMITS
-from tests.integrations.socketio.test_managers import servers
+from tests.integrations.socketio.without_sockets import servers
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, until, wait_until
 

@@ -7,7 +7,12 @@ from hypothesis import strategies as st
 
 from crdtpubsub._protocol.wire.payload import pack
 from crdtpubsub._runtime.clients.commands import Commands
-from crdtpubsub._runtime.clients.mailbox import ClientOptions, Mailbox, QueueTotals
+from crdtpubsub._runtime.clients.mailbox import (
+    ClientOptions,
+    IntegrationOptions,
+    Mailbox,
+    QueueTotals,
+)
 from crdtpubsub._runtime.clients.message import Message, Run
 from crdtpubsub.names import NodeId
 
@@ -19,7 +24,9 @@ steps = st.lists(st.none() | st.lists(st.booleans(), min_size=1, max_size=5), ma
 
 def mailbox_for(count):
     commands = Commands(lambda message: message.channel == "command")
-    options = ClientOptions(max_pending=count, on_gap=lambda: None, commands=commands)
+    options = ClientOptions(
+        max_pending=count, on_gap=lambda: None, integration=IntegrationOptions(commands=commands)
+    )
     return Mailbox(fan_out=QueueTotals(), options=options)
 
 
