@@ -256,6 +256,11 @@ class Process:
         assert await self._ended() == 0, self.complaints()
         assert not self.complaints(), self.complaints()
 
+    async def expect_end_by(self, number: signal.Signals) -> None:
+        """The process must end by this signal, with nothing on stderr."""
+        assert await self._ended() == -number, self.complaints()
+        assert not self.complaints(), self.complaints()
+
     async def _ended(self) -> int:
         assert self._process is not None
         assert self._process.stdin is not None

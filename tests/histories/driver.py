@@ -41,6 +41,8 @@ AGREEMENT_S: Final = 20.0
 """Counted from the end of all backlogs."""
 THROTTLE_PERIOD_S: Final = 0.1
 SCRIPT_LOADING_S: Final = 4.0
+SIGTERM_SHARE: Final = 0.4
+"""Of the plain drains: those that `SIGTERM` replaces. Their `Fault` is still named `drain`."""
 SECRET: Final = "a secret for this test only"
 
 
@@ -219,7 +221,10 @@ class _Driver:
     async def _restart(self, host: str, step: Step, drain_command: str = "drain") -> None:
         self._serving.remove(host)
         since, process = time.monotonic(), self._hosts[host]
-        if step.kind == "drain":
+        is_by_signal = Random(f"{self._plan.seed} {self._names[host]} end").random() < SIGTERM_SHARE
+        if step.kind == "drain" and drain_command == "drain" and is_by_signal:
+            await self._terminate(host)
+        elif step.kind == "drain":
             await self._finish(host, drain_command)
         else:
             await process.stop()
@@ -350,6 +355,18 @@ class _Driver:
             await process.close()
         except (AssertionError, TimeoutError) as error:
             self._record(records.Crashed(self._names[host], str(error) or "it does not exit"))
+        await process.stop()
+
+    async def _terminate(self, host: str) -> None:
+        """Have the process get an unhandled `SIGTERM`, and record it if it then ends otherwise."""
+        process = self._hosts[host]
+        try:
+            with suppress(Gone):
+                await process.ask("terminate", patience_s=PATIENCE_S)
+            await process.proxy.refuse()
+            await process.expect_end_by(signal.SIGTERM)
+        except (AssertionError, TimeoutError) as error:
+            self._record(records.Crashed(self._names[host], f"SIGTERM: {error!r}"))
         await process.stop()
 
     async def _ask(self, host: str, command: str, **arguments: object) -> dict | None:

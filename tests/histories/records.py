@@ -103,8 +103,9 @@ class Started(Record):
 
 @dataclass
 class Closing(Record):
-    """The process is about to call `close` or `drain`."""
+    """The process is about to call `close` or `drain`, or to get a `SIGTERM`."""
 
+    by_signal: bool = False
     pipe_writes: int = 0
     jobs_adopted: int = 0
     credits_lapsed: int = 0

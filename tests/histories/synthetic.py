@@ -133,9 +133,9 @@ class Builder:
         self._end(process, at)
         self.add(DRIVER, records.Fault("kill", at, process, at=at + 0.05))
 
-    def drain(self, process: str, at: float) -> None:
+    def drain(self, process: str, at: float, *, by_signal: bool = False) -> None:
         self._end(process, at)
-        self.add(process, records.Closing(at=at))
+        self.add(process, records.Closing(by_signal, at=at))
         self.add(DRIVER, records.Fault("drain", at, process, at=at + 0.5))
 
     def _end(self, process: str, at: float) -> None:

@@ -280,6 +280,15 @@ def test_kill_excuses_only_a_job_that_was_on_its_way(pause_s, killed_after_s, ex
     assert broken_job_rules(builder) == expected
 
 
+@pytest.mark.parametrize(("channel", "expected"), [(JOBS, SILENT), (ALL, {"silent_loss"})])
+def test_sigterm_of_the_publisher_excuses_no_loss(channel, expected):
+    builder = Builder()
+    builder.send("h1", channel, 30, to=["h2"] if channel == JOBS else HOSTS, lost_at=["h2"])
+    builder.drain("h1", 30.005, by_signal=True)
+    builder.warn("h1", LOSSES["unread_jobs"].format(count=1, who="client 'inbox'"), 30.1)
+    assert broken_rules(builder) - {"divergence"} == expected
+
+
 def test_later_kill_of_the_publisher_excuses_no_job_even_without_other_messages():
     builder = Builder()
     lose_jobs(builder, 12)
@@ -386,6 +395,7 @@ def test_job_for_a_dead_worker_dies_with_a_publisher_that_had_not_noticed(
 WORKER_FAULTS = {
     "drain before": lambda builder: builder.drain("h2", 11.9),
     "drain after": lambda builder: builder.drain("h2", 12.1),
+    "SIGTERM": lambda builder: builder.drain("h2", 12.1, by_signal=True),
     "kill before": lambda builder: builder.kill("h2", 11),
     "kill after": lambda builder: builder.kill("h2", 12.1),
     "long pause": lambda builder: builder.pause("h2", 10, 35),
@@ -433,6 +443,8 @@ REPEAT_CAUSES = {
     "later kill": (lambda builder: builder.kill("h2", 40), False),
     "earlier kill": (lambda builder: builder.kill("h4", 20), False),
     "drain": (lambda builder: builder.drain("h2", 30.5), False),
+    "SIGTERM": (lambda builder: builder.drain("h2", 30.5, by_signal=True), True),
+    "later SIGTERM": (lambda builder: builder.drain("h2", 35, by_signal=True), False),
     "short outage": (lambda builder: builder.short_outage("h2", 30, 31), False),
     "short pause": (lambda builder: builder.pause("h2", 30, 35), False),
     "long pause": (lambda builder: builder.pause("h2", 30, 30 + RESUME_S), True),

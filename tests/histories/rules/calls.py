@@ -34,7 +34,7 @@ def hang(history: History, outages: Outages) -> Violations:
         if until - call.at <= limit_s + LATENESS_S:
             continue
         if not call.wait_s and call.target and sent_much(process, call.at - RESUME_S, call.at):
-            limit_s = outages.caught_up_at(call.at) - call.at + RESUME_S
+            limit_s = max(limit_s, outages.caught_up_at(call.at) - call.at + RESUME_S)
         is_overloaded = process.is_throttled or outages.is_behind(call.at, until)
         if call.operation == "subscribe" and is_overloaded:
             limit_s = RESUME_S

@@ -155,7 +155,7 @@ def delivered_but_missing(history: History, outages: Outages) -> Violations:
         if call.operation == "broadcast" and call.target not in (ALL, NEWS) and not call.wait_s:
             continue  # the receipt of a sharded room can count a member that has just left
         for node, outcome in call.outcomes.items():
-            is_reading = not node.was_killed and any(
+            is_reading = not node.was_aborted and any(
                 each.is_addressed_by(call) or call.target in each.groups
                 for each in node.subscriptions.values()
             )

@@ -1,6 +1,6 @@
 """Rules that account for each job: it is finished, and is repeated only for a reason.
 
-No pause, cut, drain, exit, full buffer or report excuses a lost job. Only these do:
+No pause, cut, drain, exit, `SIGTERM`, full buffer or report excuses a lost job. Only these do:
 
 - Every node that had it was killed: its publisher before another node had received it, or its owner
   while no second node had a copy.
@@ -15,7 +15,7 @@ from math import inf
 from typing import Final
 
 from tests.histories.history import Call, Delivery, History, Process
-from tests.histories.outages import READ_S, Outages, is_short, near, sent_much
+from tests.histories.outages import IN_FLIGHT_S, READ_S, Outages, is_short, near, sent_much
 from tests.histories.records import Fault
 from tests.histories.rules import Violations
 from tests.histories.rules.logs import REPEAT_S
@@ -90,8 +90,11 @@ def _describe(run: Delivery, repeat: Delivery) -> str:
 
 
 def _was_interrupted(run: Delivery) -> bool:
-    """A drain that times out stops the jobs that still run."""
-    drains = [x for x in run.subscription.process.calls.values() if x.operation == "drain"]
+    """`SIGTERM`, or a drain that times out, stops the jobs that still run."""
+    worker = run.subscription.process
+    if worker.was_terminated and run.finished_at > worker.closing_at - IN_FLIGHT_S:
+        return True
+    drains = [x for x in worker.calls.values() if x.operation == "drain"]
     return run.finished_at == inf or any(x.error and x.at < run.finished_at for x in drains)
 
 

@@ -82,11 +82,13 @@ def _is_about_closing_receiver(log: records.Logged, history: History) -> bool:
 
 
 def _is_documented_at_exit(process: Process, log: records.Logged, outages: Outages) -> bool:
-    """The last node with streams warns that they are lost, and a script that it reached no seed."""
+    """The last node with streams warns that they are lost, and a script that it reached no seed.
+    `SIGTERM` may leave direct messages unread.
+    """
     if log.at < process.closing_at:
         return False
     if process.is_service:
-        return "stream" in log.text
+        return "stream" in log.text or (process.was_terminated and "still unread" in log.text)
     return bool(near(outages.seed_absences, process.started.since, log.at, 0))
 
 

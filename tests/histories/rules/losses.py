@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from math import inf
@@ -153,7 +154,7 @@ def warned_at_exit(call: Call, receiver: Process, history: History, outages: Out
         return False
     logs = [log for log in sender.all(records.Logged) if log.at > sender.closing_at]
     drains = [each for each in sender.calls.values() if each.operation == "drain"]
-    logs = [log for log in logs if "stream" not in log.text and "removal_" not in log.text]
+    logs = [log for log in logs if not re.search("stream|removal_|still unread", log.text)]
     return bool(logs) or any(each.error for each in drains)
 
 
@@ -236,8 +237,8 @@ def is_allowed(miss: Miss, history: History, outages: Outages) -> bool:
 def _successors(call: Call, subscription: Subscription, outages: Outages) -> list[Delivery]:
     """Return the deliveries that prove that the message would have arrived in time."""
     node = subscription.process
-    # A killed process or a slow reader may not have read its queue as far as another one.
-    is_behind = node.was_killed or subscription.takes_time
+    # An aborted process or a slow reader may not have read its queue as far as another one.
+    is_behind = node.was_aborted or subscription.takes_time
     return [
         delivery
         for witness in ([subscription] if is_behind else node.subscriptions.values())
@@ -258,7 +259,7 @@ def _was_due(miss: Miss, history: History, outages: Outages) -> bool:
     # A skipped peer causes the gap when it "answers again or exits", maybe after its held messages.
     if miss.successors and not _may_have_skipped(miss, outages):
         return True
-    if miss.subscription.paces and miss.subscriber.was_killed:
+    if miss.subscription.paces and miss.subscriber.was_aborted:
         return False  # it may have been in the queue
     pair, settled_at = (miss.publisher, miss.subscriber), call.ended_at
     if outages.around(*pair, miss.sent_at) or _may_have_skipped(miss, outages):

@@ -127,7 +127,7 @@ def _owes_reply(worker: Process, request: Call, outage: Fault, outages: Outages)
     if outages.may_overflow(worker, caller, outage.at):
         return False
     was_received = worker in request.receivers
-    ends_at = worker.killed_at if was_received else worker.gone_at
+    ends_at = worker.aborted_at if was_received else worker.gone_at
     return ends_at > min(request.ended_at, outage.at + RECOVERY_S) + IN_FLIGHT_S
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import signal
 import time
 import traceback
 from itertools import count
@@ -83,11 +84,16 @@ class Actor:
         self._begin_closing()
         await self.call("close", 13, lambda _: self.node.close())
 
-    def _begin_closing(self):
+    def terminate(self):
+        """The workload does not handle the signal, so the process ends amid its work."""
+        self._begin_closing(by_signal=True)
+        signal.raise_signal(signal.SIGTERM)
+
+    def _begin_closing(self, by_signal=False):
         self.is_working, self.is_closing = False, True
         counters = self.node.stats().counters
         names = ("pipe_writes", "jobs_adopted", "credits_lapsed", "waited_for_reader")
-        self.record(records.Closing(**{name: counters[name] for name in names}))
+        self.record(records.Closing(by_signal, **{name: counters[name] for name in names}))
 
     def spawn(self, coroutine):
         """Run a coroutine concurrently. An unexpected exception is recorded as an error."""

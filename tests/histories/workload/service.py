@@ -21,6 +21,7 @@ from tests.histories.workload.receiving import Receiver
 from tests.histories.workload.sending import Sender
 
 CATCH_UP_STEP_S: Final = 20.0
+TERMINATE_S: Final = 30.0
 
 
 class Service:
@@ -101,6 +102,10 @@ class Service:
     async def drain_after_reconnect(self):
         await self._actor.wait_for_broker()
         await self.drain()
+
+    async def terminate(self):
+        self._actor.terminate()
+        await self._actor.style.sleep(TERMINATE_S)  # the node may have deferred the signal
 
     async def _enter(self, manager):
         return await self._stack.enter_async_context(self._actor.style.enter(manager))
