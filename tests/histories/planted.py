@@ -50,8 +50,8 @@ def _ignore_prefetch() -> None:
     patch.object(PrefetchMailbox, "jobs_wanted", lambda _: 100).start()
 
 
-def _drop_messages_in_flight() -> None:
-    patch.object(Granter, "may_exceed", lambda *_: False).start()
+def _overlook_reads() -> None:
+    patch.object(Granter, "_is_read", lambda *_: False).start()
 
 
 def _ignore_credit() -> None:
@@ -65,7 +65,7 @@ PLANTED: Final[dict[str, tuple[Callable[[], None], str]]] = {
     "a recalled job stays in its queue": (_leave_recalled_jobs_queued, "needless_repeat"),
     "a repeat is not marked": (_hide_repeats, "unmarked_repeat"),
     "a busy worker asks for more jobs": (_ignore_prefetch, "exceeded_prefetch"),
-    "a full queue drops what was on its way": (_drop_messages_in_flight, "needless_loss"),
+    "a slow reader counts as stalled": (_overlook_reads, "needless_loss"),
     "a publisher ignores its credit": (_ignore_credit, "unpaced_publishers"),
 }
 """By name: the function that plants the bug, and the rule that must notice it."""

@@ -14,7 +14,7 @@ from tests.histories.settings import FEEDS, HOSTS, RESUME_S
 from tests.histories.workload.receiving import describe_message
 
 QUEUE: Final = {"overflow": "wait", "max_pending": 16, "max_pending_bytes": 2**16}
-MESSAGES_PER_BURST: Final = 24
+MESSAGES_PER_BURST: Final = 32
 SEND_INTERVAL_S: Final = 0.005
 READ_LENGTHS_S: Final = (0.02, 0.04)
 PAUSES_S: Final = (1, 5, 12, RESUME_S + 6)
