@@ -289,6 +289,16 @@ def test_sigterm_of_the_publisher_excuses_no_loss(channel, expected):
     assert broken_rules(builder) - {"divergence"} == expected
 
 
+@pytest.mark.parametrize(("ended", "is_allowed"), [(HOSTS, True), (HOSTS[:4], False)])
+def test_sigterm_leaves_jobs_on_the_disk_only_if_no_service_stays(ended, is_allowed):
+    builder = Builder(transport="redis")
+    for host in ended:
+        builder.drain(host, 30, by_signal=True)
+    builder.start("script0", at=35)
+    builder.warn("script0", "took up 1 saved job(s)", 36, "jobs_taken_up")
+    assert breaks("needless_warning", builder) != is_allowed
+
+
 def test_later_kill_of_the_publisher_excuses_no_job_even_without_other_messages():
     builder = Builder()
     lose_jobs(builder, 12)

@@ -53,10 +53,25 @@ def needless_warning(history: History, outages: Outages) -> Violations:
             continue
         if log.name == "jobs_taken_up" and near(outages.seed_absences, log.at, log.at, REPEAT_S):
             continue  # a script that has reached no seed has saved its jobs
+        if log.name == "jobs_taken_up" and _follows_sigterm_of_last_service(log.at, history):
+            continue
         if "key_without_owner" in log.text and _may_lack_owner(process, log.at, history, outages):
             continue
         if not (process and _is_documented_at_exit(process, log, outages)):
             yield log.at, f"{name}: {log.text}"
+
+
+def _follows_sigterm_of_last_service(at: float, history: History) -> bool:
+    """Unlike a drain, `SIGTERM` finishes no jobs. They are saved if no other node stays."""
+    services = [each for each in history.processes.values() if each.is_service]
+    return any(
+        not any(
+            other.started.at + PROPAGATION_S < ended.closing_at < other.gone_at - RECONNECT_S
+            for other in services
+        )
+        for ended in services
+        if ended.was_terminated and at - REPEAT_S < ended.closing_at < at
+    )
 
 
 def _may_lack_owner(publisher: Process, at: float, history: History, outages: Outages) -> bool:
