@@ -38,6 +38,8 @@ def hang(history: History, outages: Outages) -> Violations:
         is_overloaded = process.is_throttled or outages.is_behind(call.at, until)
         if call.operation == "subscribe" and is_overloaded:
             limit_s = RESUME_S
+        if call.operation == "close":  # it waits as long as a peer makes progress
+            limit_s += outages.caught_up_at(call.at) - call.at
         if call.is_paced:
             limit_s += RESUME_S
         stopped_s = sum(
