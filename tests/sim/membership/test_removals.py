@@ -15,6 +15,7 @@ from crdtpubsub._protocol.engine.replication.tokens import SeenTokens
 from crdtpubsub._protocol.engine.sharding.state import ShardedState
 from crdtpubsub._protocol.waits import removal
 from crdtpubsub._protocol.waits.removal import RemovalCall
+from crdtpubsub._protocol.wire.messages import Resync
 from crdtpubsub.config import Config
 from crdtpubsub.sim import CutMode, World
 from tests.conftest import NIGHTLY, scaled
@@ -115,9 +116,13 @@ def test_removal_waits_one_round_trip_for_an_earlier_message():
     assert (story(world), warnings(world)) == ([b"before", "exit"], [])
 
 
-def test_gossip_of_a_third_node_does_not_overtake_a_backlog():
+@pytest.mark.parametrize("begins_with_job_report", [False, True])
+def test_gossip_of_a_third_node_does_not_overtake_a_backlog(begins_with_job_report):
     world = room()
     world.lag(REMOVER, OWNER)
+    if begins_with_job_report:  # unlike a message, it has no time of publication
+        report = Resync(held=(), finished=(), is_answer=True)
+        world.slots[REMOVER].dispatcher.jobs.post.send(world.slots[OWNER].node, report)
     for _ in range(5):
         world.publish(REMOVER, "room", b"before" + LONG)
     ban(world)

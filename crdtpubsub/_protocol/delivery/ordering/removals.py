@@ -175,15 +175,22 @@ class Removals:
             if entry.messages:  # a removal counts as one message here, and gossip as none
                 if isinstance(entry, RemovalEntry) and not entry.follows_messages:
                     return False
-                return self._oldest_unacknowledged_at(owner) < inf
+                return self._oldest_unacknowledged_at(owner, self._queues.clock()) < inf
         return False
 
-    def _oldest_unacknowledged_at(self, owner: NodeId) -> float:
+    def _oldest_unacknowledged_at(self, owner: NodeId, stop_at: float) -> float:
+        """The search ends at a message from `stop_at` or earlier.
+
+        The first entry need not be the oldest: a record about jobs has no time, and passes a line.
+        """
         stream = self._queues.outbound.stream(owner)
+        oldest_at = inf
         for entry in self._queues.entries_for(owner):
-            if is_unacknowledged(stream, entry):
-                return entry.since
-        return inf
+            if entry.since < oldest_at and is_unacknowledged(stream, entry):
+                oldest_at = entry.since
+                if oldest_at <= stop_at:
+                    break
+        return oldest_at
 
     # ---------------------------------------------------------------- waiting
 
@@ -217,7 +224,7 @@ class Removals:
         seqs_left = seqs_max or engine.config.transfer_births
         committed_scopes: set[str] = set()
         for owner, removals in sorted(self.pending.items()):
-            oldest_at = self._oldest_unacknowledged_at(owner)
+            oldest_at = self._oldest_unacknowledged_at(owner, stop_at=removals[0].since)
             is_linked = bool(engine.link_of(owner))
             for removal in [*removals]:
                 has_earlier_messages = oldest_at <= removal.since
