@@ -67,8 +67,8 @@ class Child:
         await self.client(client).join(channel, meta=meta, queue=queue, wait=False)
 
     async def join_deaf(self, channel: str, client: str) -> None:
-        """Add a member that never reads."""
-        self.clients[client] = self.node.client(client)
+        """Add a member that never reads, and slows no publisher."""
+        self.clients[client] = self.node.client(client, overflow="drop_oldest")
         await self.clients[client].join(channel)
 
     async def leave(self, channel: str, client: str, owner: str | None = None) -> bool:

@@ -1,4 +1,4 @@
-"""A stalled reader costs other nodes bounded memory and does not slow them down."""
+"""A stalled reader costs other nodes bounded memory, and at most one wait."""
 
 from __future__ import annotations
 
