@@ -2,7 +2,6 @@
 
 The end of the timeout is reserved for the flush. With a timeout of 10 s:
 
-    until 4 s    with workers in a sharded scope, wait until the peers have routed their jobs
     until 8 s    leave the channels, and wait for the accepted work
     until 9 s    if that has timed out, wait for the services to stop
     until 10 s   the *flush*: wait for the replies and the acknowledgements
@@ -18,7 +17,7 @@ from contextlib import suppress
 from typing import Final
 
 from crdtpubsub._api.suspending import run_steps
-from crdtpubsub._protocol.waits.departure import jobs_routed, leaves_confirmed
+from crdtpubsub._protocol.waits.departure import leaves_confirmed
 from crdtpubsub._runtime.reports.logs import log, log_fields
 from crdtpubsub._runtime.runtime import Runtime
 from crdtpubsub._util.concurrency.conditions import pause, wait_until, yield_gil
@@ -78,9 +77,6 @@ async def wait_until_drained(runtime: Runtime, timeout_s: float) -> None:
 async def _leave_channels(runtime: Runtime, until: float) -> None:
     """End the memberships of this node's clients, and wait until the peers have confirmed that."""
     runtime.drain.begin()  # refuses new clients and joins
-    # In a sharded scope, a peer may hold jobs until it has fetched our queue group members. If
-    # these left first, it would find nobody for those jobs.
-    await run_steps(runtime, jobs_routed(runtime.dispatcher, until))
     for _ in runtime.drain.leave_channels():  # one batch for each step
         await yield_gil()
     await pause()  # let a task that was just created enter its loop, so that it counts as work

@@ -1,4 +1,4 @@
-"""The waits of a draining node for its peers, before and after its members leave.
+"""The wait of a draining node for its peers, after its members have left.
 
 A *draining* node prepares to close without losing messages. Its members leave their channels, but
 messages for them may still be on the way. So it asks each peer to confirm that it has seen the
@@ -17,13 +17,12 @@ this node gives up on it:
 
 Both times grow with the distance. With workers, it also waits out a broker outage.
 
-Each wait is a generator. It yields the latest time at which to resume it, and its caller resumes it
+The wait is a generator. It yields the latest time at which to resume it, and its caller resumes it
 sooner when an answer arrives or a link changes.
 """
 
 from __future__ import annotations
 
-from contextlib import ExitStack, closing
 from functools import partial
 from math import inf
 from typing import Final
@@ -37,25 +36,9 @@ CONFIRM_S: Final = 1.0
 """How long a node without workers waits for a peer that does not confirm."""
 
 PAUSE_S: Final = 2.5
-"""How long a node with workers waits for a quiet peer. That peer may have jobs for them, and must
-lose none if it pauses for 2 s, or lacks its broker for 1.5 s and then reconnects."""
-
-
-def jobs_routed(dispatcher: Dispatcher, until: float) -> Steps:
-    """Before the workers of sharded scopes leave, wait until the peers have routed their jobs.
-
-    A publisher holds a job until it has fetched the channel's workers, and a broken connection can
-    delay that. If the workers left before, the publisher would find none, and lose the job.
-
-    This takes at most half of the time that remains before `until`. New jobs arrive for as long as
-    the workers stay, so `leaves_confirmed` needs as much time to wait for the last of them.
-    """
-    engine = dispatcher.engine
-    halfway_at = (dispatcher.clock() + until) / 2
-    scopes = [scope for scope in engine.scopes() if _has_sharded_workers(engine, scope)]
-    with ExitStack() as stack:
-        queries = [stack.enter_context(closing(_ask_peers(engine, scope))) for scope in scopes]
-        yield from _answers(dispatcher, queries, halfway_at, has_workers=True)
+"""How long a node with workers waits for a quiet peer. That peer may have lent them jobs. If
+it missed the goodbye, it would lend those to another worker only after `Config.resume_s`. So this
+outlasts a pause of 2 s, or 1.5 s without the broker and then a reconnect."""
 
 
 def leaves_confirmed(dispatcher: Dispatcher, until: float, *, has_workers: bool) -> Steps:
@@ -65,33 +48,18 @@ def leaves_confirmed(dispatcher: Dispatcher, until: float, *, has_workers: bool)
     for scope in engine.scopes():
         departed = engine.replication.scopes[scope].departed
         queries.append(departed.confirmation_query(partial(_ask_peers, engine, scope)))
-    yield from _answers(dispatcher, queries, until, has_workers=has_workers)
-
-
-def _has_sharded_workers(engine: Engine, scope: str) -> bool:
-    if engine.sharded_state(scope) is None:
-        return False
-    listing = engine.member_set(scope).listing(engine.me)
-    return any(extra.group for _channel, _client, _seq, extra in listing)
+    began_at = dispatcher.clock()
+    while True:
+        ends_at = min(_wait_ends_at(engine, queries, began_at, has_workers=has_workers), until)
+        if dispatcher.clock() >= ends_at:
+            return
+        yield ends_at
 
 
 def _ask_peers(engine: Engine, scope: str) -> Query:
     """Ask the peers whether they have seen this node's changes. They answer behind all messages."""
     token = engine.seen_tokens.all_changes(scope)
     return engine.queries.open(token, engine.cluster.peers, is_ordered=True)
-
-
-def _answers(
-    dispatcher: Dispatcher, queries: list[Query], until: float, *, has_workers: bool
-) -> Steps:
-    """Wait until these queries are confirmed, or `_wait_ends_at` gives up on their peers."""
-    began_at = dispatcher.clock()
-    while True:
-        ends_at = _wait_ends_at(dispatcher.engine, queries, began_at, has_workers=has_workers)
-        ends_at = min(ends_at, until)
-        if dispatcher.clock() >= ends_at:
-            return
-        yield ends_at
 
 
 def _wait_ends_at(

@@ -16,7 +16,6 @@ from msgspec.structs import replace
 
 from crdtpubsub._protocol.delivery.jobs.job import Ending
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
-from crdtpubsub._protocol.waits.departure import jobs_routed
 from crdtpubsub._protocol.waits.removal import MemberName, RemovalCall
 from crdtpubsub._protocol.waits.steps import Steps
 from crdtpubsub._protocol.wire.messages import QueueName
@@ -205,7 +204,6 @@ class JobWork:
         workers = [worker for worker in self.ledger.workers if worker.process is process]
         if drains and workers:
             until = process.clock() + _TIMEOUT_MAX_S
-            yield from jobs_routed(process.dispatcher, until)
             yield from process.drain_steps(_SCOPE, _TIMEOUT_MAX_S)
             while process.clock() < until and any(x.running or x.unread for x in workers):
                 yield process.clock() + _STEP_S

@@ -340,7 +340,7 @@ async def test_drain_loses_no_job_of_a_publisher_that_reconnects_later(broker, m
 
 
 @async_test
-async def test_sharded_worker_that_drains_in_an_outage_gets_a_publishers_first_jobs(broker):
+async def test_sharded_worker_that_drains_in_an_outage_loses_no_first_job(broker):
     async def work():
         return [job.data async for job in jobs]
 
@@ -362,7 +362,10 @@ async def test_sharded_worker_that_drains_in_an_outage_gets_a_publishers_first_j
         await until(lambda: worker.draining)
         await line.listen()
         await ending
-        assert await working == [*range(5)]
+        done = await working
+        async with here.subscribe("jobs", queue="workers") as successor:
+            done += [(await successor.get(timeout=WAIT_S)).data for _ in range(5 - len(done))]
+        assert done == [*range(5)]
 
 
 @pytest.mark.slow
