@@ -108,6 +108,20 @@ class LateRouting:
             self._request_groups(islice(held.unrouted, LOOKAHEAD))
         engine.set_alarm(sender.clock() + CHECK_INTERVAL_S)
 
+    def serve_remembered_groups(self, node_id: NodeId) -> None:
+        """Create the jobs of a node's unrouted messages, before those are dropped.
+
+        Its workers were never fetched, but their groups outlive them.
+        """
+        self._sender.seal()
+        held = self._sender.held.get(node_id)
+        for entry in [] if held is None else [*held.unrouted]:
+            audience = entry.audience
+            state = self._scopes.get(audience.scope)
+            if state is not None and audience.channel and audience.owner is None:
+                groups = state.remembered_groups.of_channel(audience.channel)
+                self._serve(entry, [x for x in groups if x not in entry.served_groups])
+
     def report_unknown_groups(self, node_id: NodeId) -> None:
         """Report the jobs that may miss a queue group, before a node's held messages are dropped.
 
