@@ -37,8 +37,8 @@ CONFIRM_S: Final = 1.0
 
 PAUSE_S: Final = 2.5
 """How long a node with workers waits for a quiet peer. That peer may have lent them jobs. If
-it missed the goodbye, it would lend those to another worker only after `Config.resume_s`. So this
-outlasts a pause of 2 s, or 1.5 s without the broker and then a reconnect."""
+it missed the goodbye, those would wait until it finds this node dead, for up to `Config.resume_s`.
+So this outlasts a pause of 2 s, or 1.5 s without the broker and then a reconnect."""
 
 
 def leaves_confirmed(dispatcher: Dispatcher, until: float, *, has_workers: bool) -> Steps:
