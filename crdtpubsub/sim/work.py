@@ -204,10 +204,14 @@ class Work:
         world = self._world
         process.sender.leftover.bytes_max = 2 * world.outbox_bytes_max
         # A random node stops reading from this one for a while.
-        world.lag(process.index, self._rng.choice(world.slots).index)
-        world.later(self._rng.choice((0.3, 1.5)), world.unlag)
+        reader = self._rng.choice(world.slots)
+        world.lag(process.index, reader.index)
+        lag_s = self._rng.choice((0.3, 1.5))
+        world.later(lag_s, world.unlag)
         for _ in range(30):
             self._send_any(process)
+        if lag_s > process.config.publish_stall_s:  # as a caller does that waits at the mark
+            process.sender.backpressure.stall(reader.node)
 
     def _new_call(
         self, process: Process, size_bytes: int = 0, *, after_faults: bool = False
