@@ -9,7 +9,7 @@ import pytest
 
 from crdtpubsub import ClosedError
 from tests.support.coroutines import async_test
-from tests.support.nodes import PATIENT, WAIT_S, nodes, until
+from tests.support.nodes import PATIENT, WAIT_S, nodes, stop_reading, until
 
 pytestmark = pytest.mark.net
 
@@ -43,13 +43,6 @@ async def read_slowly(messages, count=FLOOD):
         peak_bytes = max(peak_bytes, client.pending_bytes)
         await asyncio.sleep(0.005)  # the work
     return numbers, peak_bytes
-
-
-async def stop_reading(messages):
-    """Make another task the reader of a queue."""
-    reading = asyncio.create_task(messages.get(timeout=0))
-    with pytest.raises(TimeoutError):
-        await reading
 
 
 async def blocked(publishing, messages):

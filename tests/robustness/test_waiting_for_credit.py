@@ -13,14 +13,13 @@ import pytest
 
 from crdtpubsub import ClosedError, SyncNode
 from crdtpubsub._util.concurrency.callers import Caller
-from tests.api.test_pacing import stop_reading
 from tests.robustness.interrupting import SPARED, check, everywhere, started
 from tests.runtime.helpers import hold
 from tests.support.cancelling import cancelled_everywhere
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of
 from tests.support.interrupts import interrupted
-from tests.support.nodes import PATIENT, WAIT_S, message, nodes, until
+from tests.support.nodes import PATIENT, WAIT_S, message, nodes, stop_reading, until
 
 pytestmark = [
     pytest.mark.net,

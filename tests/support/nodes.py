@@ -113,6 +113,13 @@ async def message(client: Client) -> Message:
     return item
 
 
+async def stop_reading(messages):
+    """Make another task the reader of a queue."""
+    reading = asyncio.create_task(messages.get(timeout=0))
+    with pytest.raises(TimeoutError):
+        await reading
+
+
 async def joined(node: Node, id: str, *channels: str) -> Client:
     """Return a new client once all peers know its memberships."""
     client = node.client(id)

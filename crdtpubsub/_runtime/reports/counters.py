@@ -66,7 +66,6 @@ _MESSAGES: Final = {
     "jobs_adopted": "Jobs that this node took over from another node, or from the disk.",
     "jobs_limit_waits": "Times that a publisher waited at `Config.jobs_bytes_max`.",
     "waited_for_reader": "Messages that waited until a slow subscriber had room.",
-    "slow_reader": "Times that one subscriber slowed the messages of this node for 15 s.",
     "credits_lapsed": (
         "Times that a publisher did not answer in time when a worker of this node was free, and "
         "so lost its turn."
@@ -367,6 +366,7 @@ _WARNINGS: Final = {
         "Times that connections to a peer stalled repeatedly, probably because the network drops "
         "large packets."
     ),
+    "slow_reader": "Times that one subscriber slowed the messages of this node for 15 s.",
     "key_without_owner": (
         "Messages with `key=` dropped because no member was known while this node was still "
         "discovering the cluster."
