@@ -38,6 +38,7 @@ class Queue:
     unread_since: float = inf
     reader: Task = field(default_factory=Task)
     has_read: bool = False
+    is_watched: bool = False
     queued_bytes: int = 0
     payloads: deque[bytes] = field(default_factory=deque)
     on_put: Callable[[bytes], object] = lambda _payload: None
@@ -54,9 +55,12 @@ class Queue:
             and self.queued_bytes + size_bytes <= self.max_pending_bytes // share
         )
 
+    def set_watched(self, *, is_watched: bool) -> None:
+        self.is_watched = is_watched
+
     def put(self, sender: NodeId, payload: bytes) -> None:
         size_bytes = len(payload)
-        if not self.fits(size_bytes, MARK_SHARE):
+        if self.is_watched or not self.fits(size_bytes, MARK_SHARE):
             if not (self.fits(size_bytes) or self.granter.may_exceed(self, sender)):
                 while self.payloads and not self.fits(size_bytes):
                     self.on_drop(self._pop())

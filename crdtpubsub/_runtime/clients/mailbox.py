@@ -155,8 +155,8 @@ class QueueTotals:
     on_expired: Callable[[Mailbox, list[Message]], object] = lambda _mailbox, _jobs: None
     """Called under that lock, with the direct messages that were discarded as too old."""
     on_above_mark: Callable[[Mailbox, NodeId, int, int], object] = lambda *_: None
-    """Called under that lock before messages enter a queue that paces and is above its mark. It
-    gets their sender, their number and their size."""
+    """Called under that lock before messages enter a queue that paces, and is watched or above its
+    mark. It gets their sender, their number and their size."""
     may_exceed: Callable[[Mailbox, NodeId], bool] = lambda _mailbox, _sender: False
     """Called under that lock: whether a full queue that paces still takes a node's messages."""
     lock: FairLock = field(default_factory=lambda: FairLock(lambda: None))
@@ -318,6 +318,10 @@ class Mailbox(Inbox):
     @property
     def unread_since(self) -> float:
         return self.reader.since if isinstance(self.reader, Opener) else inf
+
+    def set_watched(self, *, is_watched: bool) -> None:
+        marks = _marks(self.max_pending, self.max_pending_bytes, self.paces)
+        self._mark, self._mark_bytes = (0, 0) if is_watched else marks
 
     def note_reader(self, reader: Caller) -> None:
         self.reader = reader

@@ -65,6 +65,25 @@ def test_lost_credit_is_repeated_when_more_messages_arrive():
     assert knows_of_slow_reader(world)
 
 
+def test_publisher_fills_a_paused_queue_that_has_dipped_below_its_mark():
+    world = slow_reader()
+    queue = world.slots[READER].queues["slow"]
+    world.publish(PUBLISHER, "room", ABOVE_MARK)
+    world.run_for(2.5 * DELAY_S)
+    world.publish(PUBLISHER, "room", bytes(4000))  # this spends the first credit
+
+    def put_during_a_dip(sender, payload, put=queue.put):
+        earlier = [queue.take() for _ in range(queue.queued)]
+        put(sender, payload)
+        for again in earlier:
+            put(world.slots[READER].node, again)
+
+    queue.put = put_during_a_dip
+    world.run_for(2.0)
+    (grant,) = world.slots[PUBLISHER].dispatcher.pacing.grants.by_queue.values()
+    assert grant.credit > 0
+
+
 # ---------------------------------------------------------------- random worlds
 
 

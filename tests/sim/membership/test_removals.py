@@ -7,6 +7,7 @@ from operator import methodcaller
 
 import pytest
 
+from crdtpubsub._protocol.delivery.buffers.queues import ABSENT_WAIT_S
 from crdtpubsub._protocol.delivery.ordering import removals, token_barriers
 from crdtpubsub._protocol.delivery.ordering.removals import Removals
 from crdtpubsub._protocol.delivery.ordering.token_barriers import TokenBarriers
@@ -313,7 +314,7 @@ def test_hidden_node_has_one_barrier_that_outlives_dropped_messages():
     world = room()
     publisher, owner = world.slots[REMOVER], world.slots[OWNER].node
     world.pause(OWNER)
-    world.run_for(10.0)
+    world.run_for(5.0 + ABSENT_WAIT_S)
     for number in range(80):
         token = publisher.engine.seen_tokens.token("default")
         publisher.dispatcher.barriers.add(token, [world.slots[THIRD].node])

@@ -113,7 +113,7 @@ class Granter:
         self._look_at = inf
 
     def on_arrival(self, queue: PacedQueue, sender: NodeId, count: int, size_bytes: int) -> None:
-        """Count messages that are about to enter a queue above its mark."""
+        """Count messages that are about to enter a queue that is watched, or above its mark."""
         watched = self.watched.get(queue) or self._watch(queue)
         cost = size_bytes + count * watched.message_bytes
         watched.expected_load += cost
@@ -135,6 +135,7 @@ class Granter:
         self._look_by(now + RENEW_S)
         is_urgent = len(self.watched) < URGENT_QUEUES_MAX
         watched = self.watched[queue] = Watched(queue, now, is_urgent=is_urgent)
+        queue.set_watched(is_watched=True)
         return watched
 
     def _is_read(self, watched: Watched) -> bool:
@@ -176,6 +177,7 @@ class Granter:
         if is_over or idle_s >= self._engine.config.resume_s:
             self._lift(watched)
             if is_over:
+                queue.set_watched(is_watched=False)
                 del self.watched[queue]
             return inf if is_over else RENEW_S
         accounts = watched.accounts

@@ -53,6 +53,9 @@ class PacedQueue(Protocol):
     def reader(self) -> Actor | None:
         """Who reads it, or else who has opened it."""
 
+    def set_watched(self, *, is_watched: bool) -> None:
+        """A watched queue reports each arrival, even below its mark, since each has cost credit."""
+
 
 class PacingDriver(JobDriver, Protocol):
     def current_actor(self) -> Actor:
