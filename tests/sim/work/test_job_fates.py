@@ -182,6 +182,21 @@ def test_keeper_whose_worker_refuses_a_loan_still_has_the_backup():
     assert (names(leaver), names(successor)) == (["long"], ["a"])
 
 
+def test_keeper_that_its_owner_had_forgotten_repeats_no_finished_job():
+    config = Config(resume_s=5.0, forget_after_s=20.0)
+    world = cluster(2, config=config)
+    first = add_worker(world, PUBLISHER)
+    backlog(world, count=4)
+    world.pause(WORKER)
+    world.run_for(3 * config.forget_after_s)
+    world.resume(WORKER)
+    world.run_for(15.0)
+    world.crash(PUBLISHER)
+    second = add_worker(world, WORKER)
+    world.run_for(15.0)
+    assert finished(first, second) == Counter(range(4))
+
+
 def test_job_that_arrives_after_its_owners_end_is_adopted():
     world = cluster(2)
     worker = add_worker(world, WORKER, prefetch=None)

@@ -37,11 +37,13 @@ from crdtpubsub._protocol.engine.messaging.queue_groups import GroupMember
 from crdtpubsub._protocol.wire import messages as msg
 from crdtpubsub._protocol.wire.envelope import NO_HEADERS
 from crdtpubsub._protocol.wire.messages import QueueName
+from crdtpubsub._util.bounded import put_bounded
 from crdtpubsub._util.rendezvous import digest_of
 from crdtpubsub.names import NodeId
 
 RECONNECT_S: Final = 2.0
 ABSENT_CHECK_S: Final = 0.5
+FORGOTTEN_MAX: Final = 1024
 
 
 class Jobs:
@@ -73,6 +75,7 @@ class Jobs:
         self._sender = sender
         self._publish = publish
         self._absent: dict[NodeId, None] = {}  # their messages are no longer held
+        self._forgotten: dict[NodeId, None] = {}  # if one returns, its backups are outdated
         self._absent_check_at = inf
         self._silence_counts_at = -inf  # after an outage of the broker
         self._has_news = False  # for the hand-over, and for the answers that wait for backups
@@ -318,6 +321,10 @@ class Jobs:
     def on_peers_changed(self) -> None:
         self._has_news = True
         self._absent = {x: None for x in self._absent if not self.post.is_linked(x)}
+        for node_id in [*filter(self.post.is_linked, self._forgotten)]:
+            del self._forgotten[node_id]
+            self.post.partner(node_id)
+            self.post.on_dropped(node_id)
         for partner in self.post.partners.values():
             if partner.backups and not self._engine.is_visible(partner.node):
                 self.backups.replace(self.hand_over.not_asked(partner))
@@ -348,6 +355,8 @@ class Jobs:
         partner.forget_shipments()
         if has_ended and node_id not in cluster.peers:
             del self.post.partners[node_id]
+            if not has_left:
+                put_bounded(self._forgotten, node_id, None, FORGOTTEN_MAX)
             return False
         return True
 
