@@ -43,6 +43,7 @@ from crdtpubsub._util.concurrency.forks import after_fork_in_child, detect_fork
 from crdtpubsub._util.concurrency.threads import run
 from crdtpubsub._util.private_parts import private_attribute
 from crdtpubsub._util.system import monotonic
+from crdtpubsub.errors import ClosedError
 
 
 class LossReporter(Protocol):
@@ -77,7 +78,9 @@ def register_started(node: Runtime) -> None:
     """Register a started node, so that it is closed at the exit of the process."""
     if sys.is_finalizing():  # Python 3.11 would wait for ever for the node's thread
         raise RuntimeError("can't create new thread at interpreter shutdown")
-    _running.add(node)
+    _running.add(node)  # first, so that a `SIGTERM` either finds this node or is noticed here
+    if _sigterm.is_ending:  # nothing would close this node, so its messages would be lost
+        raise ClosedError("cannot start a node: SIGTERM is ending this process")
     _sigterm.install_if_default()
     _install_worker_exit()
     _install_celery_hooks()
@@ -180,11 +183,13 @@ class _WorkerExit:
     def __call__(self, status: int) -> NoReturn:
         try:
             frame = inspect.currentframe()
-            caller = frame and frame.f_back and frame.f_back.f_globals.get("__package__")
-            if caller in POOL_PACKAGES:
+            caller = frame.f_back.f_globals.get("__name__", "") if frame and frame.f_back else ""
+            if caller.partition(".")[0] in POOL_PACKAGES:
+                # The cause depends on the application's handler, which is replaced next.
+                cause = SystemExit(status) if status else _cause_of_exit()
                 if _running:  # the handler of Celery's child would interrupt the close
                     _sigterm.install()
-                _close_all(SystemExit(status) if status else None)
+                _close_all(cause)
             elif is_in_job():
                 _stop_after_job()
         finally:

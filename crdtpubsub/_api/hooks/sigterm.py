@@ -39,6 +39,7 @@ class SigtermHandler:
     ) -> None:
         self._running = running
         self._close_nodes = close_nodes
+        self.is_ending = False  # the nodes are closing, and then the process ends
         self._forking_threads: set[int] = set()  # in which a fork has blocked the signal
         self._wakeup_pipe: tuple[int, int] | None = None  # the watchdog reads it
         system.register_at_fork(
@@ -75,6 +76,7 @@ class SigtermHandler:
             return
         # A second signal ends the process at once. Process 1 would ignore the default action.
         signal.signal(signal.SIGTERM, _end_process if os.getpid() == 1 else signal.SIG_DFL)
+        self.is_ending = True
         try:
             self._close_nodes()
         finally:
@@ -104,6 +106,7 @@ class SigtermHandler:
             if signal.SIGTERM in numbers and self.is_installed():
                 sleep(WATCHDOG_S)
                 if self.is_installed():
+                    self.is_ending = True
                     try:
                         self._close_nodes()
                     finally:
@@ -121,6 +124,7 @@ class SigtermHandler:
             system.unblock_signal(signal.SIGTERM)
 
     def _reset_in_child(self) -> None:
+        self.is_ending = False
         if self.is_installed():
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
         if self._wakeup_pipe is not None:

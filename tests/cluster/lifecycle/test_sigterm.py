@@ -396,6 +396,7 @@ def work():
             {end}
 """
 IN_A_PROCESS: Final = "multiprocessing.get_context('fork').Process(target=work).start()"
+EXIT_BY_HANDLER: Final = "signal.signal(signal.SIGTERM, lambda *_: sys.exit()); terminate(); idle()"
 
 
 @pytest.mark.usefixtures("state")
@@ -406,8 +407,9 @@ IN_A_PROCESS: Final = "multiprocessing.get_context('fork').Process(target=work).
         ("break", "work()", [(2, False)]),
         ("break", IN_A_PROCESS, [(2, False)]),
         ("raise KeyError", IN_A_PROCESS, [(1, True), (2, False)]),
+        (EXIT_BY_HANDLER, IN_A_PROCESS, [(1, True), (2, False)]),
     ],
-    ids=["sigterm", "normal exit", "end of a worker", "failure of a worker"],
+    ids=["sigterm", "normal exit", "end of a worker", "failure of a worker", "handler of a worker"],
 )
 def test_only_an_interrupted_job_runs_again(end: str, start: str, expected) -> None:
     run(WORKER.format(end=end) + start)
@@ -461,6 +463,24 @@ def test_second_signal_ends_the_wait_and_the_jobs_are_saved_by_then(state: Path)
         process.terminate()
         assert outcome(process) == (TERMINATED, "")  # the end of the wait would log a loss
     assert next_jobs(5) == [(number, True) for number in range(5)]
+
+
+def test_thread_cannot_replace_its_node_while_the_process_ends(state: Path) -> None:
+    end = """
+def reconnect():
+    while node.healthy:
+        time.sleep(0.01)
+    try:
+        say(SyncNode.shared(wait_for_peers=False))
+    except Exception as error:
+        say(type(error).__name__)
+
+threading.Thread(target=reconnect).start()
+terminate()
+idle()
+"""
+    with waiting_for_a_paused_peer(state, end) as (process, _):
+        assert next_line(process) == "ClosedError"
 
 
 def test_close_that_takes_long_saves_its_jobs_too(state: Path) -> None:
