@@ -39,9 +39,7 @@ class StateDirectory:
         self, setting: StateDirSetting, cluster: str, security: CurveSecurity | None
     ) -> None:
         self.is_on: Final = setting is not None
-        self.configured_path: Final = (
-            setting if isinstance(setting, Path) else None
-        )  # not a default
+        self.configured_path: Final = setting if isinstance(setting, Path) else None
         self._is_unnamed = cluster is UNNAMED_CLUSTER
         self._environment = ""  # is set only if each Python environment has its own directory
         if self.configured_path is not None:
