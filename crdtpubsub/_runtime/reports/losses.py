@@ -50,6 +50,9 @@ LOSSES: Final[Mapping[str, str]] = {
     "have reached half of Config.jobs_bytes_max; start a worker, or raise that limit",
     "given_up_jobs_deleted": "deleted the {count} oldest given-up job(s) of {who}, because the "
     "given-up jobs exceed Config.jobs_bytes_max; retry or purge the others with `crdtpubsub jobs`",
+    "refused_late": "a full queue refused {count} message(s) for {who} after send had returned, "
+    "because that process was stalled; find out what blocks it, or raise capacity in the CONFIG of "
+    "CHANNEL_LAYERS",
     "refused_no_link": "refused {count} message(s) for {who}, because there is no connection to "
     "it; if that process still runs, `crdtpubsub doctor` tests its address",
 }

@@ -8,7 +8,7 @@ from channels.generic.websocket import AsyncJsonWebsocketConsumer
 from channels.layers import get_channel_layer
 from channels.testing import WebsocketCommunicator
 
-from crdtpubsub.django import inbox, local, peers
+from crdtpubsub.django import ChannelLayer, inbox, local, peers
 from tests.integrations.django.helpers import (
     DAY_S,
     HELLO,
@@ -19,7 +19,8 @@ from tests.integrations.django.helpers import (
     swept,
 )
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, until
+from tests.support.internals import io_thread_busy
+from tests.support.nodes import PATIENT, WAIT_S, nodes, until
 
 pytestmark = [pytest.mark.net, pytest.mark.usefixtures("backend")]
 
@@ -139,6 +140,20 @@ async def test_send_to_a_silent_process_is_not_refused_later(monkeypatch):
         await sender.send(channel, {"number": number})
     await sender._local.node.flush(timeout=WAIT_S)
     assert await numbers(layer, channel) == [*range(CHUNKS)]
+
+
+@async_test
+async def test_send_that_is_refused_after_it_has_returned_is_logged(monkeypatch, caplog):
+    async with nodes(2, config=PATIENT) as made:
+        layer, sender = [ChannelLayer(node=node, capacity=1) for node in made]
+        channel = await layer.new_channel()
+        await sender.send(channel, HELLO)
+        monkeypatch.setattr(peers, "SEND_S", 0.05)
+        with io_thread_busy(made[0]):
+            await sender.send(channel, HELLO)
+        await until(lambda: "a full queue refused 1 message(s)" in caplog.text)
+        assert await got(layer, channel) == HELLO
+        assert await assert_queue_empty(layer, channel)
 
 
 @pytest.mark.parametrize("config", [{"capacity": 100}, {"channel_capacity": {"specific.*": 100}}])
