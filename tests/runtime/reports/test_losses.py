@@ -24,7 +24,9 @@ def due_counts(due: list[tuple[str, str]]) -> list[int]:
 
 
 def counts(warnings: list[str]) -> list[int]:
-    return [int(re.search(r"(\d+) (?:message|direct|job)", warning)[1]) for warning in warnings]
+    return [
+        int(re.search(r"(\d+) (?:message|direct|job|oldest)", warning)[1]) for warning in warnings
+    ]
 
 
 @pytest.mark.parametrize("kind", LOSSES)
