@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from time import monotonic
@@ -20,6 +21,7 @@ from django.db import connections
 from django.test import override_settings
 
 from crdtpubsub._runtime.clients import message as message_module
+from crdtpubsub._runtime.io import loop_receiver
 from crdtpubsub.django import PubSubChannelLayer, inbox, listings, local
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.integrations.django.settings")
@@ -61,3 +63,9 @@ def later(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
             monkeypatch.setattr(module, "monotonic", lambda: monotonic() + seconds)
 
     return pass_by
+
+
+@pytest.fixture
+def _only_io_threads_receive(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the test's event loop from answering for a node whose I/O thread is busy."""
+    monkeypatch.setattr(loop_receiver, "SHORT_READS_MIN", sys.maxsize)

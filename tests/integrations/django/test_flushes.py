@@ -96,6 +96,7 @@ async def test_flush_deletes_the_saved_messages_of_its_own_project_only():
     reading.cancel()
 
 
+@pytest.mark.usefixtures("_only_io_threads_receive")
 @async_test
 async def test_flush_warns_of_a_hung_process(monkeypatch, caplog):
     monkeypatch.setattr(flushes, "FLUSH_S", 0.05)

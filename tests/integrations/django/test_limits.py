@@ -142,6 +142,7 @@ async def test_send_to_a_silent_process_is_not_refused_later(monkeypatch):
     assert await numbers(layer, channel) == [*range(CHUNKS)]
 
 
+@pytest.mark.usefixtures("_only_io_threads_receive")
 @async_test
 async def test_send_that_is_refused_after_it_has_returned_is_logged(monkeypatch, caplog):
     async with nodes(2, config=PATIENT) as made:
