@@ -6,8 +6,10 @@ import pytest
 
 from crdtpubsub import Config, QueueFullError
 from crdtpubsub._protocol.delivery.jobs.job import Ending
+from crdtpubsub._protocol.delivery.jobs.post import entry_for
 from crdtpubsub._protocol.delivery.jobs.queue import Lane
 from crdtpubsub._protocol.delivery.jobs.table import RETRY_DELAY_S
+from crdtpubsub._protocol.wire.messages import Demand, QueueName
 from crdtpubsub.sim import CutMode
 from tests.sim.helpers import slow
 from tests.sim.prefetching import (
@@ -183,7 +185,7 @@ def test_keeper_whose_worker_refuses_a_loan_still_has_the_backup():
 
 
 def test_keeper_that_its_owner_had_forgotten_repeats_no_finished_job():
-    config = Config(resume_s=5.0, forget_after_s=20.0)
+    config = Config(resume_s=5.0, forget_after_s=80.0)
     world = cluster(2, config=config)
     first = add_worker(world, PUBLISHER)
     backlog(world, count=4)
@@ -302,3 +304,10 @@ def test_publisher_at_its_limit_is_refused_and_loses_no_job():
             accepted += 1
     world.run_for(5.0)
     assert finished(worker) == Counter(range(accepted))
+
+
+def test_no_loan_is_placed_ahead_of_the_end_of_a_refusal():
+    """Its borrower would drop that loan unreported, as one that the refusal had covered."""
+    queue = QueueName(SCOPE, "jobs", GROUP)
+    assert entry_for(Demand(queue, "ann", ends_refusal=True), 0.0).job_queue == queue
+    assert entry_for(Demand(queue, "ann", jobs=1), 0.0).job_queue is None

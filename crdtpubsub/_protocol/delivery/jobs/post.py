@@ -18,7 +18,7 @@ from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.membership.discovery import patience_s
 from crdtpubsub._protocol.trips import ANSWER_TRIPS
 from crdtpubsub._protocol.wire.encode import encode_record
-from crdtpubsub._protocol.wire.messages import AboutJobs, Loans, Sync
+from crdtpubsub._protocol.wire.messages import AboutJobs, Demand, Loans, Sync
 from crdtpubsub.names import NodeId
 
 RESYNC_AFTER_S: Final = 0.25
@@ -34,7 +34,7 @@ covers all jobs that a node can own."""
 
 def entry_for(record: AboutJobs, since: float) -> QueueEntry:
     entry = QueueEntry(encode_record(record), MESSAGES, since, messages=1, has_jobs=True)
-    if isinstance(record, Loans):
+    if isinstance(record, Loans) or (isinstance(record, Demand) and record.ends_refusal):
         entry.job_queue = record.queue
     return entry
 

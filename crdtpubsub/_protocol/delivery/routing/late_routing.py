@@ -196,7 +196,7 @@ class LateRouting:
         for node_id, entries in routable.items():
             replaced: dict[QueueEntry, list[QueueEntry]] = {}
             held = self._sender.held[node_id]
-            # No loan may overtake an earlier one.
+            # No loan may overtake an earlier one, or the end of a refusal, which would swallow it.
             blocked = {x.job_queue for x in held.entries} if entries else ()
             next_since = _next_since(held.entries) if entries else {}
             for entry in entries:
