@@ -314,14 +314,14 @@ async def test_pipeline_keeps_to_the_pace_of_its_end():
 @pytest.mark.parametrize("count", [1, 3])
 @async_test
 async def test_ring_with_a_feed_loses_nothing(stages, count):
-    """Each message goes around twice, while the feed adds more than all queues hold."""
+    """Each message goes around three times, while the feed adds more than all queues hold."""
     finished = []
     async with nodes(count) as made, asyncio.TaskGroup() as tasks:
 
         async def forward(node, messages, to):
             async for message in messages:
                 number, blob, *hops = message.data
-                if len(hops) == 2 * stages:
+                if len(hops) == 3 * stages:
                     finished.append(number)
                 else:
                     await node.publish(to, [number, blob, *hops, None])

@@ -67,7 +67,6 @@ class Reader:
     read_s: float
     is_straggler: bool = False
     forwards_to: str | None = None
-    is_in_cycle: bool = False
     stall_s: float = 0.0  # it stops reading once, for this long
     read_at: float = -inf  # or when its empty queue got a message
     lagged_at: float = -inf  # when its queue was last above its mark
@@ -135,7 +134,6 @@ class Episode:
         for channel, following in zip(channels, [*channels[1:], last], strict=True):
             reader = self._add_reader(channel)
             reader.forwards_to = following
-            reader.is_in_cycle = is_cycle
         for channel in channels if is_cycle else channels[:1]:
             self._add_publisher(channel, laps=len(channels) + 1)
 
@@ -274,8 +272,8 @@ class Episode:
         reader.latest[sent.task] = number
         reader.arrived.add(number)
         self._note_lag(reader)
-        waits_for_itself = any(x.is_in_cycle and x.queue.reader is sent.task for x in self.readers)
-        reader.is_overrun |= waits_for_itself or not sent.can_wait
+        is_own = reader.queue.reader is sent.task
+        reader.is_overrun |= is_own or not sent.can_wait
         if not reader.is_busy:
             reader.is_busy = True
             reader.read_at = self._world.now

@@ -12,7 +12,7 @@ from typing import Final
 
 from crdtpubsub._protocol.delivery.pacing.reader import MARK_SHARE, PacedQueue, QueueId
 from crdtpubsub._protocol.engine.engine import Engine
-from crdtpubsub._protocol.wire.limits import CREDIT_MAX
+from crdtpubsub._protocol.wire.limits import CREDIT_MAX, U32_MAX, WAITS_FOR_MAX
 from crdtpubsub._protocol.wire.messages import ReaderCredit
 from crdtpubsub.names import NodeId
 
@@ -77,7 +77,14 @@ class Watched:
         self.accounts: dict[NodeId, Account] = {}
         self.expected_load = self.load  # if nothing was taken since the last look
         self.read_at = now
+        self.cycle: tuple[QueueId, ...] = ()  # once its reader has waited for itself
+        # As last sent.
         self.waits_for: tuple[QueueId, ...] = ()
+        self.sent_percent = 0
+
+    @property
+    def full_percent(self) -> int:
+        return min(100 * self.load // self.limit, U32_MAX)
 
     @property
     def load(self) -> int:
@@ -154,7 +161,9 @@ class Granter:
         excess_bytes = queue.queued_bytes + _ROW_BYTES_MIN * queue.queued - watched.limit
         if excess_bytes > nodes * self._in_flight_bytes:  # as after many short scripts
             return False
-        return account is None or account.overdraft_bytes <= self._in_flight_bytes
+        if account is None or watched.cycle:  # the readers of a cycle publish without credit
+            return True
+        return account.overdraft_bytes <= self._in_flight_bytes
 
     def _look_by(self, at: float) -> None:
         self._look_at = min(self._look_at, at)
@@ -184,14 +193,18 @@ class Granter:
         may_run = self._engine.cluster.may_run
         for node_id in [x for x in accounts if x != self._engine.me and not may_run(x)]:
             del accounts[node_id]
-        if idle_s < PAUSE_S:
+        if watched.cycle:
+            pass  # what its reader takes may come back, so others wait until it is below its mark
+        elif idle_s < PAUSE_S:
             _share(accounts, taken // 2)
         else:
             promised = sum([max(account.credit, 0) for account in accounts.values()])
             _share(accounts, watched.limit - watched.mark - load - promised)
-        waits_for = self.blockers_of(queue)
-        has_changed = waits_for != watched.waits_for
+        waits_for = tuple(dict.fromkeys(watched.cycle + self.blockers_of(queue)))[:WAITS_FOR_MAX]
+        percent = watched.full_percent if waits_for else 0
+        has_changed = (waits_for, percent) != (watched.waits_for, watched.sent_percent)
         watched.waits_for = waits_for
+        watched.sent_percent = percent
         for node_id, account in accounts.items():
             if has_changed or now >= account.send_at:
                 self._send_credit(watched, node_id, now)
@@ -211,6 +224,7 @@ class Granter:
             watched.message_bytes,
             queue.insists,
             watched.waits_for,
+            watched.sent_percent,
         )
         self._send(node_id, credit, watched.is_urgent)
 
@@ -220,6 +234,7 @@ class Granter:
         for node_id in watched.accounts:
             self._send(node_id, lifted, watched.is_urgent)
         watched.accounts.clear()
+        watched.cycle = ()
         if self.by_client.get(queue.client) is watched:
             del self.by_client[queue.client]
 

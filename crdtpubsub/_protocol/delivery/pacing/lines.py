@@ -5,6 +5,9 @@ so does one whose caller would otherwise wait for itself:
 
     A reads "x" and publishes to "y"    the credit of "y" says that its reader waits for "x"
     B reads "y" and publishes to "x"    so A does not wait for that credit, and goes on reading
+
+A caller passes only into a queue that is not much fuller than its own, which holds for at least one
+reader of each cycle. Otherwise one queue could get all messages of the cycle.
 """
 
 from __future__ import annotations
@@ -19,15 +22,17 @@ from crdtpubsub._protocol.delivery.buffers.admission import Blockers
 from crdtpubsub._protocol.delivery.buffers.unsent import Unsent
 from crdtpubsub._protocol.delivery.jobs.job import size_of
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
-from crdtpubsub._protocol.delivery.pacing.granter import LOOK_S, Granter
+from crdtpubsub._protocol.delivery.pacing.granter import LOOK_S, Granter, Watched
 from crdtpubsub._protocol.delivery.pacing.grants import Grant, Grants, charge
 from crdtpubsub._protocol.delivery.pacing.reader import Actor, PacedQueue, PacingDriver, QueueId
 from crdtpubsub._protocol.delivery.receipt import Receipt
 from crdtpubsub._protocol.engine.engine import Engine
-from crdtpubsub._protocol.wire.limits import WAITS_FOR_MAX
 from crdtpubsub._util.bounded import put_bounded
 from crdtpubsub.errors import ClosedError, CrdtPubSubError
 from crdtpubsub.names import NodeId
+
+FULLER_PERCENT: Final = 12
+"""In a cycle, a reader passes into a queue that is up to this much fuller than its own."""
 
 WARN_AFTER_S: Final = 15.0
 """A reader is named once it has slowed this node for so long, with no break of `BREAK_S`."""
@@ -94,7 +99,7 @@ class Lines:
         key = key_of(message)
         if can_wait and (key in self.lines or any(grant.credit <= 0 for grant in grants)):
             actor = self._driver.current_actor()
-            if not self._may_pass(actor, grants):
+            if not self._passes_in_cycle(actor, grants):
                 wait = CreditWait(self, message, actor, sends=sends)
                 line = self.lines.get(key) or Line(self._clock())
                 line.waits[wait] = None
@@ -103,26 +108,38 @@ class Lines:
                 self._engine.counters["waited_for_reader"] += 1
                 self._engine.set_alarm(self._clock() + LOOK_S)
                 return wait
-            grants = _with_credit(grants)
         charge(grants, size_of(message.payload, message.headers))
         return None
 
     # ---------------------------------------------------------------- cycles
 
-    def _may_pass(self, actor: Actor, grants: Sequence[Grant]) -> bool:
-        """Return whether an actor would wait for itself, and for no other reader."""
-        used_up = (grant for grant in grants if grant.credit <= 0)
-        if not all(self._depends_on(grant, actor) for grant in used_up):
-            return False
-        return any(self._depends_on(grant, actor) for grant in grants)
+    def _passes_in_cycle(self, actor: Actor, grants: Sequence[Grant]) -> bool:
+        """Return whether an actor would wait only for itself, and may go on. Note such a cycle."""
+        cycles: list[tuple[Watched, Grant]] = []
+        for grant in grants:
+            own = self._own_queue_behind(grant, actor)
+            if own is not None and self._full_percent(grant) <= own.full_percent + FULLER_PERCENT:
+                cycles.append((own, grant))
+            elif grant.credit <= 0:
+                return False
+        for own, grant in cycles:
+            own.cycle = own.cycle or (grant.queue_id, *grant.record.waits_for)
+        return bool(cycles)
 
-    def _depends_on(self, grant: Grant, actor: Actor) -> bool:
-        for node_id, client in (grant.queue_id, *grant.record.waits_for):
-            watched = self._granter.by_client.get(client) if node_id == self._engine.me else None
-            reader = None if watched is None else watched.queue.reader
-            if reader is not None and actor.blocks(reader):
-                return True
-        return False
+    def _own_queue_behind(self, grant: Grant, actor: Actor) -> Watched | None:
+        """Return the actor's own queue, if a grant's queue is that one or waits for it."""
+        for watched in filter(None, map(self._local, (grant.queue_id, *grant.record.waits_for))):
+            if (reader := watched.queue.reader) is not None and actor.blocks(reader):
+                return watched
+        return None
+
+    def _local(self, queue_id: QueueId) -> Watched | None:
+        node_id, client = queue_id
+        return self._granter.by_client.get(client) if node_id == self._engine.me else None
+
+    def _full_percent(self, grant: Grant) -> int:
+        watched = self._local(grant.queue_id)
+        return grant.record.full_percent if watched is None else watched.full_percent
 
     def _wait_of(self, queue: PacedQueue) -> CreditWait | None:
         """Return the message for which a queue's reader waits, perhaps in a task that it awaits."""
@@ -143,7 +160,9 @@ class Lines:
         self._search_at = now + SEARCH_PAUSE_S * len(queues) * len(firsts)
         for queue in queues:
             wait = self._wait_of(queue) or self._find_wait_of(queue, firsts)
-            if wait is not None and self._may_pass(wait.actor, self._grants.of(wait.message)):
+            if wait is not None and self._passes_in_cycle(
+                wait.actor, self._grants.of(wait.message)
+            ):
                 self.release(wait)
 
     def _next_to_search(self, count: int) -> list[CreditWait]:
@@ -169,7 +188,7 @@ class Lines:
         used_up = [grant for grant in self._grants.of(wait.message) if grant.credit <= 0]
         direct = [grant.queue_id for grant in used_up]
         indirect = [x for grant in used_up for x in grant.record.waits_for]
-        return tuple(dict.fromkeys(direct + indirect))[:WAITS_FOR_MAX]
+        return (*direct, *indirect)
 
     # ---------------------------------------------------------------- sending
 
@@ -220,7 +239,7 @@ class Lines:
         message = wait.message
         if (state := self._engine.replication.scopes.get(message.scope)) is None:
             raise ClosedError("closed while the message waited; nothing was sent")
-        charge(_with_credit(self._grants.of(message)), size_of(message.payload, message.headers))
+        charge(self._grants.of(message), size_of(message.payload, message.headers))
         if wait.sends:
             wait.receipt = self._send(message, wait.blockers if can_wait else None)
         if key_of(message) not in self.lines and not self._grants.by_queue:
@@ -243,14 +262,6 @@ class Lines:
             self._engine.cluster.report("slow_reader", text, subject=f"{node_id}/{client}")
             since = now
         put_bounded(self._slowing, grant.queue_id, (since, now), SLOWING_MAX)
-
-
-def _with_credit(grants: Sequence[Grant]) -> list[Grant]:
-    """Return the grants that a message pays if it leaves its line, or passes it.
-
-    With debts, the readers of a cycle would run in turns, and move all its messages to one queue.
-    """
-    return [grant for grant in grants if grant.credit > 0]
 
 
 def key_of(message: Outgoing) -> LineKey:
