@@ -26,6 +26,7 @@ from crdtpubsub._api.for_integrations import (
     PAYLOAD_BYTES_MAX,
     ShardedScope,
     check_node,
+    install_sigterm_hook,
     pack,
     share_connection_settings,
     unpack,
@@ -158,6 +159,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         super().__init__(
             expiry=expiry or self._default_expiry_s, capacity=capacity or self._default_capacity
         )
+        install_sigterm_hook()  # under `async_to_sync`, the node starts in another thread
         self._has_expiry = expiry is not None
         self._has_capacity = capacity is not None
         self.channel_capacity = self.compile_capacities(channel_capacity or {})

@@ -86,7 +86,11 @@ from crdtpubsub._api.for_integrations.undelivered import (
     losses_of,
 )
 from crdtpubsub._api.hooks.django import create_channel_layers
-from crdtpubsub._api.hooks.lifecycle import install_uvicorn_hook, report_losses_at_exit
+from crdtpubsub._api.hooks.lifecycle import (
+    install_sigterm_hook,
+    install_uvicorn_hook,
+    report_losses_at_exit,
+)
 from crdtpubsub._api.node import LOOPBACK, share_connection_settings, shared_as_guest, shared_nodes
 from crdtpubsub._api.sharded import ShardedScope
 from crdtpubsub._api.sync import copy_docstrings_from

@@ -81,11 +81,16 @@ def register_started(node: Runtime) -> None:
     _running.add(node)  # first, so that a `SIGTERM` either finds this node or is noticed here
     if _sigterm.is_ending:  # nothing would close this node, so its messages would be lost
         raise ClosedError("cannot start a node: SIGTERM is ending this process")
-    _sigterm.install_if_default()
+    install_sigterm_hook()
     _install_worker_exit()
     _install_celery_hooks()
     install_uvicorn_hook()
     _uwsgi.on_start(node.status.name)
+
+
+def install_sigterm_hook() -> None:
+    """Only the main thread can do that. So call it there, if another thread will start the node."""
+    _sigterm.install_if_default()
 
 
 def report_losses_at_exit(reporter: LossReporter) -> None:

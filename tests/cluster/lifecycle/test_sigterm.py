@@ -117,6 +117,22 @@ idle()
         assert run(program) == (TERMINATED, "")
 
 
+def test_django_layer_whose_node_starts_under_async_to_sync() -> None:
+    pytest.importorskip("channels")
+    program = """
+from asgiref.sync import async_to_sync
+from django.conf import settings
+settings.configure(SECRET_KEY="a" * 50)
+from crdtpubsub.django import PubSubChannelLayer
+async_to_sync(PubSubChannelLayer().group_send)("room", {"type": "hello"})
+say(signal.getsignal(signal.SIGTERM) is signal.SIG_DFL)
+terminate()
+idle()
+"""
+    code, output = run(program)
+    assert (code, output.split()[0]) == (TERMINATED, "False")
+
+
 def test_process_whose_nodes_have_closed_just_ends() -> None:
     assert run("SyncNode().start().close(); terminate(); idle()") == (TERMINATED, "")
 
