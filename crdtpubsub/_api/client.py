@@ -233,7 +233,7 @@ class Client:
             self._runtime.status.check_process()
         mailbox = self._mailbox
         if not mailbox.has_read:
-            mailbox.note_reader(Caller())
+            mailbox.note_reader(Caller.of_read())
         if mailbox.desk is not None:
             mailbox.desk.before_read()
         while True:
@@ -267,7 +267,7 @@ class Client:
         self._runtime.status.check_process()
         mailbox = self._mailbox
         if not mailbox.has_read:
-            mailbox.note_reader(Caller())
+            mailbox.note_reader(Caller.of_read())
         if mailbox.desk is not None:
             mailbox.desk.before_read()
         while True:
@@ -620,7 +620,7 @@ class Subscription:
             self._note_first_read()
         mailbox = self._mailbox
         if not mailbox.has_read:
-            mailbox.note_reader(Caller())
+            mailbox.note_reader(Caller.of_read())
         if mailbox.desk is not None:
             mailbox.desk.before_read()
         while not (messages := self._take_messages(at_most)):

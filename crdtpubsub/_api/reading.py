@@ -104,12 +104,10 @@ async def next_item(
         if not loop.request.replied:  # tested here to save a call for each request
             loop.request.on_reader_moved_on()
         loop.request = None
-    if loop.reader is None:  # the first step of the iteration
-        loop.reader = Caller()
-        mailbox.note_reader(loop.reader)
-        if hooks is not None:
-            hooks.on_first_read()
-        loop.yield_at = monotonic() + YIELD_INTERVAL_S
+    if not mailbox.has_read:  # the last reader may have ended
+        mailbox.note_reader(Caller.of_read())
+    if loop.reader is None:
+        _begin_iteration(loop, hooks)
     elif monotonic() >= loop.yield_at:
         # With a prefetch, a job of this node arrives within the wait, which then does not suspend.
         if (mailbox.ready() or mailbox.has_prefetch) and has_running_loop():
@@ -148,6 +146,14 @@ async def next_item(
             if item.__class__ is RequestMessage:
                 loop.request = item.request
             return item
+
+
+def _begin_iteration(loop: ReadLoop, hooks: ReadHooks | None) -> None:
+    loop.reader = Caller()
+    loop.mailbox.note_reader(Caller.of_read())
+    if hooks is not None:
+        hooks.on_first_read()
+    loop.yield_at = monotonic() + YIELD_INTERVAL_S
 
 
 async def handle_batches(

@@ -289,8 +289,67 @@ async def test_task_does_not_wait_for_its_own_queue(has_read):
         if has_read:
             await node.publish("feed", "first")
             await messages.get()
-        await flood(node)
+        await flood(node, count=40)
         assert node.stats().counters["waited_for_reader"] == 0
+        async with asyncio.timeout(WAIT_S):  # it waits only briefly before the queue overflows
+            await flood(node)
+
+
+@pytest.mark.parametrize("has_read", [False, True])
+@async_test
+async def test_publisher_waits_for_the_task_to_which_it_has_handed_its_queue(has_read):
+    async with nodes(1) as (node,), node.subscribe("feed") as messages:
+        if has_read:
+            await node.publish("feed", "first")
+            await messages.get()
+
+        async def read_late():
+            await until(lambda: node.stats().counters["waited_for_reader"])
+            return await read_slowly(messages)
+
+        reading = asyncio.create_task(read_late())
+        await flood(node)
+        assert (await reading)[0] == [*range(FLOOD)]
+
+
+async def in_task(awaitable):
+    (task,), _ = await asyncio.wait([asyncio.ensure_future(awaitable)])
+    return task.result()
+
+
+async def in_group(coroutine):
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(coroutine)
+
+
+@pytest.mark.parametrize("style", ["get in a task", "step in a task", "group", "second loop"])
+@async_test
+async def test_reader_that_publishes_to_its_flooded_channel_goes_on(style):
+    async with nodes(2) as (node, feeder), node.subscribe("feed") as messages:
+        steps = aiter(messages)
+        await node.publish("feed", "first")
+        await anext(steps)
+        if style == "second loop":
+            await node.publish("feed", "second")
+
+            async def read_one():
+                await anext(aiter(messages))
+
+            await asyncio.create_task(read_one())
+        flooding = asyncio.create_task(flood(feeder))
+        finished = []
+        async with asyncio.timeout(2 * WAIT_S):
+            while len(finished) < FLOOD:
+                read = messages.get() if style == "get in a task" else anext(steps)
+                number, blob, *hops = (await (in_task(read) if "task" in style else read)).data
+                await asyncio.sleep(0.003)  # the work
+                if hops:
+                    finished.append(number)
+                else:
+                    publishing = node.publish("feed", [number, blob, None])
+                    await (in_group(publishing) if style == "group" else publishing)
+        await flooding
+        assert finished == [*range(FLOOD)]
 
 
 @async_test

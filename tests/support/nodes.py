@@ -115,9 +115,12 @@ async def message(client: Client) -> Message:
 
 async def stop_reading(messages):
     """Make another task the reader of a queue."""
-    reading = asyncio.create_task(messages.get(timeout=0))
-    with pytest.raises(TimeoutError):
-        await reading
+
+    async def read():
+        with pytest.raises(TimeoutError):
+            await messages.get(timeout=0)
+
+    await asyncio.create_task(read())
 
 
 async def joined(node: Node, id: str, *channels: str) -> Client:

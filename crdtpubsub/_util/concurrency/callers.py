@@ -10,7 +10,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Hashable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, TypeGuard
 from weakref import ref
 
 from crdtpubsub._util.concurrency.signals import has_running_loop
@@ -23,6 +23,17 @@ _WAITS_FOR_CALLER: Final = (
 )
 """The warning that is logged if `asyncio.Task` lacks an attribute that `awaits` reads."""
 
+_SINGLE_READS: Final = frozenset(
+    {
+        "Client.get",
+        "Client.get_many",
+        "Subscription.get",
+        "Subscription.get_many",
+        "next_item",
+        "Reader.__anext__",
+    }
+)
+
 
 class Caller:
     """The current task, or for blocking code the current thread or greenlet."""
@@ -34,6 +45,18 @@ class Caller:
         task = asyncio.current_task() if has_running_loop() and not in_blocking_call() else None
         self._task = None if task is None else ref(task)
         self._thread = threading.get_ident()
+
+    @classmethod
+    def of_read(cls) -> Caller:
+        """Return the caller of a single read, even if that has wrapped the read in a task.
+
+        `wait_for(client.get(), 1)` does so before Python 3.12, and `asyncio.wait` requires it.
+        """
+        caller = cls()
+        task = None if caller._task is None else caller._task()
+        if task is not None and _is_single_read(task) and (outer := _awaiter_of(task)) is not None:
+            caller._task = ref(outer)
+        return caller
 
     def blocks(self, other: Caller) -> bool:
         """Return whether `other` cannot continue while this caller waits."""
@@ -69,24 +92,45 @@ class Caller:
 
 
 def awaits(outer: object, inner: object) -> bool:
-    """Return whether task `outer` awaits task `inner`, also through `wait_for`, `gather`, `shield`.
+    """Return whether task `outer` awaits task `inner`, also through `wait_for`, `gather` and so on.
 
-    With these functions, `outer` awaits a future of their own, which a done callback of `inner`
-    completes. So look for that future among the objects to which these callbacks refer. asyncio has
-    no public record of who awaits whom before Python 3.14. If in doubt, return False.
+    With these, as with `shield` or a `TaskGroup`, `outer` awaits a future of their own, which a
+    done callback of `inner` completes. asyncio has no public record of who awaits whom before
+    Python 3.14. If in doubt, return False.
     """
     if outer is None or inner is None:
         return False
     awaited = _part_of(outer, "_fut_waiter")  # the future on which `outer` is suspended
-    if awaited is None:
-        return False
-    held = [inner]  # `inner`, and the objects to which its done callbacks refer
-    for callback, _context in _part_of(inner, "_callbacks") or ():
+    return awaited is not None and any(future is awaited for future in _futures_behind(inner))
+
+
+def _futures_behind(task: object) -> list[object]:
+    """Return a task, and the futures to which its done callbacks refer."""
+    held: list[object] = []
+    for callback, _context in _part_of(task, "_callbacks") or ():
         held += getattr(callback, "args", ())  # of a `partial`
         for cell in getattr(callback, "__closure__", None) or ():
             with suppress(ValueError):  # an empty cell
                 held.append(cell.cell_contents)
-    return any(candidate is awaited for candidate in held)
+        if isinstance(group := getattr(callback, "__self__", None), asyncio.TaskGroup):
+            held += [*vars(group).values()]
+    return [task, *[x for x in held if isinstance(x, asyncio.Future) and not _is_task(x)]]
+
+
+def _is_task(value: object) -> TypeGuard[asyncio.Task[Any]]:
+    return isinstance(value, asyncio.Task)
+
+
+def _awaiter_of(task: object) -> asyncio.Task[Any] | None:
+    for future in _futures_behind(task):
+        for callback, _context in _part_of(future, "_callbacks") or ():
+            if _is_task(outer := getattr(callback, "__self__", None)):
+                return outer
+    return None
+
+
+def _is_single_read(task: asyncio.Task[Any]) -> bool:
+    return getattr(task.get_coro(), "__qualname__", None) in _SINGLE_READS
 
 
 def _part_of(task: object, name: str) -> Any:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
-from crdtpubsub._protocol.delivery.pacing.reader import MARK_SHARE, PacedQueue, QueueId
+from crdtpubsub._protocol.delivery.pacing.reader import MARK_SHARE, Actor, PacedQueue, QueueId
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.wire.limits import CREDIT_MAX, U32_MAX, WAITS_FOR_MAX
 from crdtpubsub._protocol.wire.messages import ReaderCredit
@@ -25,6 +25,9 @@ RENEW_S: Final = 1.0
 PAUSE_S: Final = 0.5
 """After this long without a read, publishers may fill the rest of a queue. Its reader may be
 waiting for one of them, in a way that this node cannot see."""
+
+HAND_OVER_S: Final = 2.0
+"""Before a task overflows its own queue, it waits this long for another task to start reading."""
 
 FIRST_CREDIT_SHARE: Final = 8
 """A publisher starts with the mark divided by this, so that a quiet one never waits."""
@@ -77,6 +80,8 @@ class Watched:
         self.accounts: dict[NodeId, Account] = {}
         self.expected_load = self.load  # if nothing was taken since the last look
         self.read_at = now
+        self._since = now
+        queue.has_read = False  # so the next read notes its caller
         self.cycle: tuple[QueueId, ...] = ()  # once its reader has waited for itself
         # As last sent.
         self.waits_for: tuple[QueueId, ...] = ()
@@ -89,6 +94,15 @@ class Watched:
     @property
     def load(self) -> int:
         return self.queue.queued_bytes + self.message_bytes * self.queue.queued
+
+    def may_have_other_reader(self, actor: Actor, now: float) -> bool:
+        """Return whether an actor should wait, although it blocks the last known reader."""
+        queue = self.queue
+        if queue.unread_since < inf and queue.reader is not None and queue.reader.key != actor.key:
+            return True  # the opener awaits this actor, and may await the future reader too
+        has_read = queue.has_read or self.read_at > self._since
+        is_nearly_full = self.load > self.limit - 2 * self.mark
+        return is_nearly_full and not has_read and now < self._since + HAND_OVER_S
 
     def idle_s(self, now: float) -> float:
         queue = self.queue

@@ -128,8 +128,11 @@ class Lines:
 
     def _own_queue_behind(self, grant: Grant, actor: Actor) -> Watched | None:
         """Return the actor's own queue, if a grant's queue is that one or waits for it."""
-        for watched in filter(None, map(self._local, (grant.queue_id, *grant.record.waits_for))):
-            if (reader := watched.queue.reader) is not None and actor.blocks(reader):
+        target = self._local(grant.queue_id)
+        if target is not None and _is_read_by(target, actor):
+            return None if target.may_have_other_reader(actor, self._clock()) else target
+        for watched in filter(None, map(self._local, grant.record.waits_for)):
+            if _is_read_by(watched, actor):
                 return watched
         return None
 
@@ -262,6 +265,10 @@ class Lines:
             self._engine.cluster.report("slow_reader", text, subject=f"{node_id}/{client}")
             since = now
         put_bounded(self._slowing, grant.queue_id, (since, now), SLOWING_MAX)
+
+
+def _is_read_by(watched: Watched, actor: Actor) -> bool:
+    return (reader := watched.queue.reader) is not None and actor.blocks(reader)
 
 
 def key_of(message: Outgoing) -> LineKey:
