@@ -43,14 +43,18 @@ class PubSubChannelLayer(ChannelLayer):
     _default_expiry_s = 3600
     _local_type = _LocalPubSubLayer
 
-    def __init__(self, **config: Any) -> None:
+    def __init__(
+        self, *, expiry: float | None = None, capacity: int | None = None, **config: Any
+    ) -> None:
         """Configure the layer with `CONFIG` of the setting `CHANNEL_LAYERS`. Nothing is started.
 
         Args:
-            config: the arguments of `ChannelLayer`.
+            expiry: as for `ChannelLayer`. None: an hour for the messages of workers.
+            capacity: as for `ChannelLayer`. None: 100,000 for `send`.
+            config: the other arguments of `ChannelLayer`.
         """
         reject_password_in_settings(config)  # the debug page shows this frame too
-        super().__init__(**config)
+        super().__init__(expiry=expiry, capacity=capacity, **config)
 
     async def flush(self) -> None:
         """Remove the group members and the unread messages of this process only."""

@@ -18,9 +18,13 @@ from tests.cluster.cluster import ROOT, WAIT_S
 from tests.support.systems import needs_unix
 from tests.support.waiting import wait_until
 
-pytest.importorskip("celery", reason="celery is not installed: pip install -e '.[nightly]'")
-
 pytestmark = [pytest.mark.net, pytest.mark.nightly, needs_unix("fork")]
+
+
+@pytest.fixture(autouse=True)
+def needs_celery() -> None:
+    pytest.importorskip("celery", reason="celery is not installed: pip install -e '.[nightly]'")
+
 
 COUNT: Final = 30
 

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from crdtpubsub._api.for_integrations.joining import silent_peers, skip_peers
+from crdtpubsub._protocol.engine.replication.silent_peers import SILENT_S
 from crdtpubsub.django.peers import Peers
 from tests.robustness.staging import staged
 from tests.runtime.gaps import GAP
@@ -34,17 +35,16 @@ async def test_burst_for_a_hidden_process_arrives_in_call_order(hung):
 
 
 @async_test
-async def test_silent_process_with_a_full_buffer_counts_as_silent():
+async def test_call_waits_at_a_full_buffer_beyond_its_patience():
     async with staged() as stage:
         peers = Peers(stage.here, 60.0)
         stage.fill()
-        receipts = []
-        with io_thread_busy(stage.there):
-            # A late frame shows that the peer is only busy, and a second call then waits again.
-            while not (silent := peers.silent()) and len(receipts) < 2:
-                receipts.append(await peers.publish("room", b"it"))
-        assert await stage.arrived() == [b"it"] * len(receipts)
-        assert ({*receipts}, silent) == ({None}, {stage.there.id})
+        calling = asyncio.create_task(peers.publish("room", b"it"))
+        await until(lambda: stage.lines)
+        _, waiting = await asyncio.wait([calling], timeout=2 * SILENT_S)
+        assert waiting
+        assert await stage.arrived() == [b"it"]
+        await calling
 
 
 @pytest.mark.parametrize("kind", ["send", "group", "worker"])

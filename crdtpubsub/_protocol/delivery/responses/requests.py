@@ -289,7 +289,10 @@ class Requests:
         load_of = overdue.load_of if overdue.backoffs else self._load_of
         if route.local_workers:
             load_of = partial(self._load_beside_local_workers, route.local_workers)
-        for member in router.eligible_members(channel, NO_GROUP, message.key, excluded, load_of):
+        members = router.eligible_members(channel, NO_GROUP, message.key, excluded, load_of)
+        if lines := self._sender.lines:  # a full send buffer would let the request wait
+            members = iter(sorted(members, key=lambda member: member[1] in lines))
+        for member in members:
             _, owner = member
             if not self._can_ask(owner):
                 if self._engine.is_visible(owner):
