@@ -110,18 +110,20 @@ class Pacing:
 
     def _take_rows(self, origin: Address) -> list[Any]:
         """Return as many due reports as fit in a message, and forget streams without a reader."""
-        rows = []
         with self._store.lock:
             due = self._due[origin]
-            for stream in [*islice(due, self._store.page_bytes // _ROW_BYTES)]:
-                del due[stream]
-                position = max([x.received for x in self._live_readings(stream)], default=None)
-                rows.append([stream.channel, stream.epoch, position])
-                if position is None:
-                    self._readings.pop(stream, None)
+            streams = [*islice(due, self._store.page_bytes // _ROW_BYTES)]
+            rows = [self._take_row(origin, stream) for stream in streams]
             if not due:
                 del self._due[origin]
         return rows
+
+    def _take_row(self, origin: Address, stream: StreamId) -> list[Any]:
+        del self._due[origin][stream]
+        position = max([x.received for x in self._live_readings(stream)], default=None)
+        if position is None:
+            self._readings.pop(stream, None)
+        return [stream.channel, stream.epoch, position]
 
     def _live_readings(self, stream: StreamId) -> list[Reading]:
         stalled_at = monotonic() - self._runtime.config.resume_s
@@ -152,9 +154,8 @@ class Pacing:
         """Return whether an entry of this size would drop others, while all live readers lag."""
         if log.size_bytes - LOG_BYTES + size_bytes <= limit_bytes or not log.readers:
             return False
-        now = monotonic()
         with self._store.lock:
-            fastest = max([x.position for x in log.readers.values() if now < x.until], default=-1)
+            fastest = _fastest_position(log)
             if log.end is not None or not log.first <= fastest < log.count:
                 return False
             return log.size_between(fastest, log.count) + size_bytes > limit_bytes / 2
@@ -180,3 +181,8 @@ class Pacing:
             if now >= report.until or (node_id is not None and may_be_alive(node_id) is False):
                 with self._store.lock:
                     log.readers.pop(node_id, None)
+
+
+def _fastest_position(log: StreamLog) -> int:
+    now = monotonic()
+    return max([x.position for x in log.readers.values() if now < x.until], default=-1)
