@@ -21,6 +21,9 @@ WINDOW_MIN_BYTES: Final = 32 * 1024
 """The initial send window, and the smallest lasting one. At 1 Mbit/s it delays the answer to a
 probe by a third of a second. A receiver acknowledges after half this amount."""
 
+LOSSY_WINDOW_BYTES: Final = 4 * 1024
+"""The smallest window while frames are being resent."""
+
 MEASURING_INTERVAL_S: Final = 2.0
 """Measurements start at multiples of this time. So the links of a node measure together, and do not
 mistake each other's data on a shared slow line for a longer route."""
@@ -130,6 +133,10 @@ class SendWindow:
         self._measurement = None
         self._delay_remained = False
         self._whole_windows_due = WHOLE_WINDOWS_FIRST
+
+    def on_resend(self) -> None:
+        """Halve the window: while frames are lost, each resend repeats all that is in flight."""
+        self.bytes = max(self.bytes // 2, LOSSY_WINDOW_BYTES)
 
     def on_peer_busy(self, turn_s: float) -> None:
         """Note that the next acknowledgement is late, because the peer has such long turns."""
