@@ -335,6 +335,9 @@ class Work:
         self._advance(reply_chance=1.0)
         self._requests.clear()
         world.run_for(4.0)
+        until = world.now + world.config.resume_s
+        while world.now < until and any(x.sender.lines for x in world.running()):
+            world.run_for(1.0)  # a full buffer waits for a peer that has been down for a while
         # 2. Send the calls that must succeed.
         for process in self._rng.sample(active, min(2, len(active))):
             self._confirm(self._new_call(process, after_faults=True), wait_s=3.0)
@@ -598,7 +601,8 @@ def _owed(call: _Call, receipt: Receipt) -> list[tuple[NodeId | None, str]]:
     accepted = {node for node, outcome in receipt.owners.items() if not outcome.refused}
     accepted.update(receipt.held)  # the nodes without a link, for which the message is held
     groups = [(None, group) for group, outcome in receipt.groups.items() if not outcome.refused]
-    has_one_receiver = message.owner or (message.key and not (route.groups or route.hidden))
+    has_workers = route.groups or route.hidden or message.queue
+    has_one_receiver = message.owner or (message.key and not has_workers)
     if has_one_receiver:
         return [*[(node, "") for node in sorted(accepted)], *groups]
     # `links` has pairs `(node, endpoint)`, and `held` the unlinked nodes whose messages are held.
