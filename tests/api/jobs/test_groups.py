@@ -90,6 +90,20 @@ async def test_confirmed_job_for_a_channel_without_members_is_not_kept(kind: str
         await nothing_else(publisher, await worker(home))
 
 
+@pytest.mark.parametrize("how", ["key", "exclude"])
+@async_test
+async def test_message_that_misses_the_only_member_has_none_in_its_receipt(how: str) -> None:
+    async with scopes("node", 1) as (node,):
+        await dismiss(node, await worker(node))
+        async with node.subscribe(pattern="job*") as listener:
+            options = {"key": "k"} if how == "key" else {"exclude": listener.client}
+            with pytest.raises(NoMembersError):
+                (await node.publish("jobs", "withdrawn", confirm=WAIT_S, **options)).check()
+            assert counter(node, "jobs_waiting") == 0
+            assert (await node.publish("jobs", "for all")).members == 1
+            assert (await node.publish("jobs", "kept", **options)).members == 0
+
+
 @async_test
 async def test_job_whose_only_worker_is_excluded_is_dropped() -> None:
     async with scopes("node", 1) as (node,), await worker(node) as jobs:

@@ -85,7 +85,8 @@ class Target:
 
         # What the dispatcher would otherwise build for each message.
         self.receipt = receipt_of(me, route, {}, None)  # of a broadcast that no node refuses
-        self.receipts: dict[tuple[Pick, ...], Receipt] = {}  # by the nodes chosen for the jobs
+        # By whether the message is a broadcast too, and by the nodes chosen for its jobs.
+        self.receipts: dict[tuple[bool, tuple[Pick, ...]], Receipt] = {}
         # Only while `route.learning`: what is needed to route a message to the receivers that are
         # found later. `Dispatcher._audience` fills this cache.
         self.audiences: dict[Receivers, Audience] = {}
