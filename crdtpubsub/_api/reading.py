@@ -106,11 +106,11 @@ async def next_item(
         loop.request = None
     if not mailbox.has_read:  # the last reader may have ended
         mailbox.note_reader(Caller.of_read())
-    if loop.reader is None:
-        _begin_iteration(loop, hooks)
-    elif monotonic() >= loop.yield_at:
+    if monotonic() >= loop.yield_at:  # also at the first step
+        if loop.reader is None:
+            _begin_iteration(loop, hooks)
         # With a prefetch, a job of this node arrives within the wait, which then does not suspend.
-        if (mailbox.ready() or mailbox.has_prefetch) and has_running_loop():
+        elif (mailbox.ready() or mailbox.has_prefetch) and has_running_loop():
             await pause()  # before the next item is taken, so that a cancellation loses nothing
         loop.yield_at = monotonic() + YIELD_INTERVAL_S
     while True:
@@ -153,7 +153,6 @@ def _begin_iteration(loop: ReadLoop, hooks: ReadHooks | None) -> None:
     loop.mailbox.note_reader(Caller.of_read())
     if hooks is not None:
         hooks.on_first_read()
-    loop.yield_at = monotonic() + YIELD_INTERVAL_S
 
 
 async def handle_batches(

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from math import inf
 from typing import TypeVar
 from weakref import ref
 
@@ -46,7 +47,7 @@ class ReadLoop(Holder):
         self.suspends = False
         # A task that always finds an item would never suspend. At this time it lets other tasks
         # run.
-        self.yield_at = 0.0
+        self.yield_at = -inf
 
     def is_running(self) -> bool:
         return self.reader is not None and self.reader.is_running()

@@ -492,29 +492,10 @@ class Mailbox(Inbox):
         if self.closed:
             return False
         size_bytes = message.size_bytes
-        is_below_mark = (
-            self._messages < self._mark and self.queued_bytes + size_bytes <= self._mark_bytes
-        )
-        if not is_below_mark and (commands := self.integration.commands) is not None:
-            overflow = overflow or commands.is_command(message)
-        if not (
-            is_below_mark
-            or self.has_room(size_bytes)
-            or (overflow and self.paces and self._fan_out.may_exceed(self, message.sender))
-        ):
-            if not overflow:
-                return False
-            # Otherwise the new message is the one that is lost.
-            if not (self.overflow in _EVICTING and self._evict_to_fit(1, size_bytes)):
-                self.put_gap()
-                self.dropped += 1
-                self._fan_out.dropped += 1
-                if self.overflow == "close":
-                    self.closed = True
-                self._fan_out.on_drop(self.client, 1)
-                return False
-        if not is_below_mark and self.paces:
-            self._fan_out.on_above_mark(self, message.sender, 1, size_bytes)
+        if (
+            self._messages >= self._mark or self.queued_bytes + size_bytes > self._mark_bytes
+        ) and not self._admit_above_mark(message, overflow=overflow):
+            return False
         if self._items is _NO_ITEMS:
             self._items = deque()
         self._messages += 1  # the same as `_append`, but with no calls
@@ -522,6 +503,31 @@ class Mailbox(Inbox):
         self._fan_out.queued_bytes += size_bytes
         self._items += (message,)
         return True
+
+    def _admit_above_mark(self, message: Message, *, overflow: bool) -> bool:
+        size_bytes = message.size_bytes
+        if (commands := self.integration.commands) is not None:
+            overflow = overflow or commands.is_command(message)
+        if not self.has_room(size_bytes):
+            if not overflow:
+                return False
+            may_exceed = self.paces and self._fan_out.may_exceed(self, message.sender)
+            if not (
+                may_exceed or (self.overflow in _EVICTING and self._evict_to_fit(1, size_bytes))
+            ):
+                self._lose_new_message()
+                return False
+        if self.paces:
+            self._fan_out.on_above_mark(self, message.sender, 1, size_bytes)
+        return True
+
+    def _lose_new_message(self) -> None:
+        self.put_gap()
+        self.dropped += 1
+        self._fan_out.dropped += 1
+        if self.overflow == "close":
+            self.closed = True
+        self._fan_out.on_drop(self.client, 1)
 
     def put_run(self, run: Run) -> bool:
         """Queue `run` as one item, or return False; the caller then uses `put_singly`."""
