@@ -130,7 +130,7 @@ class Call:
         """
         return [
             node
-            for node in self.addressees
+            for node in dict.fromkeys(self.addressees)  # a held node is also among the owners
             if any(
                 joined.channel == self.target and joined.at < self.ended_at
                 for joined in node.all(records.JoinedGroup)
