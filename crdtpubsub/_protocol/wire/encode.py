@@ -17,6 +17,8 @@ _CHUNK_HEAD: Final = Struct(">BBBIBIBIBI")
 """A CHUNK record up to its data: an array of 5, the tag, three u32, and the header of a bin."""
 _CHUNK_TAG: Final = Chunk.__struct_config__.tag
 
+_COPIED_BYTES_MIN: Final = 1024
+
 # The type bytes of msgpack.
 _ARRAY_OF_5: Final = 0x95
 _U32: Final = 0xCE
@@ -25,14 +27,14 @@ _BIN_32: Final = 0xC6
 
 def encode_record(record: Record) -> bytes:
     """Encode `record`. Any number of frames can share the result."""
-    return pack_fields(packed_batch(record) if type(record) is Batch else record)
+    return _pack_record(packed_batch(record) if type(record) is Batch else record)
 
 
 def encode_row(row: Row) -> bytes:
     """Encode a batch of one message, without the cost of constructing a `PackedBatch`."""
     envelope, payload, headers, number, value = row
     is_plain = envelope.kind == MESSAGE  # a plain message has no number and no value
-    return pack_fields(
+    return _pack_record(
         (
             BATCH_TAG,
             (envelope.packed,),
@@ -43,6 +45,12 @@ def encode_row(row: Row) -> bytes:
             (),  # the column `after`: no membership changes to merge first
         )
     )
+
+
+def _pack_record(fields: object) -> bytes:
+    """msgspec's result keeps up to half of its size as spare memory, so a long one is copied."""
+    packed = pack_fields(fields)
+    return packed if len(packed) < _COPIED_BYTES_MIN else bytes(memoryview(packed))
 
 
 def frame(header_bytes: bytes, records: Sequence[bytes]) -> bytes:
