@@ -216,7 +216,7 @@ def limits_page() -> Iterator[str]:
                 "queue of a client",
                 (
                     "64 MiB and 524,288 messages, or the limits that you pass to `subscribe`; plus "
-                    "up to 32 MiB that a node has sent before it learns that it must wait"
+                    "about 32 MiB that a node has sent before it learns that it must wait"
                 ),
                 (
                     "`publish` waits; if it [does not](../guide/messages.md#slow-readers), the "

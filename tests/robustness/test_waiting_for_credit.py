@@ -130,15 +130,19 @@ async def test_confirmed_calls_keep_their_order():
 
 @async_test
 async def test_messages_are_paced_again_after_a_pause_in_which_the_credit_has_lapsed():
-    async with staged() as stage:
-        calls = await stage.line_up()
-        hold(stage.here, stage.there, held=True)
-        with core_of(stage.there).lock, core_of(stage.here).lock:
+    def lift_and_count_waiting():
+        """A message that was still on its way starts a new credit, so one call may not do."""
+        with core_of(stage.there).lock:
             granter = core_of(stage.there).dispatcher.pacing.granter
             for watched in granter.watched.values():
                 granter._lift(watched)
             core_of(stage.there).perform()
-        await until(lambda: not stage.waiting())
+        return stage.waiting()
+
+    async with staged() as stage:
+        calls = await stage.line_up()
+        hold(stage.here, stage.there, held=True)
+        await until(lambda: not lift_and_count_waiting())
         hold(stage.here, stage.there, held=False)
         assert await stage.read() == [*range(COUNT)]
         await asyncio.gather(*calls)
