@@ -271,6 +271,7 @@ def test_queue_of_default_size_takes_a_burst_of_small_messages() -> None:
 def test_full_queue_of_small_messages_needs_little_memory() -> None:
     """Messages that are dropped are not unpacked first."""
     mailbox = Mailbox(options=ClientOptions(max_pending_bytes=1024 * 1024, overflow="drop_oldest"))
+    pack({"n": 0})  # creates the packers, whose buffers would count
     tracemalloc.start()
     try:
         for number in range(200):
