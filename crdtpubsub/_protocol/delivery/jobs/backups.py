@@ -101,7 +101,7 @@ class BackupSender:
             shipment.backup_bytes += job.size_bytes + JOB_BYTES
             shipment.oldest_since = min(shipment.oldest_since, job.since)
         now = self._post.clock()
-        for records in in_records(jobs, now):
+        for records in in_records(jobs, self._post.record_bytes_max(keeper.node), now):
             self._post.send(keeper.node, Backups(queue.name, records), now)
         self._engine.counters["jobs_backed_up"] += len(jobs)
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from crdtpubsub._protocol.delivery.buffers.batch import BATCH_BYTES_MAX, headers_bytes
+from crdtpubsub._protocol.delivery.buffers.batch import headers_bytes
 from crdtpubsub._protocol.engine.messaging.queue_groups import GroupMember
 from crdtpubsub._protocol.wire.messages import JobRecord, QueueName
 from crdtpubsub.names import NodeId
@@ -100,12 +100,12 @@ def job_of(record: JobRecord, queue: QueueName, written_at: float) -> Job:
     )
 
 
-def in_records(jobs: Iterable[Job], now: float) -> Iterator[tuple[JobRecord, ...]]:
+def in_records(jobs: Iterable[Job], bytes_max: int, now: float) -> Iterator[tuple[JobRecord, ...]]:
     """Split jobs into parts that each fit into one record."""
     part: list[JobRecord] = []
     part_bytes = 0
     for job in jobs:
-        if part and part_bytes + job.size_bytes > BATCH_BYTES_MAX:
+        if part and part_bytes + job.size_bytes > bytes_max:
             yield tuple(part)
             part = []
             part_bytes = 0

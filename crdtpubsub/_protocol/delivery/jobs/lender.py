@@ -202,7 +202,7 @@ class Lender:
                     table.settle(job, Outcome.DELIVERED)
             return
         now = post.clock()
-        for loans in _loans(worker, jobs, now, goes_first=goes_first):
+        for loans in self._loans(worker, jobs, goes_first=goes_first):
             post.send(worker.node, loans, now)
 
     def lend_in_place(
@@ -229,8 +229,17 @@ class Lender:
             if may_overtake_backup:
                 worker.partner.to_drop[job.id] = None
             shares.setdefault(worker, []).append(job)
-        now = self._post.clock()
-        return [loans for worker, jobs in shares.items() for loans in _loans(worker, jobs, now)]
+        return [loans for worker, jobs in shares.items() for loans in self._loans(worker, jobs)]
+
+    def _loans(
+        self, worker: Worker, jobs: Sequence[OwnedJob], *, goes_first: bool = False
+    ) -> Iterator[Loans]:
+        name = worker.queue.name
+        wants_answer = any(job.caller is not None for job in jobs)
+        bytes_max = self._post.record_bytes_max(worker.node)
+        for after, same_token in groupby(jobs, attrgetter("after")):
+            for records in in_records(same_token, bytes_max, self._post.clock()):
+                yield Loans(name, worker.client, records, wants_answer, goes_first, after)
 
     # ---------------------------------------------------------------- records
 
@@ -620,12 +629,3 @@ class Lender:
         for worker, jobs in shares.items():
             if jobs:
                 self.lend(worker, jobs)
-
-
-def _loans(
-    worker: Worker, jobs: Sequence[OwnedJob], now: float, *, goes_first: bool = False
-) -> Iterator[Loans]:
-    wants_answer = any(job.caller is not None for job in jobs)
-    for after, same_token in groupby(jobs, attrgetter("after")):
-        for records in in_records(same_token, now):
-            yield Loans(worker.queue.name, worker.client, records, wants_answer, goes_first, after)

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
+from crdtpubsub._protocol.delivery.buffers.batch import BATCH_BYTES_MAX
 from crdtpubsub._protocol.delivery.buffers.entry import MESSAGES, QueueEntry
 from crdtpubsub._protocol.delivery.buffers.sender import ANSWERS_BYTES_MAX, Sender
 from crdtpubsub._protocol.delivery.jobs.queue import Partner, Shipment
@@ -72,6 +73,12 @@ class Post:
     def answer_s(self, node_id: NodeId) -> float:
         """Return how much longer than on one host the answer of a node may take."""
         return ANSWER_TRIPS * self._engine.cluster.round_trips.to(node_id)
+
+    def record_bytes_max(self, node_id: NodeId) -> int:
+        """Return the size of a record that needs no chunks. One lost chunk would repeat them all."""
+        if (link := self._sender.link_of(node_id)) is None:
+            return BATCH_BYTES_MAX
+        return link.outbox.batch_bytes(self._engine.config.frame_bytes)
 
     def send(self, node_id: NodeId, record: AboutJobs, since: float = inf) -> None:
         """Queue a record, even in a full buffer. With `since`, a closing node waits for it."""
