@@ -158,7 +158,8 @@ async def publisher(pipe: Pipe, name: str, where: tuple[str, str], jobs: int) ->
 def measure(name: str, jobs: int) -> tuple[float, float, int]:
     """Return the CPU time of a job in µs, the jobs a second, and the lost jobs."""
     results = Results(jobs=0)
-    with Arena(name) as arena, Children() as children:
+    options = ["--jetstream"] if name == "nats" else []
+    with Arena(name, *options) as arena, Children() as children:
         where = arena.server, f"acked-jobs-{os.getpid()}"
         boss = children.start(publisher, name, where, jobs)
         boss.receive()

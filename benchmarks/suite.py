@@ -55,6 +55,7 @@ BENCHMARKS: Final = {
     "workloads": Benchmark(
         "--repeat 1 --scale 0.002 --cases plain rpc", "--repeat 1", standard=False
     ),
+    "wide": Benchmark("--repeat 1 --scale 0.002 --cases small rpc-small", standard=False),
     "cluster_size": Benchmark("--nodes 3 --batch 2 --killed-of 4 --repeat 1", standard=False),
     "connections": Benchmark("--nodes 2 --rates 20 --seconds 0.5 --only ours", standard=False),
     "busy_hosts": Benchmark("--nodes 4 --rates 100 --seconds 0.5", standard=False),

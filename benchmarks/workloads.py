@@ -22,9 +22,10 @@ Prints    A line of medians for each case and system, and a table to stderr.
 from __future__ import annotations
 
 from argparse import ArgumentTypeError
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from fnmatch import fnmatchcase
+from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import Final
@@ -46,8 +47,8 @@ COLUMNS: Final = "per_s p50_us p99_us cpu_us rank0_us broker_us frames sleeps ca
 RATIO: Final = "our_cpu_to_this_ratio"
 
 
-def matching_cases(pattern: str) -> list[str]:
-    if not (names := [name for name in CASES if fnmatchcase(name, pattern)]):
+def matching(cases: Iterable[str], pattern: str) -> list[str]:
+    if not (names := [name for name in cases if fnmatchcase(name, pattern)]):
         raise ArgumentTypeError(f"no such case: {pattern}")
     return names
 
@@ -86,7 +87,9 @@ def table(lines: Lines) -> str:
 
 def main() -> int:
     cli = Parser(__name__)
-    cli.add_argument("--cases", nargs="+", type=matching_cases, help=f"globs of {', '.join(CASES)}")
+    cli.add_argument(
+        "--cases", nargs="+", type=partial(matching, CASES), help=f"globs of {', '.join(CASES)}"
+    )
     cli.add_argument(
         "--only", type=names_of(SYSTEMS), help=f"of {','.join(SYSTEMS)}; ours always runs"
     )

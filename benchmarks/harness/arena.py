@@ -32,8 +32,9 @@ class Process(Protocol):
 class Arena:
     """One system, for one case."""
 
-    def __init__(self, system: str) -> None:
+    def __init__(self, system: str, *server_options: str) -> None:
         self.system = system
+        self._server_options = server_options
         self.servers: list[int] = []
         """Pids of brokers and name servers, whose CPU time counts too."""
 
@@ -65,7 +66,7 @@ class Arena:
             self.servers.append(self._erlang.epmd_pid)
         elif server := SYSTEMS[self.system].server:
             port = free_port()
-            self._start(SERVERS[server](port, scratch), port)
+            self._start([*SERVERS[server](port, scratch), *self._server_options], port)
             self._server = f"127.0.0.1:{port}"
 
     @contextmanager
@@ -133,10 +134,10 @@ def _redis(port: int, scratch: Path) -> list[str]:
 def _nats(port: int, scratch: Path) -> list[str]:
     config = scratch / "nats.conf"
     config.write_text(
-        f"listen: 127.0.0.1:{port}\nmax_pending: 1073741824\nwrite_deadline: '60s'\n",
+        f"listen: 127.0.0.1:{port}\nmax_payload: 8MB\nmax_pending: 1GB\nwrite_deadline: '60s'\n",
         encoding="ascii",
     )
-    return ["nats-server", "-c", str(config), "--jetstream", "--store_dir", str(scratch)]
+    return ["nats-server", "-c", str(config), "--store_dir", str(scratch)]
 
 
 SERVERS = {"redis-server": _redis, "nats-server": _nats}

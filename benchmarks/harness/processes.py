@@ -23,11 +23,18 @@ RECEIVE_S: Final = 120.0
 """A child that is silent for this long has hung, and fails the benchmark."""
 
 _FRESH: Final = multiprocessing.get_context("forkserver")
-_FRESH.set_forkserver_preload(["benchmarks.harness.roles", "benchmarks.systems.ours"])
-"""Children fork from a server that has only imported the common modules.
+"""Children fork from a server that has only imported modules."""
 
-This saves half a second of imports per child, and some cases start fifty.
-"""
+
+def preload(*modules: str) -> None:
+    """Have the fork server import these modules too, unless it runs already.
+
+    That saves half a second of imports for each child, and some cases start fifty.
+    """
+    _FRESH.set_forkserver_preload(["benchmarks.harness.roles", "benchmarks.systems.ours", *modules])
+
+
+preload()
 
 
 class Pipe:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from mmap import mmap
 from pathlib import Path
 from time import monotonic
@@ -24,6 +25,15 @@ class Board:
     def add(self, number: int) -> None:
         row = self._row
         row[2], row[1], row[0] = monotonic(), row[1] + number, row[0] + 1  # readers poll the count
+
+    def counter(self) -> Callable[[object], None]:
+        """Return a function that only counts a delivery, for a third of the time of `add`."""
+        row = self._row
+
+        def count(_data: object) -> None:
+            row[0] += 1
+
+        return count
 
     def clear(self) -> None:
         self._memory[:] = bytes(len(self._memory))

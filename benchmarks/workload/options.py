@@ -2,19 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from importlib import import_module
 from typing import Any
 
 from benchmarks.workload.buses import WAIT_S, Ours
 from benchmarks.workload.shapes import PADDING
 from benchmarks.workload.worker import Operation, Worker
-
-
-@dataclass
-class Order:
-    number: int
-    body: bytes
 
 
 async def _subscribe(worker: Worker, *channels: str, **options: Any) -> Any:
@@ -39,42 +32,23 @@ async def max_age(worker: Worker) -> Operation:
     return lambda n: node.publish("one", n.to_bytes(4) + PADDING, max_age_s=WAIT_S)
 
 
-async def pattern(worker: Worker) -> Operation:
-    node = await worker.start_node()
-    if worker.rank:
-        await _subscribe(worker, pattern="orders.*")
-    return lambda n: node.publish("orders.new", n.to_bytes(4) + PADDING)
-
-
-async def send(worker: Worker, *, to_address: bool = False) -> Operation:
+async def send_to_address(worker: Worker) -> Operation:
     node = await worker.start_node()
     if worker.rank:
         await _subscribe(worker, "one")
     (member,) = await node.wait_for("one", timeout=WAIT_S)
-    to = import_module("crdtpubsub").Address(member.node, member.id) if to_address else member
+    to = import_module("crdtpubsub").Address(member.node, member.id)
     return lambda n: node.send(to, n.to_bytes(4) + PADDING)
 
 
-async def scopes(worker: Worker, *, count: int = 1, sharded: bool = False) -> Operation:
+async def scopes(worker: Worker, *, count: int = 1) -> Operation:
     """Publish in `count` scopes, round robin."""
     node = await worker.start_node()
-    opened = [node.scope(f"tenant{index}", sharded=sharded) for index in range(count)]
+    opened = [node.scope(f"tenant{index}") for index in range(count)]
     for scope in opened:
         worker.scope = scope
         if worker.rank:
             await _subscribe(worker, "one")
-        elif not sharded:  # there it would follow the channel, which a publisher does not
+        else:
             await scope.wait_for("one", timeout=WAIT_S)
     return lambda n: opened[n % count].publish("one", n.to_bytes(4) + PADDING)
-
-
-async def codec(worker: Worker, *, objects: bool = False) -> Operation:
-    """Nodes with a codec exchange plain data, or `objects` that the codec converts."""
-    node = await worker.start_node(codec=import_module("crdtpubsub").Codec.standard(Order))
-    if objects:
-        if worker.rank:
-            await Ours(node).listen("one", lambda order: worker.board.add(order.number))
-        return lambda n: node.publish("one", Order(n, PADDING))
-    if worker.rank:
-        await _subscribe(worker, "one")
-    return lambda n: node.publish("one", n.to_bytes(4) + PADDING)

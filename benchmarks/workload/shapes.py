@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections import deque
 from collections.abc import Iterator
 from functools import partial
@@ -12,7 +11,6 @@ from random import Random
 from threading import Thread
 from time import monotonic
 from typing import Any, Final
-from zlib import crc32
 
 from benchmarks.harness.output import log
 from benchmarks.systems.packing import pack, unpack
@@ -41,14 +39,7 @@ async def plain(worker: Worker) -> Operation:
     return lambda n: bus.publish("one", n.to_bytes(4) + PADDING)
 
 
-async def rooms(
-    worker: Worker,
-    *,
-    count: int = 1000,
-    header: bool = False,
-    on_gap: bool = False,
-    body_bytes: int = 0,
-) -> Operation:
+async def rooms(worker: Worker, *, count: int = 1000, on_gap: bool = False) -> Operation:
     """Events to random rooms. The rivals have no equivalent of `on_gap`, and run without it."""
     bus, names = await worker.connect(), [f"room.{index}" for index in range(count)]
     options = {"on_gap": partial(log, "a reader has a gap")} if on_gap and worker.is_ours else {}
@@ -56,12 +47,7 @@ async def rooms(
         for copy in range(worker.case.copies):
             if 1 + (index + copy) % (worker.case.workers - 1) == worker.rank:
                 await bus.listen(name, worker.record, **options)
-    order, body = Random(1).choices(names, k=_DRAWS), os.urandom(body_bytes)
-    if body:
-        return lambda n: bus.publish(order[n % _DRAWS], {**event(n), "body": body})
-    if header:
-        trace = "00-{0:032x}-{0:016x}-01".format
-        return lambda n: bus.publish(order[n % _DRAWS], event(n), headers={"traceparent": trace(n)})
+    order = Random(1).choices(names, k=_DRAWS)
     return lambda n: bus.publish(order[n % _DRAWS], event(n))
 
 
@@ -74,12 +60,12 @@ async def mesh(worker: Worker, *, to_all: bool = True) -> Operation:
     return lambda n: bus.publish(choose(names), event(n))
 
 
-async def rpc(worker: Worker, *, header: bool = False, body_bytes: int = 0) -> Operation:
-    bus, more = await worker.connect(), {"body": os.urandom(body_bytes)} if body_bytes else {}
+async def rpc(worker: Worker, *, header: bool = False) -> Operation:
+    bus = await worker.connect()
     headers = {"traceparent": f"00-{1:032x}-{1:016x}-01"} if header else None
 
     async def call(n: int) -> None:
-        reply = await bus.request("echo", event(n) | more if more else event(n), headers)
+        reply = await bus.request("echo", event(n), headers)
         assert reply["n"] == n
         worker.record(reply)
 
@@ -108,18 +94,6 @@ async def jobs(worker: Worker, *, members_each: int = 1) -> Operation:
     return lambda n: publish("jobs", event(n))
 
 
-async def keyed(worker: Worker) -> Operation:
-    """The rivals have a channel for each worker, chosen by CRC-32, and no failover."""
-    bus, readers = await worker.connect(), worker.case.workers - 1
-    if worker.is_ours:
-        if worker.rank:
-            await bus.listen("jobs", worker.record, queue="workers")
-        return lambda n: bus.publish("jobs", event(n), key=b"user%d" % (n % 5000))
-    if worker.rank:
-        await bus.listen(f"jobs.{worker.rank - 1}", worker.record)
-    return lambda n: bus.publish(f"jobs.{crc32(b'user%d' % (n % 5000)) % readers}", event(n))
-
-
 async def churn(worker: Worker, *, idle_channels: int = 0) -> Operation:
     """Subscribe to a new channel, ask another worker to publish there, receive, and leave."""
     bus, workers = await worker.connect(), worker.case.workers
@@ -134,39 +108,26 @@ async def churn(worker: Worker, *, idle_channels: int = 0) -> Operation:
     return call
 
 
-async def blocking(worker: Worker, *, request: bool = False) -> Operation:
+async def blocking(worker: Worker) -> Operation:
     """`SyncNode` or the blocking client of Redis; nats-py has none."""
-    connect = _sync_node if worker.is_ours else _sync_redis
-    operation, reader = await asyncio.to_thread(connect, worker, request=request)
+    operation, reader = await asyncio.to_thread(
+        _sync_node if worker.is_ours else _sync_redis, worker
+    )
     if worker.rank:
-        Thread(target=deque, args=(reader, 0), daemon=True).start()
+        Thread(target=deque, args=(map(worker.record, reader), 0), daemon=True).start()
     return operation
 
 
-def _sync_node(worker: Worker, *, request: bool) -> tuple[Operation, Iterator[object]]:
+def _sync_node(worker: Worker) -> tuple[Operation, Iterator[object]]:
     node = worker.scope = import_module("crdtpubsub").SyncNode.from_env().__enter__()
     messages = node.subscribe("to1").__enter__() if worker.rank else ()
-
-    def call(n: int) -> None:
-        worker.record(node.request("to1", event(n), timeout=WAIT_S).data)
-
-    if request:
-        return call, (message.reply(message.data) for message in messages)
-    return lambda n: node.publish("to1", event(n)), map(worker.record, (x.data for x in messages))
+    return lambda n: node.publish("to1", event(n)), (message.data for message in messages)
 
 
-def _sync_redis(worker: Worker, *, request: bool) -> tuple[Operation, Iterator[object]]:
+def _sync_redis(worker: Worker) -> tuple[Operation, Iterator[object]]:
     client = import_module("redis").from_url(worker.url)
     pubsub = client.pubsub()
     pubsub.subscribe(f"to{worker.rank}")
     pubsub.get_message(timeout=WAIT_S)  # the acknowledgement
     events = (unpack(item["data"]) for item in pubsub.listen())
-
-    def call(n: int) -> None:
-        client.publish("to1", pack(event(n)))
-        if request:
-            worker.record(next(events))
-
-    if request:
-        return call, (client.publish("to0", pack(data)) for data in events)
-    return call, map(worker.record, events)
+    return lambda n: client.publish("to1", pack(event(n))), events

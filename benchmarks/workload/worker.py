@@ -11,7 +11,6 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
-from hashlib import sha256
 from importlib import import_module
 from itertools import count
 from pathlib import Path
@@ -46,8 +45,6 @@ class Case:
     window: int = 0
     """How many operations a flood may be ahead of its readers; 0: no limit."""
     blocking: bool = False
-    secret: bool = False
-    """Our nodes encrypt; the rivals do not."""
     warm_up: float = 0.25
     """As a part of `operations`; 0: measure only the first call of the sender."""
 
@@ -144,6 +141,16 @@ async def _block(seconds: float) -> None:
     sleep(seconds)  # noqa: ASYNC251
 
 
+def isolate(directory: Path, tree: Path | None) -> None:
+    """Give this process the runtime directory of its run, and the package of a checkout."""
+    for name in [name for name in os.environ if name.startswith("CRDTPUBSUB_")]:
+        del os.environ[name]
+    os.environ["CRDTPUBSUB_RUNTIME_DIR"] = str(directory)
+    if tree is not None:
+        _import_tree(tree)
+    gc.freeze()  # or the first full collection would copy every inherited page
+
+
 def _import_tree(tree: Path) -> None:
     """Replace the package that the fork server has imported; also for our tree, to be fair."""
     for name in [name for name in sys.modules if name.partition(".")[0] == "crdtpubsub"]:
@@ -167,14 +174,7 @@ class Setting:
 
 async def work(pipe: Pipe, rank: int, setting: Setting) -> None:
     """Call the methods of a `Worker` that the benchmark sends, and send their results."""
-    for name in [name for name in os.environ if name.startswith("CRDTPUBSUB_")]:
-        del os.environ[name]
-    os.environ["CRDTPUBSUB_RUNTIME_DIR"] = str(setting.directory)
-    if setting.case.secret:
-        os.environ["CRDTPUBSUB_SECRET"] = sha256(bytes(setting.directory)).hexdigest()
-    if setting.tree is not None:
-        _import_tree(setting.tree)
-    gc.freeze()  # or the first full collection would copy every inherited page
+    isolate(setting.directory, setting.tree)
     board = Board(setting.directory, setting.case.workers, rank)
     worker = Worker(setting.case, setting.system, setting.server, rank, board)
     if worker.is_ours and setting.server:

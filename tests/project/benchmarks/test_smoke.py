@@ -19,6 +19,7 @@ from benchmarks.harness import namespace
 from benchmarks.harness.output import ROOT
 from benchmarks.suite import BENCHMARKS
 from benchmarks.systems.registry import SYSTEMS
+from benchmarks.wide_cases import cases as wide
 from benchmarks.workload.board import Board
 from benchmarks.workload.cases import CASES
 from tests.conftest import NIGHTLY
@@ -116,7 +117,7 @@ def test_installed_system_runs_the_latency_question(system: str, run: Run) -> No
     assert line["numbers"]["samples"] == 50
 
 
-@pytest.mark.parametrize("case", CASES if NIGHTLY else ["rpc", "option-send"])
+@pytest.mark.parametrize("case", CASES if NIGHTLY else ["rpc", "option-send-address"])
 def test_workload_runs_on_the_installed_systems(case, run):
     ours, *rivals = run("workloads", f"--cases {case} --repeat 1 --scale 0.002")
     assert ours["numbers"]["cpu_us"] > ours["numbers"]["rank0_us"] > 0
@@ -124,6 +125,17 @@ def test_workload_runs_on_the_installed_systems(case, run):
         ratio = ours["numbers"]["cpu_us"] / rival["numbers"]["cpu_us"]
         assert ours["ratios"][rival["system"]]["cpu_us"] == round(ratio, 3)
         assert (rival["numbers"]["broker_us"] > 0) != rival["system"].startswith("ours-")
+
+
+@pytest.mark.parametrize("case", wide.CASES if NIGHTLY else ["dataclass"])
+def test_wide_case_is_compared_with_its_better_rival(case, run):
+    lines = run("wide", f"--cases {case} --repeat 1 --scale 0.002")
+    numbers = {line["system"]: line["numbers"] for line in lines if line["case"] == case}
+    ours = numbers["ours"]
+    assert ours["cpu_us"] == pytest.approx(ours["rank0_us"] + ours["others_us"], abs=0.001)
+    if rivals_us := [numbers[name]["cpu_us"] for name in wide.RIVALS if name in numbers]:
+        assert ours["cpu_ratio"] == round(ours["cpu_us"] / min(rivals_us), 3)
+        assert lines[-1]["cpu_ratio"] == ours["cpu_ratio"]
 
 
 def test_workload_fails_on_another_tree_that_alters_messages(tmp_path, monkeypatch, capsys):

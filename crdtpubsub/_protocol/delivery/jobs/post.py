@@ -75,7 +75,7 @@ class Post:
         return ANSWER_TRIPS * self._engine.cluster.round_trips.to(node_id)
 
     def record_bytes_max(self, node_id: NodeId) -> int:
-        """Return the size of a record that needs no chunks. One lost chunk would repeat them all."""
+        """Return the size of a record that needs no chunks. One lost chunk repeats them all."""
         if (link := self._sender.link_of(node_id)) is None:
             return BATCH_BYTES_MAX
         return link.outbox.batch_bytes(self._engine.config.frame_bytes)

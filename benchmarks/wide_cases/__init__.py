@@ -1,0 +1,1 @@
+"""The cases of `benchmarks.wide`, and the clients that run them."""
