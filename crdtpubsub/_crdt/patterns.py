@@ -98,6 +98,10 @@ class Patterns:
         """Return the patterns that match `channel`. `changed` reports when to ask again."""
         if channel not in self._channels:
             self._record(channel)
+        return self.find(channel)
+
+    def find(self, channel: str) -> list[str]:
+        """Like `matching`, but `changed` may omit this channel, because it is not indexed."""
         # Cut from the name each part that could be the key of a pattern.
         text = _START + channel + _END
         keys: list[str] = []
@@ -110,12 +114,12 @@ class Patterns:
                 keys.append(text[-length:])
             else:  # `_ANYWHERE`: each substring of that length, without the two end characters
                 keys += [text[at : at + length] for at in range(1, len(text) - length)]
-        return [
-            pattern
-            for key in dict.fromkeys(keys)
-            for pattern in self._by_key.get(key, ())
-            if _matches(pattern.split("*"), channel)
-        ]
+        found: list[str] = []
+        for key in keys if len(keys) == 1 else dict.fromkeys(keys):
+            for pattern in self._by_key.get(key, ()):
+                if _matches(pattern.split("*"), channel):
+                    found.append(pattern)  # noqa: PERF401  (a comprehension costs a call)
+        return found
 
     def _add(self, pattern: str) -> None:
         """File the pattern under the best of its words and literal parts."""

@@ -43,3 +43,21 @@ async def test_watch_does_not_scan_other_rooms(kind):
     few = await costs_per_room(FEW, kind)
     many = await costs_per_room(MANY, kind)
     assert [name for name in few if many[name] > 1.3 * few[name]] == []
+
+
+async def cost_of_publish_after_join(tabs):
+    async with Node() as node:
+        reader = await node.subscribe("room")
+        await node.join_many([("room", node.client(max_pending=0)) for _ in range(tabs)])
+        await node.publish("room", "first")
+        newcomer = node.client(max_pending=0)
+        await newcomer.join("room")
+        cost = steps(lambda: node.publish_nowait("room", "second"))
+        assert (await node.publish("room", "third", confirm=5)).members == tabs + 2
+        assert [(await reader.get()).data for _ in range(3)] == ["first", "second", "third"]
+    return cost
+
+
+@async_test
+async def test_publish_after_a_join_skips_the_members_without_a_queue():
+    assert await cost_of_publish_after_join(2000) <= 1.3 * await cost_of_publish_after_join(50)

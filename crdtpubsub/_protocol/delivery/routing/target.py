@@ -16,6 +16,7 @@ from __future__ import annotations
 from crdtpubsub._protocol.delivery.buffers.batch import ROW_BYTES, Receivers
 from crdtpubsub._protocol.delivery.buffers.entry import Audience
 from crdtpubsub._protocol.delivery.jobs.queue import JobQueue
+from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.receipt import Receipt, receipt_of
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub._protocol.engine.messaging.queue_groups import NO_GROUP, GroupMember
@@ -105,6 +106,13 @@ class Target:
         if is_simple and not self.groups:
             row_bytes = ROW_BYTES + len(envelope.packed)
             self.broadcast = self.receivers, envelope, row_bytes, self.receipt
+
+    def envelope_for(self, message: Outgoing) -> Envelope:
+        """Return the envelope of a broadcast. With a shared route, its channel may be another."""
+        has_options = message.exclude is not None or message.max_age_ms != 0
+        if has_options or message.channel != self.envelope.channel:
+            return message.envelope(MESSAGE)
+        return self.envelope
 
     def cache_keys(self, router: Router) -> None:
         """Let `key_owner` find the owners of keys. This requires the lock."""

@@ -40,6 +40,10 @@ class ShardedRouter(Router):
         self.removed_seqs: list[int] = []
         """Sequence numbers of the local members that were removed, for example by a peer."""
 
+    def broadcast_route(self, channel: str) -> Route:
+        """Share no route: a channel without stored members may have marks."""
+        return self.route(channel)
+
     def on_local_change(self, channel: str) -> None:
         """Drop the route of a channel that a local client joined or left, and note the channel."""
         self.touched[channel] = None

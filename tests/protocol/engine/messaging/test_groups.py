@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from random import Random
-from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
@@ -16,16 +14,9 @@ from crdtpubsub._protocol.engine.messaging.queue_groups import (
     GroupMember,
     RoundRobin,
 )
-from crdtpubsub._protocol.engine.messaging.routes import Router
 from crdtpubsub._protocol.wire.envelope import envelope_of
 from crdtpubsub._protocol.wire.messages import MESSAGE
-from crdtpubsub.names import NodeId
-
-A, B, C = (NodeId(letter * 32) for letter in "abc")
-
-
-def turns(seed: int = 1, **grades: Grade) -> RoundRobin:
-    return RoundRobin(Random(seed), lambda owner: grades.get(owner[0], Grade.GOOD))
+from tests.protocol.engine.messaging.helpers import A, B, C, routed, turns
 
 
 def take(
@@ -108,18 +99,6 @@ def test_turn_passes_to_the_member_after_a_missing_one() -> None:
     assert take(at, members) == ("w", A)
     at.advance_past("jobs", "workers", ("z", A))
     assert take(at, members) == ("u", A)
-
-
-def routed() -> tuple[MemberSet, Router]:
-    members = MemberSet(A)
-    all_linked = SimpleNamespace(
-        is_visible=lambda _: True,
-        link_of=lambda owner: f"tcp://{owner[0]}:1",
-        is_held=lambda _: False,
-        doubts=SimpleNamespace(keeps_log=False),
-    )
-    router = Router(members, all_linked, turns(), ())
-    return members, router
 
 
 def test_route_separates_queue_groups_from_plain_members() -> None:

@@ -1,0 +1,103 @@
+"""Shared routes, and the routes of large rooms: their receivers, and their cost."""
+
+from __future__ import annotations
+
+from fnmatch import fnmatchcase
+from unittest.mock import patch
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from crdtpubsub._crdt.delta import PATTERN, USUAL, Traits
+from crdtpubsub._protocol.engine.messaging.routes import Router
+from crdtpubsub._protocol.wire.envelope import envelope_of
+from crdtpubsub._protocol.wire.messages import CONFIRMED, MESSAGE
+from tests.protocol.engine.messaging.helpers import A, routed
+
+NO_QUEUE = Traits(has_queue=False)
+
+names = st.text("ab", min_size=1, max_size=2)
+patterns = st.sampled_from(["*", "a*", "*b", "ab*"])
+
+
+@given(st.lists(st.tuples(st.sampled_from("xy"), names | patterns, names), max_size=40))
+def test_broadcasts_follow_the_members_and_patterns(steps):
+    members, router = routed()
+    joined = set()
+    for client, name, channel in steps:
+        joined ^= {(client, name)}
+        if (client, name) in joined:
+            members.add(name, client, traits=PATTERN if "*" in name else USUAL)
+        else:
+            members.end(name, client)
+        router.on_local_change(name)
+        expected = sorted({x for x, text in joined if fnmatchcase(channel, text)})
+        assert [*router.broadcast_route(channel).clients] == expected
+
+
+@pytest.mark.parametrize("pattern", [None, "user.*", "other.*"])
+def test_new_names_share_one_route(pattern):
+    members, router = routed()
+    if pattern:
+        members.add(pattern, "ann", traits=PATTERN)
+    with patch.object(router, "_of_members", wraps=router._of_members) as build:
+        for user in range(100):
+            router.broadcast_route(f"user.{user}")
+    assert build.call_count == 1
+    assert not router.routes
+
+
+def test_frequent_name_gets_its_own_route():
+    members, router = routed()
+    members.add("user.*", "ann", traits=PATTERN)
+    for _ in range(Router.SHARED_USES_MAX + 1):
+        router.broadcast_route("user.1")
+    assert [*router.routes] == ["user.1"]
+
+
+def test_remembered_group_stays_in_its_channel():
+    _, router = routed()
+    router.remembered = {"jobs": {"workers"}}
+    found = [router.broadcast_route(channel).remembered for channel in ("a", "jobs", "b")]
+    assert found == [(), ("workers",), ()]
+
+
+def test_shared_routes_are_bounded():
+    members, router = routed()
+    with patch.object(Router, "ROUTES_MAX", 8):
+        for user in range(50):
+            members.add(f"{user}.*", "ann", traits=PATTERN)
+        for user in range(50):
+            router.broadcast_route(f"{user}.mail")
+    assert len(router._shared) <= 8
+    assert len(router._shared_uses) <= 8
+
+
+kinds = st.sampled_from(["reader", "tab", "tab", "worker"])
+
+
+@given(st.lists(st.tuples(st.sampled_from("abcdefgh"), kinds, st.booleans()), max_size=60))
+def test_large_room_reaches_each_queue_and_confirms_for_all(steps):
+    members, router = routed()
+    router.SMALL_ROOM_MAX = 2
+    joined = {}
+    for client, kind, publishes in steps:
+        if joined.pop(client, None):
+            members.end("room", client)
+        else:
+            joined[client] = kind
+            traits = {client: NO_QUEUE if kind == "tab" else USUAL}
+            group = "workers" if kind == "worker" else ""
+            members.add_many([("room", client)], group=group, traits=traits)
+        router.on_local_change("room")
+        if not publishes:
+            continue
+        plain = {x for x in joined if joined[x] != "worker"} - {"a"}
+        named, confirming = [
+            router.clients_for(envelope_of(x, "s", "room", exclude=(A, "a")))
+            for x in (MESSAGE, CONFIRMED)
+        ]
+        assert {x for x in plain if joined[x] == "reader"} <= {*named} <= plain
+        assert bool(named) == bool(plain)
+        assert [*confirming] == sorted(plain)
