@@ -7,14 +7,14 @@ nothing changes on the wire, and nodes with and without one understand each othe
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from copy import copy
 from dataclasses import MISSING, Field, dataclass, fields, is_dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, IntEnum, StrEnum
-from functools import cache, lru_cache, reduce
+from functools import cache, lru_cache, partial, reduce
 from importlib import import_module
 from operator import getitem
 from types import NoneType, UnionType
@@ -30,7 +30,7 @@ __all__ = ["Codec"]
 # cause most of the code:
 #
 # 1. The publisher rejects a value that would arrive changed. Where that is in doubt, it builds the
-#    value as a reader will, and compares (`_write_form`, `_rebuild`, `_write_model`).
+#    value as a reader will, and compares (`_write_subclass`, `_rebuild`, `_write_model`).
 # 2. The application's own dicts must arrive as dicts, even if they have the key `$type`. `_Escaper`
 #    reorders their keys for that.
 
@@ -44,7 +44,10 @@ _ROOT: Final = "$root"
 """The key for a dump of a pydantic model that is not a plain dict of fields, for example a list."""
 
 _SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
+_LEAVES: Final = _SCALARS | {datetime, date, time, timedelta, Decimal, UUID}
+"""Immutable types that contain no other values, and arrive unchanged."""
 _CONTAINERS: Final = (dict, list, tuple)
+_ENUM_KEYS: Final = frozenset({TYPE, "value", "name"})
 
 Table = dict[Any, Any]
 """A dict of plain data. `Codec.standard` writes a value as one of these *tagged* tables:
@@ -90,16 +93,11 @@ class Codec:
             if not callable(function := getattr(self, name)):
                 raise ConfigError(f"{name} must be a function, got {short_repr(function)}")
 
-    def _fields_of(self, value: Any) -> list[object]:
-        """Return values that are certainly sent for `value`, to measure it before `default`."""
-        if not isinstance(getattr(self.default, "__self__", None), _Standard):
-            return []
-        cls: type = type(value)
-        if _is_model(cls):
-            return [getattr(value, name, None) for name in _dumped_fields(cls)]
-        if _is_dataclass_value(value):
-            return [getattr(value, name, None) for name in _layout(cls).arguments]
-        return []
+    @property
+    def _fields_of(self) -> Callable[[Any], Collection[object]] | None:
+        """The function with which the packer measures a value before it calls `default`."""
+        is_standard = isinstance(getattr(self.default, "__self__", None), _Standard)
+        return _sent_fields if is_standard else None
 
     def _escaper(self, packed: bytes, converted: list[Any]) -> _Escaper | None:
         """Return an `_Escaper` if the data must be escaped and packed again; usually None.
@@ -208,89 +206,118 @@ class _Standard:
         for cls in types:
             if self._types.setdefault(_name(cls), cls) is not cls:
                 raise ConfigError(f"types must have different names, got two {_name(cls)!r}")
+        self._keys = {name: form.keys for name, form in _BY_NAME.items()}
+        self._keys |= {x: _ENUM_KEYS for x, cls in self._types.items() if issubclass(cls, Enum)}
+        self._writer: Callable[[Any], Callable[[Any], Any]] = lru_cache(1024)(self._choose_writer)
+        self._readers = {name: self._choose_reader(cls) for name, cls in self._types.items()}
+
+    def __getstate__(self) -> dict[str, dict[str, type]]:
+        return {"_types": self._types}
+
+    def __setstate__(self, state: dict[str, dict[str, type]]) -> None:
+        _Standard.__init__(self, tuple(state["_types"].values()))
 
     def default(self, value: Any) -> Any:
         """Convert `value` to plain data."""
-        if isinstance(value, _FORM_TYPES):
-            return self._write_form(value)
-        is_model = _is_model(type(value))
-        if not (is_model or isinstance(value, Enum) or _is_dataclass_value(value)):
-            return _write_numpy(value)
-        name = _name(type(value))
+        return self._writer(type(value))(value)
+
+    def _choose_writer(self, cls: Any) -> Callable[[Any], Any]:
+        for base, form in _FORMS.items():  # the first match is the closest
+            if issubclass(cls, base):
+                return form.write if cls is base else partial(self._write_subclass, form)
+        if not (_is_model(cls) or issubclass(cls, Enum) or is_dataclass(cls)):
+            return _write_numpy
+        name = _name(cls)
         # A class need not be among `_types`, but it must not have the tag of one that is.
-        if self._types.get(name, type(value)) is not type(value):
+        if self._types.get(name, cls) is not cls:
             raise TypeError(f"the codec has another class named {name}")
-        if is_model:
-            return {TYPE: name, **_write_model(value)}
-        if isinstance(value, Enum):  # add the member's name if its value would change on the way
-            by_name = {} if _is_literal(value.value) else {"name": value.name}
-            return {TYPE: name, "value": value.value, **by_name}
-        return {TYPE: name, **self._write_dataclass(value, is_known=name in self._types)}
+        if _is_model(cls):
+            return partial(_write_model, name)
+        if issubclass(cls, Enum):
+            return partial(_write_enum, name)
+        return partial(self._write_dataclass, name, _layout(cls))
+
+    def _choose_reader(self, cls: Any) -> Callable[[Table], Any]:
+        if _is_model(cls):
+            return partial(_read_model, cls)
+        if issubclass(cls, Enum):
+            return partial(_read_enum, cls)
+        return partial(self._read_dataclass, cls, _layout(cls))
 
     def claims(self, table: Table) -> bool:
         """Return whether `table` has the form of a value that this codec decodes."""
         name = table.get(TYPE)
         if not isinstance(name, str) or next(iter(table)) != TYPE:
             return False
-        if name in _BY_NAME:  # a built-in type or an array
-            keys = _BY_NAME[name].keys
-        elif issubclass(self._types.get(name, object), Enum):
-            keys = frozenset({"value", "name"})
-        else:  # a dataclass or a model may have any keys
+        if (keys := self._keys.get(name)) is None:  # a dataclass or a model may have any keys
             return name in self._types
-        return len(table) > 1 and keys.issuperset([*table][1:])  # the keys after `$type`
+        return len(table) > 1 and keys.issuperset(table)
 
     def object_hook(self, table: Table) -> Any:
         """Decode a dict that stands for another type; return any other dict unchanged."""
         if TYPE not in table or not self.claims(table):
             return table
-        if (cls := self._types.get(table[TYPE])) is None:
-            with suppress(TypeError, ValueError, LookupError, ArithmeticError, AttributeError):
-                return _BY_NAME[table[TYPE]].read(table)
+        name = table[TYPE]
+        if (read := self._readers.get(name)) is not None:
+            return read(table)
+        try:
+            return _BY_NAME[name].read(table)
+        except (TypeError, ValueError, LookupError, ArithmeticError, AttributeError):
             return table  # plain data from a node without a codec
-        if _is_model(cls):
-            return _read_model(cls, table)
-        if not issubclass(cls, Enum):
-            self._restore_enums(cls, table)
-            return _read_dataclass(cls, table)
-        if "name" in table:
-            return cls[table["name"]]
-        return cls(_as_tuple(table["value"]))
 
-    def _restore_enums(self, cls: type, table: Table) -> None:
-        """Restore the fields of a dataclass that msgpack has packed as a plain str or int."""
-        for name, enum, members in _enum_fields(cls):
-            value = table.get(name)
-            if type(value) in (str, int) and enum in self._types.values():
-                table[name] = members.get(value, value)
+    def _read_dataclass(self, cls: Any, layout: _DataclassFields, table: Table) -> Any:
+        for name, enum, members in _enum_fields(cls):  # msgpack has packed them as str or int
+            item = table.get(name)
+            if type(item) in (str, int) and enum in self._types.values():
+                table[name] = members.get(item, item)
+        for path in table.get(_TUPLES, ()):  # turn the list at each path back into a tuple
+            *outer, key = map(_as_tuple, path)  # a dict key in the path may itself be a tuple
+            container = reduce(getitem, outer, table)
+            container[key] = tuple(container[key])
+        arguments = {}
+        for name in layout.arguments:
+            if name in table:  # the sender's class may differ
+                arguments[name] = table[name]
+        value = cls(**arguments)
+        for field in layout.derived:
+            item = table.get(field.name, MISSING)
+            if item is not MISSING and not _is_equal(getattr(value, field.name, MISSING), item):
+                object.__setattr__(value, field.name, item)  # also if frozen
+        return value
 
-    def _write_form(self, value: Any) -> Table:
-        """Convert a value of a built-in type. Reject a subclass whose value would change."""
-        for cls in _FORM_TYPES:  # the first match is the closest: `datetime` precedes `date`
-            if isinstance(value, cls):
-                break
-        table = {TYPE: cls.__name__, **_FORMS[cls].write(value)}
-        if type(value) is not cls:
-            as_read = self.object_hook(table)
-            if not _is_equal(_naive(as_read), _naive(value)):
-                raise TypeError(f"{short_repr(value)} would change as a {cls.__name__}")
+    def _write_subclass(self, form: _Form, value: Any) -> Table:
+        """Convert a subclass of a built-in type, unless its value would change."""
+        table = form.write(value)
+        if not _is_equal(_naive(self.object_hook(table)), _naive(value)):
+            raise TypeError(f"{short_repr(value)} would change as a {table[TYPE]}")
         return table
 
-    def _write_dataclass(self, value: Any, *, is_known: bool) -> Table:
-        """Return the fields to send. `is_known` says that the class is among the codec's types.
+    def _write_dataclass(self, tag: str, layout: _DataclassFields, value: Any) -> Table:
+        """Return the tag, the fields to send, and the paths to their tuples."""
+        table = {TYPE: tag}
+        may_have_tuples = bool(layout.derived)
+        for name in layout.arguments:
+            table[name] = item = getattr(value, name)
+            if type(item) not in _LEAVES:
+                may_have_tuples = True
+        if layout.has_init_code or layout.derived:
+            table.update(self._derived_fields(value, layout, table))
+        if may_have_tuples and (paths := [*_tuple_paths(table, [])]):
+            return {**table, _TUPLES: paths}
+        return table
 
-        The reader passes the constructor's arguments to the constructor. A *derived* field, with
-        `init=False`, is sent too, unless it cannot be packed and the reader does not need it, as
-        with a lock, a cache or a link to the parent.
+    def _derived_fields(self, value: Any, layout: _DataclassFields, table: Table) -> Table:
+        """Try the constructor on the arguments in `table`, and return the other fields to send.
+
+        A *derived* field, with `init=False`, is sent unless it cannot be packed and the reader does
+        not need it, as with a lock, a cache or a link to the parent.
         """
-        cls: type = type(value)
-        layout = _layout(cls)
-        table = {name: getattr(value, name) for name in layout.arguments}
-        # `as_read` is the object that a reader would build from the arguments alone. The trial call
-        # is skipped if the constructor only stores its arguments, or if the class is not among this
-        # codec's types: the codec calls the constructors of only those.
-        needs_trial = is_known and layout.has_init_code
-        as_read = _rebuild(cls, table) if needs_trial else value
+        # `as_read` is the object that a reader would build from the arguments alone. The codec
+        # calls the constructors of only its own types.
+        as_read = value
+        if layout.has_init_code and table[TYPE] in self._types:
+            as_read = _rebuild(type(value), {name: table[name] for name in layout.arguments})
+        derived = {}
         for field in layout.derived:
             if (item := getattr(value, field.name, MISSING)) is MISSING:
                 continue
@@ -298,10 +325,8 @@ class _Standard:
             # Without a trial, `as_read` is `value` itself, so no field counts as needed.
             is_needed = field.compare and not _is_equal(getattr(as_read, field.name, MISSING), item)
             if is_needed or self._can_pack(item, (id(value),)):
-                table[field.name] = item
-        if paths := [*_tuple_paths(table, [])]:
-            table[_TUPLES] = paths
-        return table
+                derived[field.name] = item
+        return derived
 
     def _can_pack(self, value: Any, outer: tuple[int, ...]) -> bool:
         """Return whether all of `value` can be packed. `outer` has the ids of its containers."""
@@ -319,7 +344,8 @@ class _Standard:
             else:
                 items = [self.default(value)]
             path = (*outer, id(value))
-            return _is_flat(items) or all(self._can_pack(item, path) for item in items)
+            is_plain = _SCALARS.issuperset(map(type, items))
+            return is_plain or all(self._can_pack(item, path) for item in items)
         except (TypeError, RecursionError):
             return False
 
@@ -330,6 +356,32 @@ def _name(cls: type) -> str:
     if name in _BY_NAME:
         raise ConfigError(f"types must not reuse the name of a standard type, got {name!r}")
     return name
+
+
+def _sent_fields(value: Any) -> Collection[object]:
+    """Return values that are certainly sent for `value`."""
+    cls: type = type(value)
+    found = []
+    for name in _sent_names(cls):
+        found.append(getattr(value, name, None))  # noqa: PERF401  (a comprehension is slower)
+    return found
+
+
+@lru_cache(maxsize=1024)
+def _sent_names(cls: type) -> tuple[str, ...]:
+    if _is_model(cls):
+        return tuple(_dumped_fields(cls))
+    return _layout(cls).arguments if is_dataclass(cls) and not issubclass(cls, Enum) else ()
+
+
+def _write_enum(tag: str, value: Enum) -> Table:
+    if _is_literal(value.value):
+        return {TYPE: tag, "value": value.value}
+    return {TYPE: tag, "value": value.value, "name": value.name}  # the value would change
+
+
+def _read_enum(cls: Any, table: Table) -> Any:
+    return cls[table["name"]] if "name" in table else cls(_as_tuple(table["value"]))
 
 
 def _is_equal(one: Any, other: Any) -> bool:
@@ -346,8 +398,8 @@ def _values(container: Any) -> Any:
 
 
 def _is_flat(container: Any) -> bool:
-    """Return whether a dict, list or tuple has only scalars. Ten times as fast as a loop."""
-    return _SCALARS.issuperset(map(type, _values(container)))
+    """Return whether a dict, list or tuple has only leaves. Ten times as fast as a loop."""
+    return _LEAVES.issuperset(map(type, _values(container)))
 
 
 def _is_literal(value: Any) -> bool:
@@ -434,7 +486,7 @@ def _copy(value: Any) -> Any:
 
     `deepcopy` would fail at a lock, and would follow a link to the parent.
     """
-    if type(value) in _SCALARS:
+    if type(value) in _LEAVES:
         return value
     if isinstance(value, dict):
         return dict(value) if _is_flat(value) else {key: _copy(x) for key, x in value.items()}
@@ -464,20 +516,6 @@ def _tuple_paths(container: Any, path: list[Any]) -> Iterator[list[Any]]:
         yield path
 
 
-def _read_dataclass(cls: Any, table: Table) -> Any:
-    for path in table.get(_TUPLES, ()):  # turn the list at each path back into a tuple
-        *outer, key = map(_as_tuple, path)  # a dict key in the path may itself be a tuple
-        container = reduce(getitem, outer, table)
-        container[key] = tuple(container[key])
-    known = [x for x in fields(cls) if x.name in table]  # the sender's class may differ
-    value = cls(**{x.name: table[x.name] for x in known if x.init})
-    for field in known:
-        item = table[field.name]
-        if not field.init and not _is_equal(getattr(value, field.name, MISSING), item):
-            object.__setattr__(value, field.name, item)  # also if frozen
-    return value
-
-
 # ---------------------------------------------------------------- pydantic
 
 
@@ -485,7 +523,6 @@ def _is_model(cls: type) -> bool:
     return hasattr(cls, "__pydantic_validator__") and hasattr(cls, "model_dump")
 
 
-@lru_cache(maxsize=1024)
 def _dumped_fields(cls: Any) -> list[str]:
     """Return the fields that a dump has unchanged. A serializer may replace one, as with an id."""
     decorators = cls.__pydantic_decorators__
@@ -498,23 +535,42 @@ def _dumped_fields(cls: Any) -> list[str]:
     ]
 
 
-def _write_model(value: Any) -> Table:
+def _write_model(tag: str, value: Any) -> Table:
     """Validate the dump as a reader will; raise `TypeError` unless that restores `value`."""
-    dump = _simplify(value.model_dump(round_trip=True, by_alias=False, warnings=False))
+    dump = value.model_dump(round_trip=True, by_alias=False, warnings=False)
+    try:  # a validator may change its input, so it gets a copy
+        trial = _copy_simple(dump)
+    except TypeError:
+        dump = _simplify(dump)
+        trial = _copy(dump)
     # A dump with one of the codec's own keys would be misread, so it goes under `_ROOT` too.
     is_table = isinstance(dump, dict) and TYPE not in dump and _ROOT not in dump
-    table: Table = dump if is_table else {_ROOT: dump}
-    rebuilt = _read_model(type(value), _copy(table))
+    rebuilt = _validate(type(value), trial)
     if not _is_equal(rebuilt, value):
         changed = [x for x, item in value if not _is_equal(getattr(rebuilt, x, MISSING), item)]
         what = f"its field {changed[0]!r}" if changed else "its private attributes"
         raise TypeError(f"a dump of {type(value).__name__} would not restore {what}")
+    return {TYPE: tag, **dump} if is_table else {TYPE: tag, _ROOT: dump}
+
+
+def _copy_simple(value: Any) -> Any:
+    """Copy a dict or list in one pass. Raise `TypeError` if `_simplify` might change it."""
+    if type(value) is list:
+        return [item if type(item) in _LEAVES else _copy_simple(item) for item in value]
+    if type(value) is not dict:
+        raise TypeError
+    table = value.copy()
+    for key, item in value.items():
+        if type(key) is not str:
+            raise TypeError
+        if type(item) not in _LEAVES:
+            table[key] = _copy_simple(item)
     return table
 
 
 def _simplify(value: Any) -> Any:
     """Return `value` as data that arrives unchanged on any node with the standard codec."""
-    if type(value) in _SCALARS or type(value) in _FORMS:
+    if type(value) in _LEAVES:
         return value
     if isinstance(value, dict):
         return {_simplify_key(key): _simplify(item) for key, item in value.items()}
@@ -530,7 +586,12 @@ def _simplify_key(key: Any) -> Any:
 
 
 def _read_model(cls: Any, table: Table) -> Any:
-    dump = table[_ROOT] if _ROOT in table else {x: item for x, item in table.items() if x != TYPE}
+    dump = table.copy()
+    del dump[TYPE]
+    return _validate(cls, dump.get(_ROOT, dump))
+
+
+def _validate(cls: Any, dump: Any) -> Any:
     return cls.model_validate(dump, strict=False, by_alias=False, by_name=True)
 
 
@@ -538,8 +599,10 @@ def _read_model(cls: Any, table: Table) -> Any:
 
 
 def _write_time(value: datetime | time) -> Table:
-    is_datetime = isinstance(value, datetime)
-    table: Table = {"value": (datetime if is_datetime else time).isoformat(value)}  # type: ignore[arg-type]
+    if isinstance(value, datetime):
+        table: Table = {TYPE: "datetime", "value": datetime.isoformat(value)}
+    else:
+        table = {TYPE: "time", "value": time.isoformat(value)}
     zoneinfo = sys.modules.get("zoneinfo")  # already imported if `value` has such a zone
     # `key` is the name of the zone. A zone that was loaded from a file may have none.
     if zoneinfo and isinstance(value.tzinfo, zoneinfo.ZoneInfo) and value.tzinfo.key:
@@ -558,7 +621,9 @@ def _naive(value: Any) -> Any:
 
 def _read_time(table: Table) -> datetime | time:
     cls = datetime if table[TYPE] == "datetime" else time
-    value = cls.fromisoformat(table["value"]).replace(fold=table.get("fold", 0))
+    value = cls.fromisoformat(table["value"])
+    if "fold" in table:
+        value = value.replace(fold=table["fold"])
     if "zone" not in table:
         return value
     with suppress(LookupError, OSError, ValueError):  # this host lacks the zone: keep the offset
@@ -612,24 +677,27 @@ class _Form(NamedTuple):
 
     write: Callable[[Any], Table]
     read: Callable[[Table], Any]
-    keys: frozenset[str] = frozenset({"value"})  # those that a table may have beside `$type`
+    keys: frozenset[str] = frozenset({TYPE, "value"})  # those that a table may have
 
 
-def _single(write: Callable[[Any], Any], read: Callable[[Any], Any]) -> _Form:
+def _single(tag: str, write: Callable[[Any], Any], read: Callable[[Any], Any]) -> _Form:
     """Return the form of a type whose table has only the key `value`."""
-    return _Form(lambda value: {"value": write(value)}, lambda table: read(table["value"]))
+    return _Form(
+        lambda value: {TYPE: tag, "value": write(value)}, lambda table: read(table["value"])
+    )
 
 
-_TIMES: Final = _Form(_write_time, _read_time, frozenset({"value", "zone", "fold"}))
+_TIMES: Final = _Form(_write_time, _read_time, frozenset({TYPE, "value", "zone", "fold"}))
 _FORMS: Final[Mapping[type, _Form]] = {
     datetime: _TIMES,  # first: it is a date, too
-    date: _single(date.isoformat, date.fromisoformat),
+    date: _single("date", date.isoformat, date.fromisoformat),
     time: _TIMES,
-    timedelta: _single(lambda x: [x.days, x.seconds, x.microseconds], lambda x: timedelta(*x)),
-    Decimal: _single(Decimal.__str__, Decimal),
-    UUID: _single(UUID.__str__, UUID),
+    timedelta: _single(
+        "timedelta", lambda x: [x.days, x.seconds, x.microseconds], lambda x: timedelta(*x)
+    ),
+    Decimal: _single("Decimal", Decimal.__str__, Decimal),
+    UUID: _single("UUID", UUID.__str__, UUID),
 }
-_FORM_TYPES: Final = tuple(_FORMS)
 _BY_NAME: Final = {cls.__name__: form for cls, form in _FORMS.items()} | {
-    _ARRAY: _Form(_write_numpy, _read_array, frozenset({"dtype", "shape", "data"}))
+    _ARRAY: _Form(_write_numpy, _read_array, frozenset({TYPE, "dtype", "shape", "data"}))
 }

@@ -7,22 +7,37 @@ neither encoder can be stopped halfway. So `measure` looks at the data first, in
     check_size   decides otherwise. It counts a lower bound, and visits a repeated container once
 
 Pickle is the one traversal in C that sees every key and length, and can be stopped. A loop in
-Python takes more than twice as long, and so does a walk with `map`, level by level.
+Python takes more than twice as long, and so does a walk with `map`, level by level. But
+pickle is slow at objects of other classes, so `measure_few` counts the small ones.
+
+Both steps see every value that is not plain data, so they also reject msgpack's extension types.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
+from datetime import date, datetime
+from decimal import Decimal
 from pickle import Pickler
 from typing import Any, Final, NamedTuple
+from uuid import UUID
+
+import msgpack  # type: ignore[import-untyped,unused-ignore]
 
 from crdtpubsub.errors import PayloadError, PayloadTooLargeError
 
-FieldsOf = Callable[[Any], list[object]]
+FieldsOf = Callable[[Any], Collection[object]]
 """Returns the values that a codec sends for an object that is not plain data."""
 
 NESTED_MAX: Final = 1024  # msgpack's stack; no more arrays can be open at a time
 TOO_DEEP: Final = f"it is nested more than {NESTED_MAX} levels deep, or contains itself"
+PLAIN_DATA: Final = "use None, bool, int, float, str, bytes, and lists and dicts of these"
+_EXTENSIONS: Final = (msgpack.ExtType, msgpack.Timestamp)
+_PACKABLE: Final = (dict, list, tuple, str, bytes, bytearray, memoryview, msgpack.Timestamp)
+_LEAVES: Final = frozenset({type(None), bool, float, datetime, date, Decimal, UUID})
+"""Common types without items. If a codec converts them, its result is measured."""
+_FEW_ITEMS: Final = 200
+_ITEM_BYTES: Final = 9  # the most that msgpack takes for a number, or for a header
 _FLOAT_BYTES_MIN: Final = 3  # "1.5" in JSON
 _REMEMBERED_BYTES: Final = 64
 """`check_size` counts a smaller container each time. Remembering all would take too much memory."""
@@ -55,7 +70,9 @@ class _Meter(Pickler):
         """Replace a value of another type with plain data of its size."""
         if value is list:  # the function that the result names
             return NotImplemented
-        size_bytes, items = _contents(value, self.fields_of)
+        items: Collection[object] = ()
+        if (size_bytes := measure_few(value, self.fields_of)) is None:
+            size_bytes, items = _contents(value, self.fields_of)
         # A container that contains itself is copied again and again before any item is written.
         self.counter.left_bytes -= size_bytes + len(items)
         if self.counter.left_bytes < 0:
@@ -73,8 +90,12 @@ def measure(data: object, limit_bytes: int, what: str, fields_of: FieldsOf | Non
     Raises:
         PayloadError, PayloadTooLargeError: see `check_size`.
     """
-    if type(data) is str:  # the meter would copy a long one
-        return check_size(data, limit_bytes, what)
+    cls = type(data)
+    # The meter would copy a long string, and is slow at a single object.
+    if cls is not dict and cls is not list and (few_bytes := measure_few(data, fields_of)):
+        if few_bytes <= limit_bytes:
+            return few_bytes
+        return check_size(data, limit_bytes, what, fields_of)
     try:
         meter = _idle_meters.pop()
     except IndexError:
@@ -91,6 +112,29 @@ def measure(data: object, limit_bytes: int, what: str, fields_of: FieldsOf | Non
         _idle_meters.append(meter)
         return size_bytes
     return check_size(data, limit_bytes, what, fields_of)
+
+
+def measure_few(data: object, fields_of: FieldsOf | None = None) -> int | None:
+    """Return a rough size of `data`, or None if it has more than a few hundred items in all."""
+    size_bytes = 0
+    found: list[Any] = [data]
+    for item in found:  # the list grows meanwhile
+        cls = type(item)
+        if cls is str:
+            size_bytes += len(item)
+        elif cls is int:
+            size_bytes += item.bit_length() // 8
+        elif cls not in _LEAVES:
+            items = item
+            if cls is not dict and cls is not list:
+                item_bytes, items = _contents(item, fields_of)
+                size_bytes += item_bytes
+            if len(found) + len(items) > _FEW_ITEMS:
+                return None
+            found += items
+            if isinstance(items, dict):
+                found += items.values()
+    return size_bytes + _ITEM_BYTES * len(found)
 
 
 class _Open(NamedTuple):
@@ -149,13 +193,15 @@ def check_size(data: object, limit_bytes: int, what: str, fields_of: FieldsOf | 
 def _contents(value: Any, fields_of: FieldsOf | None) -> tuple[int, Collection[object]]:
     """Return the length of `value` if it is a string or buffer, and its items if it has any."""
     cls = type(value)  # `isinstance` would evaluate a lazy proxy
+    if not issubclass(cls, _PACKABLE):
+        return 0, () if fields_of is None else fields_of(value)
+    if issubclass(cls, _EXTENSIONS):
+        raise PayloadError(
+            f"cannot pack a msgpack.{cls.__name__}, which no subscriber can read; {PLAIN_DATA}"
+        )
     if issubclass(cls, (dict, list, tuple)):
         return 0, value
-    if issubclass(cls, (str, bytes, bytearray)):
-        return len(value), ()
-    if cls is memoryview:
-        return _view_bytes(value), ()
-    return 0, () if fields_of is None else fields_of(value)
+    return _view_bytes(value) if cls is memoryview else len(value), ()
 
 
 def _iterate(items: Collection[object]) -> Iterator[object]:

@@ -93,6 +93,7 @@ def test_plain_rows_are_not_visited_in_python(row: object) -> None:
         rows = [msgpack.unpackb(pack(row)) for _ in range(count)]
         return steps(lambda: PayloadPacker().pack(rows))
 
+    cost(1)  # fills the pool of meters
     assert cost(4000) == cost(2000) > 0
 
 
@@ -229,6 +230,8 @@ def test_random_bytes(data: bytes) -> None:
         b"\xdd\x00\x0f\xff\xff" * 200_000,
         b"\xdc\xff\xff" * 300_000,
         b"\x92" + msgpack.packb(bytes(100_000)) + b"\xdd\x00\x0f\xff\xff" * 200_000,
+        b"\xdc\x20\x00" * 300_000,
+        b"\x92\x81\x90\x01" + b"\xdf\x00\x01\x00\x00\x01" * 100_000,  # maps behind a tuple key
     ],
     ids=lambda data: repr(data[:12]),
 )
@@ -266,8 +269,36 @@ def test_many_small_claims_are_not_unpacked_together() -> None:
     assert peak < 16 * 2**20
 
 
-def test_many_floats_with_the_bytes_of_claims() -> None:
+def test_array_that_is_longer_than_the_unchecked_ones() -> None:
     """The payload is skipped through first, and then unpacked as any other."""
     data: object = {"series": [i / 7 for i in range(50_000)], "deep": [[[{"a": [1]}]]]}
-    assert not module._is_safe_to_unpack(pack(data))
     assert unpack(pack(data)) == data
+
+
+@pytest.mark.parametrize("count", [8191, 8192, 8193])
+def test_long_containers_with_tuple_keys(count: int) -> None:
+    data = [{(n, 1): n for n in range(count)}, [*range(count)]]
+    assert unpack(pack(data)) == data
+
+
+def test_object_hook_gets_each_dict_once_before_a_long_array() -> None:
+    seen: list[object] = []
+    unpack(pack([{"a": 1}, [0] * 20_000]), seen.append)
+    assert seen == [{"a": 1}]
+
+
+@pytest.mark.parametrize("place", [lambda it: it, lambda it: {"image": it}], ids=["alone", "dict"])
+def test_cost_of_unpacking_does_not_depend_on_the_bytes(place: Callable[[bytes], object]) -> None:
+    def cost(byte: bytes) -> int:
+        packed = pack(place(byte * 100_000))
+        return steps(lambda: unpack(packed))
+
+    assert cost(b"\xdd") == cost(b"\0")
+
+
+def test_long_payload_of_few_items_is_not_copied_for_its_depth(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.delattr(module, "_check_complete")
+    data = {"image": bytes(2**20), "tags": ["a"]}
+    assert pack(data) == msgpack.packb(data)

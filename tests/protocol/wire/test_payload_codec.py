@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import enum
+import pickle
 from dataclasses import dataclass
 from datetime import date, time, timedelta
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
+import msgpack
 import pytest
 from hypothesis import given
 
 from crdtpubsub import Codec, ConfigError, Node, PayloadError
+from crdtpubsub import codec as module
+from crdtpubsub._protocol.wire import sizes
 from crdtpubsub._protocol.wire.payload import pack, unpack
 from tests.api.samples import AT, ID, ORDER, STANDARD, Color, Order
 from tests.support.strategies import plain_data
@@ -141,3 +145,34 @@ def test_invalid_value_of_a_named_type_raises_payload_error(table: dict[str, obj
     with pytest.raises(PayloadError) as raised:
         unpack(pack(table), STANDARD.object_hook)
     assert raised.value.__cause__ is not None
+
+
+def test_class_is_inspected_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    @dataclass
+    class Point:
+        x: Decimal
+        color: Color
+
+    codec = Codec.standard(Point, Color)
+    point = Point(Decimal(1), Color.RED)
+    through(point, codec)
+    for name in ("fields", "is_dataclass", "_is_model", "_name"):
+        monkeypatch.delattr(module, name)
+    assert through([point] * 3, codec) == [point] * 3
+
+
+def test_small_object_is_measured_without_pickle(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(sizes, "_idle_meters")
+    assert through(ORDER) == ORDER
+
+
+def test_codec_can_be_pickled_after_use() -> None:
+    through(ORDER)
+    assert through(ORDER, pickle.loads(pickle.dumps(STANDARD))) == ORDER
+
+
+@pytest.mark.parametrize("beside", [0, 1000])
+def test_extension_type_from_a_codec_is_refused(beside: int) -> None:
+    codec = Codec(lambda _: [*range(beside), msgpack.Timestamp(1)])
+    with pytest.raises(PayloadError, match=r"msgpack\.Timestamp"):
+        pack(object(), codec=codec)
