@@ -26,7 +26,7 @@ class Wakeups:
         # The I/O thread, which each "it" below refers to.
         self.soon: deque[tuple[str, Callable[[], object]]] = deque()  # see `call_soon`
         self.sleeping = False  # it is blocked in poll; new work must wake it
-        self.sleep_until = 0.0  # when its next timer is due
+        self.sleep_until = 0.0  # when it looks at its timers again
         self.napping = False  # it is blocked in poll for a moment, and need not be woken
         self.mid_frame = False  # it may have processed half a frame, so no thread may send acks
         # Postponed calls have run, or the pipe was merged, which may have caused wake-ups. So it
@@ -56,6 +56,10 @@ class Wakeups:
         self.soon.append((label, function))
         if wake:
             self._wake_io_thread()
+
+    def has_waiters(self) -> bool:
+        """Return whether `run_deferred` would wake a caller. A later one checks its condition."""
+        return any(map(len, [*self.to_wake])) or bool(self.ring_due and self.bell.wakers)
 
     def run_deferred(self, *, wake: bool = False) -> None:
         """Run the wake-ups queued under the lock. If `wake` is true, wake the I/O thread too."""

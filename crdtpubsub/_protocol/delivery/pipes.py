@@ -88,7 +88,7 @@ class PipeCarrier:
                 failed.append(endpoint)
                 continue
             outbox = link.outbox
-            is_copy = push.needs_links or outbox.queued_bytes > 0
+            is_copy = outbox.queued_bytes > 0
             must_wait = follows_push or outbox.stream.in_flight > 0
             position = outbox.position() if must_wait else NO_FRAMES
             entry = encode_entry(record, is_copy, follows_round, first_new_seq, position)

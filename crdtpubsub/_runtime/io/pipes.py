@@ -116,8 +116,7 @@ class NodePipes:
         self.poller.on_merged(has_news=has_news)
         wakeups.bell.count_ring()
         # The holder of the lock may be a mere read, which neither rings bells nor sends frames.
-        has_waiters = wakeups.to_wake or (wakeups.ring_due and wakeups.bell.wakers)
-        must_ring = has_waiters and not self.loop_pollers.is_merging_here()
+        must_ring = wakeups.has_waiters() and not self.loop_pollers.is_merging_here()
         has_earlier_timer = wakeups.sleeping and core.engine.next_flush() < wakeups.sleep_until
         if must_ring or has_earlier_timer or wakeups.soon or core.sender.to_drain:
             core.wake_io_thread_for_deferred()

@@ -33,7 +33,7 @@ async def test_dropped_counters_stay_when_a_peer_has_left() -> None:
             for _ in range(URGENT_MAX + 3):
                 core.sender.put_urgent(there.endpoint, b"x")
             for _ in range(70):
-                core.sender.put_gossip(there.endpoint, bytes(1 << 20))
+                core.sender.put_gossip([there.endpoint], bytes(1 << 20))
                 core.sender.backpressure.publish(there.id, core.sender.entry(row), [])
             before = core.snapshot()
         dropped = ("dropped_urgent", "dropped_gossip", "dropped_publications")

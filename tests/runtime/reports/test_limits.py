@@ -130,7 +130,7 @@ async def dropped_gossip(here: Node, there: Node) -> str:
     """A link that takes nothing while a lot is queued."""
     core = core_of(here)
     with core.lock:
-        while not core.sender.put_gossip(there.endpoint, bytes(2**20)):
+        while not core.sender.put_gossip([there.endpoint], bytes(2**20)):
             pass
         line = core.sender.links.get(there.endpoint)
         assert line is not None

@@ -8,7 +8,7 @@ import pytest
 
 from crdtpubsub._crdt.delta import PATTERN, USUAL
 from crdtpubsub._protocol.engine.membership.discovery import SEED_REDIAL_S, patience_s
-from crdtpubsub._protocol.engine.replication.join_acks import CHURN_S, JoinAcks
+from crdtpubsub._protocol.engine.replication.join_acks import CHURN_LINGER_S, JoinAcks
 from crdtpubsub._protocol.engine.replication.silent_peers import SILENT_S
 from crdtpubsub._protocol.wire.messages import Ask, Deltas, Seen
 from crdtpubsub.sim import World
@@ -153,7 +153,7 @@ def test_leaves_travel_with_the_next_join_under_churn(monkeypatch):
     kinds = [*map(type, sent)]
     assert kinds.count(Ask) == 20
     assert kinds.count(Deltas) <= 22  # the first leave, and one before a digest
-    world.run_for(2 * CHURN_S)
+    world.run_for(CHURN_LINGER_S)
     assert not world.members(1, "job.19")
 
 

@@ -186,7 +186,8 @@ def test_join_and_leave_within_one_batch_are_not_sent(monkeypatch: pytest.Monkey
     world = World(29, nodes=2, config=Config(push_interval_s=0.05), settle=True)
     world.run_for(1.0)
     said = sent_messages(monkeypatch)
-    world.join(0, "room", "first")  # goes out at once, and opens the interval
+    world.join(0, "room", "first")
+    world.join(0, "room", "second")  # both go out at once, and this one opens the interval
     world.join(0, "room", "blink")
     world.leave(0, "room", "blink")
     world.run_until_quiet()

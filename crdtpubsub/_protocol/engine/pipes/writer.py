@@ -147,8 +147,6 @@ class PipeWriter:
         is_only_delta = len(record.deltas) == 1
         if not is_only_delta:
             top = max([each.ranges[-1] for each in record.deltas if each.owner == delta.owner])
-        # An update takes the link, which wakes the peer's watchers at once.
-        has_update = any([extra.version for extra in delta.extras.values()])  # noqa: C419
         # A rejoin would end the old membership at once, ahead of the messages before the leave.
         suits_pipes = is_only_delta and not state.ledger.has_rejoin(delta)
         pipes = self.proved[state]
@@ -160,8 +158,7 @@ class PipeWriter:
                 unserved.append(endpoint)
                 continue
             has_joins = top > pipe.pushed_below
-            may_pipe = suits_pipes and last_range_from <= pipe.pushed_below
-            if may_pipe and (has_joins or not has_update):
+            if suits_pipes and last_range_from <= pipe.pushed_below:
                 follows_push = pipe.last_delayed_push > pipe.last_applied_push
                 follows_round = pipe.node in self._unaware_of_round
                 self._unaware_of_round.discard(pipe.node)
@@ -175,7 +172,7 @@ class PipeWriter:
             if has_joins:
                 pipe.pushed_below = top
         if targets:
-            self._cluster.out.append(PushToPipes(targets, record, has_update))
+            self._cluster.out.append(PushToPipes(targets, record))
         return tuple(unserved)
 
     def on_written(self, state: ScopeState, event: PipesWritten) -> None:

@@ -15,10 +15,17 @@ class PushTimer:
     __slots__ = ("_paused_until", "due_at", "joins_linger_until", "linger_s", "lingers_until")
 
     def __init__(self) -> None:
+        self._paused_until = -inf
         self.restart(-inf, pause_s=0.0, linger_s=0.0)
 
     def restart(self, now: float, pause_s: float, linger_s: float) -> None:
-        self.due_at = self._paused_until = now + pause_s
+        """Note a push. After a quiet time, one more may follow at once.
+
+        Changes often come in pairs, such as a join and a leave. A timer for the second would cost
+        more than its push.
+        """
+        was_quiet = now > self._paused_until + pause_s
+        self.due_at = self._paused_until = now if was_quiet else now + pause_s
         self.lingers_until = -inf
         self.linger_s = linger_s
         self.joins_linger_until = now + linger_s
