@@ -45,6 +45,14 @@ def pipes_of(world, i):
     return world.pipes[world.slots[i]]
 
 
+def test_update_needs_no_frame():
+    world = piped()
+    frames = world.slots[0].frames_sent
+    world.update(0, "first", "ann", b"new")
+    assert world.slots[0].frames_sent == frames
+    assert metadata(world, 1, "first") == metadata(world, 0, "first")
+
+
 def test_subscriber_neither_waits_nor_sends_a_frame():
     world = piped()
     frames = world.slots[0].frames_sent
