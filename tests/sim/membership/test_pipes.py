@@ -50,7 +50,8 @@ def test_update_needs_no_frame():
     frames = world.slots[0].frames_sent
     world.update(0, "first", "ann", b"new")
     assert world.slots[0].frames_sent == frames
-    assert metadata(world, 1, "first") == metadata(world, 0, "first")
+    assert world.members(1, "first")  # merges the pipe
+    assert metadata(world, 1, "first") == {"ann": b"new"}
 
 
 def test_subscriber_neither_waits_nor_sends_a_frame():
