@@ -7,7 +7,7 @@ nothing changes on the wire, and nodes with and without one understand each othe
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from copy import copy
 from dataclasses import MISSING, Field, dataclass, fields, is_dataclass
@@ -47,6 +47,7 @@ _SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
 _LEAVES: Final = _SCALARS | {datetime, date, time, timedelta, Decimal, UUID}
 """Immutable types that contain no other values, and arrive unchanged."""
 _CONTAINERS: Final = (dict, list, tuple)
+_FEW_ITEMS: Final = 8  # a loop over these is faster than `_is_flat`
 _ENUM_KEYS: Final = frozenset({TYPE, "value", "name"})
 
 Table = dict[Any, Any]
@@ -94,10 +95,10 @@ class Codec:
                 raise ConfigError(f"{name} must be a function, got {short_repr(function)}")
 
     @property
-    def _fields_of(self) -> Callable[[Any], Collection[object]] | None:
-        """The function with which the packer measures a value before it calls `default`."""
-        is_standard = isinstance(getattr(self.default, "__self__", None), _Standard)
-        return _sent_fields if is_standard else None
+    def _sizer(self) -> _Standard | None:
+        """The object with which the packer measures a value before it calls `default`."""
+        standard = getattr(self.default, "__self__", None)  # the object of a bound method
+        return standard if isinstance(standard, _Standard) else None
 
     def _escaper(self, packed: bytes, converted: list[Any]) -> _Escaper | None:
         """Return an `_Escaper` if the data must be escaped and packed again; usually None.
@@ -209,6 +210,7 @@ class _Standard:
         self._keys = {name: form.keys for name, form in _BY_NAME.items()}
         self._keys |= {x: _ENUM_KEYS for x, cls in self._types.items() if issubclass(cls, Enum)}
         self._writer: Callable[[Any], Callable[[Any], Any]] = lru_cache(1024)(self._choose_writer)
+        self._sent_as_fields = {*_FORMS, *filter(_has_only_arguments, types)}
         self._readers = {name: self._choose_reader(cls) for name, cls in self._types.items()}
 
     def __getstate__(self) -> dict[str, dict[str, type]]:
@@ -220,6 +222,21 @@ class _Standard:
     def default(self, value: Any) -> Any:
         """Convert `value` to plain data."""
         return self._writer(type(value))(value)
+
+    @staticmethod
+    def fields_of(value: Any) -> Collection[object]:
+        """Return values that are certainly sent for `value`."""
+        cls: type = type(value)
+        if cls is Decimal:
+            return [str(value)]
+        found = []
+        for name in _sent_names(cls):
+            found.append(getattr(value, name, None))  # noqa: PERF401  (a comprehension is slower)
+        return found
+
+    def beyond_fields(self, value: Any, plain: Any) -> object:
+        """Return the part of `plain` that may be far longer than `fields_of(value)`, or None."""
+        return plain.get(_TUPLES) if type(value) in self._sent_as_fields else plain
 
     def _choose_writer(self, cls: Any) -> Callable[[Any], Any]:
         for base, form in _FORMS.items():  # the first match is the closest
@@ -302,7 +319,7 @@ class _Standard:
                 may_have_tuples = True
         if layout.has_init_code or layout.derived:
             table.update(self._derived_fields(value, layout, table))
-        if may_have_tuples and (paths := [*_tuple_paths(table, [])]):
+        if may_have_tuples and (paths := _tuple_paths(table, [])):
             return {**table, _TUPLES: paths}
         return table
 
@@ -356,15 +373,6 @@ def _name(cls: type) -> str:
     if name in _BY_NAME:
         raise ConfigError(f"types must not reuse the name of a standard type, got {name!r}")
     return name
-
-
-def _sent_fields(value: Any) -> Collection[object]:
-    """Return values that are certainly sent for `value`."""
-    cls: type = type(value)
-    found = []
-    for name in _sent_names(cls):
-        found.append(getattr(value, name, None))  # noqa: PERF401  (a comprehension is slower)
-    return found
 
 
 @lru_cache(maxsize=1024)
@@ -465,6 +473,13 @@ def _annotation(cls: type, field: Field[Any]) -> object:
     return hints[field.name]
 
 
+def _has_only_arguments(cls: type) -> bool:
+    """Return whether `cls` is sent as a dataclass without derived fields."""
+    if _is_model(cls) or issubclass(cls, (Enum, *_FORMS)):
+        return False
+    return not _layout(cls).derived
+
+
 def _is_dataclass_value(value: Any) -> bool:
     return is_dataclass(value) and not isinstance(value, type | Enum)
 
@@ -506,14 +521,16 @@ def _copy(value: Any) -> Any:
     return clone
 
 
-def _tuple_paths(container: Any, path: list[Any]) -> Iterator[list[Any]]:
-    """Yield the keys and indexes that lead to each tuple, the innermost first."""
-    if not _is_flat(container):
+def _tuple_paths(container: Any, path: list[Any]) -> list[list[Any]]:
+    """Return the keys and indexes that lead to each tuple, the innermost first."""
+    paths = []
+    if len(container) <= _FEW_ITEMS or not _is_flat(container):
         for key, item in container.items() if isinstance(container, dict) else enumerate(container):
-            if isinstance(item, _CONTAINERS):
-                yield from _tuple_paths(item, [*path, key])
+            if type(item) not in _LEAVES and isinstance(item, _CONTAINERS):
+                paths += _tuple_paths(item, [*path, key])
     if isinstance(container, tuple):
-        yield path
+        paths.append(path)
+    return paths
 
 
 # ---------------------------------------------------------------- pydantic

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import os
 import subprocess
 import sys
 from functools import partial
@@ -210,4 +211,8 @@ async def script(worker: Worker) -> Operation:
     else:
         code = _NATS_SCRIPT if worker.system == "nats" else _REDIS_SCRIPT
     command = [sys.executable, "-c", code, worker.url]
-    return lambda n: asyncio.to_thread(subprocess.run, command, check=True, cwd=worker.tree)
+    caching = os.environ | {"PYTHONDONTWRITEBYTECODE": ""}  # an installed package has bytecode
+    run = partial(subprocess.run, check=True, cwd=worker.tree, env=caching)
+    if worker.is_ours and not worker.rank:
+        await asyncio.to_thread(run, [sys.executable, "-c", "import crdtpubsub"])
+    return lambda n: asyncio.to_thread(run, command)

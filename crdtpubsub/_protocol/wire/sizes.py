@@ -34,8 +34,8 @@ TOO_DEEP: Final = f"it is nested more than {NESTED_MAX} levels deep, or contains
 PLAIN_DATA: Final = "use None, bool, int, float, str, bytes, and lists and dicts of these"
 _EXTENSIONS: Final = (msgpack.ExtType, msgpack.Timestamp)
 _PACKABLE: Final = (dict, list, tuple, str, bytes, bytearray, memoryview, msgpack.Timestamp)
-_LEAVES: Final = frozenset({type(None), bool, float, datetime, date, Decimal, UUID})
-"""Common types without items. If a codec converts them, its result is measured."""
+_LEAVES: Final = frozenset({type(None), bool, float, datetime, date, UUID})
+"""Common types whose values are all short."""
 _FEW_ITEMS: Final = 200
 _ITEM_BYTES: Final = 9  # the most that msgpack takes for a number, or for a header
 _FLOAT_BYTES_MIN: Final = 3  # "1.5" in JSON
@@ -84,15 +84,25 @@ _idle_meters: Final[list[_Meter]] = []
 """A meter in use is not in this pool, so threads and signal handlers share none."""
 
 
-def measure(data: object, limit_bytes: int, what: str, fields_of: FieldsOf | None = None) -> int:
+def measure(
+    data: object,
+    limit_bytes: int,
+    what: str,
+    fields_of: FieldsOf | None = None,
+    *,
+    is_likely_few: bool = False,
+) -> int:
     """Return a rough size of `data`. If it returns, encoding takes a few `limit_bytes` at most.
+
+    `is_likely_few` says that `data` usually has few items, even if it is a dict or a list.
 
     Raises:
         PayloadError, PayloadTooLargeError: see `check_size`.
     """
     cls = type(data)
     # The meter would copy a long string, and is slow at a single object.
-    if cls is not dict and cls is not list and (few_bytes := measure_few(data, fields_of)):
+    tries_few = is_likely_few or (cls is not dict and cls is not list)
+    if tries_few and (few_bytes := measure_few(data, fields_of)):
         if few_bytes <= limit_bytes:
             return few_bytes
         return check_size(data, limit_bytes, what, fields_of)
@@ -124,6 +134,8 @@ def measure_few(data: object, fields_of: FieldsOf | None = None) -> int | None:
             size_bytes += len(item)
         elif cls is int:
             size_bytes += item.bit_length() // 8
+        elif cls is Decimal:
+            size_bytes += item.__sizeof__()  # it grows with the digits
         elif cls not in _LEAVES:
             items = item
             if cls is not dict and cls is not list:

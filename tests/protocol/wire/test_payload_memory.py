@@ -10,6 +10,9 @@ from tests.support.systems import needs_linux
 PROGRAM = """
 import gc, resource
 from dataclasses import dataclass
+from decimal import Decimal
+from enum import Enum
+from uuid import uuid4
 from crdtpubsub import Codec, PayloadError, PayloadTooLargeError
 from crdtpubsub._protocol.wire.payload import pack
 
@@ -27,8 +30,8 @@ def doubled(container, levels=40):
         gc.collect(0)  # untracks tuples
     return data
 
-def check(data, codec):
-    for limit_bytes in (4096, 2**24):
+def check(data, codec, limits=(4096, 2**24)):
+    for limit_bytes in limits:
         try:
             pack(data, limit_bytes, codec=codec)
         except PayloadTooLargeError:
@@ -49,6 +52,12 @@ for codec in (None, Codec.standard(Box)):
     check(doubled(list, levels=1010), codec)
     check({"untracked": doubled(tuple)}, codec)
 check(Box(doubled(list)), Codec.standard(Box))
+check([Box(blob)] * 4096, Codec.standard(Box))
+check([Box(Decimal("1" * 2**20))] * 4096, Codec.standard(Box))
+check([uuid4()] * 2**21, Codec.standard(), limits=[2**22])
+check(Box({"x" * 2**20: [(1,)] * 4096}), Codec.standard(Box))  # the key is in each tuple's path
+check([Enum("Kind", {"BIG": Box(blob)}).BIG] * 4096, Codec.standard(Box))
+check(Enum("Kind", {"BIG": Box([Box(blob)] * 4096)}).BIG, Codec.standard(Box))
 check([object()] * 4096, Codec(lambda _: blob))
 check(object(), Codec(lambda _: doubled(list)))
 
