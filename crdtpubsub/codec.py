@@ -473,7 +473,7 @@ def _annotation(cls: type, field: Field[Any]) -> object:
     return hints[field.name]
 
 
-def _has_only_arguments(cls: type) -> bool:
+def _has_only_arguments(cls: Any) -> bool:
     """Return whether `cls` is sent as a dataclass without derived fields."""
     if _is_model(cls) or issubclass(cls, (Enum, *_FORMS)):
         return False

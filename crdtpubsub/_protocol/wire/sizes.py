@@ -16,11 +16,9 @@ Both steps see every value that is not plain data, so they also reject msgpack's
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
-from datetime import date, datetime
 from decimal import Decimal
 from pickle import Pickler
 from typing import Any, Final, NamedTuple
-from uuid import UUID
 
 import msgpack  # type: ignore[import-untyped,unused-ignore]
 
@@ -34,8 +32,7 @@ TOO_DEEP: Final = f"it is nested more than {NESTED_MAX} levels deep, or contains
 PLAIN_DATA: Final = "use None, bool, int, float, str, bytes, and lists and dicts of these"
 _EXTENSIONS: Final = (msgpack.ExtType, msgpack.Timestamp)
 _PACKABLE: Final = (dict, list, tuple, str, bytes, bytearray, memoryview, msgpack.Timestamp)
-_LEAVES: Final = frozenset({type(None), bool, float, datetime, date, UUID})
-"""Common types whose values are all short."""
+_FIXED_SIZE: Final = frozenset({type(None), bool, float})
 _FEW_ITEMS: Final = 200
 _ITEM_BYTES: Final = 9  # the most that msgpack takes for a number, or for a header
 _FLOAT_BYTES_MIN: Final = 3  # "1.5" in JSON
@@ -136,7 +133,7 @@ def measure_few(data: object, fields_of: FieldsOf | None = None) -> int | None:
             size_bytes += item.bit_length() // 8
         elif cls is Decimal:
             size_bytes += item.__sizeof__()  # it grows with the digits
-        elif cls not in _LEAVES:
+        elif cls not in _FIXED_SIZE:
             items = item
             if cls is not dict and cls is not list:
                 item_bytes, items = _contents(item, fields_of)
