@@ -29,7 +29,7 @@ from types import FrameType
 from typing import Any
 from weakref import WeakValueDictionary
 
-from crdtpubsub._protocol.delivery.jobs.borrower import Borrower
+from crdtpubsub._protocol.delivery.jobs.borrower import REPORT_S, Borrower
 from crdtpubsub._protocol.delivery.jobs.borrower import Desk as BorrowerDesk
 from crdtpubsub._protocol.delivery.jobs.job import Ending
 from crdtpubsub._protocol.delivery.jobs.table import FAILURES_MAX
@@ -63,8 +63,9 @@ class Desk(BorrowerDesk):
         claim: Claim,
         *,
         auto_ack: bool,
+        prefetch: int | None = None,
     ) -> None:
-        super().__init__(client)
+        super().__init__(client, prefetch)
         self.auto_ack = auto_ack
         self.until_next_read: list[Holder] = []  # the holders whose jobs the next read finishes
         self._borrower = borrower
@@ -93,7 +94,10 @@ class Desk(BorrowerDesk):
         job_id = message.job.id
         loop.job_ids = (job_id,)
         self.running[job_id] = loop
-        self._is_hungry = False
+        if self._is_hungry:
+            self._is_hungry = False
+            if self._borrower.has_many_desks():
+                self.report_at = monotonic() + REPORT_S
         if not self.is_watched:
             self.notify()
 
@@ -101,7 +105,8 @@ class Desk(BorrowerDesk):
         """Note the result of a read. `loop` is None for a single read."""
         self._is_hungry = not items
         if not items:
-            if self.demands or self.idle_demands:
+            # With a prefetch, the room appears only when the reader begins to wait.
+            if self.idle_demands or (self.demands and self.prefetch is None):
                 self.notify()
             return
         ids = [item.job.id for item in items if item.__class__ is JobMessage]
@@ -151,6 +156,8 @@ class Desk(BorrowerDesk):
                 self._finished.append(job_id)
                 running.pop(job_id, None)
         holder.job_ids = ()
+        if self.demands and self.prefetch == 0 and self.is_watched and not self.count_unread():
+            return  # the next read grants credit, and the report shares that frame
         if not self.is_watched or monotonic() >= self.report_at:
             self.notify()
 

@@ -10,10 +10,11 @@ from crdtpubsub._crdt.delta import Traits
 from crdtpubsub._runtime.clients.desk import Holder
 from crdtpubsub._runtime.clients.mailbox import ClientOptions, Mailbox, QueueTotals
 from crdtpubsub._runtime.clients.message import Exit, Message
+from crdtpubsub._util.system import monotonic
 
 
 class PrefetchMailbox(Mailbox):
-    __slots__ = ("_has_polled", "_prefetch", "_waiting_readers", "end_wait")
+    __slots__ = ("_has_polled", "_waiting_readers", "end_wait", "prefetch")
 
     traits = Traits(has_prefetch=True)
     has_prefetch = True
@@ -23,14 +24,14 @@ class PrefetchMailbox(Mailbox):
     ) -> None:
         super().__init__(scope, client, fan_out, options)
         assert options.prefetch is not None
-        self._prefetch = options.prefetch
+        self.prefetch = options.prefetch
         self._waiting_readers: set[object] = set()
         # No Python method: an interrupt at its start would leave the reader counted for good.
         self.end_wait = self._waiting_readers.discard  # type: ignore[method-assign, assignment]
         self._has_polled = False  # that counts as one waiting reader, until a read gets an item
 
     def jobs_wanted(self) -> int:
-        return self._prefetch + max(len(self._waiting_readers), self._has_polled)
+        return self.prefetch + max(len(self._waiting_readers), self._has_polled)
 
     def on_polled(self) -> None:
         self._has_polled = True
@@ -41,8 +42,15 @@ class PrefetchMailbox(Mailbox):
         self._report_free_places()
 
     def take(self, loop: Holder | None = None) -> Message | Exit | None:
-        items = self.take_many(1, loop)
-        return items[0] if items else None
+        if self._messages:
+            self._has_polled = False
+        item = super().take(loop)
+        try:
+            self._report_free_places()
+        except BaseException:
+            self.give_back(() if item is None else (item,))
+            raise
+        return item
 
     def take_many(self, at_most: int, loop: Holder | None = None) -> list[Message | Exit]:
         if at_most > 1 and self._waiting_readers:  # each of them has made room for one job
@@ -66,5 +74,9 @@ class PrefetchMailbox(Mailbox):
 
     def _report_free_places(self) -> None:
         desk = self.desk
-        if desk is not None and desk.demands and self._messages < self.jobs_wanted():
+        if desk is None or not desk.demands:
+            return
+        if desk.is_watched and desk.can_defer_credit(monotonic()):
+            return
+        if self._messages < self.jobs_wanted():
             desk.notify()

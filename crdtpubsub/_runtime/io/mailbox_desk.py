@@ -23,6 +23,7 @@ from crdtpubsub._runtime.clients.mailbox import (
     messages_max,
 )
 from crdtpubsub._runtime.clients.message import Message, Run, unpack_if_small
+from crdtpubsub._runtime.clients.prefetch_mailbox import PrefetchMailbox
 from crdtpubsub._runtime.core import Core
 from crdtpubsub.errors import ClosedError
 
@@ -35,7 +36,12 @@ class MailboxDesk(Desk):
     def __init__(self, core: Core, mailbox: Mailbox) -> None:
         borrower = core.dispatcher.jobs.borrower
         super().__init__(
-            mailbox.client, borrower, core.loops, core.claim, auto_ack=mailbox.auto_ack
+            mailbox.client,
+            borrower,
+            core.loops,
+            core.claim,
+            auto_ack=mailbox.auto_ack,
+            prefetch=mailbox.prefetch if isinstance(mailbox, PrefetchMailbox) else None,
         )
         self.mailbox = mailbox
         self._core = core
@@ -119,6 +125,9 @@ class MailboxDesk(Desk):
         if mailbox.closed or size_bytes > room_bytes or not (is_low or mailbox.has_prefetch):
             return 0, 0
         return max(min(mailbox.jobs_wanted(), self._jobs_max) - mailbox.queued, 0), room_bytes
+
+    def count_unread(self) -> int:
+        return self.mailbox.queued
 
     def is_idle(self) -> bool:
         mailbox = self.mailbox

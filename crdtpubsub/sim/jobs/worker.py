@@ -61,10 +61,9 @@ class SimulatedWorker(Desk):
         max_pending: int = 1000,
         on_start: Callable[[Run], object] = lambda _run: None,
     ) -> None:
-        super().__init__(client)
+        super().__init__(client, prefetch)
         self.process = process
         self.queue = queue
-        self.prefetch = prefetch
         self.runs: list[Run] = []  # in the order of their starts
         self.unread: list[Run] = []
         self.expired: list[bytes] = []
@@ -146,6 +145,9 @@ class SimulatedWorker(Desk):
             wanted = min(wanted, self.prefetch + self._waiting_readers)
         jobs = max(wanted - len(self.unread), 0) if self._is_open else 0
         return jobs, max(size_bytes, CREDIT_BYTES_MAX)
+
+    def count_unread(self) -> int:
+        return len(self.unread)
 
     def is_idle(self) -> bool:
         return self._is_open and self._waiting_readers > len(self.unread)

@@ -11,6 +11,7 @@ An owner with waiting jobs sends a `Demand`. The demands for a worker are served
 
 A reader notes a finished job without the lock, and reports such jobs itself every `REPORT_S`. A
 timer, the *look*, reports the rest, the jobs that run for long, and the workers that are *behind*.
+It also grants the credit that a worker with unread jobs has deferred.
 """
 
 from __future__ import annotations
@@ -28,6 +29,10 @@ from crdtpubsub._protocol.wire.messages import Credit, Demand, LoanReport, Queue
 from crdtpubsub.names import NodeId
 
 REPORT_S: Final = 0.002
+FEW_DESKS: Final = 4
+"""While more desks are busy, a reader may be slow to wake up, and leaves short jobs to the look."""
+REFILL_S: Final = 0.001
+"""A worker that reads its whole prefetch within this time asks for all of it at once."""
 LOOK_S: Final = 0.01
 BEHIND_LOOKS: Final = 4
 """A worker is behind if, at its present pace, its unread jobs need more than this many looks."""
@@ -43,8 +48,10 @@ FINISHED_MAX: Final = 32_768
 class Desk:
     """A local client that gets jobs. The drivers implement the abstract methods."""
 
-    def __init__(self, client: str) -> None:
+    def __init__(self, client: str, prefetch: int | None = None) -> None:
         self.client = client
+        self.prefetch = prefetch
+        self.refill_at = -inf
         self.running: dict[int, Any] = {}  # the jobs that readers have taken; they write it
         # After it takes or finishes a job, a reader calls `Borrower.on_read` unless a look is due
         # for this desk, and `report_at` has yet to come.
@@ -57,6 +64,16 @@ class Desk:
         self.reported: set[int] = set()  # the running jobs that were reported as started
         self.started_at: dict[int, float] = {}  # when a look first found each of them running
         self.progress = 0  # jobs finished since the last look
+
+    def can_defer_credit(self, now: float) -> bool:
+        """A round of credit costs as much as ten short jobs, so it should free many places."""
+        if not self.prefetch or not (unread := self.count_unread()):
+            return False
+        return 2 * unread > self.prefetch or now < self.refill_at
+
+    def count_unread(self) -> int:
+        """Return the number of queued messages. Only a desk with a prefetch overrides this."""
+        return 0
 
     @abstractmethod
     def put(self, jobs: Sequence[Job], *, goes_first: bool) -> int:
@@ -86,6 +103,7 @@ class Account:
         self.jobs: dict[int, Job] = {}
         self.finished: list[int] = []  # not reported yet
         self.progress = 0  # jobs finished since the last look
+        self.busy_since = -inf  # it has had jobs since then
         self.is_behind = False
         self.is_refusing = False
 
@@ -169,6 +187,11 @@ class Borrower:
         self._being_queued = desk, ids
         count = desk.put(new_jobs, goes_first=goes_first) if desk and new_jobs else 0
         taken = by_id if count == len(ids) else {job.id: job for job in new_jobs[:count]}
+        now = self._post.clock()
+        if desk is not None:
+            desk.refill_at = now + REFILL_S
+        if not account.jobs:
+            account.busy_since = now
         account.jobs.update(taken)
         self._loans.update(dict.fromkeys(taken, (account,)))
         self._being_queued = None, ()
@@ -386,6 +409,10 @@ class Borrower:
         self.report_finished()
         self._grant(desk)
 
+    def has_many_desks(self) -> bool:
+        """Needs no lock."""
+        return len(self._watched_desks) > FEW_DESKS
+
     def watch(self, desk: Desk | None) -> None:
         if desk is not None:
             self._watched_desks[desk] = None
@@ -454,10 +481,10 @@ class Borrower:
             else:
                 self._report_started(desk)
             desk.progress = 0
-            self._grant(desk)
+            self._grant(desk, may_defer=False)
         accounts, self._watched_accounts = self._watched_accounts, {}
         for account in accounts:
-            self._check_pace(account)
+            self._check_pace(account, has_many_desks=len(desks) > FEW_DESKS)
 
     def _report_started(self, desk: Desk) -> None:
         running = {*desk.running}
@@ -470,10 +497,13 @@ class Borrower:
             self._watched_accounts[account] = None
             self._report(account, started=tuple(ids))
 
-    def _check_pace(self, account: Account) -> None:
+    def _check_pace(self, account: Account, *, has_many_desks: bool) -> None:
         running = () if account.desk is None else [*account.desk.running]
         unread = len(account.jobs) - len(account.jobs.keys() & running)
-        is_behind = unread > BEHIND_LOOKS * account.progress
+        # On a busy node, a look may come before the reader of a new job has woken up.
+        wake_s = BEHIND_LOOKS * LOOK_S if has_many_desks and not running else LOOK_S / 2
+        is_new = self._post.clock() < account.busy_since + wake_s
+        is_behind = unread > BEHIND_LOOKS * account.progress and not is_new
         if unread and not is_behind:  # its worker may get stuck in the next job
             self._watched_accounts[account] = None
             self.watch(account.desk)
@@ -511,7 +541,10 @@ class Borrower:
         for account in accounts:
             self._prune(account)
 
-    def _grant(self, desk: Desk) -> None:
+    def _grant(self, desk: Desk, *, may_defer: bool = True) -> None:
+        if may_defer and desk.demands and desk.can_defer_credit(self._post.clock()):
+            self.watch(desk)  # the look grants it at the latest
+            return
         while desk.demands:
             account, demand = next(iter(desk.demands.items()))
             jobs, size_bytes = desk.room(demand.size_bytes)

@@ -21,7 +21,14 @@ from crdtpubsub._protocol.delivery.jobs.borrower import CREDIT_BYTES_MAX, Borrow
 from crdtpubsub._protocol.delivery.jobs.driver import JobDriver
 from crdtpubsub._protocol.delivery.jobs.job import JOB_BYTES, in_records
 from crdtpubsub._protocol.delivery.jobs.post import ENTRIES_MAX, Post
-from crdtpubsub._protocol.delivery.jobs.queue import Asked, JobQueue, OwnedJob, Partner, Worker
+from crdtpubsub._protocol.delivery.jobs.queue import (
+    Asked,
+    JobQueue,
+    OwnedJob,
+    Partner,
+    Worker,
+    first_in,
+)
 from crdtpubsub._protocol.delivery.jobs.table import JobTable
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
@@ -65,6 +72,10 @@ class Lender:
 
     def place(self, queue: JobQueue, job: OwnedJob, blockers: Blockers | None) -> None:
         """Push a new job, or let it wait. `blockers` gets the send buffer, if that is full."""
+        is_backlog = job.excluded in queue.lanes and not job.key_digest
+        if is_backlog and queue.listed and not (queue.not_asked_for_room or self._post.is_closing):
+            self._table.put_in_lane(queue, job)  # all workers are asked, so it needs no review
+            return
         for worker in self._candidates(queue, job):
             if self._push(worker, job, blockers):
                 return
@@ -147,16 +158,15 @@ class Lender:
                 return False
             sender.backpressure.enqueue(worker.node, entry, [] if blockers is None else blockers)
         elif (batch := sender.open_batch) is not None:
-            for envelope in (to, worker.envelope, worker.named_envelope):
-                batch.borrowers[worker.receivers, envelope.packed] = worker
+            batch.borrowers[worker.receivers, to.packed] = worker
             worker.queue.batch = batch
             assert worker.queue.router is not None
             is_good = worker.queue.router.round_robin.grade(worker.node) == Grade.GOOD
             # `Publisher.append` does not check the limit, so a batch full of empty jobs must fit.
             jobs_bytes = table.published_bytes + batch.room_bytes / worker.row_bytes * JOB_BYTES
             fits = jobs_bytes < self._engine.config.jobs_bytes_max
-            if is_good and fits and not (worker.keyed.count or self._is_slow(worker)):
-                worker.batch = batch
+            if is_good and fits and not self._is_slow(worker):
+                worker.queue.checked[worker.node] = batch
         table.lend(job, worker)
         return True
 
@@ -509,8 +519,10 @@ class Lender:
         room_bytes = credit.size_bytes
         jobs: list[OwnedJob] = []
         sent_bytes = 0
-        while len(jobs) < min(credit.jobs, share) and sent_bytes < CREDIT_BYTES_MAX:
-            job = queue.first_for(worker)
+        jobs_max = min(credit.jobs, share)
+        lanes = queue.lanes_of(worker)
+        while len(jobs) < jobs_max and sent_bytes < CREDIT_BYTES_MAX:
+            job = first_in(lanes)
             if job is None or sent_bytes + job.size_bytes > room_bytes:
                 break
             if job.max_age_ms and job.expires_at <= now:

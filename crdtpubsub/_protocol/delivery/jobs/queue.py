@@ -183,6 +183,7 @@ class JobQueue:
 
         self.turn = turn  # of round robin
         self.batch: OpenBatch | None = None  # the last one that got a job
+        self.checked: dict[NodeId, OpenBatch] = {}  # that batch may take more jobs for that node
         self.to_ask: dict[Worker, None] = {}  # they have an unanswered credit, or new keyed jobs
         self.not_asked_for_room: dict[Worker, None] = {}  # in turn
         self.not_asked: dict[Worker, None] = {}
@@ -209,8 +210,16 @@ class JobQueue:
             worker = None if self.keys is None else self.key_owner(key_digest)
         else:
             worker = workers[self.turn % len(workers)] if workers and not self.lanes else None
-        if worker is None or worker.batch is not batch:
+        if worker is None:
             return None
+        if worker.batch is not batch:
+            # The batch is sealed before any of this changes.
+            is_held_back = worker.keyed.count or worker.trial is not None or worker is self.emptying
+            if is_held_back or self.checked.get(worker.node) is not batch:
+                return None
+            for envelope in (worker.envelope, worker.named_envelope):
+                batch.borrowers[worker.receivers, envelope.packed] = worker
+            worker.batch = batch
         self.turn += 1
         return worker
 
@@ -222,8 +231,7 @@ class JobQueue:
         return [*lanes, worker.keyed] if worker.keyed.count else lanes
 
     def first_for(self, worker: Worker) -> OwnedJob | None:
-        firsts = [lane.first for lane in self.lanes_of(worker)]
-        return firsts[0] if len(firsts) == 1 else min(firsts, key=_order, default=None)
+        return first_in(self.lanes_of(worker))
 
     def take_from_lane(self, job: OwnedJob) -> None:
         lane = job.lane
@@ -253,6 +261,12 @@ class JobQueue:
             self.not_asked_for_room[worker] = None
             if asked is Asked.NOTHING:
                 self.not_asked[worker] = None
+
+
+def first_in(lanes: list[Lane]) -> OwnedJob | None:
+    if len(lanes) == 1 and lanes[0].count:
+        return lanes[0].first
+    return min([lane.first for lane in lanes if lane.count], key=_order, default=None)
 
 
 def _order(job: OwnedJob) -> tuple[float, int]:

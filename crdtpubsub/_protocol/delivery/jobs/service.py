@@ -9,7 +9,6 @@ partition, the nodes that return thus report their finished jobs before any is r
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from itertools import repeat
 from math import inf
 from operator import attrgetter
 from typing import Final
@@ -33,7 +32,7 @@ from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.engine.effects import Segment
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
-from crdtpubsub._protocol.engine.messaging.queue_groups import GroupMember
+from crdtpubsub._protocol.engine.messaging.queue_groups import Grade, GroupMember
 from crdtpubsub._protocol.wire import messages as msg
 from crdtpubsub._protocol.wire.envelope import NO_HEADERS
 from crdtpubsub._protocol.wire.messages import QueueName
@@ -144,6 +143,10 @@ class Jobs:
             return group, None, Outcome.REFUSED_FULL
         router = self._engine.router(job.queue.scope)
         queue = self.table.queues[job.queue]
+        if queue.listed and not (job.key_digest or job.excluded):
+            first_node = queue.listed[0].node
+            if router.round_robin.grade(first_node) is Grade.GOOD:
+                return group, first_node, Outcome.QUEUED
         owner = queue.key_owner(job.key_digest, job.excluded) if job.key_digest else None
         eligible = router.eligible_members(job.queue.channel, group, None, job.excluded)
         _, node_id = next(eligible, ("", None)) if owner is None else owner.member
@@ -194,23 +197,36 @@ class Jobs:
 
     # ---------------------------------------------------------------- records
 
-    def on_rows(self, owner: NodeId, columns: msg.Columns, segment: Segment, age_ms: int) -> None:
+    def on_rows(
+        self, owner: NodeId, columns: msg.Columns, segments: list[Segment], age_ms: int
+    ) -> None:
         """Borrow new jobs, which travel as rows of a batch."""
         self.is_in_use = True
-        to, start, end, clients = segment
-        _, all_payloads, all_headers, numbers, values = columns
-        payloads = all_payloads[start:end]
-        headers = all_headers[start:end] or repeat(NO_HEADERS)
-        sizes = map(size_of, payloads, headers) if all_headers else map(len, payloads)
-        queue = QueueName(to.scope, to.channel, to.group)
-        excluded = frozenset([] if to.exclude is None else [to.exclude[::-1]])
+        _, payloads, headers, ids, key_digests = columns
         since = self.post.clock() - age_ms / 1000
-        shared = map(repeat, (since, owner, queue, to.is_named, to.max_age_ms, excluded))
-        jobs = [*map(Job, numbers[start:end], payloads, headers, values[start:end], sizes, *shared)]
-        self.keeper.drop(owner, numbers[start:end])
-        self.borrower.accept(
-            owner, queue, to.client, jobs, is_member=bool(clients), wants_answer=to.wants_answer
-        )
+        for to, is_member, rows in _by_client(segments):
+            queue = QueueName(to.scope, to.channel, to.group)
+            excluded = frozenset([] if to.exclude is None else [to.exclude[::-1]])
+            jobs = [
+                Job(
+                    ids[at],
+                    payloads[at],
+                    headers[at] if headers else NO_HEADERS,
+                    key_digests[at],
+                    size_of(payloads[at], headers[at]) if headers else len(payloads[at]),
+                    since,
+                    owner,
+                    queue,
+                    to.is_named,
+                    to.max_age_ms,
+                    excluded,
+                )
+                for at in rows
+            ]
+            self.keeper.drop(owner, map(ids.__getitem__, rows))
+            self.borrower.accept(
+                owner, queue, to.client, jobs, is_member=is_member, wants_answer=to.wants_answer
+            )
         if owner not in self._sender.bound:
             self._note_if_ended(owner)
 
@@ -494,3 +510,21 @@ class Jobs:
             copy.is_saved, job.is_saved = job.is_saved, False
         table.remove(remaining)
         return copies
+
+
+def _by_client(segments: list[Segment]) -> list[tuple[msg.Envelope, bool, list[int]]]:
+    """Join the segments of each envelope, as far as that keeps the order for each client.
+
+    An owner takes turns among its workers, so a segment often has a single job. Each result has an
+    envelope, whether its client is a member, and the indexes of its rows.
+    """
+    joined: list[tuple[msg.Envelope, bool, list[int]]] = []
+    latest: dict[str, tuple[msg.Envelope, list[int]]] = {}
+    for to, start, end, clients in segments:
+        previous, rows = latest.get(to.client) or (None, [])
+        if previous is not to:
+            rows = []
+            latest[to.client] = to, rows
+            joined.append((to, bool(clients), rows))
+        rows += range(start, end)
+    return joined

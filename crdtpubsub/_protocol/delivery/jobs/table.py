@@ -6,6 +6,7 @@ restores after an interrupt.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from functools import partial
 from hashlib import blake2b
@@ -122,6 +123,7 @@ class JobTable:
         state = self._engine.replication.scopes.get(scope)
         queue.router = None if state is None else state.router
         queue.keys = None
+        queue.checked.clear()
         members: Sequence[GroupMember] = ()
         route = None
         if state is not None:
@@ -204,7 +206,7 @@ class JobTable:
         me = self._me
         now = self._post.clock()
         borrowers: dict[tuple[Receivers, bytes], Worker] = batch.borrowers
-        added_sizes: dict[JobQueue, list[int]] = {x.queue: [] for x in borrowers.values()}
+        added_sizes: dict[JobQueue, list[int]] = defaultdict(list)
         for receivers, (to, payload, headers, job_id, key_digest) in items:
             if to.kind != JOB:
                 continue
@@ -253,6 +255,11 @@ class JobTable:
         queue = self.queues[job.queue]
         self._sender.seal()  # `Publisher.append` must lend no job past this one
         self._unplace(queue, job)
+        self.to_review[queue] = None
+        self.put_in_lane(queue, job)
+
+    def put_in_lane(self, queue: JobQueue, job: OwnedJob) -> None:
+        """Let a job wait that is neither lent nor waiting. This causes no review."""
         owner = queue.key_owner(job.key_digest, job.excluded) if job.key_digest else None
         if job.failures >= FAILURES_MAX - 1:
             queue.suspects.add(job)
@@ -267,7 +274,6 @@ class JobTable:
             queue.lanes[job.excluded].add(job)
             queue.new_jobs += 1
         queue.waiting += 1
-        self.to_review[queue] = None
         self.protect(job)
         if job.max_age_ms:
             self._check_by(job, job.expires_at)
@@ -313,18 +319,23 @@ class JobTable:
     def finish(self, worker: Worker, ids: Sequence[int]) -> list[int]:
         """Remove the usual finished loans, at half the cost of `remove`; return the other ids."""
         queue = worker.queue
-        if queue.unprotected or worker.started or worker.trial is not None or self._timed:
+        if worker.started or worker.trial is not None or self._timed:
             return [*ids]
         jobs = self.jobs
         loans = worker.loans
+        unprotected = queue.unprotected
         me = self._me
         others = []
         size_bytes = 0
         for job_id in ids:
             job = loans.get(job_id)
-            if job is None or job.keeper is not None or job.origin is not me or job.is_saved:
+            if job is None or job.origin is not me or job.is_saved:
                 others.append(job_id)
                 continue
+            if job.keeper is not None:
+                self.set_keeper(job, None)
+            if unprotected:
+                unprotected.pop(job_id, None)
             del jobs[job_id], loans[job_id]
             job.worker = None
             size_bytes += job.size_bytes
@@ -411,8 +422,10 @@ class JobTable:
             self.queues[job.queue].unprotected.pop(job.id, None)
 
     def schedule_backups(self, after_s: float = BACKUP_AFTER_S) -> None:
-        self.backups_due_at = min(self.backups_due_at, self._post.clock() + after_s)
-        self._engine.set_alarm(self.backups_due_at)
+        at = self._post.clock() + after_s
+        if at < self.backups_due_at:
+            self._engine.set_alarm(at)
+            self.backups_due_at = at
 
     # ---------------------------------------------------------------- time
 
