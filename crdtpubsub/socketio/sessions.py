@@ -16,7 +16,12 @@ from json import JSONEncoder
 from typing import Any, Final
 
 from crdtpubsub import SyncClient, SyncScope
-from crdtpubsub._api.for_integrations import asyncio_version, has_client, open_client
+from crdtpubsub._api.for_integrations import (
+    asyncio_version,
+    collect_changes,
+    has_client,
+    open_client,
+)
 from crdtpubsub._util.concurrency.forks import after_fork_in_child
 from crdtpubsub._util.concurrency.native import RLock, cooperative_rlock
 from crdtpubsub.names import quote
@@ -65,6 +70,7 @@ class Sessions:
         """
         with node_lock():
             if self._scope is None or self._scope.node.id != scope.node.id:
+                collect_changes(asyncio_version(scope))  # a session joins and leaves several rooms
                 self._scope = scope
                 for namespace, sid in tuple(self._clients):
                     self.add(namespace, sid)

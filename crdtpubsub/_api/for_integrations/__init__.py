@@ -43,6 +43,7 @@ from crdtpubsub._api.for_integrations.jobs import (
 from crdtpubsub._api.for_integrations.joining import (
     ask_silent_peers,
     begin_join,
+    collect_changes,
     describe_hidden,
     hidden_strangers,
     invite_and_wait,

@@ -8,6 +8,7 @@ import pytest
 
 from crdtpubsub._protocol.wire.messages import Deltas
 from crdtpubsub.config import Config
+from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.sim import World
 from tests.crdt.strategies import channel_names
 from tests.sim.helpers import member_changes, metadata, sent_messages
@@ -194,6 +195,21 @@ def test_join_and_leave_within_one_batch_are_not_sent(monkeypatch: pytest.Monkey
     deltas = [d for m in said if isinstance(m, Deltas) for d in m.deltas]
     assert deltas
     assert not any("blink" in clients for d in deltas for clients in d.entries.values())
+
+
+def test_collected_changes_share_one_push_within_the_interval(monkeypatch) -> None:
+    world = World(29, nodes=2, config=Config(push_interval_s=0.05), settle=True)
+    world.run_for(1.0)
+    world.slots[0].feed(lambda writer: writer.collect_changes(DEFAULT_SCOPE))
+    said = sent_messages(monkeypatch)
+    for room in ("a", "b", "c"):
+        world.join(0, room, "ann")
+        world.run_for(0.015)
+    world.leave(0, "a", "ann")
+    assert not [m for m in said if isinstance(m, Deltas)]
+    world.run_for(0.006)  # later changes have not delayed the push
+    (push,) = [m for m in said if isinstance(m, Deltas)]
+    assert sorted(push.deltas[0].entries) == ["b", "c"]
 
 
 @pytest.mark.slow

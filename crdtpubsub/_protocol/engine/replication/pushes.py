@@ -118,6 +118,9 @@ class Pushes:
 
     def schedule(self, state: ScopeState, seq: int, linger_until: float) -> None:
         """Queue a local join or leave. The shortest linger of the pending changes applies."""
+        if state.collects_changes:
+            interval_s = self._cluster.config.push_interval_s
+            linger_until = max(linger_until, self._cluster.clock.monotonic + interval_s)
         if linger_until < state.push_timer.lingers_until or not state.gossip.unpushed:
             state.push_timer.linger(linger_until)
         state.gossip.queue_push(state.members.me, (seq, seq + 1))
