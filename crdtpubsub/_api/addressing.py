@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from math import ceil
+from typing import Final
 
 from crdtpubsub._api.client import Client
 from crdtpubsub._api.types import Address, Member, check_recipient
@@ -14,13 +15,24 @@ from crdtpubsub._protocol.wire.messages import ANYBODY
 from crdtpubsub.errors import ConfigError, short_repr
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 
+_RECIPIENTS: Final = "a Member or an Address"
 
-def addressed(
-    who: Member | Address, message: Outgoing, allowed: str = "a Member or an Address"
-) -> Outgoing:
+
+def addressed(who: Member | Address, message: Outgoing, allowed: str = _RECIPIENTS) -> Outgoing:
     """Return a copy of `message` that goes only to the client of this member or address."""
+    return direct(who, message.scope, message.payload, message.headers, message.max_age_ms, allowed)
+
+
+def direct(
+    who: Member | Address,
+    scope: str,
+    payload: bytes,
+    headers: dict[str, str],
+    max_age_ms: int = 0,
+    allowed: str = _RECIPIENTS,
+) -> Outgoing:
+    """Return a message for the client of this member of `scope`, or of this address."""
     if isinstance(who, Member):
-        scope = message.scope
         channel = who.channel
         client = who.id
     elif isinstance(who, Address):
@@ -30,9 +42,8 @@ def addressed(
     else:
         raise ConfigError(f"to must be {allowed} (from Address.parse(text)), got {short_repr(who)}")
     check_recipient(who)
-    content = message.payload, message.headers
     return Outgoing(
-        scope, channel, *content, max_age_ms=message.max_age_ms, owner=who.node, client=client
+        scope, channel, payload, headers, max_age_ms=max_age_ms, owner=who.node, client=client
     )
 
 

@@ -23,7 +23,7 @@ from math import inf
 from operator import attrgetter
 from typing import TYPE_CHECKING, Literal
 
-from crdtpubsub._api.addressing import addressed, key_bytes
+from crdtpubsub._api.addressing import direct, in_ms, key_bytes
 from crdtpubsub._api.bulk import in_batches
 from crdtpubsub._api.channel_watch import ChannelReader, ChannelWatch
 from crdtpubsub._api.channels import add_lasting_channel, delete_channel
@@ -834,9 +834,9 @@ class ScopeBase:
         """
         sending = self._sending
         payload = sending.packers.packer.pack(data, sending.payload_max)
-        checked = check_headers(headers)
-        # The message has no channel and no `exclude`. `addressed` adds the receiver.
-        message = addressed(to, sending.outgoing("", payload, checked, None, max_age_s))
+        checked = NO_HEADERS if headers is None else check_headers(headers)
+        max_age_ms = 0 if max_age_s is None else in_ms(max_age_s)
+        message = direct(to, sending.scope, payload, checked, max_age_ms)
         if confirm is not None:
             return await sending.confirm(message, confirm, max_age_s)
         return await sending.publish(message)

@@ -140,8 +140,11 @@ class Address:
 
 def check_recipient(who: Member | Address) -> None:
     """Raise `ConfigError` if the names in `who` are not valid, as in a dataclass made by hand."""
-    names = (who.channel, who.id) if isinstance(who, Member) else (who.client,)
-    if not is_node_id(who.node) or not all(map(is_name, names)):
+    if isinstance(who, Member):
+        has_valid_names = is_name(who.channel) and is_name(who.id)
+    else:
+        has_valid_names = is_name(who.client)
+    if not (has_valid_names and is_node_id(who.node)):
         raise ConfigError(
             f"invalid member or address {short_repr(who)}; use an item of members() or a "
             "client.address"

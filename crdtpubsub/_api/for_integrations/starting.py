@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from functools import partial
 
-from crdtpubsub._api.addressing import addressed
+from crdtpubsub._api.addressing import direct
 from crdtpubsub._api.for_integrations.access import (
     learn_members,
     name_of,
@@ -163,7 +163,7 @@ async def confirm_or_hold(
     sending = sending_of(scope)
     runtime = sending.runtime
     payload = sending.pack(data)
-    message = addressed(to, sending.outgoing("", payload, {}))
+    message = direct(to, sending.scope, payload, {})
     ticket = runtime.publisher.confirm(message, limit_s, wait_s)
     if not ticket.ready:
         await wait_until_ready(ticket)

@@ -56,9 +56,19 @@ class FanOut(QueueTotals):
     _exclude: str | None = field(default=None, init=False)
     _mailboxes: list[Mailbox] = field(default_factory=list, init=False)
     _has_several: bool = field(default=False, init=False)  # `_mailboxes` has more than one
+    _last_added: tuple[str, ...] = field(default=(), init=False)  # `clients` of the last `add`
 
     def add(self, clients: tuple[str, ...], exclude: str | None, message: Message) -> None:
-        """Batch `message` for `clients` except `exclude`. `clients` is compared by identity."""
+        """Batch `message` for `clients` except `exclude`. `clients` is compared by identity.
+
+        For a single client, a batch begins only with the second message in a row. If channels take
+        turns, each batch would have one message, and cost more than it saves.
+        """
+        is_repeated = clients is self._last_added
+        self._last_added = clients
+        if not is_repeated and len(clients) == 1 and exclude is None:
+            self.put(clients, message)
+            return
         if clients is not self._clients or exclude != self._exclude:
             self.deliver_batch()
             self._select_mailboxes(clients, exclude)

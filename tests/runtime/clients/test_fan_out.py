@@ -298,3 +298,18 @@ async def test_exit_comes_after_earlier_messages() -> None:
         await node.del_channel("room")
         assert (await message(client)).data == 1
         assert await client.get() == Exit("room", "removed")
+
+
+@async_test
+async def test_channels_that_take_turns_need_no_batch_and_keep_the_order() -> None:
+    async with Node() as node:
+        client = node.client()
+        for channel in "ab":
+            await client.join(channel)
+        is_batched = []
+        for number, channel in enumerate("abbbab"):
+            node.publish_nowait(channel, number)
+            is_batched.append(bool(core_of(node).fan_out.messages))
+        assert is_batched == [False, False, True, True, False, False]
+        assert numbers(client) == list(range(6))
+        assert node.stats().counters["delivered"] == 6
