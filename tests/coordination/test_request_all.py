@@ -339,3 +339,22 @@ def test_interrupted_or_abandoned_blocking_call_leaves_nothing_open() -> None:
             ann.client.leave("work")
             ann.close()
             worker.join()
+
+
+@async_test
+async def test_request_all_resumes_its_caller_only_for_the_last_reply(monkeypatch) -> None:
+    waits = []
+    next_signal = scatter.next_signal
+    monkeypatch.setattr(scatter, "next_signal", lambda *args: waits.append(1) or next_signal(*args))
+    async with Node() as node:
+        clients = [node.client(name) for name in "abc"]
+        for client in clients:
+            await client.join("room")
+        call = asyncio.create_task(request_all(node, "room", "?", timeout=NEVER_S))
+        for client in clients:
+            request = await client.get(timeout=WAIT_S)
+            request.reply(client.id)
+            for _ in range(5):  # enough turns of the loop for a woken caller to wait again
+                await asyncio.sleep(0)
+        assert summary(await call) == {"a": "a", "b": "b", "c": "c"}
+    assert len(waits) == 1

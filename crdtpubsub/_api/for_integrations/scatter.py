@@ -8,8 +8,9 @@ Each member passes through these attributes of `Scatter`:
 If the member list may be incomplete, the results have one more entry: a `TimeoutError`, for a
 member with an empty id.
 
-Two bells wake the caller. `_bell` rings when a request has its outcome. The node's own bell rings
-after any change, and matters only while a full send buffer keeps a member in `_unsent`.
+Two bells wake the caller. `_bell` rings when a request has its outcome; for `gather`, when the last
+has. The node's own bell rings after any change, and matters only while a full send buffer keeps a
+member in `_unsent`.
 
 The loops in `try` blocks end with `break`, and have no condition. In CPython 3.13, an interrupt in
 a `while` with a condition can skip `finally` (cpython#130279).
@@ -95,12 +96,14 @@ class Scatter:
         self._open_by_node: Counter[NodeId] = Counter()
         self._ready: deque[Member] = deque()  # any thread appends, and then rings `_bell`
         self._bell = Bell()
+        self._awaits_all = False  # the caller has no use for a part of the results
         self._results: list[tuple[Member, Result]] = []  # not yet returned
 
     async def gather(self) -> dict[Member, Result]:
         """Return all results, in the order of `members`."""
         try:
             results: dict[Member, Result] = {}
+            self._awaits_all = True
             await self._begin()
             while True:
                 if not (batch := await self._next_results()):
@@ -208,10 +211,15 @@ class Scatter:
         return results
 
     def _can_continue(self, rings: int) -> bool:
-        """Return whether a request has its outcome, or a send buffer may have room again."""
-        if self._ready:
+        """Return whether there are outcomes to collect, or a send buffer may have room again."""
+        if self._has_enough_outcomes():
             return True
         return bool(self._unsent) and self._runtime.bell.has_rung_since(rings)
+
+    def _has_enough_outcomes(self) -> bool:
+        if self._awaits_all and not self._unsent:  # else each outcome makes room for a request
+            return len(self._ready) >= len(self._open)
+        return bool(self._ready)
 
     async def _send(self) -> None:
         """Send as many requests as the limits allow, round robin by node."""
@@ -254,7 +262,8 @@ class Scatter:
 
     def _on_ready(self, member: Member) -> None:
         self._ready.append(member)
-        self._bell.ring()
+        if self._has_enough_outcomes():
+            self._bell.ring()
 
     def _finish(self, member: Member) -> None:
         pending = self._open[member]
