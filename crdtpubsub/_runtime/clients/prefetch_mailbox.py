@@ -45,10 +45,12 @@ class PrefetchMailbox(Mailbox):
         if self._messages:
             self._has_polled = False
         item = super().take(loop)
+        if item is None:  # the reader now waits or has polled, and reports that
+            return None
         try:
             self._report_free_places()
         except BaseException:
-            self.give_back(() if item is None else (item,))
+            self.give_back((item,))
             raise
         return item
 

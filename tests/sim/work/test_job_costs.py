@@ -43,6 +43,15 @@ def test_worker_with_a_backlog_asks_for_half_its_prefetch_or_more(calls, work_s)
     assert calls["on_credit"] <= 400 / 10 + looks
 
 
+def test_fast_worker_with_a_prefetch_of_one_asks_for_two_jobs_at_once(calls):
+    world = cluster(2, weather=ONE_HOST)
+    worker = add_worker(world, WORKER, prefetch=1)
+    publish(world, PUBLISHER, *[job(number, 0.00001) for number in range(100)])
+    world.run_for(1.0)
+    assert len(worker.runs) == 100
+    assert calls["on_credit"] <= 55
+
+
 def test_slow_worker_refills_its_whole_prefetch_at_the_next_look():
     world = cluster(2, weather=ONE_HOST)
     worker = add_worker(world, WORKER, prefetch=10)

@@ -67,9 +67,12 @@ class Desk:
 
     def can_defer_credit(self, now: float) -> bool:
         """A round of credit costs as much as ten short jobs, so it should free many places."""
-        if not self.prefetch or not (unread := self.count_unread()):
+        if not self.prefetch:
             return False
-        return 2 * unread > self.prefetch or now < self.refill_at
+        if unread := self.count_unread():
+            return 2 * unread > self.prefetch or now < self.refill_at
+        # A single reader of short jobs is about to wait, which frees one more place.
+        return now < self.refill_at and len(self.running) == 1 and not self.is_idle()
 
     def count_unread(self) -> int:
         """Return the number of queued messages. Only a desk with a prefetch overrides this."""
