@@ -13,8 +13,7 @@ The ranking puts one keeper of each host first, and silent keepers last. It omit
 keepers that have refused the stream.
 
 A holder sends a target an `Offer`, and the target answers with its *progress*: the number of its
-entries, plus one if it has the end. The first offer only asks for that number, unless the log is
-short and has a writer:
+entries, plus one if it has the end. The first offer has no entries, and only asks for that number:
 
     offer                          answer
     total=3, no entries            0        the keeper creates an empty copy
@@ -70,7 +69,6 @@ NO_ANSWER: Final = (TimeoutError, UnreachableError, QueueFullError, RemoteError)
 
 _OFFER_BYTES: Final = 256
 """What an offer needs besides its entries and its texts."""
-_NEW_LOG_BYTES: Final = 32 * 1024
 _CHARACTER_BYTES_MAX: Final = 4  # in UTF-8
 _LOGS_PER_YIELD: Final = 256
 
@@ -277,10 +275,8 @@ class Copies:
         while (log := due.first()) is not None:
             if not log.dropped and log.expires_at > now and keeper in (log.targets or ()):
                 count = log.count
-                # If the keeper's progress is unknown, the offer has no entries, and only asks. But
-                # a short log with a writer is probably new, so its entries save a round trip.
-                is_new = log.has_writer and log.size_bytes <= _NEW_LOG_BYTES
-                start = max(log.acked.get(keeper, 0 if is_new else count), log.first)
+                # If the keeper's progress is unknown, the offer has no entries, and only asks.
+                start = max(log.acked.get(keeper, count), log.first)
                 payloads = log.page(start, store.page_bytes)
                 text_bytes = _CHARACTER_BYTES_MAX * len(log.channel + (log.end or ""))
                 room_bytes -= _OFFER_BYTES + text_bytes + size_of(payloads)

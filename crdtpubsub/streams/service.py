@@ -235,15 +235,14 @@ class StreamService:
             now = monotonic()  # first, so that no interrupt can fall between the two stores
             log.end = end
             log.expires_at = now + log.keep_s
-        self.copy_soon(log, is_urgent=True)
+        self.copy_now(log)
         self._publish(log, log.count, [], end)
         return True
 
-    def copy_soon(self, log: StreamLog, *, is_urgent: bool = False) -> None:
-        """Copy a log in the next round. With `is_urgent`, that round begins at once."""
+    def copy_now(self, log: StreamLog) -> None:
         with self.store.lock:
             self._changed[log] = None
-            self._urgent |= is_urgent
+            self._urgent = True
         self._bell.ring()
 
     def _publish(self, log: StreamLog, total: int, payloads: list[bytes], end: str | None) -> None:

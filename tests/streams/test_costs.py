@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from crdtpubsub.streams import service
-from crdtpubsub.streams.copies import Copies, Offer
 from crdtpubsub.streams.pacing import Pacing
 from tests.streams.helpers import WAIT_S, cluster, held, outcome, until, write
 from tests.support.coroutines import async_test
@@ -26,22 +25,10 @@ def record_calls(monkeypatch, kind, name):
     return calls
 
 
-@pytest.mark.parametrize(("entry", "first_count"), [("short", 3), ("long" * 5000, 0)], ids=[1, 2])
 @async_test
-async def test_first_offer_has_the_entries_only_of_a_short_stream(monkeypatch, entry, first_count):
-    monkeypatch.setattr(service, "ROUND_S", WAIT_S)
-    monkeypatch.setattr(service, "SWEEP_S", WAIT_S)
-    async with cluster(2) as (here, there):
-        offers = record_calls(monkeypatch, Copies, "accept")
-        async with here.writer("answer") as writer:
-            for _ in range(3):
-                await writer.append(entry)
-        assert len(Offer(*offers[0]).payloads) == first_count
-        assert held(there) == {"answer": 4}
-
-
-@async_test
-async def test_stream_without_entries_is_copied_while_it_is_open():
+async def test_stream_without_entries_is_copied_without_waiting_for_a_round(monkeypatch):
+    monkeypatch.setattr(service, "ROUND_S", 10 * WAIT_S)
+    monkeypatch.setattr(service, "SWEEP_S", 10 * WAIT_S)
     async with cluster(2) as (here, there), here.writer("answer"):
         await until(lambda: held(there) == {"answer": 0})
 
