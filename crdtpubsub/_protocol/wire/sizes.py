@@ -70,6 +70,7 @@ class _Meter(Pickler):
         items: Collection[object] = ()
         if (size_bytes := measure_few(value, self.fields_of)) is None:
             size_bytes, items = _contents(value, self.fields_of)
+            size_bytes += _FEW_ITEMS * _ITEM_BYTES  # each link of a long chain repeats that attempt
         # A container that contains itself is copied again and again before any item is written.
         self.counter.left_bytes -= size_bytes + len(items)
         if self.counter.left_bytes < 0:

@@ -97,6 +97,21 @@ def test_plain_rows_are_not_visited_in_python(row: object) -> None:
     assert cost(4000) == cost(2000) > 0
 
 
+def test_cost_of_refusing_a_repeated_object_does_not_grow_with_its_depth() -> None:
+    def cost(depth: int) -> int:
+        chain = None
+        for _ in range(depth):
+            chain = Pair(chain, None)
+
+        def refuse() -> None:
+            with pytest.raises(PayloadTooLargeError):
+                pack([chain] * 1000, 2**16)
+
+        return steps(refuse)
+
+    assert cost(250) < 3 * cost(50)
+
+
 def test_packing_does_not_compute_with_the_payload() -> None:
     added: list[object] = []
 
