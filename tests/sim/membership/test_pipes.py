@@ -232,6 +232,30 @@ def test_successor_in_a_channel_waits_until_the_peers_have_the_leave(behind, pau
     assert world.views("first") == {frozenset({"bob@0"})}
 
 
+@pytest.mark.parametrize("obstacle", ["message", "full pipe"])
+@pytest.mark.parametrize("change", ["update", "leave"])
+def test_exact_round_waits_for_a_change_that_follows_a_written_join(change, obstacle):
+    world = piped()
+    world.join(0, "first", "bob")
+    world.run_for(0.1)
+    for client in ("x", "y"):  # after these pushes, the change waits for the round
+        world.join(0, "other", client)
+    world.lag(0, 1)
+    if obstacle == "message":
+        world.publish(0, "news", b"1")
+    else:
+        pipes_of(world, 1).capacity_bytes = 0
+    if change == "update":
+        world.join(0, "first", "bob", group="workers")
+    else:
+        world.leave(0, "first", "ann")
+    awaited = begin(world, 0, "first", "bob")
+    assert not awaited.done
+    world.unlag()
+    world.run_for(0.1)
+    assert awaited.done
+
+
 def test_late_timers_make_the_rounds_of_a_busy_site_share_pushes():
     world = piped()
     process = world.slots[0]

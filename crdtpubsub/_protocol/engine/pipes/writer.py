@@ -42,6 +42,7 @@ class _ProvedPipe(Struct):
     written_below: int  # counts it when the driver has reported the write
     last_delayed_push: int  # it has taken the link, or waits for a frame
     last_applied_push: int
+    pending_writes: int = 0  # emitted, and not yet reported by the driver
 
 
 class PipeWriter:
@@ -164,6 +165,7 @@ class PipeWriter:
                 self._unaware_of_round.discard(pipe.node)
                 target = endpoint, pipe.generation, pipe.pushed_below, follows_push, follows_round
                 targets.append(target)
+                pipe.pending_writes += 1
             else:
                 pipe.last_delayed_push = self._pushes
                 unserved.append(endpoint)
@@ -177,6 +179,9 @@ class PipeWriter:
 
     def on_written(self, state: ScopeState, event: PipesWritten) -> None:
         pipes = self.proved.get(state, {})
+        for pipe in filter(None, map(pipes.get, [*event.written, *event.failed])):
+            if pipe.pending_writes:  # a new proof may have replaced the pipe meanwhile
+                pipe.pending_writes -= 1
         for pipe in filter(None, map(pipes.get, event.failed)):
             pipe.piped_from = pipe.pushed_below
             pipe.last_delayed_push = self._pushes
@@ -197,9 +202,15 @@ class PipeWriter:
             pipes = [x for x in pipes if x.last_delayed_push <= x.last_applied_push]
         return {x.node for x in pipes if x.piped_from <= x.known_below and top <= x.pushed_below}
 
-    def peers_written(self, state: ScopeState, top: int) -> set[NodeId]:
-        """Return the peers for which no write of the joins below `top` is pending."""
-        return {x.node for x in self.proved.get(state, {}).values() if top <= x.written_below}
+    def peers_written(self, state: ScopeState, top: int, *, is_exact: bool) -> set[NodeId]:
+        """Return the peers for which no write of the joins below `top` is pending.
+
+        With `is_exact`, no write may be pending: that of a leave or an update may yet be delayed.
+        """
+        pipes: Iterable[_ProvedPipe] = self.proved.get(state, {}).values()
+        if is_exact:
+            pipes = [x for x in pipes if not x.pending_writes]
+        return {x.node for x in pipes if top <= x.written_below}
 
     def on_round(self, unasked: set[NodeId]) -> None:
         """Report a round to each of these peers with its next push, for its `Pace`."""
