@@ -3,8 +3,6 @@
 A module beside the package: each run of pytest on a machine loads it, and should not load sockets.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from importlib.machinery import ModuleSpec, PathFinder

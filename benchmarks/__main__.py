@@ -5,8 +5,6 @@ Run       python -m benchmarks --out results.jsonl [NAME ...]
 Prints    Tables on a terminal, or else the JSON lines of the file. Progress goes to stderr.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from importlib import import_module

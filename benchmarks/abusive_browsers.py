@@ -14,8 +14,6 @@ Run       python -m benchmarks.abusive_browsers --servers uvicorn --seconds 55
 Prints    A JSON line for each server: both delays, `ratio_p99`, and what each abuser was told.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import re

@@ -12,8 +12,6 @@ Run       python -m benchmarks.acked_jobs
 Prints    cpu_us, per_s, and cpu_ratio, which divides by the better rival's CPU time; lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

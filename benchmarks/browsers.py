@@ -11,8 +11,6 @@ Run       python -m benchmarks.browsers --repeat 15
 Prints    A JSON line for each question: ours, bare, and their ratio; the best of all runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

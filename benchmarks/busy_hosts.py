@@ -12,8 +12,6 @@ Run       python -m benchmarks.busy_hosts --nodes 20 50 --rates 100 --round-trip
 Prints    A line for each size and rate. A seed always gives the same figures.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from random import Random

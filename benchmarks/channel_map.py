@@ -11,8 +11,6 @@ map of `ids` after that, divided by the number of ids. `loaded_id_bytes` is the 
 that map, which never had the clients.
 """
 
-from __future__ import annotations
-
 import gc
 import tracemalloc
 from collections.abc import Callable, Iterable

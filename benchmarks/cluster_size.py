@@ -11,8 +11,6 @@ Run       python -m benchmarks.cluster_size --nodes 100 150 --killed-of 40
 Prints    A JSON line a case: formed_s or the median gone_s of `--repeat` runs, and false_downs.
 """
 
-from __future__ import annotations
-
 import asyncio
 from statistics import median
 from time import monotonic

@@ -14,8 +14,6 @@ Run       python -m benchmarks.confirmed_under_resets --messages 200000
 Prints    One JSON line. Exit code 1 if a report was not true.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from random import Random

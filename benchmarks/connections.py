@@ -19,8 +19,6 @@ Run       python -m benchmarks.connections --nodes 8 --rates 20 500 --repeat 3 -
 Prints    A JSON line for each run. The systems take turns.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -15,8 +15,6 @@ Run       python -m benchmarks.convergence --nodes 5 10 --loss 0 10 --real 5
 Prints    For each case, the median and the longest time of the repeats, and the median bytes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -10,8 +10,6 @@ Run       python -m benchmarks.detection --kills 50 --silences 20
 Prints    ms (the median), p90_ms, p99_ms, max_ms, false_downs, left (members never removed).
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Sequence

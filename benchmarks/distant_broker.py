@@ -10,8 +10,6 @@ Run       python -m benchmarks.distant_broker --over nats redis sentinel cluster
 Prints    For each broker, the medians: start_s, the same in round trips, and gone_s.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from importlib import import_module

@@ -9,8 +9,6 @@ Run       python -m benchmarks.distant_hosts --round-trip-ms 20 150 300
 Prints    For each round trip, the medians: start_ms, subscribe_ms, join_ms and request_ms.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections import defaultdict

@@ -10,8 +10,6 @@ Run       python -m benchmarks.election --workers 10 --samples 30
 Prints    For each way to end: ms (the median), p90_ms, max_ms.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from time import monotonic, sleep

@@ -10,8 +10,6 @@ Run       python -m benchmarks.failure_traffic --nodes 10 100 300
 Prints    A JSON line for each size and failure: mean_frames_per_s, max_frames_per_s, gone_s.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from benchmarks.growth_sim import MET_S, Crowd

@@ -8,8 +8,6 @@ Run       python -m benchmarks.fan_out --subscribers 1000
 Prints    per_s, lost, disordered.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from benchmarks.harness.arena import Arena

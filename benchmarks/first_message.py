@@ -18,8 +18,6 @@ and exits with 1 unless all messages arrived once.
           python -m benchmarks.first_message --scripts 5 --memberships 300000 --kinds django
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -17,8 +17,6 @@ Run       python -m benchmarks.fleet --nodes 40 --over mesh nats redis --repeat 
 Prints    A JSON line for each step. `false_downs` must be 0; `listed` is the share of members seen.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import ctypes

@@ -9,8 +9,6 @@ Run       python -m benchmarks.formation --nodes 2 8 16 40
 Prints    ms.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from time import monotonic
 from typing import Final

@@ -17,8 +17,6 @@ Prints    p50_ms, p99_ms and max_ms of the wait, and p99_ratio, which divides by
           of empty jobs; lost.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -20,8 +20,6 @@ Run       python -m benchmarks.growth
 Prints    A JSON line a case.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -4,8 +4,6 @@
 a simulated cluster join channels, with the same frames and bytes as in production.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from random import Random
 from time import process_time

@@ -4,8 +4,6 @@ The production engine and codec run, so byte counts are real. Time is simulated,
 say nothing about CPU use or latency on a real network.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from time import process_time
 from typing import Any, ClassVar, Final

@@ -10,8 +10,6 @@ Run       python -m benchmarks.idle --nodes 40 300 1000 [--slow-timers] [--trees
 Prints    A JSON line for each size and checkout.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

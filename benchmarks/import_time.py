@@ -9,8 +9,6 @@ Run       python -m benchmarks.import_time --only redis,nats,zenoh
 Prints    cpu_ms, modules.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -16,8 +16,6 @@ Run       python -m benchmarks.join_under_load --memberships 1000000
 Prints    One JSON line: p50, p99, max of join; stalls; bootstrap_s; peak_rss_mb.
 """
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import sys

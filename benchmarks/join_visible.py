@@ -12,8 +12,6 @@ Run       python -m benchmarks.join_visible --rounds 150 --pace-ms 12
 Prints    join_p50_us, join_p99_us, join_max_us, the same for leave; in a namespace, wire_bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -14,8 +14,6 @@ Prints    seconds, there (how many arrived), bytes_each; joins_s (the calls alon
           a join on each side; in a namespace, wire_bytes.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from benchmarks.harness.arena import Arena

@@ -14,8 +14,6 @@ Prints    JSON lines, and a table to stderr, in which `!` marks a figure above i
           that exceeds `--give-up-s` ends its site.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

@@ -9,8 +9,6 @@ Run       python -m benchmarks.members --members 100000
 Prints    ten_per_s, thousand_per_s; read_p50_ms, read_p99_ms, grown.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from benchmarks.harness.arena import Arena

@@ -14,8 +14,6 @@ Run       python -m benchmarks.micro --repeat 5
 Prints    One JSON line a step: us (best), us_median, n; and the bytes that a client takes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

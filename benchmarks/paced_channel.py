@@ -11,8 +11,6 @@ Run       python -m benchmarks.paced_channel
 Prints    p50_us and p99_us of both phases; read_per_s, queue_mib and lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from time import monotonic

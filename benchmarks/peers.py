@@ -12,8 +12,6 @@ Run       python -m benchmarks.peers --headlines
 Prints    JSON lines; to stderr a table, and what is missing and how to get it. Installs nothing.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from importlib import import_module

@@ -11,8 +11,6 @@ Run       python -m benchmarks.publish_latency --messages 2500 --per-s 1000 --pa
 Prints    p50_us, p99_us, max_us, lost.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from benchmarks.harness.arena import Arena

@@ -12,8 +12,6 @@ Run       python -m benchmarks.publish_throughput --receivers 1 4 --payload-byte
 Prints    per_s, publisher_cpu_us, receiver_cpu_us, busier_cpu_us, lost, disordered, refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from statistics import median

@@ -12,8 +12,6 @@ Prints    Each part and its duration. Writes PART.jsonl and the plots into `--in
           docs/performance.md, docs/reference/measurements.md and README.md.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from importlib.util import find_spec

@@ -9,8 +9,6 @@ Run       python -m benchmarks.regress --out benchmarks/releases/VERSION.json
 Prints    One line per figure. With --compare: regressions beyond noise, and exit code 1 if any.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import tomllib

@@ -14,8 +14,6 @@ Prints    One JSON line: p50 and p99 of the quiet, control and loaded phases; th
           growth, outbox bytes, refusals, lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -12,8 +12,6 @@ Run       python -m benchmarks.slow_worker
 Prints    subscribe_p50_ms and subscribe_max_ms; lag_p50_ms and lag_max_ms.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -9,8 +9,6 @@ size by those of the first.
 The directory is a temporary one, so `TMPDIR` chooses the disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Callable

@@ -14,8 +14,6 @@ Prints    cpu_us and p50_ms of an entry; replay ms; start_mb, peak_mb, first_mb,
           cpu_ms of a task.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """The list of benchmarks, for `python -m benchmarks`, `.record`, `.peers` and the smoke tests."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from dataclasses import dataclass

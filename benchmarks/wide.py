@@ -13,8 +13,6 @@ Prints    cpu_us, and its parts rank0_us, others_us and broker_us. cpu_ratio div
           the better rival. The last lines have the geometric mean of these ratios.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial

@@ -19,8 +19,6 @@ Run       python -m benchmarks.workloads --cases 'rpc*' queue --only nats
 Prints    A line of medians for each case and system, and a table to stderr.
 """
 
-from __future__ import annotations
-
 from argparse import ArgumentTypeError
 from collections.abc import Iterable, Mapping
 from dataclasses import replace

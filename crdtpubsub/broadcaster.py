@@ -3,8 +3,6 @@
 Install it with `pip install 'crdtpubsub[broadcaster]'`.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

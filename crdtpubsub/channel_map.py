@@ -6,12 +6,10 @@ will. So the set's own node id stays unused, and the map can change its id at an
 A *dot* is `(owner, seq)`: the id of the map that made an add, and the number of that add.
 """
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 from weakref import WeakValueDictionary
 
 from crdtpubsub._api.validation import check_handler
@@ -29,8 +27,6 @@ from crdtpubsub._util.concurrency.forks import after_fork_in_child, detect_fork
 from crdtpubsub._util.concurrency.native import RLock
 from crdtpubsub.errors import ConfigError, WouldBlockError, short_repr
 from crdtpubsub.names import DECLARATION, NodeId, check_channel, check_client
-
-_T = TypeVar("_T")
 
 _UNUSED_ID: Final = NodeId("0" * 32)  # the decoder rejects it
 _REPR_NAMES_MAX: Final = 10
@@ -211,7 +207,7 @@ class ChannelMap:
         self._id = NodeId(os.urandom(16).hex())
         self._next_seq = 1
 
-    def _locked(self, action: Callable[[], _T]) -> _T:
+    def _locked[T](self, action: Callable[[], T]) -> T:
         """Run `action` under the lock, on a set without a partial merge."""
         detect_fork()
         with self._lock:

@@ -4,8 +4,6 @@ A codec turns values into plain data before they are packed, and back after they
 nothing changes on the wire, and nodes with and without one understand each other.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
@@ -279,7 +277,7 @@ class _Standard:
             return read(table)
         try:
             return _BY_NAME[name].read(table)
-        except (TypeError, ValueError, LookupError, ArithmeticError, AttributeError):
+        except TypeError, ValueError, LookupError, ArithmeticError, AttributeError:
             return table  # plain data from a node without a codec
 
     def _read_dataclass(self, cls: Any, layout: _DataclassFields, table: Table) -> Any:
@@ -363,7 +361,7 @@ class _Standard:
             path = (*outer, id(value))
             is_plain = _SCALARS.issuperset(map(type, items))
             return is_plain or all(self._can_pack(item, path) for item in items)
-        except (TypeError, RecursionError):
+        except TypeError, RecursionError:
             return False
 
 
@@ -395,7 +393,7 @@ def _read_enum(cls: Any, table: Table) -> Any:
 def _is_equal(one: Any, other: Any) -> bool:
     try:
         return bool(one == other)
-    except (ValueError, ArithmeticError):  # arrays, a signalling NaN
+    except ValueError, ArithmeticError:  # arrays, a signalling NaN
         if not (hasattr(one, "dtype") and hasattr(other, "dtype")):
             return False
         return (one.dtype, one.shape) == (other.dtype, other.shape) and bool((one == other).all())

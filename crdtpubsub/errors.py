@@ -1,7 +1,5 @@
 """The exceptions. Each one documents which calls raise it, the resulting state, and the remedy."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final

@@ -12,8 +12,6 @@ the cluster. The only texts of the application in labels are the names of the cl
 elections, and of at most 100 queue groups with their channels and scopes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from operator import attrgetter
@@ -194,7 +192,7 @@ class NodeCollector(Collector):
         """Yield all metrics, from one snapshot of each node."""
         try:
             metrics = self._of_host() if self._all_workers else self._of_node()
-        except (ClosedError, ForkedError):
+        except ClosedError, ForkedError:
             yield _running(value=False)
             return
         yield _running(value=True)

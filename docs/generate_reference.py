@@ -4,8 +4,6 @@ python docs/generate_reference.py            # write the pages
 python docs/generate_reference.py --check    # exit 1 if a page differs from the code
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

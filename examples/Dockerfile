@@ -1,5 +1,5 @@
 # In the root of a clone: docker build -f examples/Dockerfile -t fleet .
-FROM python:3.13-slim
+FROM python:3.15-slim
 RUN apt-get update && apt-get install -y --no-install-recommends tini && rm -rf /var/lib/apt/lists
 COPY pyproject.toml LICENSE pytest_crdtpubsub.py /src/
 COPY crdtpubsub /src/crdtpubsub

@@ -4,8 +4,6 @@ The node reads the `CRDTPUBSUB_*` environment variables. The probes `/live` and 
 `HOST` and `PORT`. docs/deployment.md links to the manifests that start this program.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

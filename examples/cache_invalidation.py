@@ -8,8 +8,6 @@ The database is `prices.db` in the current directory. Nodes of one user on one h
 `CRDTPUBSUB_SEEDS` and `CRDTPUBSUB_BIND` name others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import sys

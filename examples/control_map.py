@@ -5,8 +5,6 @@
 It runs two nodes in one process. They would work in the same way on two hosts.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from crdtpubsub import Client, Exit, Node

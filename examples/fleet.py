@@ -9,8 +9,6 @@ Start it again under its name, and it gets its customers back.
 Nodes of one user on one host find each other; `CRDTPUBSUB_SEEDS` and `CRDTPUBSUB_BIND` name others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter
@@ -72,7 +70,7 @@ async def place(node: Node, customer: str, items: int) -> str:
             return f"rejected: {error.text}"
         except NoMembersError:
             await node.wait_for("orders")
-        except (UnreachableError, TimeoutError):
+        except UnreachableError, TimeoutError:
             await asyncio.sleep(0.1)
         else:
             return f"booked by {reply.data}"

@@ -8,8 +8,6 @@ member's metadata. In a Unix terminal, the board is redrawn in place; otherwise 
 it again.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import codecs

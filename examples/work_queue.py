@@ -8,8 +8,6 @@ Stop, kill or add workers at any time. Jobs also wait for a worker that has yet 
 Nodes of one user on one host find each other; `CRDTPUBSUB_SEEDS` and `CRDTPUBSUB_BIND` name others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

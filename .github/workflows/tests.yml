@@ -18,7 +18,6 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 60
     # As root on Debian, .ci/run installs the test tools, and no test may be skipped for want of one.
-    # The image has both interpreters: Debian's, and the newest.
     container:
       image: python:3.15-bookworm
       options: --init --privileged --shm-size 1g # tests create namespaces
@@ -37,10 +36,10 @@ jobs:
       fail-fast: false
       matrix:
         os: [macos-latest, windows-latest]
-        python: ["3.11", "3.14"]
+        python: ["3.15"]
         include:
           - os: ubuntu-latest
-            python: "3.14t" # free-threaded
+            python: "3.15t" # free-threaded
     steps:
       - uses: actions/checkout@v7
         with:

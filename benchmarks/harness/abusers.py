@@ -1,7 +1,5 @@
 """An application for browsers, and one connection of each kind that misuses it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Setup and cleanup of a system under test: its server, processes and ports."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import tempfile

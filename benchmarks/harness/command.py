@@ -1,7 +1,5 @@
 """What every benchmark has as a command: `--quick` and, on a terminal, progress and a table."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """A private network namespace, whose traffic is all ours."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """JSON lines, log messages, and the facts about the machine."""
 
-from __future__ import annotations
-
 import json
 import os
 import platform
@@ -83,7 +81,7 @@ def _commit() -> str:
             check=True,
             timeout=10,
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return "unknown"
     return ran.stdout.strip()
 

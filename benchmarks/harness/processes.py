@@ -4,8 +4,6 @@ All times are `time.monotonic()`, which is one clock for all processes of a Linu
 one-way latency is the difference of a stamp taken here and a stamp taken there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import multiprocessing

@@ -1,16 +1,12 @@
 """The line on a terminal that shows the time so far, and the step that runs."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from time import monotonic
-from typing import Final, TextIO, TypeVar
-
-T = TypeVar("T")
+from typing import Final, TextIO
 
 REDRAW_S: Final = 1.0
 """Rare, because some benchmarks measure the CPU time of this process."""
@@ -81,7 +77,7 @@ class Progress:
 PROGRESS: Final = Progress()
 
 
-def steps(items: Collection[T], label: str = "{}") -> Iterator[T]:
+def steps[T](items: Collection[T], label: str = "{}") -> Iterator[T]:
     """Yield each item, and meanwhile show `label.format(item)` and its place, such as 2/5."""
     for number, item in enumerate(items, 1):
         place = f" [{number}/{len(items)}]" if len(items) > 1 else ""

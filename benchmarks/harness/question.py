@@ -1,7 +1,5 @@
 """A question is a measurement that runs on any system. This module runs questions."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, ArgumentTypeError, Namespace
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The benchmark and a role exchange only dicts, lists, numbers and strings, so tha
 language can implement the same role (`pg_peer.erl`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

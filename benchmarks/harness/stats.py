@@ -1,7 +1,5 @@
 """Percentiles and medians."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import median
 

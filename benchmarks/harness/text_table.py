@@ -1,7 +1,5 @@
 """Turn the lines of any benchmark into tables for a terminal. A figure's name contains its unit."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence

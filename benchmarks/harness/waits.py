@@ -1,7 +1,5 @@
 """Waits for the state of a node, without polling."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from crdtpubsub import Node

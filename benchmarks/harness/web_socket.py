@@ -1,7 +1,5 @@
 """A lightweight WebSocket client, so that one process can simulate a hundred browsers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import struct

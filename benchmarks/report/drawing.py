@@ -4,8 +4,6 @@ A file has a light and a dark palette, and follows the reader's preference. Its 
 opaque, so it is also readable on a page that does not follow that preference.
 """
 
-from __future__ import annotations
-
 import re
 from importlib import import_module
 from io import StringIO

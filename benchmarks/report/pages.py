@@ -11,8 +11,6 @@ A time is shown with its unit, which is the same throughout a sentence or a tabl
 Missing figures are shown as a dash.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """What the plots of the recorded run show. `drawing.py` draws them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Turn the JSON lines of `benchmarks.peers` into Markdown tables."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final

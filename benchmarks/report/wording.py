@@ -1,7 +1,5 @@
 """Format numbers, durations and comparisons for the pages and plots."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Measures the longest hold of a node's lock and of the event loop, in CPU time of the holder."""
 
-from __future__ import annotations
-
 import asyncio
 from time import thread_time
 from typing import Any

@@ -1,7 +1,5 @@
 """The kinds of sites. Each of the two workers of a site has its own instance."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """One process of a site, which runs the commands of the benchmark."""
 
-from __future__ import annotations
-
 import gc
 import logging
 from importlib import import_module

@@ -1,7 +1,5 @@
 """The baseline: only pyzmq, msgpack and a dict."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, ClassVar

@@ -5,8 +5,6 @@ system's advice on performance. Erlang has its own roles (`pg_peer.erl`), which 
 messages over a pipe.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """NATS through nats-py and uvloop; publishing is buffered by its client, flushed by count."""
 
-from __future__ import annotations
-
 import asyncio
 from importlib import import_module
 from typing import Any, ClassVar

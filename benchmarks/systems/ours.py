@@ -1,7 +1,5 @@
 """crdtpubsub, through its public names. Joins use `wait=False`: a peer measures their arrival."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """The payload encoding of the other systems: plain msgpack."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -3,8 +3,6 @@
 Commands go to its stdin as Erlang terms, one per line; answers come back as JSON lines.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

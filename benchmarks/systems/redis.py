@@ -5,8 +5,6 @@
 change, which every process follows to keep a copy.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

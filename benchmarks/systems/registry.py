@@ -1,7 +1,5 @@
 """The systems under test: requirements, installation, unsupported benchmarks and start-up."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """zenoh peers by eclipse-zenoh: BLOCK, batching, callbacks, liveliness tokens as members."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterable, Sequence

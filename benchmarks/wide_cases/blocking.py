@@ -1,7 +1,5 @@
 """`SyncNode` beside the blocking redis-py, without pipelines. Readers poll with a timeout."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from importlib import import_module
 from threading import Thread

@@ -1,7 +1,5 @@
 """The cases, and the systems that run them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final

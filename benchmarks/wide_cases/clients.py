@@ -4,8 +4,6 @@ Unlike those of `workload/buses.py`, the rivals here do the least that a case ne
 envelope, and calls its handlers without a queue.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial

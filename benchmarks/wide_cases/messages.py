@@ -1,7 +1,5 @@
 """Broadcasts, requests and jobs. Each shape sets up one worker, and returns the operation."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

@@ -1,7 +1,5 @@
 """The data that the cases send, and how the rivals encode it."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import dataclass

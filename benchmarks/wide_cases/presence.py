@@ -5,8 +5,6 @@ announced to one listener, in a room whose other members have no queue, like bro
 has a hash of the members, and publishes each change.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any, Literal
 

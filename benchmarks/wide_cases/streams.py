@@ -1,7 +1,5 @@
 """Resumable streams beside Redis Streams. Rank 1 is the other end."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial

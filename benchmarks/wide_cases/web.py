@@ -1,7 +1,5 @@
 """Socket.IO, Django's layers and `Channels`, with browsers that only count what they get."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -1,7 +1,5 @@
 """One process of a case. Rank 0 runs the operations, and measures all processes."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import resource

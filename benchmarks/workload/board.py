@@ -1,7 +1,5 @@
 """Counts deliveries in shared memory, so that observing a run sends no messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from mmap import mmap
 from pathlib import Path

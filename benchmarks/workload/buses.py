@@ -1,7 +1,5 @@
 """One interface to the asyncio clients of this library, NATS and Redis, with default settings."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine

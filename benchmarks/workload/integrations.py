@@ -1,7 +1,5 @@
 """Workloads on Django's channel layers and on Socket.IO's managers, without WebSockets."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

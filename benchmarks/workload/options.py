@@ -1,7 +1,5 @@
 """The workload `shapes.plain` with one option of this library each."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Any
 

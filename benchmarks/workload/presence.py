@@ -5,8 +5,6 @@ memory. Neither removes the users of a crashed process. Our users join without w
 `wait=None` is the spelling of `wait=False` that release 0.9.0 accepts too, for `--tree`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """One run of one case on one system."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path

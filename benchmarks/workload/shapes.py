@@ -1,7 +1,5 @@
 """Workloads on the clients of all systems. Each sets up one worker, and returns the operation."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Iterator

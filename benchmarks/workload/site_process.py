@@ -3,8 +3,6 @@
 It reads commands from stdin and answers on stdout, in lines of JSON.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

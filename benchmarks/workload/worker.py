@@ -1,7 +1,5 @@
 """One process of a workload: it sets itself up, runs operations, and reports its counters."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """Conversion of the `to`, `exclude`, `key` and `max_age_s` arguments of a message."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from math import ceil
 from typing import Final

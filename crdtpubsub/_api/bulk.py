@@ -3,17 +3,13 @@
 Each batch takes the lock once. Other tasks and threads run between batches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final
 
 from crdtpubsub._util.concurrency.conditions import yield_gil
 from crdtpubsub.errors import ConfigError, short_repr
 from crdtpubsub.names import check_channel
-
-T = TypeVar("T")
 
 _BATCHES_PER_YIELD: Final = 4
 """Batches validated between two yields: validating is four times as fast as applying."""
@@ -21,7 +17,7 @@ _BATCHES_PER_YIELD: Final = 4
 _PAIRS: Final = "memberships must be pairs such as [(channel, client), ...]"
 
 
-async def in_batches(
+async def in_batches[T](
     memberships: Iterable[tuple[str, T]],
     check: Callable[[Sequence[str], Sequence[T]], object],
     do: Callable[[Iterable[tuple[str, T]]], int],
@@ -46,7 +42,7 @@ async def in_batches(
             await yield_gil()
         try:
             channels, clients = zip(*batch, strict=True)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise ConfigError(f"{_PAIRS}, got {short_repr(batch)}") from None
         last_checked = check_channel(channels[0])  # most batches repeat one channel
         for channel in channels:

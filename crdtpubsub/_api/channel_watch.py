@@ -5,8 +5,6 @@ and the one that the earlier items add up to. So neither a slow reader nor a fee
 after an interrupt needs an item of another kind. `_api/watch.py` describes feeds and readers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from dataclasses import dataclass
 

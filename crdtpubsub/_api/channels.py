@@ -1,18 +1,13 @@
 """Adds and deletes channels: makes the change, and then waits until it is saved."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 from crdtpubsub._api.suspending import remove, run_steps
 from crdtpubsub._protocol.waits.lasting import LastingCall, with_outcome
 from crdtpubsub._runtime.runtime import Runtime
 from crdtpubsub.errors import ClosedError, StorageError, WouldBlockError
-
-T = TypeVar("T")
 
 
 async def add_lasting_channel(runtime: Runtime, scope: str, channel: str) -> None:
@@ -35,7 +30,7 @@ async def _add(runtime: Runtime, scope: str, channel: str) -> None:
             raise
 
 
-async def _change_and_save(
+async def _change_and_save[T](
     runtime: Runtime, scope: str, channel: str, change: Callable[[], Awaitable[T]]
 ) -> T:
     """A caller that cannot wait, such as a signal handler, leaves the saving to the node."""

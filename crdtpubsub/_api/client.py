@@ -15,8 +15,6 @@ adds them at once, which may overflow the queue, and so drop messages or close t
 state of its loop. `loops.track` creates and registers it, and passes it to each call of the step.
 """
 
-from __future__ import annotations
-
 import sys
 import warnings
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable, Sequence
@@ -435,8 +433,7 @@ class _ArmedFinalizer(_Finalizer):
                 f"{mailbox.client!r} on node {self._scope.node.name!r}; use `with`, or call "
                 "close()",
                 ResourceWarning,
-                # tracemalloc shows where `source` was allocated: in the call of `subscribe`. The
-                # client would not do, since CPython 3.11 cannot trace an object with a `__dict__`.
+                # tracemalloc shows where `source` was allocated: in the call of `subscribe`.
                 source=mailbox,
             )
 

@@ -5,18 +5,14 @@ Otherwise a program that gives its Socket.IO manager a broker would get a second
 would lead that node out of the test's cluster.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from crdtpubsub._api.environment import ISOLATED, PREFIX
 from crdtpubsub._api.hooks.django import CONNECTION_OPTIONS, create_channel_layers
 from crdtpubsub.errors import BindError, ConfigError
-
-T = TypeVar("T")
 
 Rebind = Callable[[dict[str, Any], str], dict[str, Any]]
 """Returns the options to use if the given endpoint is taken."""
@@ -31,7 +27,7 @@ class ConnectionSettings:
     connection: dict[str, str]  # the options that connect it otherwise than the environment does
     rebind: Rebind | None
 
-    async def start(self, get_node: Callable[[Any], Awaitable[T]]) -> T:
+    async def start[T](self, get_node: Callable[[Any], Awaitable[T]]) -> T:
         """Return the integration's node, which `get_node` finds or starts by its options."""
         options = self.options
         try:

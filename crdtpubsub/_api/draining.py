@@ -11,8 +11,6 @@ application's loops over its clients. A *service*, such as `Streams`, is a part 
 such work may use, so it stops after that work. The node is then *sealed*: it refuses new messages.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

@@ -18,13 +18,11 @@ Long work is a generator that yields after each *slice* of 1,000 members, so tha
 run. `yield from self._step()` counts one member, and yields if that ends a slice.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Generator, Hashable, Iterable
 from heapq import merge
 from math import inf
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from crdtpubsub._api.types import Member
 from crdtpubsub._api.watch import SLICE, Change, Snapshot, WatchReader
@@ -34,9 +32,7 @@ from crdtpubsub._runtime.runtime import Runtime
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.names import NodeId
 
-T = TypeVar("T")
-
-SlicedWork = Generator[None, None, T]
+type SlicedWork[T] = Generator[None, None, T]
 """Work that yields after each slice, and returns its result."""
 
 _Place = tuple[NodeId, str, str]
@@ -326,7 +322,7 @@ class GraceReader(WatchReader):
         self._schedule()
         return snapshot
 
-    def _then_schedule(self, work: SlicedWork[T]) -> SlicedWork[T]:
+    def _then_schedule[T](self, work: SlicedWork[T]) -> SlicedWork[T]:
         item = yield from work
         self._schedule()
         return item

@@ -8,15 +8,11 @@ generator is finished once an exception passes through it, as a cancellation or 
 so Python calls it directly. A method that calls `step` would cost another call for each message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
-from typing import Any, Generic, NoReturn, Self, TypeVar
-
-T = TypeVar("T")
+from typing import Any, NoReturn, Self
 
 
-class StepIterator(Generic[T]):
+class StepIterator[T]:
     """An iterator that calls `step` for each item."""
 
     __slots__ = ("__next__",)
@@ -32,7 +28,7 @@ class StepIterator(Generic[T]):
         self.__next__ = iter(()).__next__  # always raises `StopIteration`
 
 
-class AsyncStepIterator(Generic[T]):
+class AsyncStepIterator[T]:
     """An async iterator that calls `step` for each item."""
 
     __slots__ = ("__anext__",)

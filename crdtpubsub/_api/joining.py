@@ -4,8 +4,6 @@ A client is given by its `mailbox`, the queue whose `client` is the client's id.
 packed. A member that joined with `visible=False` has none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Container
 from typing import Final, Literal, NamedTuple
 

@@ -21,8 +21,6 @@ rules, such as `KEY`, are in `_protocol/waits/members.py`. The usual call needs 
 `..._may_wait` methods detect without the lock.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Hashable
 from contextlib import suppress

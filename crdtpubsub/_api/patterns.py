@@ -1,7 +1,5 @@
 """The `pattern` of a subscription, and warnings about wildcards that would match nothing."""
 
-from __future__ import annotations
-
 import re
 import sys
 import warnings

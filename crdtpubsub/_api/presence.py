@@ -1,7 +1,5 @@
 """The work behind `met` and `converged`, and the texts of timeouts while waiting for peers."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from crdtpubsub._api.suspending import run_steps

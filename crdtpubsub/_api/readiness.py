@@ -1,7 +1,5 @@
 """The waits that keep a new node or scope from answering with incomplete member lists."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

@@ -17,10 +17,8 @@ with `wait_for_ring`. A *blocking call* of `SyncNode` has no event loop, and blo
     request   the current item's request, if that item is one. The next step clears it
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from crdtpubsub._runtime.clients.desk import ending_of
 from crdtpubsub._runtime.clients.inbox import Inbox
@@ -36,8 +34,6 @@ from crdtpubsub._util.concurrency.signals import has_running_loop, wait_for_ring
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.errors import ClosedError
 
-T = TypeVar("T")
-
 YIELD_INTERVAL_S: Final = 0.02
 """An iteration that always finds an item lets its event loop run this often. Otherwise a worker
 with a backlog would notice no signal, timeout or cancellation."""
@@ -52,7 +48,7 @@ class ReadHooks(NamedTuple):
     """Requeues an exit if `on_exit` was interrupted before it had recorded that exit."""
 
 
-async def wait_and_take(
+async def wait_and_take[T](
     runtime: Runtime, mailbox: Inbox, take: Callable[[], T | None], timeout: float | None
 ) -> T:
     """Return the first non-empty result of `take`; raise `TimeoutError` or `ClosedError`."""
@@ -155,7 +151,7 @@ def _begin_iteration(loop: ReadLoop, hooks: ReadHooks | None) -> None:
         hooks.on_first_read()
 
 
-async def handle_batches(
+async def handle_batches[T](
     runtime: Runtime,
     mailbox: Inbox,
     take: Callable[[ReadLoop], list[T]],

@@ -16,8 +16,6 @@ A request that has waited in vain for a free member has none of these, but `was_
 A request with a *key* has no choice of members: it goes to the one that the key is assigned to.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
@@ -105,11 +103,7 @@ class Requester:
                 # finds none to ask, it returns how many are listed but unreachable.
                 if (unreachable := requests.ask(pending, message, skip, left_s)) is not None:
                     raise self._no_member_error(message, unreachable, refusals, exclude)
-                # In CPython 3.13, an interrupt in a `while` with a condition can skip `finally`
-                # (cpython#130279). So this loop ends with `break`.
-                while True:
-                    if pending.ready:
-                        break
+                while not pending.ready:
                     await next_ring_of(pending)
             finally:
                 requests.forget(pending)

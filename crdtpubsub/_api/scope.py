@@ -1,7 +1,5 @@
 """`Scope`: a separate set of channels of a node."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from crdtpubsub._api.scope_base import ScopeBase
@@ -84,11 +82,7 @@ class Scope(ScopeBase):
             return
         try:
             closer.close()
-            # In CPython 3.13, an interrupt in a `while` with a condition can skip `finally`
-            # (cpython#130279). So this loop ends with `break`.
-            while True:
-                if not closer.queue_exits():
-                    break
+            while closer.queue_exits():
                 await yield_gil()
         finally:  # cancelled or interrupted: each client still gets its exits
             while closer.queue_exits():

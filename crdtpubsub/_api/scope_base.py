@@ -12,8 +12,6 @@ As a shortcut, `publish` and `publish_nowait` first try `Publisher.append`. It a
 to the batch that is being filled, and returns None if the message needs the full path.
 """
 
-from __future__ import annotations
-
 import os
 from abc import abstractmethod
 from collections.abc import Callable, Collection, Container, Hashable, Iterable, Mapping
@@ -409,7 +407,7 @@ class ScopeBase:
         try:
             if not self._views.pipe.unread[0]:
                 return self._views.listed[channel]
-        except (KeyError, TypeError):  # not cached, or not hashable
+        except KeyError, TypeError:  # not cached, or not hashable
             pass  # an error below must not show this one as its context
         return self._views.members(channel)
 
@@ -771,10 +769,9 @@ class ScopeBase:
         # The shortcut. A message with a key must not use it in a sharded scope, where the key's
         # owner may be unknown, nor overtake an earlier call that still waits for the members.
         if is_plain and (key is None or sending.waiting.keys_need_no_wait):
-            append = self._append  # CPython 3.11 is slow at calling an attribute that is no method
             hashed = None if key is None else key_bytes(key)
             if (
-                receipt := append(self._scope_name, channel, payload, checked, hashed, queue)
+                receipt := self._append(self._scope_name, channel, payload, checked, hashed, queue)
             ) is not None:
                 # `pace` adds a payload to `burst_bytes`, and lets other tasks run once that reaches
                 # the limit. Adding it here saves most of those calls, so `pace` gets no payload.

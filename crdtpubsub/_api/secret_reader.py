@@ -5,8 +5,6 @@ be public, such as a placeholder, a path or another setting, and is an error. Qu
 comments and `CRDTPUBSUB_SECRET=` around the keys are ignored. No message shows any of the text.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final

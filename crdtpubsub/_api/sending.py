@@ -13,8 +13,6 @@ Usually a message is queued without any wait. These cases wait first:
 In a new scope, a plain message is queued at once, and only its receipt waits for the members.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress

@@ -4,8 +4,6 @@ To *follow* a channel is to ask the nodes that own its members for their lists, 
 to them. A follow expires after a minute, unless a call renews it.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING
 

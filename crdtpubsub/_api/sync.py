@@ -4,8 +4,6 @@ Each class wraps its asyncio *twin*. `run` executes a coroutine of the twin in t
 without an event loop: wherever a task would be suspended, the thread blocks.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 from abc import abstractmethod
@@ -21,7 +19,7 @@ from collections.abc import (
 )
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, Generic, Literal, Self, TypeVar, Unpack
+from typing import Any, Final, Literal, Self, Unpack
 
 from crdtpubsub._api.channel_watch import ChannelChange
 from crdtpubsub._api.client import Client, Subscription
@@ -32,7 +30,7 @@ from crdtpubsub._api.node import Node
 from crdtpubsub._api.scope import Scope
 from crdtpubsub._api.scope_base import ScopeBase
 from crdtpubsub._api.types import Address, Member, Peer, Stats
-from crdtpubsub._api.watch import BaseWatch, Change, Events, Item, Snapshot
+from crdtpubsub._api.watch import BaseWatch, Change, Events, Snapshot
 from crdtpubsub._crdt.token import Token
 from crdtpubsub._protocol.delivery.receipt import Receipt
 from crdtpubsub._runtime.clients.mailbox import Overflow
@@ -42,9 +40,6 @@ from crdtpubsub._util.concurrency.threads import run
 from crdtpubsub.codec import Codec
 from crdtpubsub.config import Config
 from crdtpubsub.names import NodeId
-
-C = TypeVar("C", bound=type)
-T = TypeVar("T")
 
 SHARED_WAIT_MAX_S: Final = 1.0
 """How long `SyncNode.shared` waits for peers. Celery kills a child that needs 4 s to start."""
@@ -71,7 +66,7 @@ _REPLACED: Final = (
 """Phrases in the docstring of an asyncio method, and their replacements in its blocking twin."""
 
 
-def copy_docstrings_from(twin: type) -> Callable[[C], C]:
+def copy_docstrings_from[C: type](twin: type) -> Callable[[C], C]:
     """Return a class decorator that copies the docstrings of the asyncio class `twin`.
 
     A public method whose docstring has one line gets the text of the same method of `twin`.
@@ -93,7 +88,7 @@ def copy_docstrings_from(twin: type) -> Callable[[C], C]:
     return decorate
 
 
-def _run_step(step: Callable[[], Coroutine[Any, Any, T]]) -> T:
+def _run_step[T](step: Callable[[], Coroutine[Any, Any, T]]) -> T:
     """Run one step of an async iterator, for its blocking twin."""
     try:
         return run(step())
@@ -368,7 +363,7 @@ class SyncEvents:
 
 
 @copy_docstrings_from(BaseWatch)
-class SyncBaseWatch(Generic[Item]):
+class SyncBaseWatch[Item]:
     """The base of `SyncWatch` and `SyncChannelWatch`."""
 
     def __init__(self, watch: BaseWatch[Item]) -> None:
@@ -748,11 +743,11 @@ class SyncScope(SyncScopeBase):
         run(self._scope.close())
 
 
-def _unwrap(who: SyncClient | T) -> Client | T:
+def _unwrap[T](who: SyncClient | T) -> Client | T:
     return who._client if isinstance(who, SyncClient) else who  # noqa: SLF001  (our own twin)
 
 
-def _unwrap_pairs(
+def _unwrap_pairs[T](
     memberships: Iterable[tuple[str, SyncClient | T]],
 ) -> Iterable[tuple[str, Client | T]]:
     """Lazily unwrap each `SyncClient`; pass invalid items on for the async method to reject."""

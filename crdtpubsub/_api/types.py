@@ -1,7 +1,5 @@
 """The values that show the cluster to users: members, addresses, peers and counters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from types import MappingProxyType
@@ -51,7 +49,7 @@ class Member:
     def __repr__(self) -> str:
         try:
             meta = f", meta={self.meta!r}" if self.packed_meta else ""
-        except (PayloadError, RecursionError):
+        except PayloadError, RecursionError:
             meta = f", packed_meta={self.packed_meta!r}"
         return (
             f"{type(self).__qualname__}(channel={self.channel!r}, id={self.id!r}, "

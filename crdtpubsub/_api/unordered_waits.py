@@ -3,8 +3,6 @@
 `ordered_calls.py` has those that do.
 """
 
-from __future__ import annotations
-
 from crdtpubsub._api.suspending import run_steps, wait_for_nodes
 from crdtpubsub._crdt.token import Token
 from crdtpubsub._protocol.waits.changes import ahead_of_messages, seen_here

@@ -1,7 +1,5 @@
 """Check the arguments of public calls, before anything changes."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import json

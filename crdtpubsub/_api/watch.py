@@ -12,8 +12,6 @@ after an overflow or an interrupt. `bool(feed)` says whether the feed has unread
 `feed.ready` is also true while it is unregistered, because a read then returns a snapshot.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Generator, Iterable
@@ -22,14 +20,14 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from math import inf
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Self
 
 from crdtpubsub._api.suspending import wait_for_feed
 from crdtpubsub._api.types import Member, member_maker
 from crdtpubsub._api.validation import check_timeout
 from crdtpubsub._crdt.delta import MemberRow
 from crdtpubsub._crdt.owner import Listing
-from crdtpubsub._runtime.clients.watchers import BaseFeed, C, Cause, Changed, S, WatchFeed
+from crdtpubsub._runtime.clients.watchers import BaseFeed, Cause, Changed, WatchFeed
 from crdtpubsub._runtime.reports.notices import Notice
 from crdtpubsub._runtime.runtime import Runtime
 from crdtpubsub._util.concurrency.conditions import loop_here, pause
@@ -38,8 +36,6 @@ from crdtpubsub._util.pickles import loads_old_pickles
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.errors import ClosedError, WouldBlockError
 from crdtpubsub.names import NodeId
-
-Item = TypeVar("Item")
 
 SLICE: Final = 1000
 """How many `Member` objects are built before other tasks may run. That takes a millisecond."""
@@ -86,7 +82,7 @@ class Change:
     superseded: tuple[Member, ...] = ()
 
 
-class FeedReader(ABC, Generic[C, S, Item]):
+class FeedReader[C, S, Item](ABC):
     """Converts a feed into the items of a watch, a slice at a time, without an event loop.
 
     Several threads can read at once: each item goes to one of them. With `interval_s`, the feed is
@@ -272,7 +268,7 @@ class WatchReader(FeedReader[Changed, list[tuple[NodeId, Listing]], Snapshot | C
 
     def _members(
         self, owner: NodeId, rows: Iterable[MemberRow], members: list[Member], *, down: bool = False
-    ) -> Generator[None, None, None]:
+    ) -> Generator[None]:
         """Append to `members` the rows that are in the watched channels, and are not unlisted."""
         feed = self.feed
         make_member = self._make_member
@@ -288,7 +284,7 @@ class WatchReader(FeedReader[Changed, list[tuple[NodeId, Listing]], Snapshot | C
                 yield
 
 
-class BaseWatch(Generic[Item]):
+class BaseWatch[Item]:
     """The base of `Watch` and `ChannelWatch`."""
 
     def __init__(

@@ -9,8 +9,6 @@ that fits. The rest stays unseen, so it counts as neither joined nor removed, an
 A `ChannelMap` has no gossip, so its set has no such limits.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from crdtpubsub._crdt.delta import Delta

@@ -16,8 +16,6 @@ Both are true of the answering set whatever the digest says, so a stale or forge
 cause a wrong removal. Neither set may have extras: an answer omits updates.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable
 from typing import Final

@@ -19,8 +19,6 @@ always an `Owner`, the members of one node, with these tables:
     extras      seq -> `Extra`; `PLAIN` for a seq that has none
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from operator import mul
 
@@ -44,7 +42,7 @@ def tally_of(state: Owner, channel: str, below: int | None = None) -> tuple[int,
     seqs: Collection[int] = state.channels.get(channel, NO_CLIENTS).values()
     if below is not None:
         seqs = [seq for seq in seqs if seq < below]
-    total = sum(map(mul, seqs, seqs))
+    total = sum(map(mul, seqs, seqs, strict=True))
     if extras := state.extras:  # so that an update changes the checksum too
         total += sum([seq * extras[seq].version for seq in extras.keys() & seqs])
     return len(seqs), total & _U64

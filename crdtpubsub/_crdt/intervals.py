@@ -5,8 +5,6 @@ ints, and equal sets are equal tuples. Sequence numbers (seqs) start at 1. For e
 `(1, 4, 7, 8)` is the set {1, 2, 3, 7}.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from typing import Final

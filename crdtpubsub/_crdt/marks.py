@@ -6,8 +6,6 @@ of its peers. The *owner* of a mark is the node that has announced it. The table
 owner by a small *number*, which its caller assigns.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, insort
 from collections import deque

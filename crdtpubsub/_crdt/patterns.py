@@ -4,8 +4,6 @@ The rule: a caller may cache the subscribers of a channel that it has passed to 
 `changed` names that channel. `changed` may name too many channels, but never too few.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Finds the channels that have a prefix, without a scan of all channels."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Collection
 from typing import Final

@@ -12,8 +12,6 @@ those joins, as it can the removals and updates. For example, a token for one ne
 `top=1`, which names no join, and `written=(10, 11)`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, Self

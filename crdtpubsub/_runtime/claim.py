@@ -5,8 +5,6 @@ appends to before it gets a job. So the next process knows which jobs were finis
 may have killed this one. It is never synced: it has to outlast only the process.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from contextlib import suppress

@@ -7,8 +7,6 @@ orders:
     close    closing > sealed
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from math import inf

@@ -5,8 +5,6 @@ is when the client is garbage-collected, or when its node closes and no loop rea
 loop does, the warning is *deferred* until the client is collected or the process exits.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping

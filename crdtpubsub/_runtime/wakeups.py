@@ -7,8 +7,6 @@ A *bell* wakes the callers that wait on it. Each mailbox has its own bell, for e
 also has one general bell, for the calls that any change may concern.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from math import inf

@@ -19,8 +19,6 @@ application uses its last descriptors just as a peer dials an ipc endpoint that 
 That lasts until the next poll, or for as long as the disk stalls.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import selectors

@@ -13,8 +13,6 @@ The thread that owns the transport, its *owner*, calls `poll` in a loop, and get
 NATS. Only the latter reports a `BrokerEvent`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from typing import Final, Protocol

@@ -5,8 +5,6 @@
 A valid endpoint is returned unchanged, except for a `~` in its path. No name is resolved here.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import re
@@ -290,7 +288,7 @@ def _address(host: str) -> IPv4Address | IPv6Address | None:
         return ipv6.ipv4_mapped or ipv6
     try:
         return IPv4Address(socket.inet_aton(host.strip("[]")))
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return None
 
 

@@ -16,8 +16,6 @@ The child must close these sockets, and none of the application's. It finds them
 A program that a child starts by `exec` inherits none of the sockets: they are close-on-exec.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

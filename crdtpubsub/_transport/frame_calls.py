@@ -10,8 +10,6 @@ pyzmq's calls remain where that library is not accessible, as on Windows, whose 
 statically, or where the process has a second one.
 """
 
-from __future__ import annotations
-
 import errno
 import sys
 from collections.abc import Callable
@@ -156,7 +154,7 @@ def _raise_unless_interrupted(code: int) -> None:
 def _choose_calls() -> Callable[[zmq.Socket[bytes]], FrameCalls]:
     try:
         libzmq = _Libzmq()
-    except (ImportError, OSError, AttributeError, TypeError):
+    except ImportError, OSError, AttributeError, TypeError:
         return _PyzmqCalls
     return lambda socket: _LibzmqCalls(libzmq, socket)
 

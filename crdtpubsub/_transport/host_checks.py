@@ -8,8 +8,6 @@ A *check* is one such connection. A check whose connection has failed or broken 
 a *cycle* of retries, and there is at most one cycle per `RETRY_S`.
 """
 
-from __future__ import annotations
-
 import selectors
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -101,7 +99,7 @@ class HostChecks:
             check.connection = socket.socket(family, socket.SOCK_STREAM)
             check.connection.setblocking(False)
             code = check.connection.connect_ex(address)
-        except (OSError, ValueError):  # no descriptors left, or a path that cannot be encoded
+        except OSError, ValueError:  # no descriptors left, or a path that cannot be encoded
             self._hang_up(check)
             return
         if code in (0, system.CONNECT_PENDING):

@@ -6,8 +6,6 @@ A lock belongs to an open file, not to its path. A lock is *current* while `path
 that file. It stops being current if the file is deleted, as by a cleaner of /tmp.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

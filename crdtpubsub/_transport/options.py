@@ -1,7 +1,5 @@
 """ZeroMQ options and limits. Each was measured; its comment says what it protects against."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from threading import get_native_id

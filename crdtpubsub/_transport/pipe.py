@@ -11,8 +11,6 @@ calls take the pipe's mutex in the kernel. So if the read misses an entry, the c
 that write, which precedes the setting, on any processor: no entry is left without its flag.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import sys
@@ -87,7 +85,7 @@ class Pipe:
         try:
             while True:
                 # With `map`, no interrupt can come between the read and the store.
-                self._unmerged += map(os.read, (self.fd,), (_READ_BYTES,))
+                self._unmerged += map(os.read, (self.fd,), (_READ_BYTES,), strict=False)
                 if len(self._unmerged[-1]) < _READ_BYTES:
                     break
         except BlockingIOError:

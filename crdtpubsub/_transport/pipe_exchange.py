@@ -4,8 +4,6 @@ A node listens at `X.pipe`, beside its socket `X.sock`, and sends each caller tw
 Only the thread that polls the selector uses this module, except for `renew`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import selectors
 from collections.abc import Callable
@@ -112,7 +110,7 @@ class PipeExchange:
         assert self._listener is not None
         try:
             system.accept_and_send(self._listener, GREETING, [self.own.fd, self._page_fd])
-        except (BlockingIOError, ConnectionError):
+        except BlockingIOError, ConnectionError:
             pass  # the caller has given up
         except OSError:  # without a free descriptor, this caller would end every poll
             self._close_listener()

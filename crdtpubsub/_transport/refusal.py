@@ -16,8 +16,6 @@ be a node with another secret, or a proxy with no node behind it. Only a node se
     `TRIES_MAX` connections are closed     nothing            `closed`
 """
 
-from __future__ import annotations
-
 import errno
 import selectors
 from collections.abc import Callable
@@ -181,7 +179,7 @@ class RefusalChecks:
             check.connection.setblocking(False)
             system.skip_refusal_delay(check.connection)
             code = check.connection.connect_ex(address)
-        except (OSError, ValueError):  # no IPv6, no descriptors, or a path that cannot be encoded
+        except OSError, ValueError:  # no IPv6, no descriptors, or a path that cannot be encoded
             self._on_failed(check, out)
             return
         if code == system.CONNECT_PENDING:

@@ -23,8 +23,6 @@ A node may have several secrets, for key rotation. It listens with the first, di
 turn, and admits the holders of any.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Callable, Sequence

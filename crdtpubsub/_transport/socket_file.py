@@ -1,7 +1,5 @@
 """Pauses and restores the file of a bound ipc endpoint, in threads that may wait for the disk."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

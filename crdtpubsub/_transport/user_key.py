@@ -11,8 +11,6 @@ permissions instead: connections to one need no key, and are not encrypted.
 A node never falls back to dialling without the key: another user may have taken a peer's port.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """A set of numbers that are close to each other, with one bit for each."""
 
-from __future__ import annotations
-
 
 class Bitmap:
     """Bit `i` stands for the number `first + i`. Numbers below `first` cannot be added."""

@@ -9,8 +9,6 @@ on. An application's handler may block or raise, and neither must stop a node's 
 A log thread of that node (`_runtime/reports/logs.py`) sets up the queue, and empties it.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import traceback
@@ -87,7 +85,7 @@ class Log(logging.LoggerAdapter[logging.Logger]):
             if not self.hasHandlers():  # then `logging` prints only the text, without its source
                 msg = f"crdtpubsub: {msg}"
             self.logger.log(level, msg, *args, stacklevel=2, **kwargs)
-        except (Exception, SystemExit):  # noqa: BLE001  (for example, from a closed event loop)
+        except Exception, SystemExit:  # noqa: BLE001  (for example, from a closed event loop)
             print_error()
 
 

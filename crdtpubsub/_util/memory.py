@@ -1,7 +1,5 @@
 """Tuning of the allocator."""
 
-from __future__ import annotations
-
 from typing import Final
 
 KEPT_BYTES: Final = 4 * 1024 * 1024

@@ -7,18 +7,13 @@ class. Setting the `__module__` of the class would break `inspect.getsource` and
 Users store these pickles, so the registered names and those of the two functions must stay.
 """
 
-from __future__ import annotations
-
 import copyreg
 import sys
 from collections.abc import Callable, Iterable
 from dataclasses import MISSING, fields
 from enum import Enum
 from types import ModuleType
-from typing import Any, Final, TypeVar, cast
-
-_T = TypeVar("_T")
-_Named = TypeVar("_Named", bound=Callable[..., Any])
+from typing import Any, Final, cast
 
 MODULES_OF_0_9: Final = (
     "api.client",
@@ -40,7 +35,7 @@ MODULES_OF_0_9: Final = (
 _registered: Final[dict[str, Any]] = {}
 
 
-def pickled_by_name(value: _Named) -> _Named:
+def pickled_by_name[Named: Callable[..., Any]](value: Named) -> Named:
     """Register a class, or a function that a `__reduce__` returns."""
     assert value.__name__ not in _registered
     _registered[value.__name__] = value
@@ -88,11 +83,8 @@ _unpickle_by_call.__module__ = "crdtpubsub"
 _unpickle_by_new.__module__ = "crdtpubsub"
 
 
-def loads_old_pickles(cls: type[_T]) -> type[_T]:
-    """Let a frozen dataclass with slots load pickles that lack its last fields.
-
-    Apply it above `dataclass`, which in Python 3.11.2 overwrites a class's own `__setstate__`.
-    """
+def loads_old_pickles[T](cls: type[T]) -> type[T]:
+    """Let a frozen dataclass with slots load pickles that lack its last fields."""
     cast(Any, cls).__setstate__ = _restore_fields
     return cls
 

@@ -3,8 +3,6 @@
 `docs/dev/testing.md` lists these parts.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any, Final
 

@@ -21,8 +21,6 @@ the members with a 1 in a bit of the score. From the highest bit on, only those 
     0b0110       0b1100      0b0100    the owner is members[2]
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from functools import lru_cache

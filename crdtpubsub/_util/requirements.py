@@ -1,7 +1,5 @@
 """Checks the version of a framework: pip does that only if the extra was requested."""
 
-from __future__ import annotations
-
 import re
 from importlib.metadata import PackageNotFoundError, version
 

@@ -5,8 +5,6 @@ So a command creates its node inside `with spelling({"bind": "--bind"})`, and th
 an error writes `spelled("bind")`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar

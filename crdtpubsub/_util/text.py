@@ -1,7 +1,5 @@
 """Text from people: in UTF-16, or with quotes and invisible characters."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Final

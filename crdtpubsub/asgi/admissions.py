@@ -18,8 +18,6 @@ A room applies a removal to its own browsers. This module covers three other cas
 decides is then *spared*: `Removal.spared` has the id of that join's `Attempt`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Collection, Mapping

@@ -8,14 +8,12 @@ share the settings and the node in one `BrowserService`, which returns the node 
     node()      after a first wait for the members of other nodes, which reads and removals need
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import inspect
 from collections.abc import Callable, Iterable, Mapping, MutableMapping
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import parse_qsl
 from uuid import UUID
 
@@ -57,8 +55,6 @@ from crdtpubsub.asgi.service import BrowserService
 from crdtpubsub.asgi.tasks import log
 from crdtpubsub.asgi.types import Authorize, Handler, OnLeave, Push, check_key
 from crdtpubsub.errors import short_repr
-
-H = TypeVar("H", bound=Handler)
 
 SUBPROTOCOL: Final = "phoenix"
 TOKEN: Final = "base64url.bearer.phx."  # noqa: S105  (how the client marks its `authToken`)
@@ -183,7 +179,7 @@ class Channels:
         self._origins = Origins(origins)
         self._throttle = Throttle()
 
-    def on(self, event: str) -> Callable[[H], H]:
+    def on[H: Handler](self, event: str) -> Callable[[H], H]:
         """Register an async function for an event that browsers push: `@sockets.on("rename")`.
 
         The function receives a `Push`, and returns the reply: a dict, bytes, or None for `{}`.

@@ -26,8 +26,6 @@ The reading task runs under one deadline, which is normally the idle timeout. To
 connection from another task, `_close_after` sets the close code, and reschedules that deadline.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, MutableMapping
 from contextlib import suppress
@@ -37,7 +35,6 @@ from typing import Any, Final
 
 from crdtpubsub import ClosedError, PayloadError, PayloadTooLargeError, names
 from crdtpubsub._api.for_integrations import check_payload, log_fields
-from crdtpubsub._util.concurrency.timeouts import time_limit
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.asgi import frames, shutdown
 from crdtpubsub.asgi.expiry import Expiry, has_passed
@@ -168,7 +165,7 @@ class Connection:
         self._close_code: int | None = IDLE
         self._closed = False
         self._code_of_server: int | None = None  # if the ASGI server has closed the socket itself
-        self._deadline = time_limit(service.limits.idle_s)
+        self._deadline = asyncio.timeout(service.limits.idle_s)
         self._inbox = TopicQueues(service.latest, self._handle)
         self.outbox = BrowserOutbox(
             send,
@@ -408,7 +405,7 @@ class Connection:
         headers = self._service.relay[frame.event]
         try:
             await session.rooms.node.publish(session.room.channel, data, headers=headers)
-        except (PayloadError, PayloadTooLargeError):  # a lone surrogate, or nested too deeply
+        except PayloadError, PayloadTooLargeError:  # a lone surrogate, or nested too deeply
             raise PushError("invalid payload") from None
 
     async def _call(self, frame: Incoming, session: Session) -> object:
@@ -605,7 +602,7 @@ async def _report_leave(on_leave: OnLeave, session: Session) -> None:
 async def _discard(receive: Receive) -> None:
     """Read until the browser is gone. Daphne queues what arrives after the close frame, too."""
     with suppress(Exception):  # each server has its own error for a closed web socket
-        async with time_limit(CLOSE_S):
+        async with asyncio.timeout(CLOSE_S):
             while (await receive())["type"] == "websocket.receive":
                 pass
 

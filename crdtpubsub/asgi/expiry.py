@@ -1,7 +1,5 @@
 """The time at which a browser's credentials expire: `Presence.expires_at`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from datetime import datetime

@@ -10,8 +10,6 @@ The browser chooses the refs: `ref` pairs a reply with its request, and `join_re
 the topic to which a frame belongs. Each length is one byte.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from json.encoder import encode_basestring
@@ -120,7 +118,7 @@ def _read_text(text: str) -> Incoming:
         # A shortcut: `JSONDecoder.decode` calls this scanner too, but adds two searches for white
         # space.
         parts, end = _scan(text, 0)
-    except (StopIteration, ValueError, RecursionError):
+    except StopIteration, ValueError, RecursionError:
         raise MalformedFrameError from None
     if end != len(text) or parts.__class__ is not list or len(parts) != 5:
         raise MalformedFrameError

@@ -12,8 +12,6 @@ That is a *latest-only* event, `latest` in the code. Its new frame replaces the 
 the same topic, and is never refused.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Container

@@ -1,7 +1,5 @@
 """The ASGI lifespan: at shutdown, browsers leave and published messages are delivered."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """The resource limits of a connection."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields
 from math import inf
 

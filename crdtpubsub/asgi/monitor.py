@@ -7,8 +7,6 @@ A *page* is the browser tab at the other end, and a *key* is the id of its user.
 explains each way in which a socket can close.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import count
 from typing import Final

@@ -1,7 +1,5 @@
 """The origin check: browsers send cookies to a web socket from pages of every site."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 from urllib.parse import urlsplit

@@ -12,8 +12,6 @@ socket:
 To learn whether `send` suspends, `write_at_once` steps the coroutine by hand, as a task would.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Generator, MutableMapping
@@ -23,7 +21,6 @@ from functools import partial
 from types import coroutine
 from typing import Any, Final
 
-from crdtpubsub._util.concurrency.timeouts import time_limit
 from crdtpubsub.asgi.frames import BrowserFrame
 from crdtpubsub.asgi.tasks import start_task
 
@@ -137,7 +134,7 @@ class BrowserOutbox:
                 if turn_bytes >= TURN_BYTES:
                     turn_bytes = 0
                     await asyncio.sleep(0)
-        except (Exception, asyncio.CancelledError):  # noqa: BLE001  (each server has its own error)
+        except Exception, asyncio.CancelledError:  # noqa: BLE001  (each server has its own error)
             # `stop` cancels this task on purpose. Any other cancellation counts as a failed `send`.
             if not self._stopped:
                 self.stop()
@@ -155,7 +152,7 @@ class BrowserOutbox:
     async def flush(self) -> None:
         """Wait until the queued frames are sent, for at most `CLOSE_S`."""
         with suppress(TimeoutError):
-            async with time_limit(CLOSE_S):
+            async with asyncio.timeout(CLOSE_S):
                 while self._busy and not self._stopped:
                     if self._writer is None:
                         await asyncio.sleep(0)  # lets the shared task run
@@ -169,7 +166,7 @@ class BrowserOutbox:
             await asyncio.wait([self._writer])
         for allowed in (code, code + 3000):  # Daphne refuses codes below 3000, except 1000
             with suppress(Exception):  # the web socket may be closed already
-                async with time_limit(CLOSE_S):
+                async with asyncio.timeout(CLOSE_S):
                     await self._send({"type": "websocket.close", "code": allowed})
                 return
 
@@ -195,9 +192,7 @@ def _forget_ready(loop: asyncio.AbstractEventLoop, ready: list[BrowserOutbox], _
 
 
 @coroutine
-def _finish(
-    steps: Generator[Any, None, None], awaited: Any, context: Context
-) -> Generator[Any, None, None]:
+def _finish(steps: Generator[Any], awaited: Any, context: Context) -> Generator[Any]:
     """Run the rest of a coroutine that is suspended at `awaited`, with each step in `context`."""
     while True:
         try:

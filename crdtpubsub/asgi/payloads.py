@@ -1,7 +1,5 @@
 """Converts what the application gives `Channels` into data that browsers can receive."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from datetime import date, time

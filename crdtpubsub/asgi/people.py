@@ -10,8 +10,6 @@ Browsers get the whole list once, as `presence_state`, and then each change as `
 `phx_ref` identifies one entry of `metas`, and changes with each update.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable
 from typing import Any, Final, NamedTuple
 
@@ -125,7 +123,7 @@ def _entry_of(member: Member) -> _EncodedPerson | None:
         return None
     try:
         return _EncodedPerson(person.key, json_of({**person.meta, "phx_ref": member.ref}))
-    except (TypeError, ValueError, RecursionError):  # the metadata is not JSON: bytes, say
+    except TypeError, ValueError, RecursionError:  # the metadata is not JSON: bytes, say
         return None
 
 

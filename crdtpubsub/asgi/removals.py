@@ -19,8 +19,6 @@ scope, and the socket is then listed under its keys as under a user's key. So a 
 `Removal` that disconnects one of these.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar

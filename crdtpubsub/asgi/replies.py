@@ -15,8 +15,6 @@ The wait is limited to `BRIEF_S`. Each call that removes users first calls `expe
 raises the limit to `REMOVING_S` for the handler that makes this call.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from contextvars import ContextVar

@@ -24,8 +24,6 @@ topic. A `Removal` must also reach users who are outside the rooms. `Admissions`
     connected   `record` lists the socket under its keys, so that `disconnect` can close it
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator

@@ -5,8 +5,6 @@ loop that are in one topic. The application may pass a scope in place of a node.
 attribute `.node`, which is the node itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 

@@ -8,8 +8,6 @@ A session can end with an event for the browser. After `frames.CLOSE` the browse
 topic, and after `frames.ERROR` it joins again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import Any, Protocol

@@ -14,8 +14,6 @@ here give it time:
     the exit hook    runs a stopped event loop again, before the process exits
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import threading

@@ -1,7 +1,5 @@
 """Tasks that outlive the call that starts them, and the logger for their errors."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from contextvars import Context

@@ -8,8 +8,6 @@ reply with its request, and `join_ref` names the join to which a frame belongs. 
 topic with `frames.CLOSE` (for good) or `frames.ERROR` (a real browser would rejoin).
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json
@@ -23,7 +21,6 @@ from uuid import UUID
 
 from crdtpubsub import ClosedError
 from crdtpubsub._api.for_integrations import check_interval
-from crdtpubsub._util.concurrency.timeouts import time_limit
 from crdtpubsub._util.text import text_of
 from crdtpubsub.asgi import frames
 from crdtpubsub.asgi.channels import SUBPROTOCOL, TOKEN
@@ -249,7 +246,7 @@ class TestClient:
             return any(queues.values()) if event is None else bool(queues[event])
 
         with suppress(TimeoutError):
-            async with time_limit(timeout):
+            async with asyncio.timeout(timeout):
                 await self._wait(has_event)
         return not has_event()
 
@@ -313,7 +310,7 @@ class TestClient:
 
     async def _until(self, holds: Callable[[], object], what: str, topic: str = "") -> None:
         try:
-            async with time_limit(self._timeout_s):
+            async with asyncio.timeout(self._timeout_s):
                 await self._wait(holds, topic)
         except TimeoutError:
             raise TimeoutError(f"no {what} arrived within {self._timeout_s} s") from None

@@ -1,7 +1,5 @@
 """The arguments and results of `authorize`, event handlers and `on_leave`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping
 from dataclasses import dataclass, field
 from datetime import datetime

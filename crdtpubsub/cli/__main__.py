@@ -4,8 +4,6 @@ The `add_parser` of each module adds its command, and stores two values in the p
 `run`, the function that runs the command, and `verb`, the command's own parser.
 """
 
-from __future__ import annotations
-
 import argparse
 import errno
 import gc

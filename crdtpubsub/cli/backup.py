@@ -1,7 +1,5 @@
 """`crdtpubsub backup`: copy the lasting channels of a state directory to a file, or back."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

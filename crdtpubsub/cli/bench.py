@@ -9,8 +9,6 @@ Both processes run `bench_child.py`, and print their reports as lines of JSON:
 Both read the same monotonic clock. `disordered` counts the messages that were out of sequence.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -5,8 +5,6 @@ reports its connection and its start time. `at` is the monotonic clock, which al
 host share. Both exit when stdin closes, so they never outlive the benchmark.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

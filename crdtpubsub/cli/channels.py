@@ -1,7 +1,5 @@
 """`crdtpubsub channels`: list all channels and the number of their members."""
 
-from __future__ import annotations
-
 from crdtpubsub.cli.options import Subparsers
 from crdtpubsub.cli.output import notify, print_json, table
 from crdtpubsub.cli.peer_waits import wait_for_peers

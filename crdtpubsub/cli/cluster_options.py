@@ -3,8 +3,6 @@
 The *service* is the application whose node those variables configure: see `container.py`.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 from pathlib import Path

@@ -10,8 +10,6 @@ with its own port and name. The port `*` means any free port.
     CRDTPUBSUB_NAME=web-0                      cli-members-17 at web-0
 """
 
-from __future__ import annotations
-
 from crdtpubsub._transport.endpoints import (
     each_port,
     is_everywhere,

@@ -1,7 +1,5 @@
 """Fetches the members of unreachable nodes from the nodes that still have them."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from crdtpubsub import Member, Node, NodeId, Scope

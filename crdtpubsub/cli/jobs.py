@@ -8,8 +8,6 @@ it finds nothing, because a job may be on its way from a node that is purged lat
 purged earlier.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 from contextlib import suppress

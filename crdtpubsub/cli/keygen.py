@@ -1,7 +1,5 @@
 """`crdtpubsub keygen`: print a new secret for `Node(secret=...)`."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import secrets

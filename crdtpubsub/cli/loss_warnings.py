@@ -3,8 +3,6 @@
 A command explains the other problems in its own words, such as an unreachable seed.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager

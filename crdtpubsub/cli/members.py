@@ -1,7 +1,5 @@
 """`crdtpubsub members`: list the members of a channel, on all nodes."""
 
-from __future__ import annotations
-
 import argparse
 from typing import Final
 

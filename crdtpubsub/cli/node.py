@@ -1,7 +1,5 @@
 """`crdtpubsub node`: run a node without members, as a seed for others, and print its events."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 
 from crdtpubsub import LimitReached, Notice

@@ -1,19 +1,17 @@
 """Parsers for the commands: numbers with limits, and help texts that end with examples."""
 
-from __future__ import annotations
-
 import argparse
 import math
 import shutil
 import textwrap
 from collections.abc import Callable
 from copy import copy
-from typing import Final, NoReturn, TypeAlias
+from typing import Final, NoReturn
 
 from crdtpubsub.errors import InvalidNameError, hide_credentials, short_repr
 from crdtpubsub.names import check_label
 
-Subparsers: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"  # noqa: SLF001
+type Subparsers = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
 
 
 EXITS: Final = "exit code: 0 success, 1 failure, 2 usage error, 130 Ctrl-C"
@@ -29,13 +27,13 @@ def wrap_help(text: str, indent: int = 0) -> str:
 class Parser(argparse.ArgumentParser):
     """A parser that keeps the lines of its examples, and hides passwords and keys in its errors."""
 
-    def format_help(self) -> str:
+    def format_help(self, formatter: argparse.HelpFormatter | None = None) -> str:
         """Wrap the description, and show the examples unchanged."""
         # The raw formatter wraps neither of them, so it gets a copy with a wrapped description.
         wrapped = copy(self)
         wrapped.description = wrap_help(self.description or "")
         wrapped.formatter_class = argparse.RawDescriptionHelpFormatter
-        return argparse.ArgumentParser.format_help(wrapped)
+        return argparse.ArgumentParser.format_help(wrapped, formatter)
 
     def error(self, message: str) -> NoReturn:
         super().error(hide_credentials(message))

@@ -4,8 +4,6 @@ Rich draws on a terminal. A pipe gets plain text, which scripts may parse. Impor
 so each command imports it only when it draws.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import math

@@ -3,8 +3,6 @@
 Only nodes that have answered the survey count, so a dead or frozen node is never a partition.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterable
 from itertools import combinations

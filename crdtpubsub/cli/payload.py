@@ -1,7 +1,5 @@
 """The options of the commands that send a message: DATA or stdin, and headers."""
 
-from __future__ import annotations
-
 import argparse
 import json
 from typing import Final

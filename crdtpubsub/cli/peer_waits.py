@@ -1,7 +1,5 @@
 """How a command waits for other nodes, within `--timeout`."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Warnings about the nodes that do not answer, and so are absent from a command's result."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from crdtpubsub import (

@@ -14,8 +14,6 @@ withdraw that. The node drains instead, which passes the job to another node, or
 returns False if the time `until` comes first.
 """
 
-from __future__ import annotations
-
 import argparse
 from typing import Final
 

@@ -1,7 +1,5 @@
 """`crdtpubsub request`: send a request to one member of a channel, and print the answer."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from crdtpubsub import NoMembersError

@@ -1,7 +1,5 @@
 """The option `--scope` of the commands that take or list channels."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """`crdtpubsub sim`: simulate random clusters, and check the guarantees at every step."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -1,7 +1,5 @@
 """Read standard input so that Ctrl-C still works."""
 
-from __future__ import annotations
-
 import asyncio
 import codecs
 import os

@@ -1,7 +1,5 @@
 """`crdtpubsub sub`: print what is published to some channels."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import warnings

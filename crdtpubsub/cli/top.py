@@ -12,8 +12,6 @@ report's `reply` is None if that node has not answered. Otherwise it has the nod
 A reply omits the numbers that are 0, so they are read through a `Counter`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Any, Final

@@ -11,8 +11,6 @@ Besides its figures, each of `sample["nodes"]` has these keys:
     seen_as           {"suspect": n, "down": n}: how many nodes see it so, of `sample["observers"]`
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -4,8 +4,6 @@ A *verb* is a command, such as `pub`. `add_verb` registers its coroutine. `run_v
 a new `Session`, and turns errors and signals into exit codes.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine

@@ -1,7 +1,5 @@
 """`crdtpubsub watch`: print the members of a channel, and then every change."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -11,8 +11,6 @@ An `ElectionThread` does the voting, in a thread of its own. The classes here re
 After its job has failed, a candidate yields to others until it *stands* for election again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

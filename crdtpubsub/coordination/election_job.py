@@ -11,8 +11,6 @@ leadership: `_watch` while the job waits, and `_drive` whenever the job is about
     3. The timeout cancels the task, and `_drive` throws that `CancelledError` into the job.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Generator
 from types import coroutine
@@ -21,7 +19,6 @@ from weakref import WeakSet
 
 from crdtpubsub._util.concurrency.bell import Bell
 from crdtpubsub._util.concurrency.conditions import wait_until
-from crdtpubsub._util.concurrency.timeouts import time_limit
 
 CANCEL_AGAIN_S: Final = 0.05
 
@@ -32,7 +29,7 @@ class GuardedJob:
     def __init__(self, bell: Bell, leads: Callable[[], bool]) -> None:
         self._bell = bell
         self._leads = leads
-        self._timeout = time_limit(None)
+        self._timeout = asyncio.timeout(None)
         self._cancellations: WeakSet[asyncio.CancelledError] | None = None
         """The errors that were thrown into the job after the leadership ended; None before that.
 
@@ -57,9 +54,9 @@ class GuardedJob:
     async def _watch(self, task: asyncio.Task[Any]) -> None:
         await wait_until(self._bell, lambda: not self._leads())
         self._cancel_if_lost()
-        # The job may swallow its cancellation: `wait_for` of Python 3.11 and anyio's cancel scopes
-        # do if they end at the same moment, as they may after a pause. Such a job is cancelled
-        # again. A job that is cleaning up still refers to the exception, and is left alone.
+        # The job may swallow its cancellation: anyio's cancel scopes do if they end at the same
+        # moment, as they may after a pause. Such a job is cancelled again. A job that is cleaning
+        # up still refers to the exception, and is left alone.
         while True:
             await asyncio.sleep(CANCEL_AGAIN_S)
             was_swallowed = self._cancellations is not None and not self._cancellations
@@ -80,7 +77,7 @@ class GuardedJob:
         return True
 
     @coroutine
-    def _drive(self, job: Coroutine[Any, Any, None]) -> Generator[Any, None, None]:
+    def _drive(self, job: Coroutine[Any, Any, None]) -> Generator[Any]:
         """Await `job`, but do not resume it while its task is about to be cancelled.
 
         This steps the coroutine by hand, as `await` would. Even a `CancelledError` is held back

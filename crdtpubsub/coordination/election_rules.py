@@ -43,8 +43,6 @@ others in that presence: it has fetched their members, or its `Meeting` has time
 leader's `_seen_at` is older than `_present_since`: it has no proof yet that the others see it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import Enum, StrEnum, auto
 from math import inf

@@ -4,8 +4,6 @@ This repeats their choice: rendezvous hashing picks one of the candidates for ea
 for that is cached until the channel's members change.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 

@@ -1,7 +1,5 @@
 """Scatter-gather: one request to every member of a channel."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Coroutine, Generator, Mapping
 from typing import Any, overload
 
@@ -87,7 +85,7 @@ def request_each(
     timeout: float,
     headers: Mapping[str, str] | None = None,
     exclude: Client | Member | None = None,
-) -> AsyncGenerator[tuple[Member, Message | Exception], None]: ...
+) -> AsyncGenerator[tuple[Member, Message | Exception]]: ...
 @overload
 def request_each(
     node: SyncNode | SyncScope,
@@ -97,7 +95,7 @@ def request_each(
     timeout: float,
     headers: Mapping[str, str] | None = None,
     exclude: SyncClient | Member | None = None,
-) -> Generator[tuple[Member, Message | Exception], None, None]: ...
+) -> Generator[tuple[Member, Message | Exception]]: ...
 def request_each(
     node: Node | Scope | SyncNode | SyncScope,
     channel: str,

@@ -6,8 +6,6 @@
 package `channels`. `get_user` needs only Django.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
 

@@ -18,8 +18,6 @@ channel "jobs" is in the group "chat", these channels exist:
     readers.jobs   the workers that read "jobs"
 """
 
-from __future__ import annotations
-
 import os
 import re
 from typing import Final

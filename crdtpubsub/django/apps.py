@@ -1,7 +1,5 @@
 """The Django application, which handles logouts and provides a management command."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from django.apps import AppConfig

@@ -7,8 +7,6 @@ A channel name with a `!` belongs to one consumer. A name without one is a *norm
 any number of workers may read. An *inbox* is the queue of one channel name in this process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import secrets
@@ -41,7 +39,7 @@ from crdtpubsub.django.local import LocalLayer, close_dropped, drop
 from crdtpubsub.django.passwords import reject_password_in_settings
 from crdtpubsub.django.ports import shared_node, with_port_range
 
-require_version("crdtpubsub.django.ChannelLayer", "channels", "4.0")
+require_version("crdtpubsub.django.ChannelLayer", "channels", "4.3")
 
 _NODE_OPTIONS: Final = (
     "advertise",
@@ -93,10 +91,6 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
     _default_capacity: ClassVar = 100
     _default_expiry_s: ClassVar = 60
     _local_type: ClassVar[type[LocalLayer]] = LocalLayer
-
-    if not hasattr(BaseChannelLayer, "require_valid_group_name"):  # older Channels has other names
-        require_valid_channel_name = BaseChannelLayer.valid_channel_name
-        require_valid_group_name = BaseChannelLayer.valid_group_name
 
     def __init__(
         self,

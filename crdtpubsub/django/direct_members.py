@@ -13,8 +13,6 @@ inactive, and stays until all live peers know that. For example:
     remove_retired   All peers have seen that change, so the direct member leaves.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 
@@ -85,7 +83,7 @@ def confirm_retirements(scope: Scope) -> bool:
         return False
     try:
         run(scope.synced(timeout=with_round_trips(scope, RETIRE_S)))
-    except (NotSeenError, TimeoutError):
+    except NotSeenError, TimeoutError:
         return False
     return True
 

@@ -4,8 +4,6 @@ Each process that uses the scope has a client with the id `FLUSH_CLIENT`, whose 
 answers. It is in no channel: a flush asks every peer, and so needs to know no members.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Final

@@ -5,8 +5,6 @@ A *normal* channel is one that workers share. A maintenance thread calls `check_
 regularly, and closes abandoned inboxes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable
@@ -113,7 +111,7 @@ class ChannelInbox:
                     continue
                 self._last_read = "got"
                 return data
-        except (asyncio.CancelledError, GeneratorExit):  # the latter: garbage collection
+        except asyncio.CancelledError, GeneratorExit:  # the latter: garbage collection
             self._losses_at_end = losses_of(self.client)
             self._last_read = "cancelled"
             raise

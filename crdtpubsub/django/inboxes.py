@@ -17,8 +17,6 @@ its groups. That records the groups, and lets any process discard the listener f
 `run` executes a coroutine of the node in the calling thread, without an event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from math import inf

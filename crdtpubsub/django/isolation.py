@@ -5,8 +5,6 @@ scope is named after its `prefix` setting and a hash of Django's `SECRET_KEY`. S
 keys differ are peers in one cluster, and still get none of each other's messages.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from crdtpubsub import Peer, Scope

@@ -1,7 +1,5 @@
 """What the settings `capacity` and `expiry` limit, if they are set and if they are not."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -8,8 +8,6 @@ A channel that this process has read expires: after `group_expiry` without a rea
 it leaves all its groups. `direct_members.py` has a shortcut for those that only this process reads.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from crdtpubsub import Client, Scope

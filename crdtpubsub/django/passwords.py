@@ -3,8 +3,6 @@
 Django hides a setting by its name, which covers `secret` but not `broker`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from channels.exceptions import InvalidChannelLayerError

@@ -5,8 +5,6 @@ makes the node record it as *silent*, and later sends and joins no longer wait f
 their messages, later. `_ask` sends the silent processes a question, and an answer ends that state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from math import inf
 from typing import Final

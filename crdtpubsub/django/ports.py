@@ -1,7 +1,5 @@
 """Lets the workers of one host share a setting that names a single port."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from crdtpubsub import BindError, Node

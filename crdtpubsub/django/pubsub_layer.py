@@ -1,7 +1,5 @@
 """`PubSubChannelLayer`: a `group_send` that servers do not wait for, and a local `flush`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from crdtpubsub import Receipt

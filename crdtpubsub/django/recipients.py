@@ -19,8 +19,6 @@ reader of "jobs" has just become a direct member. That reader would get the mess
 publication names the channels that must skip it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import NamedTuple
 

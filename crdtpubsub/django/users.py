@@ -1,7 +1,5 @@
 """The Django user of a WebSocket, found by the session cookie."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, MutableMapping
 from importlib import import_module
 from types import SimpleNamespace

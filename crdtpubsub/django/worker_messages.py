@@ -8,8 +8,6 @@ reader has it, or it expires. Channels allows no repeats: see `ChannelInbox.acce
 not set, a group's messages that a reader's queue refuses wait in the sender too.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from crdtpubsub import Outcome, QueueFullError, Scope

@@ -5,8 +5,6 @@ it. In a real node, the caller's thread or task sleeps between two steps. Here `
 generator at that time, or sooner if the process calls `wake_all`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

@@ -4,8 +4,6 @@ A step costs `STEP_S` before it runs, and the cost of its work afterwards. With 
 that sends one empty frame runs after 400 µs, and then keeps the CPU busy for another 200 µs.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, Protocol

@@ -1,7 +1,5 @@
 """The saved jobs of one simulated host, which outlive its processes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from crdtpubsub._protocol.delivery.jobs.job import Job

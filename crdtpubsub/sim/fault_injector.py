@@ -18,8 +18,6 @@ node id. `world.later(seconds, function, *arguments)` schedules a call in simula
     SLOW, THROTTLE   one process gets a CPU limit, or several share one
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from random import Random

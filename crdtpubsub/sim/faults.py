@@ -5,8 +5,6 @@ Each random simulation enables only some kinds of faults. This is swarm testing 
 simulation that keeps resetting every link.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from random import Random

@@ -13,8 +13,6 @@ set the bit of a join in the masks of `OwnerHistory`:
     the last node that knew a removal loses it   doubtful
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -11,8 +11,6 @@ The subscriber's `Process` records what happens: `delivered` lists the messages.
 `on_gap`, `gap_times` has its time, and `gaps_at` the number of messages delivered before it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from dataclasses import dataclass
 from random import Random

@@ -19,8 +19,6 @@ while there is no connection. Its owner learns what happens to it through events
     `break_link`                 LinkDown, and LinkRefused if `refused`; the link dials again
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from hashlib import blake2b

@@ -3,8 +3,6 @@
 It keeps the rules of a real `Mailbox` that paces. A client without such a queue never lags.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field

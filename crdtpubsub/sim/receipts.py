@@ -19,8 +19,6 @@ The truth is in each receiver's `Process.offered`: how many clients took the mes
 refused it because their queues were full.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

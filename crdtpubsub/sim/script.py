@@ -10,8 +10,6 @@ Up to four *parts* add their own operations to the first phase, and their own ch
 `JobWork` (workers that take time, fail and close).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import combinations
 from random import Random

@@ -21,8 +21,6 @@ The checks read these parts of a sharded node's `ShardedState`:
 clients got, as `(client, channel, payload)`.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from contextlib import suppress
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Each rare path increments a counter. `RareWalks` adds up those counters over man
 that a test can demand that they reach every path.
 """
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass, field
 from typing import Any, Final
 

@@ -29,8 +29,6 @@ situations that a simulation has reached. The checks read these attributes of ea
                 there. Until then it got every broadcast, and their loss is not reported
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field

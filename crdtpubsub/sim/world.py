@@ -11,8 +11,6 @@ then performs the effects. After any other call to the engine, `process.perform(
 `join` and `leave` return the writer's result: 1 if a member was added or removed, and otherwise 0.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from random import Random

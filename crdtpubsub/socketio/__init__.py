@@ -9,11 +9,9 @@ sio = flask_socketio.SocketIO(app, client_manager=Manager())
 Install the extra with `pip install 'crdtpubsub[socketio]'`.
 """
 
-from __future__ import annotations
-
 from crdtpubsub._util.requirements import require_version
 
-require_version(__name__, "python-socketio", "5.16")
+require_version(__name__, "python-socketio", "5.20")
 
 try:
     import socketio as _  # noqa: F401

@@ -17,16 +17,11 @@ Four methods prepare the node:
     _open_sessions   lists this server's sessions and their rooms, for `participants`
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Hashable
 from typing import Any, ClassVar, Final
 from uuid import uuid4
-
-from engineio import json as default_json
-from socketio.base_manager import BaseManager
 
 from crdtpubsub import (
     BindError,
@@ -84,10 +79,6 @@ _COMMANDS: Final = frozenset({"disconnect", "enter_room", "leave_room", "close_r
 
 _FLUSH_S: Final = 2.0
 """How long an emit from a process without clients waits once it is sent. The node keeps it."""
-
-HAS_PRE_CONNECT: Final = hasattr(BaseManager, "pre_connect")
-"""From python-socketio 5.19 on, the server calls `pre_connect` before the application's connect
-handler, and `connect` after it. Earlier versions call only `connect`, before the handler."""
 
 
 def _check_channel(channel: object) -> None:
@@ -181,7 +172,7 @@ class Base(IndexedManager):
             checked["bind"] = LOOPBACK
         Node(**checked)
         super().__init__(channel=channel, write_only=write_only, logger=logger)
-        self.json = json or getattr(self, "json", default_json)  # python-socketio 5.16.0 has none
+        self.json: Any = json or self.json
         # The node or scope that the application has passed; for a blocking one, the one it wraps.
         self._given: Any = None if node is None else asyncio_version(node)
         # A write-only manager needs no members, and the others wait for them in `_open`.
@@ -352,7 +343,7 @@ class Base(IndexedManager):
         """Call a method of `Sessions`. Its failure must not fail the call of python-socketio."""
         try:
             change(*arguments)
-        except (ClosedError, ForkedError):
+        except ClosedError, ForkedError:
             return  # the next node of this process will list all sessions
         except CrdtPubSubError as error:
             self._log("list of sessions", error)

@@ -14,12 +14,8 @@ runs them with `run`, in the calling thread. They use these parts of `Base`:
     _sessions           the lists of connected clients that `participants` reads
     _change_sessions    calls a method of `_sessions`, and keeps the node's errors from the caller
 
-From python-socketio 5.19 on (`HAS_PRE_CONNECT`), the server calls `pre_connect` before the
-application's connect handler, and `connect` after it. Earlier versions call only `connect`, whose
-`sid` is then the id of the Engine.IO connection, like the `eio_sid` of `pre_connect`.
+The server calls `pre_connect` before the application's connect handler, and `connect` after it.
 """
-
-from __future__ import annotations
 
 import asyncio
 import sys
@@ -32,7 +28,7 @@ from socketio.pubsub_manager import PubSubManager
 from crdtpubsub import ClosedError, ConfigError, CrdtPubSubError, Node, Scope, SyncNode, SyncScope
 from crdtpubsub._api.for_integrations import check_payload
 from crdtpubsub._util.concurrency.threads import run
-from crdtpubsub.socketio.base import HAS_PRE_CONNECT, Base
+from crdtpubsub.socketio.base import Base
 
 _POLL_S: Final = 0.2
 _RETRY_S: Final = 5.0
@@ -86,9 +82,9 @@ class AsyncManager(Base, AsyncPubSubManager):
         """Return the session ids of the clients in a room, on all servers.
 
         A session is listed from when its connect handler has accepted it until its disconnect
-        handler is called. With `always_connect=True`, or python-socketio before 5.19, it is listed
-        before that handler has run. The sessions of a killed process disappear with its members.
-        Other servers see each change shortly afterwards.
+        handler is called. With `always_connect=True`, it is listed before that handler has run. The
+        sessions of a killed process disappear with its members. Other servers see each change
+        shortly afterwards.
 
         Args:
             namespace: the Socket.IO namespace.
@@ -152,8 +148,6 @@ class AsyncManager(Base, AsyncPubSubManager):
 
     async def connect(self, sid: str, namespace: str) -> str | None:
         """See python-socketio."""
-        if not HAS_PRE_CONNECT and not await self._wait_for_cluster(sid):
-            return None
         connected: str | None = await super().connect(sid, namespace)
         if connected is not None:
             self._change_sessions(self._sessions.add, namespace, connected)
@@ -249,8 +243,6 @@ class Manager(Base, PubSubManager):
 
     def connect(self, sid: str, namespace: str) -> str | None:
         """See python-socketio."""
-        if not HAS_PRE_CONNECT and not run(self._wait_for_cluster(sid)):
-            return None
         connected: str | None = super().connect(sid, namespace)
         if connected is not None:
             self._change_sessions(self._sessions.add, namespace, connected)

@@ -4,8 +4,6 @@ python-socketio stores only the sessions of each room. To disconnect a session, 
 rooms, it scans all rooms of the namespace: 19 ms for 20,000 users with a room each.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from copy import copy
 from typing import Any

@@ -9,8 +9,6 @@ whose members are the sessions in it. The room None holds all sessions of a name
     end            it disconnects
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from json import JSONEncoder
 from typing import Any, Final

@@ -37,8 +37,6 @@ All of this runs in the thread of the node's `StreamService`. A *block* is one `
 statement, which has a memory limit. An *epoch* identifies one stream among those of a name.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Iterable

@@ -8,8 +8,6 @@ is the id of the client that answers requests on the member's node, and the orig
 address, `<client id>@<node id>`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

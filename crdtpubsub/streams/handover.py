@@ -10,8 +10,6 @@ A *log* is one stream as this node holds it, and a *block* is one `with Streams(
 node after their block has ended. They share a memory limit, above which the oldest are dropped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -14,8 +14,6 @@ that one by the other half. It does not wait for a reader that
 - is the writer's own task or thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass

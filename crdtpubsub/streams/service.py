@@ -34,8 +34,6 @@ Readers get entries in *pages*. A page is the list `[start, payloads, total, end
 The answer to a fetch has a fifth item: whether the writer's process may still run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import deque
@@ -338,8 +336,6 @@ class StreamService:
             # end next, so it also hands over what other ended blocks have left.
             is_leaving = may_hold_copies and store.keeping_block() is None
             if is_leaving:
-                # This must be a generator. On CPython 3.13 and 3.14, an interrupt in a list
-                # comprehension with an `if` would skip the release of the lock.
                 closed = (block for block in store.blocks if block.closed)
                 blocks = list({*blocks, *closed, store.leftovers})
             logs = [log for block in blocks for log in block.logs]

@@ -19,8 +19,6 @@ Further terms:
     keeper    a node that accepts copies; `copies.py` sends them, and sets the fields about them
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect
 from collections.abc import Sequence

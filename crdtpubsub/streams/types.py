@@ -1,7 +1,5 @@
 """What a reader gets: entries, and perhaps an error."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, Literal
 

@@ -5,8 +5,6 @@ to private module paths and only within one page, with anchors that GitHub does 
 omits `async`, and formats signatures only if Ruff or Black is installed.
 """
 
-from __future__ import annotations
-
 import logging
 import posixpath
 import re

@@ -1,7 +1,5 @@
 """Which public name stands on which page of the API reference, and the text around the names."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Markdown that reads the same on GitHub, on the site and in an editor."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from typing import Final

@@ -1,7 +1,5 @@
 """Signatures and types as users see them: with public names only, and formatted by one rule."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Iterator
 from pkgutil import resolve_name
@@ -63,7 +61,8 @@ class Signatures:
 
     def _name(self, name: griffe.ExprName) -> str:
         path = name.canonical_path
-        if name.name in self._public or not path.startswith("crdtpubsub."):
+        is_type_parameter = "[" in path
+        if name.name in self._public or is_type_parameter or not path.startswith("crdtpubsub."):
             return name.name
         target = self._modules[path]
         if target.is_function:
@@ -71,7 +70,7 @@ class Signatures:
         if target.is_class:  # users know `Reader` only as an `AsyncIterator[Entry]`
             generic = [base for base in target.bases if isinstance(base, griffe.ExprSubscript)]
             return self.expression(generic[0]) if generic else name.name
-        if not target.parent.is_module or str(target.value).startswith("TypeVar("):
+        if not target.parent.is_module:
             return name.name
         if name.name.isupper():
             return self.expression(constant(resolve_name(path)))

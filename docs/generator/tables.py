@@ -1,7 +1,5 @@
 """The pages of the settings, commands, limits and counters."""
 
-from __future__ import annotations
-
 import argparse
 import inspect
 import re

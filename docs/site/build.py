@@ -5,8 +5,6 @@ links that a site needs. Whatever they link to outside docs/ joins the site: the
 page, a source file as a page of code, and a directory as its README or a list of its files.
 """
 
-from __future__ import annotations
-
 import argparse
 import posixpath
 import re

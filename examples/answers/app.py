@@ -7,8 +7,6 @@ Then open http://127.0.0.1:8000, ask a question, reload, and kill the worker tha
 Each answer is written by a process of its own, `job.py`, which stands in for your task queue.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

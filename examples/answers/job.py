@@ -1,7 +1,5 @@
 """The job: a process that writes one answer, token by token, and exits."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -7,8 +7,6 @@ Then open http://127.0.0.1:8000 in a few tabs. The workers find each other witho
 and a browser can be connected to any of them.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

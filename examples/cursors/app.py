@@ -9,8 +9,6 @@ Positions go through `Broadcast`. Broadcaster has no presence, so the list of pe
 node that the backend runs. A cursor exists while its owner is in that list.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -13,8 +13,6 @@ online are metadata of members, which the layer does not have: for them the cons
 that it shares with the layer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import mimetypes
 import os

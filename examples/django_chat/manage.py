@@ -1,7 +1,5 @@
 """The commands of Django, and `say`."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

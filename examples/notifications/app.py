@@ -11,8 +11,6 @@ Open http://127.0.0.1:8000/?name=ann, and send a notification from another termi
 `LOG_LEVEL=debug` sets the level of the logger `crdtpubsub`, and `DATABASE` names the SQLite file.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

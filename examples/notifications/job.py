@@ -1,7 +1,5 @@
 """Send a notification: `python -m examples.notifications.job ann "Your order has left."`."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

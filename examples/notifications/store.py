@@ -1,7 +1,5 @@
 """The notifications in SQLite. Each user's are numbered 1, 2, 3, in the order of their commits."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from contextlib import closing

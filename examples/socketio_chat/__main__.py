@@ -3,8 +3,6 @@
 The first start needs npm, which fetches the Socket.IO client for the page into `node_modules`.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import subprocess

@@ -9,8 +9,6 @@ Then open http://127.0.0.1:8000 in a few tabs, and kill a worker.
 node that the manager uses: each worker watches them, and tells its own pages.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Opens each kind of scope behind the asyncio interface, for the suite that they share."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Iterator

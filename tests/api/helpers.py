@@ -1,7 +1,5 @@
 """Small set-ups on the public API, which the tests of the runtime use too."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

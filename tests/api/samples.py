@@ -1,7 +1,5 @@
 """Values of custom types, and a codec that knows them."""
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone

@@ -1,7 +1,5 @@
 """The whole API after `close`: each public name behaves as listed here."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Message age, and expiry by the reader's limit or by the message's own limit."""
 
-from __future__ import annotations
-
 import pytest
 
 from crdtpubsub import ConfigError, SyncNode

@@ -1,7 +1,5 @@
 """Early validation: names, endpoints, settings, and calls on a node that is not running."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import pickle

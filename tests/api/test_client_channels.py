@@ -1,7 +1,5 @@
 """`Client.channels` follows every change of the client's memberships."""
 
-from __future__ import annotations
-
 import pytest
 
 from crdtpubsub import Member, Node

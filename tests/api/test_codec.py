@@ -1,7 +1,5 @@
 """`Node(codec=...)`: custom types are sent as plain data, and restored where possible."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from decimal import Decimal

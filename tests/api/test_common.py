@@ -3,8 +3,6 @@
 A sharded scope lists the members of a channel only after `wait_for` or `watch`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

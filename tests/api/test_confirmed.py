@@ -1,7 +1,5 @@
 """`publish(confirm=)` and `send`: the receipt reports what happened to the message."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

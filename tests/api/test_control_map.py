@@ -1,7 +1,5 @@
 """The control map: channels, members, clients, their metadata and their exits."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 

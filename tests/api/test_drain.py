@@ -1,7 +1,5 @@
 """`drain` delivers or counts every published message, and then closes the node."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """Nodes connect by shorthand endpoints, and warn of one that other hosts cannot reach."""
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

@@ -1,7 +1,5 @@
 """`Node.events`: the content, order and frequency of events."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

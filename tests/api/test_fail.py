@@ -1,7 +1,5 @@
 """`Message.fail` answers a request with an error, which the caller gets as `RemoteError`."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from decimal import Decimal

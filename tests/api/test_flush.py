@@ -1,7 +1,5 @@
 """`flush`, `stop` and `healthy`."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Configuration from environment variables, and the errors for invalid values."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Callable

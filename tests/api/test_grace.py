@@ -1,7 +1,5 @@
 """`watch(grace_s=..., key=...)` in every kind of scope, on the real clock."""
 
-from __future__ import annotations
-
 import pickle
 from time import get_clock_info, monotonic
 

@@ -1,7 +1,5 @@
 """Queue groups on real sockets: one member of each group, on any node, gets the message."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

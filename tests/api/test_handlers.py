@@ -1,7 +1,5 @@
 """`handle` of a subscription or client: the event loop calls a function, and wakes no task."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import threading

@@ -1,7 +1,5 @@
 """`join(channel, member)` and `leave(channel, member)` of a client of another node."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Iterators of clients and subscriptions continue after a timeout, and close on their own."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing, closing
 

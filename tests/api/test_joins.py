@@ -1,7 +1,5 @@
 """Joining, updating and leaving through `Client`."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

@@ -1,7 +1,5 @@
 """`key=` and `coordination.owner` on real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 from itertools import cycle, product

@@ -1,7 +1,5 @@
 """`add_channel(outlives_node=True)` on real nodes."""
 
-from __future__ import annotations
-
 import pytest
 
 from crdtpubsub import ConfigError, Node

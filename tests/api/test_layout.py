@@ -1,7 +1,5 @@
 """The tests of this directory use the public API only. The others are in `tests/runtime`."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The lifecycle of a node in one process, on real sockets: start, close, fork and leaks."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

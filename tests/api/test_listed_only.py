@@ -1,7 +1,5 @@
 """Clients that are only shown as online: `max_pending=0`."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import tracemalloc

@@ -1,7 +1,5 @@
 """Bulk joins and leaves complete or raise, and let other tasks run between batches."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Past a peer's `owner_members_max`, the calls that wait for that peer raise instead of hanging."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

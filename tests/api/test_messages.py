@@ -1,7 +1,5 @@
 """Publishing and receiving in one process: receipts, order, overflow and recipients."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import pickle

@@ -1,7 +1,5 @@
 """Any text can be encoded as a channel name, and short texts can be decoded again."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st

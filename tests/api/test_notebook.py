@@ -1,7 +1,5 @@
 """A notebook whose cells are run again, in IPython as a kernel uses it."""
 
-from __future__ import annotations
-
 import sys
 import warnings
 from collections.abc import Iterator

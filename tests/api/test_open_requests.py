@@ -1,7 +1,5 @@
 """A request that a node has accepted is answered, or its caller is notified at once."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import gc

@@ -1,7 +1,5 @@
 """What one subscriber does to its message never reaches another subscriber."""
 
-from __future__ import annotations
-
 import asyncio
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """A slow reader slows the publishers of its channel, and so loses nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A `Peer` and the log name the process of a node."""
 
-from __future__ import annotations
-
 import logging
 import os
 import pickle

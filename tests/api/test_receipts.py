@@ -1,7 +1,5 @@
 """`Receipt.complete` and `check` report whether any member missed a message, and which."""
 
-from __future__ import annotations
-
 import pickle
 
 import pytest

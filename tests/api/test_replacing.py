@@ -1,7 +1,5 @@
 """A user reconnects while the old connection hangs: `replace=True` takes its place."""
 
-from __future__ import annotations
-
 import pytest
 
 from crdtpubsub import ClosedError, ConfigError, Exit, SyncNode

@@ -1,7 +1,5 @@
 """Requests and replies: one member answers, or a timely error gives the reason."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Scopes: the same control map and messages, separate from those of the node."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

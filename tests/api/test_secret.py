@@ -1,7 +1,5 @@
 """`Node(secret=...)`: valid values, authentication and diagnostics."""
 
-from __future__ import annotations
-
 import logging
 import traceback
 from typing import Any

@@ -1,7 +1,5 @@
 """The public API of scopes opened with `sharded=True`, on real nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

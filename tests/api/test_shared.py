@@ -1,7 +1,5 @@
 """The process-wide shared node, which starts on first use."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The blocking API with scripts, threads, executors, running loops, forks and interrupts."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tokens and waiting for replication, on real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """Members that get messages and are in no list: `visible=False`, and subscribers to a pattern."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """`Node.watch` reports every change once and atomically, to fast and slow readers."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator

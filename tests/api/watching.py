@@ -1,7 +1,5 @@
 """Reading watches."""
 
-from __future__ import annotations
-
 import asyncio
 
 from crdtpubsub import Change, Member, Snapshot, Watch

@@ -1,7 +1,5 @@
 """Members that share jobs: in queue groups, and by key."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

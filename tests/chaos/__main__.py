@@ -3,8 +3,6 @@
 Exit 0: nothing lost silently, resurrected or made up; 1: something was, and here is the replay.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,7 +1,5 @@
 """A cluster whose network accepts injected faults, through namespaces or proxies."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Sequence
 from itertools import count

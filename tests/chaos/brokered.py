@@ -4,8 +4,6 @@ A rule between two nodes cuts the first of them, in the order of the names, off 
 With Sentinels or a Cluster, a node has a proxy for each server, and learns only their addresses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import re

@@ -1,7 +1,5 @@
 """A node under test. Each command reports what it did and saw, for the checkers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

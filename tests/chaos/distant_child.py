@@ -4,8 +4,6 @@ Each uses the default settings and `CRDTPUBSUB_` variables, and prints JSON line
 until its stdin ends. All hosts share one monotonic clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Three distant hosts as network namespaces, and the real processes that run on them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The exit checker: one `Exit` for each membership that others ended, and no other."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -13,8 +13,6 @@ A message that is read after a later one of the same publisher is `reordered`, a
 `tests.chaos.queue` finds duplicates.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Set-ups and assertions for single faults in an arena."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Final

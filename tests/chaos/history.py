@@ -5,8 +5,6 @@ operation took effect somewhere between `began` and `ended`. `ended` is None whe
 before it answered: it may have happened or not.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict, dataclass, field

@@ -4,8 +4,6 @@ A proxy sees streams of bytes. It can hold them back (so a direction is cut with
 and limit them, end one direction of a connection, and reset it; it cannot lose or swap packets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -7,8 +7,6 @@ bridge, where the kernel forwards and `shape` is not available. Cuts and rejects
 the receiving namespace, resets are `ss -K`. Nothing outside of these namespaces is touched.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -7,8 +7,6 @@ what came of a message whose answer was still under way is `unknown` to its publ
 `duplicated` and `unexpected` are judged for unconfirmed publications as well.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable

@@ -8,8 +8,6 @@ directions that are not calm. It ends when stdin does, and says what it did. (`t
 same, where the kernel has it.)
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -1,7 +1,5 @@
 """A chaos run: operations and faults on real nodes, quiet points, and the checkers' verdict."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

@@ -1,7 +1,5 @@
 """The fault schedule, a pure function of the seed. The arena applies the faults."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import permutations

@@ -15,8 +15,6 @@ Readers hold, beside what they list, the members of owners that they take for do
 hides, and does not lose: whatever a reader held and holds no more was taken away.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """A share of one core for one process, by a control group of its own: version 1 or 2, as root."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from itertools import count

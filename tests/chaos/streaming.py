@@ -1,7 +1,5 @@
 """A child that publishes numbered messages steadily, and checks the sequences that it reads."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import time

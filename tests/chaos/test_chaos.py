@@ -1,7 +1,5 @@
 """Chaos for some seconds, and nightly for longer: no lost or phantom members, no silent loss."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

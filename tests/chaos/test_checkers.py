@@ -1,7 +1,5 @@
 """The checkers on planted histories: each sees its bug, and nothing where there is none."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Acknowledged messages arrive exactly once while every link is reset every two seconds."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from itertools import combinations, count

@@ -4,8 +4,6 @@ On a mesh, the hosts are 40 to 300 ms apart. A script on c needs 3 s for its see
 again for the node on b. Over a broker, each host is 300 ms from the server.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from math import inf

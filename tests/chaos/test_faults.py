@@ -1,7 +1,5 @@
 """Single faults on real processes in network namespaces, each with what must hold under it."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Plain publications of real processes survive resets, partitions and pauses, or `on_gap` runs."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

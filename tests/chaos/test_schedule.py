@@ -1,7 +1,5 @@
 """The schedule is deterministic, and the router applies the scheduled faults."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

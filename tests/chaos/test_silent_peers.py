@@ -1,7 +1,5 @@
 """Peers that never answer cost a publisher one wait, and bounded memory for a bounded time."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """A node that gets a tenth of a core, while everybody talks to it."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from functools import partial

@@ -1,7 +1,5 @@
 """The set-full checker over simulated worlds; more of them nightly."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from typing import Final
 from unittest.mock import patch

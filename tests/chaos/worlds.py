@@ -4,8 +4,6 @@ The simulator's own checks ask more, after every step, and know what is inside; 
 calls and reads, and judges by the same rules as a run on real processes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass

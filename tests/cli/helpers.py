@@ -1,7 +1,5 @@
 """Helpers for CLI tests: run commands as real processes in an isolated cluster."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

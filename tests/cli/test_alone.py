@@ -1,7 +1,5 @@
 """The commands that keep running say when they have reached no other node."""
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

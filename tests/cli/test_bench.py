@@ -1,7 +1,5 @@
 """`crdtpubsub bench`: two real processes, every message counted."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """`crdtpubsub demo` with real processes, including runs that fail."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

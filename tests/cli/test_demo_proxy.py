@@ -1,7 +1,5 @@
 """The proxies through which the nodes of the demo, and of many tests, dial each other."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

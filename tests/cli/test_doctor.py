@@ -1,7 +1,5 @@
 """`crdtpubsub doctor` on real sockets: each reason why two nodes do not see each other."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

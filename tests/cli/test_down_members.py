@@ -1,7 +1,5 @@
 """`members --down` lists the members of a frozen node, or says that no node can."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

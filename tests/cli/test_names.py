@@ -1,7 +1,5 @@
 """No command prints a name as it is, if the name could reverse or split a line."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from typing import Final

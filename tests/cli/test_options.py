@@ -1,7 +1,5 @@
 """The command line's options, help texts, exit codes and progress bars."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

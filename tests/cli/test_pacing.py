@@ -1,7 +1,5 @@
 """A command only observes, and never slows the application."""
 
-from __future__ import annotations
-
 import pytest
 
 from crdtpubsub import SyncNode

@@ -1,7 +1,5 @@
 """`crdtpubsub sub --pattern`, and `crdtpubsub request` when the member fails."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """CLI output to streams that are closed, full, no longer read, or in another encoding."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`crdtpubsub top` and `peers` beside real workers, and the layout of `top` in any terminal."""
 
-from __future__ import annotations
-
 import asyncio
 import html
 import os

@@ -1,7 +1,5 @@
 """The CLI commands that join a cluster, run as real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

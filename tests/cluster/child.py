@@ -4,8 +4,6 @@ The child reports its identity and waits for `start`. It exits on `close` or at 
 so that no child outlives its parent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes

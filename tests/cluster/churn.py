@@ -1,7 +1,5 @@
 """Scripts of joins and leaves: the same seed is the same script, in every process."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from dataclasses import dataclass

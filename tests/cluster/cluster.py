@@ -10,8 +10,6 @@ node id from the first frame of a connection, so it can cut the link between any
 here sleeps for a fixed time: everything waits for a condition, with a deadline.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -3,8 +3,6 @@
 Each node has a process of its own, and the default settings. The worker `stayer` runs to the end.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable

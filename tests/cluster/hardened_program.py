@@ -3,8 +3,6 @@
 Usage: hardened_program.py pipes|links kill|EPERM [CALL ...]
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -1,7 +1,5 @@
 """A child that journals each job before it finishes it, so that the record survives SIGKILL."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

@@ -1,7 +1,5 @@
 """A process that evaluates expressions, and the ways in which nodes find it."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Short programs with a node, each in a process of its own."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 Each line of stdin is a number of peers, which the service prints once it has heard from as many.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Publishers and workers, each in a process of its own."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path

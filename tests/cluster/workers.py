@@ -1,7 +1,5 @@
 """Child processes that answer commands, one line of JSON each."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A candidate in a process of its own. It imports no pytest, so that it starts in milliseconds."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import logging

@@ -1,7 +1,5 @@
 """`Election` and `SyncElection` do what their docstrings say, on real nodes in one process."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading
@@ -443,7 +441,6 @@ async def in_suppress(_: asyncio.Event) -> None:
 @pytest.mark.parametrize("wait", [in_wait_for, in_task_group, in_suppress])
 @async_test
 async def test_swallowed_cancellation_is_repeated(wait: Any) -> None:
-    """`wait_for` of Python 3.11 returns a result that arrives together with the cancellation."""
     event, begun = asyncio.Event(), asyncio.Event()
 
     async def job() -> None:

@@ -1,7 +1,5 @@
 """Elections among real processes. Each job writes to a journal when it begins and ends."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -5,8 +5,6 @@ host, pause and block their loops; jobs fail; the network is split and healed. C
 or different grace periods.
 """
 
-from __future__ import annotations
-
 import inspect
 from dataclasses import dataclass, field
 from random import Random

@@ -1,7 +1,5 @@
 """A node with seeds leads only once it has reached a node, or itself through a seed."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import AsyncExitStack
 

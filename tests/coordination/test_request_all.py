@@ -1,7 +1,5 @@
 """`request_all` and `request_each`: every member has its own result, and nothing is left open."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

@@ -1,7 +1,5 @@
 """A state machine: three replicas on an unreliable network, checked against `Textbook`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from hypothesis import strategies as st

@@ -7,8 +7,6 @@ One rule is added to the textbook. An owner issues a client's second seq only af
 removed, so of several live seqs of one (owner, channel, client) only the largest survives.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

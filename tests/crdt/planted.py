@@ -1,7 +1,5 @@
 """Bugs to put in on purpose: each must be caught by the suite (test_planted_bugs.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Hypothesis strategies and helpers for the tests of the member set."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """`ChannelMap`: its operations, ids, threads, forks and interrupts."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import enum

@@ -1,7 +1,5 @@
 """The stored format. Users keep such bytes, so a golden file is never changed or removed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from struct import pack
 

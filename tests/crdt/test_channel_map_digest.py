@@ -1,7 +1,5 @@
 """`digest` and `delta_for`: the law, the sizes and the bytes. A golden file is never changed."""
 
-from __future__ import annotations
-
 import copy
 import sys
 import tracemalloc

@@ -1,7 +1,5 @@
 """`ChannelMap` against an add-wins set with tombstones."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import dataclass
 from random import Random

@@ -1,7 +1,5 @@
 """Members of followed channels equal those of their owners, whatever order news comes in."""
 
-from __future__ import annotations
-
 from hypothesis import given, settings
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """A set that missed many deltas stays bounded and can be repaired."""
 
-from __future__ import annotations
-
 import pytest
 
 from crdtpubsub._crdt.intervals import contains, difference

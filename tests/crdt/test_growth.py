@@ -1,7 +1,5 @@
 """Members that joined and left leave nothing behind, at their owner and at others."""
 
-from __future__ import annotations
-
 import gc
 import os
 import tracemalloc

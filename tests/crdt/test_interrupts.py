@@ -1,7 +1,5 @@
 """A KeyboardInterrupt at any place leaves a consistent set that the next call completes."""
 
-from __future__ import annotations
-
 import copy
 from functools import partial
 

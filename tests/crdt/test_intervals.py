@@ -1,7 +1,5 @@
 """Ranges of sequence numbers, checked against Python's sets."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

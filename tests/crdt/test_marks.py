@@ -1,7 +1,5 @@
 """The table of interest marks and an owner's versions equal a dictionary of sets."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from hypothesis import given

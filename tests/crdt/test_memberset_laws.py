@@ -1,7 +1,5 @@
 """The laws of the set, on states reached by histories with gaps."""
 
-from __future__ import annotations
-
 import copy
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Deltas merged in every order give the same members."""
 
-from __future__ import annotations
-
 import copy
 from itertools import permutations
 

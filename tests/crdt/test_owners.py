@@ -1,7 +1,5 @@
 """Only its owner adds a member, and only members of known owners are stored."""
 
-from __future__ import annotations
-
 import pytest
 
 from crdtpubsub._crdt.delta import Delta, Extra

@@ -1,7 +1,5 @@
 """Mutation tests: each planted bug must fail a short, repeatable check."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """`SeqIndex` checked against a plain dict, and its checksums against recomputation."""
 
-from __future__ import annotations
-
 import gc
 from itertools import chain, combinations
 

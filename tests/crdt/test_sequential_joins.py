@@ -1,7 +1,5 @@
 """The fast path for joins of one owner that arrive in sequence."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

@@ -4,8 +4,6 @@ Hypothesis finds and shrinks short histories. The walk piles up late messages, p
 until rare paths interact. A failure names its seed: `walk(machine, seed)`.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -4,8 +4,6 @@ Inputs come in blocks, each with its own seed. A block that fails prints the com
 it again, and nothing else does: a seed and a block number are one history.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

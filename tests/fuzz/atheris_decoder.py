@@ -6,8 +6,6 @@ An empty corpus directory is filled with good frames of every kind first. What i
 writes to a file; give that file in place of the directory to see it again.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 from pathlib import Path

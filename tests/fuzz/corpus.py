@@ -4,8 +4,6 @@
 fuzzed as soon as it has one (and `tests/protocol/wire` fails as long as it has none).
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from functools import cache

@@ -1,7 +1,5 @@
 """Fuzz the decoder: every input must give a frame or a `FrameError`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import cache
 from random import Random

@@ -1,7 +1,5 @@
 """Fuzz the digests of `ChannelMap`: each is rejected, or answered with only what the map has."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

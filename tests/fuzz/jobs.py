@@ -4,8 +4,6 @@ Here the frames are intact and in order, and the peers have workers. So nearly e
 the tables of the jobs, and many name a job that the node owns, has borrowed, or keeps as a backup.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 from typing import Final, get_args

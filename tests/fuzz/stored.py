@@ -1,7 +1,5 @@
 """Fuzz the bytes of `ChannelMap`: each input merges, or raises and changes nothing."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from random import Random

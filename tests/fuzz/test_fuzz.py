@@ -1,7 +1,5 @@
 """A short run of `python -m tests.fuzz`, and tests that the fuzzers detect bugs."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -3,8 +3,6 @@
 Exit 0: every rule holds in every run. 1: one does not, and the history of that run is kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """The network of a run: the proxies of `tests.chaos`, with the distance that the plan asks for."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -3,8 +3,6 @@
 Messages arrive in order. So a later message, or a `flush`, proves that an earlier one was due.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from math import inf
 

@@ -3,15 +3,13 @@
 Each kind changes the last suitable records, because a run ends with a period without faults.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 from copy import deepcopy
 from dataclasses import replace
 from itertools import pairwise
 from math import inf
-from typing import Final, TypeVar
+from typing import Final
 
 from tests.histories import records
 from tests.histories.history import Call, Delivery, History, Membership, Process
@@ -31,7 +29,6 @@ from tests.histories.settings import (
     is_sharded,
 )
 
-T = TypeVar("T")
 Damage = Callable[[History], None]
 DAMAGES: Final[dict[str, tuple[str, Damage, bool]]] = {}
 """By name: the rule that must notice the damage, its function, and `without_faults`."""
@@ -659,13 +656,13 @@ def call_healthy_peer_behind(history: History) -> None:
 # ---------------------------------------------------------------- finding and changing records
 
 
-def _last(candidates: Iterable[T]) -> T:
+def _last[T](candidates: Iterable[T]) -> T:
     if (last := max(candidates, key=lambda each: each.at, default=None)) is None:
         raise NoPlace
     return last
 
 
-def _last_record(history: History, kind: type[T]) -> T:
+def _last_record[T](history: History, kind: type[T]) -> T:
     return _last(record for _, record in history.all(kind) if record.at < history.ended_at)
 
 
@@ -715,7 +712,7 @@ def _last_paced_delivery(history: History) -> Delivery:
     )
 
 
-def _triples(items: list[T]) -> Iterable[tuple[T, T, T]]:
+def _triples[T](items: list[T]) -> Iterable[tuple[T, T, T]]:
     return zip(items, items[1:], items[2:], strict=False)
 
 

@@ -1,7 +1,5 @@
 """Carries out a plan on real processes. Over TCP, they use the proxies of `tests.chaos`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """The records of a run, joined into the processes, calls and subscriptions that the rules read."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterator
@@ -9,7 +7,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import pairwise
 from math import inf
-from typing import Final, TypeVar
+from typing import Final
 
 from tests.histories import records
 from tests.histories.records import DRIVER, Record, Records
@@ -24,7 +22,6 @@ from tests.histories.settings import (
     scope_name,
 )
 
-R = TypeVar("R", bound=Record)
 MESSAGE_OPERATIONS: Final = ("broadcast", "job", "send", "request")
 
 
@@ -56,7 +53,7 @@ class Process:
     def __str__(self) -> str:
         return self.name
 
-    def all(self, kind: type[R]) -> list[R]:
+    def all[R: Record](self, kind: type[R]) -> list[R]:
         return self.by_type.get(kind, [])
 
     def events(self, *names: str, about: Process | None = None) -> list[records.Event]:
@@ -293,7 +290,7 @@ class History:
         """The services that ran at the end."""
         return [each for each in self.processes.values() if each.gone_at > self.ended_at]
 
-    def all(self, kind: type[R]) -> Iterator[tuple[str, R]]:
+    def all[R: Record](self, kind: type[R]) -> Iterator[tuple[str, R]]:
         """Yield the records of a type with the name of their process, also of the driver."""
         for name, own_records in self.records.items():
             yield from ((name, record) for record in own_records if isinstance(record, kind))

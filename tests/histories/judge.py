@@ -1,7 +1,5 @@
 """Applies all rules to the records of a run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final

@@ -3,8 +3,6 @@
 A slow connection between two ordinary processes is no backlog: it may be a bug.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Processes that find each other by local discovery, in a directory of their own."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Which faults affected which nodes, and when the guarantees therefore allow a loss."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from functools import cached_property

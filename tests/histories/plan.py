@@ -1,7 +1,5 @@
 """The starts, faults and scripts of a run: a pure function of the transport and the seed."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from random import Random

@@ -1,7 +1,5 @@
 """Bugs in jobs and in pacing, which the processes of a run can plant in themselves."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 from unittest.mock import patch

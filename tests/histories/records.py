@@ -3,8 +3,6 @@
 All times are the monotonic clock of the machine. A process has a name such as `h2-7`, or `script3`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import threading

@@ -1,7 +1,5 @@
 """One run and its verdict. A pool's processes cannot import this from a package's `__main__`."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

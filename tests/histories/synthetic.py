@@ -1,7 +1,5 @@
 """Builds histories without running anything, to test the judge."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from itertools import count, product

@@ -1,7 +1,5 @@
 """The judge notices each kind of damage, and allows exactly the losses that the manual allows."""
 
-from __future__ import annotations
-
 import logging
 import re
 from functools import partial

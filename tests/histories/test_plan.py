@@ -1,7 +1,5 @@
 """Plans are repeatable and short, and twenty seeds reach every kind of step."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Real runs obey all rules, and the judge notices damage to their histories too."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Makes a node report a gap, without the seconds that a real pause takes."""
 
-from __future__ import annotations
-
 from crdtpubsub import Node, SyncNode
 from crdtpubsub._protocol.engine.effects import GapCause
 

@@ -1,7 +1,5 @@
 """Runs a script while the process of a receiver is paused."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

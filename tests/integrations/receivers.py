@@ -1,7 +1,5 @@
 """For each API: code that defines `send(number)` for another process, and a receiver."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import contextmanager

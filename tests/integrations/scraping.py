@@ -1,7 +1,5 @@
 """Reading metrics as Prometheus does."""
 
-from __future__ import annotations
-
 import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Checks that a site whose connections and workers end in the ordinary way reports nothing."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

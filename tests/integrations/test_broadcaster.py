@@ -1,7 +1,5 @@
 """encode/broadcaster on nodes. Backends with different options are as in different processes."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncIterator

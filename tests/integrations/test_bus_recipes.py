@@ -1,7 +1,5 @@
 """The recipes for Litestar and the MCP SDK, with the real packages and two workers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """The processes of a real Celery worker deliver their last messages, and send a goodbye."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """`Node.shared()` without arguments uses the connection settings of an integration, or raises."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable, Iterator

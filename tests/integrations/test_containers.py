@@ -1,7 +1,5 @@
 """A web service and a task worker with the variables of the Compose guide, on two addresses."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import secrets

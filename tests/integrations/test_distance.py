@@ -1,7 +1,5 @@
 """The integrations wait for a healthy peer that is farther away than their limits on one host."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from asyncio.subprocess import PIPE

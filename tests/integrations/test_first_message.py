@@ -1,7 +1,5 @@
 """A process that starts, publishes and ends reaches every subscriber, by each kind of API."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`crdtpubsub.metrics` as Prometheus sees it: scraped over HTTP, and parsed by its own parser."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

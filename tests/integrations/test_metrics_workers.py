@@ -1,7 +1,5 @@
 """One scrape reports all workers of a host, and `promtool` accepts it and the alert rules."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

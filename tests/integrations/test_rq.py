@@ -1,7 +1,5 @@
 """RQ ends the process of each job with `os._exit`. Its messages still arrive."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from contextlib import contextmanager

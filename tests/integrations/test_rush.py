@@ -1,7 +1,5 @@
 """After a deploy, all browsers reconnect at once. Each gets the next message to its room."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -1,7 +1,5 @@
 """Applications under a real uWSGI, whose master loads them and forks without Python's hooks."""
 
-from __future__ import annotations
-
 import os
 import signal
 import site
@@ -16,17 +14,13 @@ import pytest
 
 from crdtpubsub import SyncNode
 from tests.integrations.receivers import RECEIVERS, SENDERS
-from tests.support import tools
 from tests.support.nodes import WAIT_S, wait_until
 from tests.support.ports import free_port
 from tests.support.releases import ROOT
 
 pytestmark = pytest.mark.net
 
-PYUWSGI: Final = Path(sys.executable).with_name("pyuwsgi")
-"""uWSGI as an extension module, which `test_versions.py` installs."""
-
-UWSGI: Final = str(PYUWSGI) if PYUWSGI.exists() else "uwsgi_python3"
+UWSGI: Final = str(Path(sys.executable).with_name("pyuwsgi"))
 WORKERS: Final = 3
 ANNOUNCE_WORKERS: Final = "--hook-accepting=print:ready"
 
@@ -57,13 +51,8 @@ def application(environ, start_response):
 
 @pytest.fixture(scope="module", autouse=True)
 def _needs_uwsgi() -> None:
-    if PYUWSGI.exists():
-        return
-    if reason := tools.missing(UWSGI):
-        pytest.skip(reason)
-    version = output_of("--python-version")
-    if version.split(".")[:2] != [str(number) for number in sys.version_info[:2]]:
-        pytest.skip(f"uWSGI embeds Python {version}, which cannot load the installed packages")
+    if not Path(UWSGI).exists():
+        pytest.skip("pyuwsgi is not installed: pip install -e '.[dev]'")
 
 
 def output_of(option: str) -> str:

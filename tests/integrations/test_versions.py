@@ -1,6 +1,4 @@
-"""The integrations with other versions of frameworks, servers and Python."""
-
-from __future__ import annotations
+"""The integrations with other versions of frameworks, and with eager tasks."""
 
 import os
 import subprocess
@@ -16,7 +14,6 @@ import pytest
 from tests.cluster.cluster import ROOT
 from tests.support.coroutines import EAGER
 from tests.support.network import in_machine_network
-from tests.support.tools import install_from_conda_forge
 
 HERE: Final = Path(__file__).parent
 EXTRAS: Final = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"][
@@ -76,32 +73,20 @@ def run_daily_tests(prefix: Path, packages: list[str], tests: list[str], **envir
 @installs_packages
 def test_integrations_pass_with_the_oldest_frameworks(tmp_path: Path) -> None:
     venv.create(tmp_path, symlinks=True)
-    pins = [f"{name}=={oldest}.{'*' if name == 'django' else 0}" for name, oldest in OLDEST.items()]
+    pins = [f"{name}=={oldest}.*" for name, oldest in OLDEST.items()]
     fork = "fastapi-websocket-pubsub"  # installs a fork of broadcaster
     run_daily_tests(tmp_path, [*pins, fork], ["django", "socketio", "test_broadcaster.py"])
 
 
 @installs_packages
 def test_integrations_pass_with_eager_tasks(tmp_path: Path) -> None:
-    if sys.version_info >= (3, 12):
-        venv.create(tmp_path / "venv", symlinks=True)
-    else:
-        install_from_conda_forge(tmp_path / "venv", "python=3.13")
+    venv.create(tmp_path / "venv", symlinks=True)
     packages = ["broadcaster", "channels", "fastapi", "itsdangerous", "python-socketio", "quart"]
     tests = ["asgi", "django", "socketio", "test_broadcaster.py"]
     run_daily_tests(tmp_path / "venv", packages, tests, **{EAGER: "1"})
 
 
 @installs_packages
-def test_hosts_pass_with_rq_2_and_pyuwsgi(tmp_path: Path) -> None:
+def test_hosts_pass_with_rq_2(tmp_path: Path) -> None:
     venv.create(tmp_path, symlinks=True)
-    packages = ["rq==2.*", "pyuwsgi", "channels", "python-socketio"]
-    run_daily_tests(tmp_path, packages, ["test_rq.py", "test_uwsgi.py"])
-
-
-@installs_packages
-@pytest.mark.parametrize("version", ["3.12.2", "3.12", "3.14"])
-def test_late_nodes_with_other_pythons(version: str, tmp_path: Path) -> None:
-    """Each of these versions ends a process or a worker in its own way."""
-    install_from_conda_forge(tmp_path / "venv", f"python={version}")
-    run_daily_tests(tmp_path / "venv", [], ["../cluster/lifecycle/test_late_start.py"])
+    run_daily_tests(tmp_path, ["rq==2.*", "channels", "python-socketio"], ["test_rq.py"])

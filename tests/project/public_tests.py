@@ -6,8 +6,6 @@ text, so it also covers programs in strings and the targets of `monkeypatch`. Ma
 `x._node` only to get the public node of `x`. They stay, and call today's `node_of` instead.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

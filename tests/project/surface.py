@@ -1,7 +1,5 @@
 """What is public: every class and function of `crdtpubsub.__all__`, with all of its members."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, fields, is_dataclass

@@ -1,7 +1,5 @@
 """Limits on the Python calls of three operations, which do not depend on machine load."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks import calls
@@ -16,8 +14,7 @@ IDLE_TURN_CALLS = 34
 def test_join_and_message_stay_within_their_call_limits() -> None:
     costs = calls.measure()
     for name, limit in CALLS_MAX.items():
-        # Only CPython 3.14 and later enter a lock in Python.
-        counted = [call for call in costs[name].calls if call != "_GuardedRLock.__enter__"]
+        counted = costs[name].calls
         has_idle_turn = name == "subscribe" and counted.count("IOThread.turn") > 1
         allowed = limit + IDLE_TURN_CALLS if has_idle_turn else limit
         assert len(counted) <= allowed, f"{name}: {' '.join(counted)}"

@@ -1,7 +1,5 @@
 """With only the `test` extra, each test file is collected or skipped."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

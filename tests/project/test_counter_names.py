@@ -1,7 +1,5 @@
 """`MEANINGS` explains exactly the counters that the source increments and that nodes export."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

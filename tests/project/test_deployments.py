@@ -5,8 +5,6 @@ it, and its command, variables and probes run in three network namespaces, behin
 hosts file stands in for the platform's DNS.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -5,8 +5,6 @@ test of its page must start: the test takes it from `programs`, and names it in 
 A `pyi` block is a signature, which cannot run.
 """
 
-from __future__ import annotations
-
 import ast
 import os
 import re

@@ -4,8 +4,6 @@ The test files, docs and examples come from the release. The helpers of the test
 because they adapt to the internals. `public_tests.py` removes the tests that use internals.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

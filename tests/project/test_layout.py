@@ -1,7 +1,5 @@
 """Rules of the source layout that the import contracts cannot express."""
 
-from __future__ import annotations
-
 import ast
 import re
 from graphlib import TopologicalSorter

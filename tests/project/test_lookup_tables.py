@@ -1,7 +1,5 @@
 """The manual's tables of environment variables and of warnings match the source."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The checks for other systems that need no such system: types, layout and the workflow."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The tables of the protocol page equal the code."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Public means documented, typed, exported."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import pydoc

@@ -1,7 +1,5 @@
 """The figures of the pages are those of the recorded run."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -35,7 +35,7 @@ def without_new_attributes(found, expected):
         shared = [name for name in found if name in expected]
         return {name: without_new_attributes(found[name], expected[name]) for name in shared}
     if isinstance(found, list) and isinstance(expected, list) and len(found) == len(expected):
-        return [*map(without_new_attributes, found, expected)]
+        return [*map(without_new_attributes, found, expected, strict=True)]
     return found
 
 

@@ -1,7 +1,5 @@
 """The blocking API equals the asyncio one: each public name, with the same signature."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Callable

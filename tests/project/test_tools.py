@@ -1,7 +1,5 @@
 """The machinery of a test run: missing tools, seeds, selection and time limits."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """No file holds a mark of unfinished work."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A harness of two nodes that makes every public call with invalid arguments."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

@@ -1,7 +1,5 @@
 """Interrupts a call at each place in turn, and checks the node afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """Makes the I/O thread of a node log a warning."""
 
-from __future__ import annotations
-
 from crdtpubsub import SyncNode
 from tests.support.internals import core_of
 from tests.support.nodes import wait_until

@@ -1,7 +1,7 @@
 """Readers that run the event loop again, while their next item arrives.
 
 `python -m tests.robustness.nesting CASE` runs one. It needs a process of its own, because
-`nest_asyncio` patches asyncio for good.
+`nest_asyncio2` patches asyncio for good.
 """
 
 import asyncio
@@ -117,13 +117,13 @@ CASES = {
 
 
 def main(case):
-    import nest_asyncio  # noqa: PLC0415  (only the `dev` extra has it)
+    import nest_asyncio2  # noqa: PLC0415  (only the `dev` extra has it)
 
     errors = []
     loop = asyncio.new_event_loop()
     loop.set_exception_handler(lambda _, context: errors.append(context))
     asyncio.set_event_loop(loop)
-    nest_asyncio.apply(loop)
+    nest_asyncio2.apply(loop)
     try:
         loop.run_until_complete(asyncio.wait_for(CASES[case](), WAIT_S))
     finally:

@@ -1,7 +1,5 @@
 """The two moments at which a program applies gevent's patches."""
 
-from __future__ import annotations
-
 PATCHED_FIRST = "from gevent import monkey; monkey.patch_all()\n"
 PATCHED_LATE = "import crdtpubsub\nfrom gevent import monkey; monkey.patch_all()\n"
 """As a server does that loads the application before it starts its workers."""

@@ -1,7 +1,5 @@
 """Two nodes, and a send buffer between them that the test fills and releases."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from dataclasses import replace

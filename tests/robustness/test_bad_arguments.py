@@ -6,8 +6,6 @@ New public calls are covered too; a new argument name may need a valid value in
 `tests/robustness/bad_arguments.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from typing import Final

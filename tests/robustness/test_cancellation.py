@@ -1,7 +1,5 @@
 """Cancellation at every await point of the public API loses no message and no wake-up."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import AsyncIterator, Callable, Coroutine

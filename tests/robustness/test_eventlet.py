@@ -1,7 +1,5 @@
 """Every way to start a node refuses eventlet, in whose threads a node would hang."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

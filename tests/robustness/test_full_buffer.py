@@ -1,7 +1,5 @@
 """Interrupts, cancellation and closing while a message waits in line at a full send buffer."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Garbage collection closes an abandoned subscription, but never one that is in use."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

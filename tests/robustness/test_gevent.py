@@ -1,7 +1,5 @@
 """A node after gevent's `monkey.patch_all()`: gunicorn -k gevent, Flask-SocketIO."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """A KeyboardInterrupt at any point of a write leaves a working node and no partial change."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

@@ -3,8 +3,6 @@
 No call hangs, no message arrives twice, and the sender keeps no pending state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Coroutine, Iterator

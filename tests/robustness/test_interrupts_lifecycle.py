@@ -1,7 +1,5 @@
 """A KeyboardInterrupt at any point of start or close: the node closes, and no call hangs."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Coroutine
 from itertools import count

@@ -1,7 +1,5 @@
 """A KeyboardInterrupt in a publication that is kept for later, and in a read that meets a gap."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any

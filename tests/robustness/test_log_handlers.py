@@ -1,7 +1,5 @@
 """Log handlers that are slow, locked, or use the node do not stop it."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import subprocess

@@ -1,18 +1,15 @@
-"""A reader may run the event loop again, as `asyncio.run` does with `nest_asyncio`."""
+"""A reader may run the event loop again, as `asyncio.run` does with `nest_asyncio2`."""
 
 import subprocess
 import sys
 
 import pytest
 
-from tests.support.interpreters import ROOT
 from tests.support.nodes import WAIT_S
+from tests.support.releases import ROOT
 from tests.support.systems import needs_linux
 
-pytestmark = [
-    pytest.mark.net,
-    pytest.mark.skipif(sys.version_info >= (3, 14), reason="nest_asyncio needs Python before 3.14"),
-]
+pytestmark = pytest.mark.net
 
 PIPES = needs_linux("pipes between nodes")
 
@@ -28,7 +25,7 @@ PIPES = needs_linux("pipes between nodes")
     ],
 )
 def test_nested_loop_logs_no_error_and_loses_no_item(case):
-    pytest.importorskip("nest_asyncio", reason="nest_asyncio is not installed")
+    pytest.importorskip("nest_asyncio2", reason="nest_asyncio2 is not installed")
     command = [sys.executable, "-m", "tests.robustness.nesting", case]
     ran = subprocess.run(
         command, cwd=ROOT, capture_output=True, text=True, timeout=3 * WAIT_S, check=False

@@ -1,7 +1,5 @@
 """Starts and stops at random moments, short-lived event loops, and user code that raises."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """Under a trace function, as in a debugger, threads can switch between any two lines."""
 
-from __future__ import annotations
-
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Messages that wait for a slow reader, while their node or their caller does something else."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

@@ -1,7 +1,5 @@
 """A reader that records its messages and gaps in order."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Ways into a running node: its I/O loop, its buffers and its log."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,11 +1,9 @@
 """Two real nodes, of which one is new or loses its link."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from crdtpubsub import Config
 from tests.api.adapters import create_node, scope_of, scopes
@@ -14,8 +12,6 @@ from tests.support.internals import stalled
 from tests.support.lines import Line
 from tests.support.nodes import PATIENT, WAIT_S, until
 from tests.support.ports import free_port
-
-T = TypeVar("T")
 
 
 class Pair:
@@ -71,7 +67,7 @@ class Newcomer:
         self.scope = scope
         self.release = stalls.aclose
 
-    async def after_release(self, call: Awaitable[T]) -> T:
+    async def after_release[T](self, call: Awaitable[T]) -> T:
         """Check that `call` waits for the other nodes; then let them run, and return its result."""
         task = asyncio.ensure_future(call)
         await asyncio.wait([task], timeout=0.02)

@@ -1,7 +1,5 @@
 """`watch(grace_s=...)` on injected time: against a plain model, and with awkward readers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import ExitStack

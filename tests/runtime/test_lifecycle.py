@@ -1,7 +1,5 @@
 """Start, close and fork, with races and stalled peers."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -1,7 +1,5 @@
 """A record about a reader's credit may be lost with its link."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -5,8 +5,6 @@ while watchers open and close. Once the cluster settles, every node must list ea
 channels that the client joined, except those it left or received an `Exit` for.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Real nodes remember a queue group whose last worker is gone."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

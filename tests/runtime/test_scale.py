@@ -1,7 +1,5 @@
 """The cost of single calls at scale, measured in interpreter steps instead of time."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """What a node accepts at each stage of its life."""
 
-from __future__ import annotations
-
 import pytest
 
 from crdtpubsub._runtime.status import Status

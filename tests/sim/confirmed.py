@@ -1,7 +1,5 @@
 """Worlds of confirmed publications, and their checker."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from random import Random
 

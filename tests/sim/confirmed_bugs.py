@@ -1,7 +1,5 @@
 """Bugs that can be planted in the delivery of confirmed messages."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

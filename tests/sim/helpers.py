@@ -1,7 +1,5 @@
 """Helpers for simulation tests: inspect a node's state, reports and received messages."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import pytest

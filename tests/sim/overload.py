@@ -1,7 +1,5 @@
 """Random worlds whose only faults are slow nodes, shared CPU limits and pauses of all nodes."""
 
-from __future__ import annotations
-
 from random import Random
 
 from crdtpubsub.sim import Weather, World

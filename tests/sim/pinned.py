@@ -6,8 +6,6 @@ searches for the others, and rewrites the table. It accepts pytest's arguments, 
     python -m tests.sim.pinned
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Simulated clusters with workers, whose prefetch is 0 unless a test says otherwise."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from crdtpubsub._protocol.delivery.outgoing import Outgoing

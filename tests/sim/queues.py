@@ -1,7 +1,5 @@
 """A checker that compares the receipts of confirmed publications with their deliveries."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A simulated world with one sharded scope."""
 
-from __future__ import annotations
-
 from crdtpubsub._protocol.engine.sharding.state import ShardedState
 from crdtpubsub.sim import World
 from crdtpubsub.sim.process import Process

@@ -1,7 +1,5 @@
 """Simulated subscribers that wait for their peers."""
 
-from __future__ import annotations
-
 from crdtpubsub._crdt.delta import USUAL
 from crdtpubsub._protocol.engine.replication.silent_peers import SILENT_S
 

@@ -1,7 +1,5 @@
 """Metadata and received messages in a `World`, as its users see them."""
 
-from __future__ import annotations
-
 import pytest
 
 from crdtpubsub import Config, PayloadError, PayloadTooLargeError

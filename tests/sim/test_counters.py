@@ -1,7 +1,5 @@
 """`World.counters` lists some counters before anything has happened."""
 
-from __future__ import annotations
-
 from crdtpubsub.sim import World
 
 NAMES = (

@@ -1,7 +1,5 @@
 """One seed gives one history."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 More run nightly; `python -m tests --nightly --scale N tests/sim` multiplies them.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import pytest

@@ -1,7 +1,5 @@
 """Real nodes behind proxies, and the comparison of all that they show with the model."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from contextlib import suppress

@@ -4,8 +4,6 @@ A step ends in one of the API's ways to wait, and everything is then compared wi
 does not wait: the same node then goes on changing its members, perhaps while its links are cut.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Sequence

@@ -1,7 +1,5 @@
 """What the documentation promises about members and messages, as plain data without a network."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field

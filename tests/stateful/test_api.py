@@ -1,7 +1,5 @@
 """Random sequences of all public operations, on three real nodes, agree with a plain model."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial, partialmethod
 from typing import Any, Final

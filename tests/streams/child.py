@@ -1,7 +1,5 @@
 """A process with `Streams`, which runs one JSON command for each line, and its handle."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

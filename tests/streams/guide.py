@@ -1,7 +1,5 @@
 """The programs of the guide to streams."""
 
-from __future__ import annotations
-
 SETTINGS = 'SECRET_KEY, ROOT_URLCONF, ALLOWED_HOSTS = "test", "urls", ["*"]'
 PROJECT = f"""
 from celery import Celery

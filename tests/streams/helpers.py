@@ -1,7 +1,5 @@
 """The nodes of the tests of streams, and a look into what they hold."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial

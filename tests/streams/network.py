@@ -1,7 +1,5 @@
 """Proxies between the processes of a blocking test, which can cut one of them off."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

@@ -1,7 +1,5 @@
 """Bugs that the stateful test must find: a method, a part of its source, and its replacement."""
 
-from __future__ import annotations
-
 import inspect
 import textwrap
 

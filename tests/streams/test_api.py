@@ -1,7 +1,5 @@
 """`Streams` on real nodes in one process."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Several `Streams` blocks on one node, hand-overs, and the choice of keepers."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import AsyncExitStack, aclosing, closing

@@ -1,7 +1,5 @@
 """The requests that a stream causes."""
 
-from __future__ import annotations
-
 import pytest
 
 from crdtpubsub.streams import service

@@ -4,8 +4,6 @@ A Celery task streams 40 tokens to the browser. It waits for a file before each 
 test decides how far the answer has got when a process restarts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

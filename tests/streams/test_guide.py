@@ -1,7 +1,5 @@
 """The recipes for Server-Sent Events, on real servers."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

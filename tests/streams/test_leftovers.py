@@ -1,7 +1,5 @@
 """The streams of ended blocks have one budget, and never count against a running block."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 

@@ -1,7 +1,5 @@
 """At its size limit, a writer waits for its fastest live reader, and for no other."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from dataclasses import replace

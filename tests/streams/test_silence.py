@@ -1,7 +1,5 @@
 """Streams whose readers and nodes end in the ordinary way cause no warning of lost messages."""
 
-from __future__ import annotations
-
 import pytest
 
 from crdtpubsub._runtime.reports.losses import LOSSES

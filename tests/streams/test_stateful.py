@@ -3,8 +3,6 @@
 A seed gives one sequence of operations; how they interleave is up to the machine.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """Real servers of Redis and NATS on loopback."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

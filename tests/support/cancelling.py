@@ -1,7 +1,5 @@
 """Cancellation at every await point, one after the other."""
 
-from __future__ import annotations
-
 import asyncio
 import types
 from collections.abc import Callable, Coroutine, Generator

@@ -1,14 +1,10 @@
 """Runs tests that are coroutine functions."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Coroutine
 from functools import wraps
-from typing import Any, Final, ParamSpec
-
-P = ParamSpec("P")
+from typing import Any, Final
 
 LOOP: Final = getattr(asyncio, "ProactorEventLoop", None)
 """The default of Windows. Importing Daphne would select a loop that cannot start processes."""
@@ -17,7 +13,7 @@ EAGER: Final = "EAGER_TASKS"
 """With this environment variable, the tests run under `asyncio.eager_task_factory`."""
 
 
-def async_test(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
+def async_test[**P](test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
     """Turn a coroutine function into a synchronous test."""
 
     @wraps(test)

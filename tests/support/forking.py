@@ -10,8 +10,6 @@ nightly run, other systems than Linux, commands with the argument `gevent`, and 
 prefix such as `ip netns exec` start a new interpreter anyway.
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import json

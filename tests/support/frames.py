@@ -1,7 +1,5 @@
 """Encodes frames from the objects that the decoder returns."""
 
-from __future__ import annotations
-
 from crdtpubsub._protocol.wire.header import pack_ends, pack_header
 from crdtpubsub._protocol.wire.messages import Header
 

@@ -3,10 +3,8 @@
 CPython checks for signals when a Python function starts, when a C call returns, and when a loop
 jumps back. A `sys.setprofile` hook runs at the first two, and its exception propagates from that
 call. (A line tracer would also raise between the body of a `with` and its exit, where CPython
-never checks.) Detecting the third depends on the Python version: see `_jumps_back`.
+never checks.) `_jumps_back` detects the third.
 """
-
-from __future__ import annotations
 
 import dis
 import gc
@@ -117,63 +115,33 @@ def everywhere(act: Callable[[], object], handler: Callable[[], object]) -> int:
     return places - 1  # the last is `setprofile` itself
 
 
-if sys.version_info >= (3, 13):
+@contextmanager
+def _jumps_back(strike: Callable[[], None]) -> Iterator[None]:
+    """Call `strike` where a loop of this thread jumps back.
 
-    @contextmanager
-    def _jumps_back(strike: Callable[[], None]) -> Iterator[None]:
-        """Call `strike` where a loop of this thread jumps back.
+    Use the instruction event: an exception from the jump event misses the handlers there.
+    """
+    thread = threading.get_ident()
 
-        Use the instruction event: an exception from the jump event misses the handlers there.
-        """
-        thread = threading.get_ident()
+    def on_instruction(code: CodeType, offset: int) -> object:
+        if offset not in _loop_ends(code):
+            return sys.monitoring.DISABLE
+        if threading.get_ident() == thread:
+            strike()
+        return None
 
-        def on_instruction(code: CodeType, offset: int) -> object:
-            if offset not in _loop_ends(code):
-                return sys.monitoring.DISABLE
-            if threading.get_ident() == thread:
-                strike()
-            return None
-
-        instruction = sys.monitoring.events.INSTRUCTION
-        sys.monitoring.use_tool_id(TOOL, __name__)
-        sys.monitoring.register_callback(TOOL, instruction, on_instruction)
-        sys.monitoring.set_events(TOOL, instruction)
-        try:
-            yield
-        finally:
-            sys.monitoring.set_events(TOOL, sys.monitoring.events.NO_EVENTS)
-            sys.monitoring.free_tool_id(TOOL)
-
-    @cache
-    def _loop_ends(code: CodeType) -> frozenset[int]:
-        """Find the backward jumps at which CPython checks for signals."""
-        return frozenset(
-            step.offset for step in dis.Bytecode(code) if step.opname == "JUMP_BACKWARD"
-        )
-
-elif sys.version_info >= (3, 12):
-
-    @contextmanager
-    def _jumps_back(_strike: Callable[[], None]) -> Iterator[None]:
-        """Do nothing: 3.12 raises after the jump, where no tracer can."""
+    instruction = sys.monitoring.events.INSTRUCTION
+    sys.monitoring.use_tool_id(TOOL, __name__)
+    sys.monitoring.register_callback(TOOL, instruction, on_instruction)
+    sys.monitoring.set_events(TOOL, instruction)
+    try:
         yield
+    finally:
+        sys.monitoring.set_events(TOOL, sys.monitoring.events.NO_EVENTS)
+        sys.monitoring.free_tool_id(TOOL)
 
-else:
 
-    @contextmanager
-    def _jumps_back(strike: Callable[[], None]) -> Iterator[None]:
-        """Call `strike` where a loop of this thread jumps back."""
-
-        def on_opcode(frame: FrameType, event: str, _arg: object) -> Any:
-            frame.f_trace_opcodes, frame.f_trace_lines = True, False
-            if event == "opcode":
-                name = dis.opname[frame.f_code.co_code[frame.f_lasti]]
-                if "JUMP_BACKWARD" in name and not name.endswith("NO_INTERRUPT"):
-                    strike()
-            return on_opcode
-
-        sys.settrace(on_opcode)
-        try:
-            yield
-        finally:
-            sys.settrace(None)
+@cache
+def _loop_ends(code: CodeType) -> frozenset[int]:
+    """Find the backward jumps at which CPython checks for signals."""
+    return frozenset(step.offset for step in dis.Bytecode(code) if step.opname == "JUMP_BACKWARD")

@@ -1,7 +1,5 @@
 """The score of a member for a key, written from docs/dev/protocol.md, without any speed-up."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 

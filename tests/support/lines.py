@@ -1,7 +1,5 @@
 """A proxy in front of one node or server, which a test can silence, slow down or move away."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from contextlib import suppress

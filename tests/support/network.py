@@ -7,9 +7,6 @@ invent addresses, or listen on all interfaces, are skipped: they use `private_ne
 A namespace belongs to a thread, and to the threads and processes that it starts afterwards.
 """
 
-from __future__ import annotations
-
-import ctypes
 import os
 import socket
 import struct
@@ -24,7 +21,6 @@ import pytest
 if sys.platform == "linux":
     import fcntl
 
-CLONE_NEWNET: Final = 0x4000_0000  # `os.unshare` and `os.setns` need Python 3.12
 SIOCSIFFLAGS: Final = 0x8914
 IFF_UP: Final = 1
 NAMESPACE: Final = "/proc/thread-self/ns/net"
@@ -36,7 +32,9 @@ def isolate() -> int | None:
     if sys.platform != "linux":
         return None
     machine = os.open(NAMESPACE, os.O_RDONLY)
-    if ctypes.CDLL(None).unshare(CLONE_NEWNET):
+    try:
+        os.unshare(os.CLONE_NEWNET)
+    except OSError:
         os.close(machine)
         return None
     with socket.socket() as control:
@@ -66,8 +64,8 @@ def in_machine_network() -> Iterator[None]:
         yield
         return
     with open(NAMESPACE, "rb") as private:  # noqa: PTH123
-        assert ctypes.CDLL(None).setns(machine, CLONE_NEWNET) == 0
+        os.setns(machine, os.CLONE_NEWNET)
         try:
             yield
         finally:
-            assert ctypes.CDLL(None).setns(private.fileno(), CLONE_NEWNET) == 0
+            os.setns(private.fileno(), os.CLONE_NEWNET)

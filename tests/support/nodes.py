@@ -1,7 +1,5 @@
 """Helpers for API tests: running coroutines, waiting, forking and counting leaks."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re
@@ -11,7 +9,7 @@ import time
 import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import pytest
 
@@ -19,8 +17,6 @@ from crdtpubsub import Client, Config, Exit, Message, Node, SyncNode
 from tests.support.internals import end_socket_loan, is_learning, last_round_was_piped, node_of
 from tests.support.systems import WINDOWS, count_files, count_threads
 from tests.support.waiting import WAIT_S, until, wait_until  # noqa: F401 (for the tests)
-
-T = TypeVar("T")
 
 DISCOVERY_VARIABLE: Final = "CRDTPUBSUB_TEST_DISCOVERY"
 """With `local`, the shared helpers use local discovery and proved pipes instead of TCP."""
@@ -152,7 +148,7 @@ async def exits(client: Client) -> Exit:
     return item
 
 
-def at_once(coroutine: Coroutine[Any, Any, T]) -> T:
+def at_once[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that need not wait for anything, without an event loop."""
     try:
         coroutine.send(None)
@@ -184,7 +180,7 @@ async def serving(handler: Handler) -> AsyncIterator[int]:
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
         try:
             yield server.sockets[0].getsockname()[1]
-        finally:  # from Python 3.12, an open connection blocks the server's exit
+        finally:  # an open connection blocks the server's exit
             server.close()
             for task in tasks:
                 task.cancel()
@@ -197,7 +193,7 @@ def forked(act: Callable[[], object]) -> int:
     if WINDOWS:
         pytest.skip("Windows has no fork")
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # of fork beside threads, from 3.12
+        warnings.simplefilter("ignore", DeprecationWarning)  # of fork beside threads
         pid = os.fork()
     if pid:
         return pid

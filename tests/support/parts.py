@@ -1,7 +1,5 @@
 """The four parts of the tests, which can be run and judged alone."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import pytest

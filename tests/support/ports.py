@@ -4,8 +4,6 @@ The kernel may give a port of `bind(0)` to another socket as soon as it is relea
 below its range, and parallel processes take turns through a shared counter.
 """
 
-from __future__ import annotations
-
 import socket
 import tempfile
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Variants of other libraries in which a private part is gone."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import textwrap

@@ -1,7 +1,5 @@
 """Redis as teams run it, on loopback: with a replica, with Sentinels, and as a Cluster."""
 
-from __future__ import annotations
-
 import time
 from contextlib import ExitStack, contextmanager, suppress
 
@@ -130,12 +128,12 @@ class WithSentinels(_Failovers):
             self._stack = stack.pop_all()
         return self
 
-    def _ask(self, sentinel, verb):
-        return command(sentinel, "SENTINEL", verb, SERVICE, **self._sentinel_login)
+    def _ask(self, watcher, verb):
+        return command(watcher, "SENTINEL", verb, SERVICE, **self._sentinel_login)
 
     def _agrees(self):
-        def sees(sentinel, flags, server):
-            found = self._ask(sentinel, "MASTER" if flags == b"master" else "REPLICAS")
+        def sees(watcher, flags, server):
+            found = self._ask(watcher, "MASTER" if flags == b"master" else "REPLICAS")
             rows = [found] if flags == b"master" else found
             fields = [dict(zip(row[::2], row[1::2], strict=True)) for row in rows]
             # A Sentinel with a stale role would undo the next promotion, and leave no primary.

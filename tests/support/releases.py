@@ -1,7 +1,5 @@
 """The code of the last release, from the history of this repository."""
 
-from __future__ import annotations
-
 import io
 import os
 import shutil

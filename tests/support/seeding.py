@@ -1,7 +1,5 @@
 """Makes the examples of Hypothesis depend on its seed alone."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from unittest.mock import patch

@@ -1,12 +1,10 @@
 """Measure the cost of a call in interpreter steps, which do not depend on machine load."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable
-from types import CodeType, FrameType
-from typing import Any, Final
+from types import CodeType
+from typing import Final
 
 from tests.support.interrupts import without_collections
 
@@ -14,46 +12,23 @@ TOOL: Final = 4
 """The `sys.monitoring` tool id; `tests/support/interrupts.py` uses the previous one."""
 
 
-if sys.version_info >= (3, 12):
+@without_collections()
+def steps(act: Callable[[], object], counts: Callable[[], bool] = lambda: True) -> int:
+    """Count the steps of `act` and its callees in this thread while `counts` holds."""
+    taken, thread = 0, threading.get_ident()
 
-    @without_collections()
-    def steps(act: Callable[[], object], counts: Callable[[], bool] = lambda: True) -> int:
-        """Count the steps of `act` and its callees in this thread while `counts` holds."""
-        taken, thread = 0, threading.get_ident()
+    def on_step(_code: CodeType, _offset: int) -> None:
+        nonlocal taken
+        if threading.get_ident() == thread and counts():  # other threads must not write
+            taken += 1
 
-        def on_step(_code: CodeType, _offset: int) -> None:
-            nonlocal taken
-            if threading.get_ident() == thread and counts():  # other threads must not write
-                taken += 1
-
-        monitoring, step = sys.monitoring, sys.monitoring.events.INSTRUCTION
-        monitoring.use_tool_id(TOOL, __name__)
-        monitoring.register_callback(TOOL, step, on_step)
-        monitoring.set_events(TOOL, step)
-        try:
-            act()
-        finally:
-            monitoring.set_events(TOOL, monitoring.events.NO_EVENTS)
-            monitoring.free_tool_id(TOOL)
-        return taken
-
-else:
-
-    @without_collections()
-    def steps(act: Callable[[], object], counts: Callable[[], bool] = lambda: True) -> int:
-        """Count the steps of `act` and its callees in this thread while `counts` holds."""
-        taken = 0
-
-        def on_step(frame: FrameType, event: str, _arg: object) -> Any:
-            nonlocal taken
-            frame.f_trace_opcodes, frame.f_trace_lines = True, False
-            taken += event == "opcode" and counts()
-            return on_step
-
-        before = sys.gettrace()
-        sys.settrace(on_step)
-        try:
-            act()
-        finally:
-            sys.settrace(before)
-        return taken
+    monitoring, step = sys.monitoring, sys.monitoring.events.INSTRUCTION
+    monitoring.use_tool_id(TOOL, __name__)
+    monitoring.register_callback(TOOL, step, on_step)
+    monitoring.set_events(TOOL, step)
+    try:
+        act()
+    finally:
+        monitoring.set_events(TOOL, monitoring.events.NO_EVENTS)
+        monitoring.free_tool_id(TOOL)
+    return taken

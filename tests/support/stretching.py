@@ -1,7 +1,5 @@
 """Turns off the stretching of timeouts under load, for the fixture `fixed_timeouts`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from importlib import import_module
 from typing import Final

@@ -1,7 +1,5 @@
 """What tests need to run on every system, and marks for those that cannot."""
 
-from __future__ import annotations
-
 import ctypes
 import subprocess
 import sys
@@ -70,5 +68,5 @@ def runs(pid: int) -> bool:
         return listed.stdout.strip()[:1] not in (b"", b"Z")
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):  # the second, if it ends during the read
+    except FileNotFoundError, ProcessLookupError:  # the second, if it ends during the read
         return False

@@ -1,7 +1,5 @@
 """The three tiers of the tests. Every test is in one, and gets its name as a mark."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import pytest

@@ -4,8 +4,6 @@ The limit is there to end a hang. Beside 30 busy processes on two cores, 9 s of 
 exceed two minutes.
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Generator
 from pathlib import Path

@@ -4,16 +4,14 @@
 pass by skipping. `.ci/run` installs them, and asks for it.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
+import subprocess
 from pathlib import Path
 from typing import Final
 
 import pytest
 
-from tests.support.interpreters import from_conda_forge
 from tests.support.network import in_machine_network
 
 MISSING: Final = ("is not installed", "could not import")  # ours, and that of `importorskip`
@@ -35,7 +33,6 @@ PACKAGES: Final = {
     "ss": "apt-get install iproute2",
     "tini": "apt-get install tini",
     "unshare": "apt-get install util-linux",
-    "uwsgi_python3": "apt-get install uwsgi-plugin-python3",
     "wine": "apt-get install wine wine64",
 }
 
@@ -67,5 +64,6 @@ def require_micromamba(purpose: str) -> None:
 def install_from_conda_forge(directory: Path, *arguments: str) -> None:
     """Install packages in `directory`, or skip the test if micromamba is missing."""
     require_micromamba(arguments[-1])
+    create = ["micromamba", "create", "-yq", "-p", directory, "--override-channels"]
     with in_machine_network():
-        from_conda_forge(directory, *arguments)
+        subprocess.run([*create, "-c", "conda-forge", *arguments], check=True)

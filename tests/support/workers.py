@@ -1,7 +1,5 @@
 """Worker processes for the tests of `top` and of the metrics of a host."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Fixtures of the transport tests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Transports on loopback, and their events."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Endpoint parsing: common spellings are accepted, and errors name the broken rule."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

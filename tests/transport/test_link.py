@@ -1,7 +1,5 @@
 """The schedules of redials, after failed handshakes and for new links; no sockets, no clock."""
 
-from __future__ import annotations
-
 import errno
 from math import inf
 from typing import Final

@@ -1,7 +1,5 @@
 """The keys of a secret, and that the node neither shows nor keeps the secret."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """Authentication on real sockets: each pair of configurations, and unauthorised connections."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

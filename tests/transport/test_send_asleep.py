@@ -1,7 +1,5 @@
 """A frame is sent from a caller's thread while the I/O thread sleeps: safely, and in order."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

@@ -1,7 +1,5 @@
 """The transport on real sockets, with a test for each known ZeroMQ pitfall."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

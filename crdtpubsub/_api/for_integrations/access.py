@@ -5,13 +5,11 @@ A `scope` argument is a `Scope`, or a `Node`, which stands for its default scope
 
 # ruff: noqa: SLF001
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from copy import copy
 from sys import maxsize
-from typing import Any, TypeVar
+from typing import Any
 
 from crdtpubsub._api.client import Client
 from crdtpubsub._api.hooks.rq import JobFlusher
@@ -28,8 +26,6 @@ from crdtpubsub._runtime.clients.inbox import Inbox
 from crdtpubsub._runtime.clients.mailbox import ClientOptions, IntegrationOptions, Mailbox
 from crdtpubsub._runtime.runtime import Runtime
 from crdtpubsub.names import NodeId
-
-S = TypeVar("S", bound=ScopeBase)
 
 
 def asyncio_version(scope: ScopeBase | SyncScopeBase) -> ScopeBase:
@@ -134,7 +130,7 @@ async def learn_members(scope: ScopeBase, is_enough: Callable[[], object] | None
     await scope._learn_members(is_enough)
 
 
-def without_first_wait(scope: S) -> S:
+def without_first_wait[S: ScopeBase](scope: S) -> S:
     """Return another object for a scope, whose joins and reads skip the wait of a new scope.
 
     This is for callers with their own waits. The application's objects for the scope still wait.

@@ -1,7 +1,5 @@
 """The jobs that wait in this node for a worker, for integrations that limit them by number."""
 
-from __future__ import annotations
-
 import time
 
 from crdtpubsub._api.for_integrations.access import name_of, runtime_of, sending_of

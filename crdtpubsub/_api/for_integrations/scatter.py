@@ -11,12 +11,7 @@ member with an empty id.
 Two bells wake the caller. `_bell` rings when a request has its outcome; for `gather`, when the last
 has. The node's own bell rings after any change, and matters only while a full send buffer keeps a
 member in `_unsent`.
-
-The loops in `try` blocks end with `break`, and have no condition. In CPython 3.13, an interrupt in
-a `while` with a condition can skip `finally` (cpython#130279).
 """
-
-from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import AsyncGenerator, Generator, Mapping
@@ -105,34 +100,28 @@ class Scatter:
             results: dict[Member, Result] = {}
             self._awaits_all = True
             await self._begin()
-            while True:
-                if not (batch := await self._next_results()):
-                    break
+            while batch := await self._next_results():
                 results.update(batch)
             members = sorted(results, key=lambda member: (member.node, member.id))
             return {member: results[member] for member in members}
         finally:
             self._forget_all()
 
-    async def each(self) -> AsyncGenerator[tuple[Member, Result], None]:
+    async def each(self) -> AsyncGenerator[tuple[Member, Result]]:
         """Yield the results as they arrive."""
         try:
             await self._begin()
-            while True:
-                if not (batch := await self._next_results()):
-                    break
+            while batch := await self._next_results():
                 for item in batch:
                     yield item
         finally:
             self._forget_all()
 
-    def each_blocking(self) -> Generator[tuple[Member, Result], None, None]:
+    def each_blocking(self) -> Generator[tuple[Member, Result]]:
         """Blocking version of `each`."""
         try:
             run(self._begin())
-            while True:
-                if not (batch := run(self._next_results())):
-                    break
+            while batch := run(self._next_results()):
                 yield from batch
         finally:
             self._forget_all()

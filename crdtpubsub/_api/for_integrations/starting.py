@@ -5,8 +5,6 @@ Its messages must arrive nevertheless. So the waits here follow the node's own t
 (docs/dev/startup.md), and the sending functions do not wait for the members of new nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from functools import partial

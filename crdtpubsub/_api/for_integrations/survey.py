@@ -1,7 +1,5 @@
 """How the commands and `crdtpubsub.metrics` get the state of other nodes. Not public."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Container
 from functools import partial

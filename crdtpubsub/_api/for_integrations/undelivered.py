@@ -1,7 +1,5 @@
 """The warnings with which integrations report messages that did not arrive."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from crdtpubsub._api.client import Client

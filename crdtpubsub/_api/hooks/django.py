@@ -1,7 +1,5 @@
 """Django creates a channel layer at its first use, but its connection settings matter sooner."""
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from typing import Final

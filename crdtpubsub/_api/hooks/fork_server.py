@@ -1,11 +1,9 @@
 """Gives the children of `multiprocessing`'s fork server the current environment, for tests.
 
-From Python 3.14, `multiprocessing` starts its children from a fork server. That server keeps the
+By default, `multiprocessing` starts its children from a fork server. That server keeps the
 environment of its first use, so a child would join the cluster of an earlier test, or the running
 application. Restarting it is no remedy: it ends only after its last child.
 """
-
-from __future__ import annotations
 
 import multiprocessing
 import os

@@ -21,8 +21,6 @@ Some hooks need private attributes of other libraries. If one is missing, `priva
 its `otherwise` text, and returns None.
 """
 
-from __future__ import annotations
-
 import atexit
 import inspect
 import os
@@ -76,7 +74,7 @@ def register_created(node: Runtime) -> None:
 
 def register_started(node: Runtime) -> None:
     """Register a started node, so that it is closed at the exit of the process."""
-    if sys.is_finalizing():  # Python 3.11 would wait for ever for the node's thread
+    if sys.is_finalizing():  # the node's thread could not start
         raise RuntimeError("can't create new thread at interpreter shutdown")
     _running.add(node)  # first, so that a `SIGTERM` either finds this node or is noticed here
     if _sigterm.is_ending:  # nothing would close this node, so its messages would be lost
@@ -161,7 +159,7 @@ class _ExitHook:
         _close_all(KeyboardInterrupt() if is_multiprocessing_worker() else None)
 
     def __del__(self) -> None:
-        # From Python 3.13, a new `multiprocessing` worker drops the inherited hooks as it starts.
+        # A new `multiprocessing` worker drops the inherited hooks as it starts.
         # That is no exit, and the pid shows it.
         if self._pid == os.getpid():
             _close_late_nodes()

@@ -4,8 +4,6 @@ IPython keeps the output of each cell, and `await node.start()` outputs the node
 module, the nodes of earlier runs would never be collected, and would keep running unseen.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import sys

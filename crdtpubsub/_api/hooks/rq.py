@@ -9,8 +9,6 @@ would wait a minute for it to reconnect. So `lifecycle.py` wraps `os._exit` in s
 comes too late for the messages, because RQ has already reported the job as finished.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -10,8 +10,6 @@ Python runs a handler in the main thread, between two bytecodes. That has three 
     a call into C delays the handler         a `multiprocessing` worker has a watchdog thread
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

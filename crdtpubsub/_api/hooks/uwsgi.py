@@ -10,8 +10,6 @@ Only the C library's fork handlers run at such a fork, so `UwsgiSupport` registe
     `_resume`, in the master        releases the gates
 """
 
-from __future__ import annotations
-
 import atexit
 import sys
 import threading

@@ -1,7 +1,5 @@
 """A message of a local caller, before it is routed."""
 
-from __future__ import annotations
-
 from msgspec import Struct, field
 
 from crdtpubsub._crdt.token import Token

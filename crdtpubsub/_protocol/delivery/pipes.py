@@ -5,8 +5,6 @@ there, that place is the number of a frame, which the entry names. Otherwise a f
 leave anyway. The push travels in it, and the pipe gets a *copy*, of which only the joins count.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -8,8 +8,6 @@ The *cost* of a record is about the number of memberships that it adds or remove
     slices   Deltas of 400 | Deltas of 400 | Deltas of 200, Digest | Digest
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """The inputs of an engine from the network and the clock. Frames go to `Engine.receive`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec import Struct

@@ -1,11 +1,7 @@
 """Random numbers are handed in, so that one seed gives one history."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import Protocol, TypeVar
-
-T = TypeVar("T")
+from typing import Protocol
 
 
 class Rng(Protocol):
@@ -13,5 +9,5 @@ class Rng(Protocol):
 
     def random(self) -> float: ...
     def getrandbits(self, k: int, /) -> int: ...
-    def choice(self, seq: Sequence[T]) -> T: ...
-    def sample(self, population: Sequence[T], k: int) -> list[T]: ...
+    def choice[T](self, seq: Sequence[T]) -> T: ...
+    def sample[T](self, population: Sequence[T], k: int) -> list[T]: ...

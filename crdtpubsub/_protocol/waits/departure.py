@@ -21,8 +21,6 @@ The wait is a generator. It yields the latest time at which to resume it, and it
 sooner when an answer arrives or a link changes.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from math import inf
 from typing import Final

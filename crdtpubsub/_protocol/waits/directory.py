@@ -11,8 +11,6 @@ Only these calls wait for it, and only until the scope is current (see `Loads`):
 If the directory is a default one, all calls go on after a failed load.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from math import inf
 

@@ -5,8 +5,6 @@ peers and of its state directory. Both then wait until the peers have the change
 process may end.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Final
 

@@ -19,8 +19,6 @@ Without the prefix `Need.`, a name such as `LIST` is a rule. A node is named by 
 endpoint if it has never answered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 from math import inf
 from typing import Final, NamedTuple

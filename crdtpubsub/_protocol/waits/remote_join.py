@@ -18,8 +18,6 @@ A join `for_integration`, such as Django's `group_add`, has no metadata, and dif
   membership may still be in flight, and then does not end the new one.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

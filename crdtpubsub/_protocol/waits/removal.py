@@ -34,8 +34,6 @@ owner until it has confirmed. `SilentPeers` has the peers that have left such a 
 unanswered for about half a second.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final
 

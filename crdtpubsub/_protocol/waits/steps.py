@@ -5,13 +5,11 @@ timer and link event of the engine, and after each effect that reports progress 
 cancel the operation, the caller closes the generator, without the lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from math import inf
 from typing import Final
 
-Steps = Generator[float, None, None]
+Steps = Generator[float]
 
 CONTINUE: Final = -inf
 """Yielded between two batches of work, so that other threads and tasks can run."""

@@ -6,8 +6,6 @@ The rule: a record is passed on whole or not at all, and takes the place of its 
     passed on   PROBE, the record
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from msgspec import Struct

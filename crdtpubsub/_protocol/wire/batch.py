@@ -27,8 +27,6 @@ Reading validates every column, but leaves the payloads packed. `bad` and `refus
 `FrameError`. Envelopes are cached by their bytes, so the names in a known one are not parsed again.
 """
 
-from __future__ import annotations
-
 from itertools import chain, cycle
 from typing import Annotated, Final
 

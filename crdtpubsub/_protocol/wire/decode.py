@@ -17,8 +17,6 @@ of the records, and rejects an array that is longer than the input. It must neve
 for `Raw` or an unknown field: msgspec does that by recursion, which can overflow the stack.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Annotated, Final, NoReturn

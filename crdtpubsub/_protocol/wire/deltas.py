@@ -4,8 +4,6 @@ The *entries* of a delta are its live memberships, each with the sequence number
 join. An *extra* has the further data of a membership that is not plain.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from crdtpubsub._crdt.delta import PLAIN, Delta, Extra, shared_extra
@@ -70,7 +68,7 @@ def _share_names(entries: dict[str, dict[str, int]]) -> None:
     entries.clear()
     for channel, clients in decoded:
         # `setdefault(name, name)` returns the cached `str` that equals the name, if there is one.
-        shared_clients = map(_clients.setdefault, clients, clients)
+        shared_clients = map(_clients.setdefault, clients, clients, strict=True)
         shared_channel = _channels.setdefault(channel, channel)
         entries[shared_channel] = dict(zip(shared_clients, clients.values(), strict=True))
 

@@ -3,8 +3,6 @@
 The caller must respect `limits.py`, or peers reject the frame.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from struct import Struct
 from typing import Final

@@ -1,7 +1,5 @@
 """Creates envelopes. Each is packed once, for all of its messages."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The one error that decoding raises. Its text quotes a peer's data only escaped and shortened."""
 
-from __future__ import annotations
-
 from typing import Final, Literal, NoReturn
 
 from crdtpubsub.errors import WireError

@@ -1,7 +1,5 @@
 """The payload of a reply with the value `FAILED`: a short text, in UTF-8."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

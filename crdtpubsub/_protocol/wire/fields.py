@@ -4,8 +4,6 @@ The argument `what` names the field in the error. *Ranges* are the bounds of hal
 sequence numbers: (1, 4, 7, 8) is {1, 2, 3, 7}.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from collections.abc import Sequence

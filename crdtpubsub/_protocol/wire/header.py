@@ -14,8 +14,6 @@ changes on a link, so a decoder caches it. The *ends* are `cluster`, `sender` an
 sender packs once for each link.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import blake2b
 from struct import Struct

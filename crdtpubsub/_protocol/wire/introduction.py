@@ -6,8 +6,6 @@
 A version may append items to each of these arrays, and may change how `node` is encoded.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgpack

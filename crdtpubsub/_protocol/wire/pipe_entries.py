@@ -1,7 +1,5 @@
 """The bytes in a pipe between two nodes of one host: entries, each a header and one record."""
 
-from __future__ import annotations
-
 from struct import Struct
 from typing import Final
 

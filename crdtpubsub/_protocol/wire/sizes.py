@@ -13,8 +13,6 @@ pickle is slow at objects of other classes, so `measure_few` counts the small on
 Both steps see every value that is not plain data, so they also reject msgpack's extension types.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from decimal import Decimal
 from pickle import Pickler

@@ -8,8 +8,6 @@ version. docs/dev/stored-format.md has the layouts, and tests/crdt/golden has sa
 The formats have no nesting, so decoding needs memory only in proportion to the input.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import accumulate, pairwise
 from struct import Struct, pack, unpack

@@ -4,8 +4,6 @@ The node reports one gauge for each election in a `StatsReply`, which is its ans
 asks for statistics. For example, `{"election:cron": LEADS}`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final
 

@@ -11,8 +11,6 @@ while a slow reader has a version of them, and no longer grow.
 A list has only the names with its prefix, so the other channels of its scope cost it nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final

@@ -4,8 +4,6 @@ An integration receives its *commands* in the same queue as its events, so that 
 order. They count towards the limits, so a queue that is full of commands alone refuses more.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Any

@@ -15,8 +15,6 @@ with or without an exception; the loop's task ends with one; or the same reader 
 Readers take no lock here, except to report. Each change of `running` is one operation on a dict.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from abc import abstractmethod

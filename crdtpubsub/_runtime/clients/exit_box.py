@@ -1,7 +1,5 @@
 """The inbox of a client with `max_pending=0`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from crdtpubsub._crdt.delta import Traits

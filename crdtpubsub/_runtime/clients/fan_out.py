@@ -16,8 +16,6 @@ A reader with an empty queue may seal the batch and take the run directly. That 
 `has_batch`, so `deliver_batch` skips its mailbox.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final

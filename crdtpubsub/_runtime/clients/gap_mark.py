@@ -1,7 +1,5 @@
 """The item that marks a gap in a client's queue."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -1,7 +1,5 @@
 """What every client has, with or without a message queue: its channels and its exits."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Iterable, Sequence
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The message that delivers a job."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from math import inf
 from typing import Protocol

@@ -6,8 +6,6 @@ as the leader's membership ends. So that membership must last until the job fini
 of two leaders would overlap.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from crdtpubsub._util.concurrency.callers import Caller

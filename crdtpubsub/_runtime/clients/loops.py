@@ -7,20 +7,15 @@ The rule: a step clears `waiting` before it takes an item. Otherwise `drain` cou
 empty and the loop waiting, although the loop has just taken an item.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from math import inf
-from typing import TypeVar
 from weakref import ref
 
 from crdtpubsub._runtime.clients.desk import Holder
 from crdtpubsub._runtime.clients.inbox import Inbox
 from crdtpubsub._runtime.clients.request import OpenRequest
 from crdtpubsub._util.concurrency.callers import Caller
-
-T = TypeVar("T")
 
 
 class ReadLoop(Holder):
@@ -110,7 +105,7 @@ class ReadLoops:
     def discard(self, loop: ReadLoop) -> None:
         self._loops.pop(loop, None)
 
-    def track(self, mailbox: Inbox, step: Callable[[ReadLoop], T]) -> Callable[[], T]:
+    def track[T](self, mailbox: Inbox, step: Callable[[ReadLoop], T]) -> Callable[[], T]:
         """Return the step function for a new iterator. Its loop ends when that function is freed.
 
         Python does not notify an iterator of a `break` or an exception; it only drops the iterator.

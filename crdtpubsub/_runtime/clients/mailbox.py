@@ -40,8 +40,6 @@ method half-way. Two conventions keep it from losing or repeating a message:
 - A read collects its items in `taken`. After an interrupt, `give_back` queues them again.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -573,11 +571,8 @@ class Mailbox(Inbox):
         dropped_before = self.dropped
         try:
             for message in messages:
-                # If the body of the loop ended with an `if`, an interrupt could skip the `except`
-                # and `finally` below (cpython#130279). Hence the `continue`.
-                if not self.put(message):
-                    continue
-                added += 1
+                if self.put(message):
+                    added += 1
         except BaseException:
             # An interrupt: go on after the messages that were added or refused. The rise of
             # `dropped` counts the refused ones, except that `drop_oldest` evicts and never refuses.

@@ -11,11 +11,9 @@ the old list instead of rebuilding it.
     next read     the reader inserts Ann into the entry's list, and calls `store` again
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 from weakref import ref
 
 from crdtpubsub._crdt.delta import MemberRow
@@ -33,10 +31,8 @@ EMPTY_CHANNELS_MAX: Final = 1024
 TOUCHED_MAX: Final = 1024
 """The maximum number of changed members to patch into a list. With more, the list is rebuilt."""
 
-T = TypeVar("T")
 
-
-class CachedMembers(Generic[T]):
+class CachedMembers[T]:
     """The members of one channel at the last read, and the members that have changed since."""
 
     __slots__ = ("members", "touched")
@@ -46,7 +42,7 @@ class CachedMembers(Generic[T]):
         self.touched: set[tuple[NodeId, str]] = set()  # (owner, client)
 
 
-class MemberCache(Generic[T]):
+class MemberCache[T]:
     """The member lists of one scope. All access requires the lock, except reading `listed`."""
 
     __slots__ = ("_empty", "entries", "listed", "reader", "scope")

@@ -6,8 +6,6 @@ with `max_pending=0` has another kind of inbox, which gets only each `Exit`.
 All methods require the lock, except `wake_readers`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from crdtpubsub._crdt.delta import Traits

@@ -4,8 +4,6 @@ The rule: a reader ends its wait before it takes an item. In the opposite order,
 an empty queue and a waiting reader, and accept a second job for a reader that has just got one.
 """
 
-from __future__ import annotations
-
 from crdtpubsub._crdt.delta import Traits
 from crdtpubsub._runtime.clients.desk import Holder
 from crdtpubsub._runtime.clients.mailbox import ClientOptions, Mailbox, QueueTotals

@@ -1,7 +1,5 @@
 """A received request, and the message that delivers it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from traceback import walk_tb
 from typing import Final, Protocol, Self

@@ -1,7 +1,5 @@
 """The one error that `crdtpubsub.errors` cannot define, because it carries messages."""
 
-from __future__ import annotations
-
 import copyreg
 from collections.abc import Mapping, Sequence
 from typing import Any

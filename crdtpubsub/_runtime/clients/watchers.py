@@ -11,12 +11,10 @@ the snapshot and registers the feed under one hold of the lock. A `WatchFeed` th
 all its changes, and starts again with a snapshot.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Self
 from weakref import ref
 
 from msgspec.structs import replace
@@ -30,11 +28,6 @@ from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._runtime.clients.channel_lists import ChannelLists, Version
 from crdtpubsub._util.concurrency.feed import Feed
 from crdtpubsub.names import NodeId
-
-C = TypeVar("C")
-"""A change in a feed."""
-S = TypeVar("S")
-"""The snapshot of a feed."""
 
 CHANGES_MAX: Final = 1024
 """The maximum number of changes queued for a watcher. On overflow it restarts with a snapshot."""
@@ -83,7 +76,7 @@ def _indexed(change: Changed) -> Changed:
     return replace(change, joined=joined, left=left, updated=updated)
 
 
-class BaseFeed(Feed[C], ABC, Generic[C, S]):
+class BaseFeed[C, S](Feed[C], ABC):
     """The unread changes of one watcher. Requires the lock.
 
     After a `reset`, the watcher receives nothing until it takes a new snapshot.
@@ -279,7 +272,7 @@ class Watchers:
                 return True
         return bool(self._by_list) and self._lists.may_list(channel)
 
-    def begin(self, feed: BaseFeed[C, S]) -> S:
+    def begin[C, S](self, feed: BaseFeed[C, S]) -> S:
         """Register `feed`, and return its snapshot."""
         self._remove_collected()  # first, because it may discard the list of this feed
         snapshot = feed.snapshot(self._engine, self._lists)

@@ -20,8 +20,6 @@ its timers. Two objects hold the state:
 A running node leaves its work on files to the `Scanner`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable, Iterator
@@ -349,7 +347,7 @@ class Addresses:
             try:
                 local.prepare()
                 bound = transport.bind(local.endpoint)
-            except (BindError, ConfigError):  # another node may remove the empty directory
+            except BindError, ConfigError:  # another node may remove the empty directory
                 if attempt == BIND_ATTEMPTS - 1:
                     raise
             else:

@@ -4,8 +4,6 @@ Each function describes one effect of the engine. All take `core`, so that the d
 in the same way.
 """
 
-from __future__ import annotations
-
 from crdtpubsub._protocol.engine import effects as ef
 from crdtpubsub._runtime.core import Core
 from crdtpubsub._runtime.reports.gaps import GAP_CAUSES

@@ -1,7 +1,5 @@
 """Opens and closes connections for the engine, and resolves the host names that peers advertise."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 

@@ -5,16 +5,12 @@ item is attempted separately. A failed item is dropped, counted as `internal_err
 its traceback, and the thread continues.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
-from typing import Final, ParamSpec
+from typing import Final
 
 from crdtpubsub._runtime.core import Core
 from crdtpubsub._runtime.reports.logs import log, log_fields
-
-P = ParamSpec("P")
 
 PAUSE_S: Final = 0.01
 """Sleep after a failure, so that a persistent one costs 100 attempts a second, not a whole core."""
@@ -28,7 +24,7 @@ class Failures:
         self._core = core
         self._unlogged: deque[tuple[str, int, Exception]] = deque()  # label, its count, error
 
-    def attempt(
+    def attempt[**P](
         self, what: str, action: Callable[P, object], *args: P.args, **kwargs: P.kwargs
     ) -> bool:
         """Call `action`; return whether it succeeded. `what` labels it in counters and logs."""

@@ -7,8 +7,6 @@ condition is logged only once it has lasted, and again only after it has cleared
 answer: it is the list of all nodes, with which a running node answers a new one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple

@@ -7,8 +7,6 @@ for itself, and so does the I/O thread for all other callers. Whichever is first
 and wakes the callers of all.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import weakref
@@ -87,7 +85,7 @@ class LoopPollers:
             with self._core.lock:  # keeps the pipe open
                 try:
                     poller = LoopPoller(loop, self._pipe.fd, self._merge)
-                except (OSError, NotImplementedError):  # no descriptor, or no `add_reader`
+                except OSError, NotImplementedError:  # no descriptor, or no `add_reader`
                     return self._thread_poller.waiters
                 self._by_loop_id[id(loop)] = poller
         return poller.waiters

@@ -3,8 +3,6 @@
 All methods but `_run` require the lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial

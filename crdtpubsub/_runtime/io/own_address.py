@@ -1,7 +1,5 @@
 """The address that a node advertises: chosen by the route to a seed, and followed if it changes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -8,8 +8,6 @@ has either, but a busy site's writes are not   is merged after a short pause
 about its channels
 """
 
-from __future__ import annotations
-
 import selectors
 from collections.abc import Callable
 from math import inf

@@ -1,7 +1,5 @@
 """The pipes of a real node. Whoever takes the node's lock first merges this node's pipe."""
 
-from __future__ import annotations
-
 import os
 from functools import partial
 from typing import Final

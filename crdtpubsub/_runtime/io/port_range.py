@@ -11,8 +11,6 @@ A worker that starts between steps 2 and 3 binds 7400, and so is its own seed. I
 by trying the ports of the range: `siblings`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final

@@ -9,19 +9,14 @@ lookup, it has a short-lived thread. One scan runs at a time, and passes its res
 thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
-from typing import Generic, TypeVar
 
 from crdtpubsub._runtime.core import Core
 from crdtpubsub._util.concurrency.native import Thread, thread
 
-T = TypeVar("T")
 
-
-class Scanner(Generic[T]):
+class Scanner[T]:
     """Runs `scan` in a thread, and then `on_result` in the I/O thread, which owns this object."""
 
     def __init__(self, core: Core, scan: Callable[[], T], on_result: Callable[[T], None]) -> None:

@@ -6,8 +6,6 @@
 - Member lists may fail to converge with `unlinked_peers` and `nodes_at_member_limit`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from crdtpubsub._crdt.token import Token

@@ -18,8 +18,6 @@ functions that this node runs as an elected leader (`leader_jobs`). Apart from t
 is a message for a *worker*, a member of a queue group.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -20,8 +20,6 @@ A closing node waits for six things:
     returns     a publisher has not confirmed the messages that were returned before the close
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import inf
 from typing import Final, NamedTuple

@@ -9,8 +9,6 @@ frozen one lacks its members, while the older nodes still have them. It fetches 
 The answers never enter the member set.
 """
 
-from __future__ import annotations
-
 from heapq import nsmallest
 from typing import Final
 

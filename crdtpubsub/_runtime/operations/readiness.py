@@ -5,8 +5,6 @@ that wait. `SyncNode.shared` may return before its end, and then the first read 
 scope that is opened later, the first join or read waits for the members of that moment's peers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Final
 

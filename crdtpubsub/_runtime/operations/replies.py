@@ -17,8 +17,6 @@ dispatcher adds that turn to `blockers`, the list of what the replying code shou
 is `ready` once it has left the line, because it got room or was `refused`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial

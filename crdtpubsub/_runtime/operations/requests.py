@@ -1,7 +1,5 @@
 """Sends the requests of local callers, and ends their wait. `replies.py` is the other side."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from crdtpubsub._protocol.delivery.outgoing import Outgoing

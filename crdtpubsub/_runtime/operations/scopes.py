@@ -4,8 +4,6 @@ Closing a scope ends the memberships of its local clients, each with an `Exit`. 
 one transaction does that. With many, a `ScopeCloser` queues the exits in batches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from crdtpubsub._protocol.engine.replication.writer import LocalWriter
@@ -14,7 +12,7 @@ from crdtpubsub._runtime.clients.message import Exit
 from crdtpubsub._runtime.core import Core
 from crdtpubsub._runtime.operations.readiness import Readiness
 from crdtpubsub._runtime.operations.sharding import Shard
-from crdtpubsub._runtime.operations.views import M, ShardedViews, Views
+from crdtpubsub._runtime.operations.views import ShardedViews, Views
 from crdtpubsub._runtime.status import CLOSE_MAX_S
 from crdtpubsub._util.system import monotonic
 
@@ -52,7 +50,7 @@ class Scopes:
                 return bool(sharded)
             return self._core.engine.sharded_state(scope) is not None
 
-    def views(self, scope: str, member: Callable[..., M], *, sharded: bool = False) -> Views[M]:
+    def views[M](self, scope: str, member: Callable[..., M], *, sharded: bool = False) -> Views[M]:
         with self._core.lock:
             if sharded:
                 return ShardedViews(self._core, scope, member)

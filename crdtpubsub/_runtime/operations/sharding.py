@@ -6,8 +6,6 @@ group. So publishing to a channel with queue groups follows that channel, or ren
 which would otherwise expire.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from crdtpubsub._protocol.engine.messaging.routes import Route

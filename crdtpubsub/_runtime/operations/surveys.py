@@ -14,13 +14,11 @@ jobs, and this module those for statistics.
 A reply also lists the *troubled* peers: those that the replying node considers suspect or down.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field
 from operator import attrgetter
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -63,8 +61,6 @@ ENDED_SHOWN_S: Final = 30.0
 
 _OPINIONS: Final = {PeerState.SUSPECT: Opinion.SUSPECT, PeerState.DOWN: Opinion.DOWN}
 
-_Reply = TypeVar("_Reply", StatsReply, Copies, Page, JobsReply)
-
 
 class NodeReport(msgspec.Struct):
     """What a survey found out about one node."""
@@ -83,16 +79,16 @@ class NodeReport(msgspec.Struct):
 
 
 @dataclass(eq=False, slots=True)
-class Survey(Generic[_Reply]):
+class Survey[Reply: (StatsReply, Copies, Page, JobsReply)]:
     """One request to the peers, and the replies so far."""
 
     request: Question
-    reply_type: type[_Reply]
+    reply_type: type[Reply]
     same_host: bool = False  # ask only the peers of this host
     node_ids: Container[NodeId] | None = None  # ask only these peers
     id: int = 0  # `ask` chooses it
     asked: set[NodeId] = field(default_factory=set)
-    replies: dict[NodeId, _Reply] = field(default_factory=dict)
+    replies: dict[NodeId, Reply] = field(default_factory=dict)
 
 
 class Surveys:

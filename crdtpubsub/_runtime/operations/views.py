@@ -10,12 +10,10 @@ A member list is sorted by node and client id. `Views.members` gets it in the ch
 Lists omit the invisible members and those with a pattern.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 from crdtpubsub._crdt.owner import Listing
 from crdtpubsub._protocol.waits.removal import owners_with_unknown_members
@@ -23,9 +21,6 @@ from crdtpubsub._runtime.clients.member_cache import CachedMembers, MemberCache
 from crdtpubsub._runtime.core import Core
 from crdtpubsub.errors import ConfigError
 from crdtpubsub.names import NodeId, check_channel
-
-M = TypeVar("M")
-"""The public type of a member."""
 
 _BUILT_UNDER_LOCK: Final = 256
 """Lists up to this size are built under the lock, which is faster than locking twice."""
@@ -39,7 +34,7 @@ class PipeFlag(Protocol):
     unread: Sequence[int]
 
 
-class Views(Generic[M]):
+class Views[M]:
     """The reads of one scope of a node. Each takes the lock for a moment, or not at all.
 
     Raises, from every method:
@@ -224,7 +219,7 @@ class Views(Generic[M]):
         return _sorted_with_prefix(names, prefix)
 
 
-class ShardedViews(Views[M]):
+class ShardedViews[M](Views[M]):
     """The reads of a sharded scope, which knows remote members only in the channels it follows."""
 
     def __init__(self, core: Core, scope: str, member: Callable[..., M]) -> None:

@@ -5,8 +5,6 @@ A *page* is the web page at the other end of one WebSocket. It joins *topics*, w
 its settings and callbacks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 

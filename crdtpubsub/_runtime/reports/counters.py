@@ -6,8 +6,6 @@ docs/generate_reference.py. tests/project/test_counter_names.py reads the source
 counter is missing here or unused.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from typing import Final, get_args

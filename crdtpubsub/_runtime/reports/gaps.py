@@ -1,7 +1,5 @@
 """The cause of each gap, in words for the log and for the metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -8,8 +8,6 @@ The rule: the I/O thread never runs the application's log handlers. It queues it
     3. The I/O thread logs, and waits for the same lock. So it never finishes that call.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -3,8 +3,6 @@
 The rule: the throttle delays a warning, but loses no count. The next warning has the sum.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import inf
 from typing import Final, Protocol

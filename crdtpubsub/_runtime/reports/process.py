@@ -1,7 +1,5 @@
 """Describes the process of a node, so that an operator can find it."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -13,8 +13,6 @@ A report takes one of two ways:
 A `Throttle` limits how often a line of one kind about one subject is logged.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The rate limit of all log records that can repeat."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import Final
 

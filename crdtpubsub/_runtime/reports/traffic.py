@@ -1,7 +1,5 @@
 """Counts the messages that a node receives on each channel, for as long as an operator asks."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Copies the file of the lasting channels, for a backup or a restore. Nodes can keep running."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

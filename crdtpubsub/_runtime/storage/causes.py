@@ -7,8 +7,6 @@ The rule: they never open the file itself. Closing it would release the locks th
 other connections have on it.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

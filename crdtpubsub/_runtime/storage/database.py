@@ -4,15 +4,13 @@ The rule: a connection exists for one transaction, and a fork waits for it. SQLi
 of a process in memory, so a child would inherit those of an open connection, and never get its own.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from math import inf
 from pathlib import Path
 from random import SystemRandom
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from crdtpubsub._runtime.storage.causes import (
     Cause,
@@ -30,7 +28,6 @@ from crdtpubsub.errors import PayloadError, StorageError
 if TYPE_CHECKING:  # importing it takes a millisecond, and some builds of Python lack it
     from sqlite3 import Connection
 
-T = TypeVar("T")
 
 FILE_NAME: Final = "lasting.sqlite3"
 APPLICATION_ID: Final = int.from_bytes(b"CRDT")
@@ -109,7 +106,7 @@ class Database:
         except OSError as error:
             raise self.unusable(*self._explain(error)) from error
 
-    def run(self, work: Callable[[Connection], T], locked_max_s: float = inf) -> T:
+    def run[T](self, work: Callable[[Connection], T], locked_max_s: float = inf) -> T:
         """Call `work` in a transaction that excludes other writers. Create the file if necessary.
 
         Raises:
@@ -199,7 +196,7 @@ class Database:
         with suppress(FileExistsError):  # another process was first
             close(os.open(self.path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
 
-    def _run_transaction(self, connection: Connection, work: Callable[[Connection], T]) -> T:
+    def _run_transaction[T](self, connection: Connection, work: Callable[[Connection], T]) -> T:
         """If this raises, closing the connection rolls the transaction back."""
         connection.execute("PRAGMA synchronous = EXTRA")
         if connection.execute("PRAGMA page_count").fetchone() == (0,):

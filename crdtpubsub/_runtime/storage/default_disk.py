@@ -9,8 +9,6 @@ So it differs from a named one:
   what an operator does to that one. So the first load follows the discovery of the peers.
 """
 
-from __future__ import annotations
-
 import os
 from functools import partial
 from pathlib import Path

@@ -14,21 +14,19 @@ takes the place of ~/.local/state, and the state ends with it.
 The rule: only `create` creates anything. All methods may block on the disk.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress
 from hashlib import blake2b
 from pathlib import Path
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 from crdtpubsub._transport import CurveSecurity
 from crdtpubsub._transport.discovery.local import runtime_dir
 from crdtpubsub._util import system
 from crdtpubsub.names import UNNAMED_CLUSTER
 
-StateDirSetting: TypeAlias = Path | Literal["default"] | None
+type StateDirSetting = Path | Literal["default"] | None
 """None turns saving off."""
 
 _ENVIRONMENT_FILE: Final = "environment"

@@ -10,8 +10,6 @@ delays only the callers that wait for it. For each open scope, the thread
 `DiskThread` serves a directory that the user has named, and `default_disk.py` a default one.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from math import inf

@@ -1,7 +1,5 @@
 """The given-up jobs that a node has yet to write. Their limit is like that on the disk."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterable
 

@@ -4,8 +4,6 @@ The disk is used in the thread of `SavedJobs`, after a round. So the answer incl
 this node has just given up, and the jobs that it has just purged are deleted from the disk.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from functools import partial

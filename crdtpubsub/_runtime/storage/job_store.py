@@ -11,8 +11,6 @@ docs/dev/stored-format.md.
 
 # ruff: noqa: S608  (only constants are formatted into statements)
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterable
@@ -279,7 +277,7 @@ class JobStore(Database):
             for values in connection.execute(query, queue):
                 try:
                     jobs.append(_job_of(msgspec.convert(values, _Row), queue, wall_offset_s))
-                except (msgspec.MsgspecError, UnicodeDecodeError):
+                except msgspec.MsgspecError, UnicodeDecodeError:
                     damaged.append(values[:1])
                     continue
                 taken_bytes += jobs[-1].size_bytes + JOB_BYTES

@@ -1,7 +1,5 @@
 """Carries remembered queue groups between the disk and the scopes, which may open and close."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from functools import partial

@@ -13,8 +13,6 @@ A closing node may be killed while it waits for its peers. So it writes *checkpo
 to the disk under its claim, as if it had taken them up, and are deleted when a peer adopts them.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Hashable, Sequence

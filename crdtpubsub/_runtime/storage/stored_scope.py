@@ -7,8 +7,6 @@ A creator without channels is the record of its deletions. The file forgets it b
 node does.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple

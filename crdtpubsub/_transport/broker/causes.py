@@ -1,7 +1,5 @@
 """Explains why a connection has ended: the cause, the remedy, and whether retrying can help."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from typing import Final, NamedTuple

@@ -9,8 +9,6 @@ So each message has a *tag*, a string that its caller chooses. The adapter passe
 `on_nobody` in this case. Some servers count subscribers wrongly, so `subscribe` tests that.
 """
 
-from __future__ import annotations
-
 import ssl
 from abc import ABC, abstractmethod
 from collections.abc import Coroutine, Sequence

@@ -15,8 +15,6 @@ The rule: bytes leave in the order in which they were written, whichever thread 
 interrupted read or write ends the connection, because the stream may have lost part of a command.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -6,8 +6,6 @@ space. `encoding_of` detects the encoding, and `trim` strips white space and inv
 The rule: an error names the option, the path and the cause, and never shows the content.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from stat import S_ISDIR, S_ISREG

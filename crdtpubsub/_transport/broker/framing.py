@@ -9,8 +9,6 @@ A *unit* is one complete message, reply or line of the server's protocol. For ex
     PING CRLF                               ->  (OTHER, "", the whole line)
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Final

@@ -13,8 +13,6 @@ load does not lengthen. It gives this node's *reconnect time*: see
 `_protocol/engine/membership/reconnect_times.py`.
 """
 
-from __future__ import annotations
-
 from typing import Final
 from zlib import crc32
 

@@ -10,8 +10,6 @@ The loop also replaces asyncio's methods that open connections. So a library get
 `BrokerConnection` as its transport, which other threads can write and read too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 import ssl
@@ -20,7 +18,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from ipaddress import ip_address
 from math import inf
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from crdtpubsub._transport import fork
 from crdtpubsub._transport.broker.connection import BrokerConnection
@@ -28,8 +26,6 @@ from crdtpubsub._transport.broker.loop_errors import log_loop_error
 from crdtpubsub._transport.broker.urls import Server
 from crdtpubsub._util import system
 from crdtpubsub._util.concurrency.native import RLock, Thread, get_ident, socket, thread
-
-T = TypeVar("T")
 
 Ready = list[tuple[selectors.SelectorKey, int]]
 
@@ -86,7 +82,7 @@ class GuestLoop(asyncio.SelectorEventLoop):
         else:
             self.call_soon_threadsafe(function, *arguments)
 
-    async def read_files(self, read: Callable[[], T]) -> T:
+    async def read_files[T](self, read: Callable[[], T]) -> T:
         """Call `read` in a native thread, so that a stalled disk does not stop the I/O thread."""
         outcome: asyncio.Future[T | Exception] = self.create_future()
 

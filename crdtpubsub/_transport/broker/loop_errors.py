@@ -1,7 +1,5 @@
 """Logs the errors in a broker's event loop that `BrokerSession` does not report."""
 
-from __future__ import annotations
-
 import traceback
 from functools import cache
 from typing import Any, Final

@@ -16,8 +16,6 @@ The base class provides `publish`, which writes the result of `command` to `outb
 event loop in which nats-py runs; and `_listener`, the session that gets messages and failures.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

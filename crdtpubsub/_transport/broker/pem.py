@@ -8,8 +8,6 @@ The rule: OpenSSL judges the file. `loadable_path` rejects only a block without 
 `check_kinds` is called only to explain why OpenSSL has refused a file.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from contextlib import ExitStack, suppress

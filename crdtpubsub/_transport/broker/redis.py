@@ -24,8 +24,6 @@ The coroutines run in `_loop`, an event loop in the I/O thread. An application's
 publish, and read messages. `_loop.lock` guards the connections against that.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Sequence
@@ -65,7 +63,7 @@ from crdtpubsub._transport.broker.urls import BrokerUrl, Server
 from crdtpubsub._util.requirements import require_version
 from crdtpubsub._util.system import monotonic
 
-require_version("crdtpubsub", "redis", "5.0")
+require_version("crdtpubsub", "redis", "8.2")
 
 _ROLE_QUESTIONS: Final = ((b"HELLO", b"2"), (b"INFO",), (b"PING",))
 """The first of these commands that a server answers serves as its ping. HELLO needs no permission,

@@ -7,8 +7,6 @@ A `Server` is a host and a port. The `BrokerUrl` outlives each connection, so it
 node has learned: the `sentinel_answers`, and the `cluster_servers` to try if the present one dies.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any, Final

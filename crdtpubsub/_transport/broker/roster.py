@@ -27,8 +27,6 @@ A link is a table entry, and outlives the connection to the broker: the engine r
 whereas renewing all links would repeat every handshake after a restart of the broker.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Sequence
 from hashlib import blake2b

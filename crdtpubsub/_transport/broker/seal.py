@@ -13,8 +13,6 @@ message is dropped too, and the engine resends its content:
     accepted   counters 1, 3
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextlib import suppress

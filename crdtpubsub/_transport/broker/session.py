@@ -12,13 +12,11 @@ The pings also tell the engine up to which time the broker has worked. The engin
 judge an unresponsive peer: while the broker is stalled, the silence says nothing about the peer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from math import inf
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from crdtpubsub._transport.broker.causes import explain
 from crdtpubsub._transport.broker.client import BrokerClient, LoginFiles
@@ -27,8 +25,6 @@ from crdtpubsub._transport.broker.loop import GuestLoop
 from crdtpubsub._transport.broker.settings import has_login_files, read_login_files
 from crdtpubsub._transport.broker.urls import BrokerUrl
 from crdtpubsub._util.system import monotonic
-
-T = TypeVar("T")
 
 PING_S: Final = 1.0
 """The interval of pings."""
@@ -184,7 +180,7 @@ class BrokerSession:
         await self._in_time(self.flush())  # what `on_connected` has published must come first
         return await self._in_time(self.client.subscribe(self._subjects))
 
-    async def _in_time(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def _in_time[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Await `coroutine`; raise `TimeoutError` once the server has sent nothing for too long."""
         loop = self._loop
         silence_s = 0.0

@@ -2,8 +2,6 @@
 
 # ruff: noqa: PLC0415
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING
 

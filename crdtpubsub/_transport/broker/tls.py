@@ -7,8 +7,6 @@ returns the path of a clean copy. If OpenSSL still fails, its error rarely names
 A + in an option of a URL is decoded as a space. `PLUS_ADVICE` says so, where that may be the cause.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Mapping
@@ -80,7 +78,7 @@ def _trusting(options: Mapping[str, str], copies: ExitStack) -> ssl.SSLContext:
     loadable = loadable_path("ssl_ca_certs", file, copies) if file else file
     try:
         return ssl.create_default_context(cafile=loadable, capath=directory, cadata=data)
-    except (OSError, TypeError):  # `TypeError`: the data is not ASCII
+    except OSError, TypeError:  # `TypeError`: the data is not ASCII
         # If `data` has the authorities, the file may rightly contain only revocation lists.
         if file and not data:
             check_kinds("ssl_ca_certs", file, ["CERTIFICATE"])

@@ -23,8 +23,6 @@ subscriber, the roster gets that tag back, and so learns which node may be gone.
 in place of `poll`, until `take_back`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

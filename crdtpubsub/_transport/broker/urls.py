@@ -10,8 +10,6 @@ the servers, one at a time: it would cut a password at / or #, and remove line e
 A ? in a password puts a part of it into other fields, so most errors do not quote what they reject.
 """
 
-from __future__ import annotations
-
 import re
 import ssl
 from collections.abc import Mapping
@@ -276,7 +274,7 @@ def _check_options(options: Mapping[str, str], known: tuple[str, ...], query: st
                 verify_flags(value)
             elif name == "ssl_min_version":
                 ssl.TLSVersion(int(value))
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             _reject(f"has an unknown value for {name}")
 
 

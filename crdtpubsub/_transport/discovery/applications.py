@@ -12,8 +12,6 @@ because `SECRET_KEY` separates the layers of two projects. Nothing separates the
 the node records its environment before `Node.shared` returns it to other code.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Iterable

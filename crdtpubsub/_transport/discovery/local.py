@@ -31,8 +31,6 @@ its unit stops. Those nodes *restore* their files as soon as they can. A node th
 would think that it is alone. So it looks for deleted sockets in /proc, and waits for their nodes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -15,8 +15,6 @@ that is open, so an entry that can be deleted belongs to a dead process. A node 
 open: if the key were deleted, the next node would create a different one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

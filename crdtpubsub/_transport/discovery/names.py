@@ -9,8 +9,6 @@ endpoints of peers are resolved *on demand*: after a success, only when the call
 both modes, a failed look-up is repeated with a back-off.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial

@@ -10,8 +10,6 @@ The first two are *given* by the user. The node's start-up code sets `Seeds.loca
 `Seeds.siblings`, if they apply.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from pathlib import Path

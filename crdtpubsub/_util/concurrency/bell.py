@@ -6,8 +6,6 @@ The rule: a ring is not stored, so a waiter subscribes first and then checks its
     right   subscribe, check, wait: an earlier change shows in the check, a later one rings
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

@@ -4,8 +4,6 @@
 itself, it cannot end meanwhile. `Caller.blocks` detects that, so that the node skips that loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Hashable
@@ -50,7 +48,7 @@ class Caller:
     def of_read(cls) -> Caller:
         """Return the caller of a single read, even if that has wrapped the read in a task.
 
-        `wait_for(client.get(), 1)` does so before Python 3.12, and `asyncio.wait` requires it.
+        `gather` does so, and `asyncio.wait` requires it.
         """
         caller = cls()
         task = None if caller._task is None else caller._task()
@@ -95,8 +93,7 @@ def awaits(outer: object, inner: object) -> bool:
     """Return whether task `outer` awaits task `inner`, also through `wait_for`, `gather` and so on.
 
     With these, as with `shield` or a `TaskGroup`, `outer` awaits a future of their own, which a
-    done callback of `inner` completes. asyncio has no public record of who awaits whom before
-    Python 3.14. If in doubt, return False.
+    done callback of `inner` completes. If in doubt, return False.
     """
     if outer is None or inner is None:
         return False

@@ -1,7 +1,5 @@
 """A fair lock: the thread that waits goes next, and not the one that has just released it."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final

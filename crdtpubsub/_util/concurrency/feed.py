@@ -1,16 +1,11 @@
 """The queue behind `Node.events` and `Node.watch`."""
 
-from __future__ import annotations
-
 from collections import deque
-from typing import Generic, TypeVar
 
 from crdtpubsub._util.concurrency.bell import Bell
 
-T = TypeVar("T")
 
-
-class Feed(Generic[T]):
+class Feed[T]:
     """A bounded queue for one reader. A subclass adds `put`, with its rule for overflow."""
 
     __slots__ = ("__weakref__", "_capacity", "_queue", "bell", "closed")

@@ -4,8 +4,6 @@ uWSGI and other C programs call `fork` without running the hooks of `os.register
 runs the handlers at its first `detect_fork`, so they may run long after the fork.
 """
 
-from __future__ import annotations
-
 import _thread
 import os
 import traceback

@@ -14,8 +14,6 @@ Waiters share a line only if none of them can be held up while another could run
 A waker names its line in the attribute `line`. Without one, it is alone in its line.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from operator import call

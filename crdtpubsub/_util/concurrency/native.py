@@ -5,8 +5,6 @@ blocks all others. So a node runs in a real thread and takes real locks, wheneve
 only blocking calls that wait for the node yield to other greenlets.
 """
 
-from __future__ import annotations
-
 import _thread
 import contextlib
 import importlib.util
@@ -68,27 +66,8 @@ def _original(module: str, name: str) -> Any:
 if not TYPE_CHECKING:
     Lock = _original("_thread", "allocate_lock")
     SimpleQueue = _original("queue", "SimpleQueue")
-
-    class _GuardedRLock(_thread.RLock):
-        """A lock that Ctrl-C cannot leave locked as a `with` begins.
-
-        CPython 3.14 runs signal handlers between an `__enter__` that is written in C and the block.
-        If one raises there, `__exit__` is not called. It runs none after an `__enter__` in Python.
-        """
-
-        __slots__ = ()
-
-        def __enter__(self) -> None:
-            depth = self._recursion_count()
-            try:
-                self.acquire()
-            except BaseException:
-                if self._recursion_count() > depth:
-                    self.release()
-                raise
-
     # gevent never replaces `_thread.RLock`, so this needs no `_original`.
-    RLock = _thread.RLock if sys.version_info < (3, 14) else _GuardedRLock
+    RLock = _thread.RLock
 get_ident: Final[Callable[[], int]] = _original("_thread", "get_ident")
 close: Final[Callable[[int], None]] = _original("os", "close")
 """The unpatched `os.close`. That of gevent leaves the work to a hub, which a native thread never

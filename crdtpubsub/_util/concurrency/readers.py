@@ -11,15 +11,10 @@ reader again in each call, or to resume the tasks in the next iteration of the l
 enough to test for `nest_asyncio` beforehand, because a library may apply it within the call.
 """
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop, Handle
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVarTuple
 from weakref import ref
-
-Args = TypeVarTuple("Args")
 
 
 class DescriptorReader:
@@ -32,7 +27,7 @@ class DescriptorReader:
         """Return asyncio's handle, if known. A weak reference: a cycle would keep the callback's
         descriptor open after the loop has closed."""
 
-    def add(
+    def add[*Args](
         self, loop: AbstractEventLoop, fd: int, callback: Callable[[*Args], object], *args: *Args
     ) -> None:
         loop.add_reader(fd, callback, *args)

@@ -17,8 +17,6 @@ frames therefore drop their references to task and exception: a cycle would keep
 subscriptions open until the garbage collector runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import deque
@@ -45,7 +43,7 @@ Call = Callable[["Signal"], object]
 @coroutine
 def wait_for_ring(
     bell: Bell, ready: Callable[[], bool], *, check_in_loop: bool = False
-) -> Generator[Any, None, None]:
+) -> Generator[Any]:
     """Wait for one ring unless `ready()` is true. Wake-ups may be spurious: check again.
 
     A waiter unsubscribes when it stops waiting, so polling an idle bell costs no memory.
@@ -280,12 +278,9 @@ class LoopSignals:
                 if condition is not None and not signal.subscribe_and_check(condition, context):
                     continue
                 call = signal.call
-                # Not `if call is not None`: if a loop's body ends with an `if`, an interrupt there
-                # can skip the `except` below (cpython#130279).
-                if call is None:
-                    continue
-                signal.call = None
-                context.run(call, signal)
+                if call is not None:
+                    signal.call = None
+                    context.run(call, signal)
         except BaseException as error:  # an interrupt, perhaps between a signal and its task
             _here.awake = None
             restored = _restore_callback(error)
@@ -342,8 +337,7 @@ class _ThreadState(threading.local):
 
     signals: LoopSignals | None = None
     awake: LoopSignals | None = None
-    """Set during `_wake`. A resumed task that waits again then need not look up the running loop,
-    which costs a system call in Python 3.11."""
+    """Set during `_wake`. A resumed task that waits again need not look up the running loop."""
 
 
 def has_running_loop() -> bool:

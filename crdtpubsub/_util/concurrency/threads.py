@@ -5,8 +5,6 @@ wait goes through `conditions`, which checks `in_blocking_call()` and blocks the
 suspending. A call needs no event loop or second thread, and costs one coroutine object.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading
@@ -14,12 +12,10 @@ from collections.abc import Callable, Coroutine, Hashable
 from functools import cache
 from importlib import import_module
 from math import inf
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from crdtpubsub._util.concurrency.bell import Bell
 from crdtpubsub._util.concurrency.native import Lock, RLock, can_yield, get_ident, has_greenlets
-
-T = TypeVar("T")
 
 
 class _BlockingState(threading.local):
@@ -55,7 +51,7 @@ class _Interrupt(BaseException):
     """
 
 
-def run(coroutine: Coroutine[Any, Any, T]) -> T:
+def run[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine of this package to completion, blocking the thread at each wait.
 
     An interrupt is raised where the coroutine waits, so its cancellation guarantees apply.

@@ -9,8 +9,6 @@ After the owner comes the access control list, with each entry in brackets. The 
 denies. A user is a security identifier (SID), or an alias of two letters.
 """
 
-from __future__ import annotations
-
 import sys
 
 assert sys.platform == "win32"
@@ -38,10 +36,7 @@ _EVERYONE: Final = "WD"
 
 
 def make_private_directory(path: str) -> None:
-    """Create a directory if needed. Raise `OSError` unless it is private.
-
-    `os.mkdir` cannot serve: on Windows, it ignores its mode before Python 3.11.10 and 3.12.4.
-    """
+    """Create a directory if needed. Raise `OSError` unless it is private."""
     with suppress(FileExistsError), _raising_os_errors():
         win32file.CreateDirectory(path, _private_attributes())
     # Opening checks that the directory is private: it may have existed before.

@@ -8,8 +8,6 @@ value for "unknown" or "not supported".
 
 # ruff: noqa: PLC0415
 
-from __future__ import annotations
-
 import sys
 
 assert sys.platform == "win32"
@@ -33,7 +31,7 @@ from typing import Final
 
 # -------------------------------------------------------------------- clocks
 
-monotonic: Final = time.perf_counter  # before Python 3.13, `time.monotonic` has steps of 15.6 ms
+monotonic: Final = time.monotonic
 SELECT_CAN_SLEEP: Final[bool] = False  # `select` fails if it is given no socket
 
 # -------------------------------------------------------------------- processes

@@ -1,7 +1,5 @@
 """`crdtpubsub demo`: five node processes on this machine, through crashes and a network cut."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import io

@@ -17,8 +17,6 @@ The process reports its node id, answers commands, and reports every change:
 closes, so it never outlives the demo, even if the demo is killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

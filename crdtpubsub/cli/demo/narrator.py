@@ -1,7 +1,5 @@
 """The output of the demo: text for people, or one JSON object per step."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Mapping

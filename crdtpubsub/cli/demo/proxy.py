@@ -5,8 +5,6 @@ connection across a cut before forwarding that frame, so both ends see something
 router. Tests and benchmarks add other faults by overriding `Proxy.pass_on`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Collection, Iterable

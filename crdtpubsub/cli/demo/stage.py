@@ -9,8 +9,6 @@ removes it. `cluster.nodes[name].ask(command)` runs a command in a node's proces
 `cluster.view(name)` returns the members that this node has last reported, by channel.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import Counter

@@ -9,8 +9,6 @@ methods `see_...` wait until the nodes report just that, or raise `StepError`.
 Each step fills a `record` with its measurements, which `--json` prints.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

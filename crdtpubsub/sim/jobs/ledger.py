@@ -15,8 +15,6 @@ cluster. A healthy cluster has no fault, and its nodes have noticed the end of a
 A request runs at most once.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field

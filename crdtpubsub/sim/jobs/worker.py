@@ -7,8 +7,6 @@ It reports to the `Borrower` when `_runtime/clients/desk.py` would. Each reader 
     finish       or fail, if the payload says so; or reply, if it is a request
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ All workers join one channel, with or without a prefetch. Most share a queue gro
 group to itself, in which no key can move. Workers leave, stop and fail, and nodes close in order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from random import Random

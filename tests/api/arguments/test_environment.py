@@ -1,7 +1,5 @@
 """Reading settings from environment variables, and covering the first port of a range."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

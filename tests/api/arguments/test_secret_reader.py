@@ -1,7 +1,5 @@
 """Reading secrets: the documented formats work, and errors name the cause but no secret."""
 
-from __future__ import annotations
-
 import os
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The checks of names and headers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

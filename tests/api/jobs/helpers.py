@@ -1,7 +1,5 @@
 """Workers of the queue group `workers` in the channel `jobs`, and what their publisher counts."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """A failed job is repeated at once, then later and alone, and is then given up."""
 
-from __future__ import annotations
-
 import logging
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """When a job counts as finished, and what becomes of it if its worker ends before that."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import pickle

@@ -1,7 +1,5 @@
 """Jobs for a queue group without a worker: one that it has lost, or one that `publish` names."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """At `Config.jobs_bytes_max`, `publish` waits or raises, and no accepted job is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """One publisher's jobs of one key start in order, wherever they have waited."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

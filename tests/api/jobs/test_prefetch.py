@@ -1,7 +1,5 @@
 """Unread jobs move to idle workers, and `prefetch` limits what a worker is lent in advance."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Which member gets a request, in a channel that has a queue group."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Unconfirmed publications of real processes through resets: each is received and counted once."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Messages published just before a process exits are delivered, for each kind of exit."""
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

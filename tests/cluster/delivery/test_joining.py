@@ -1,7 +1,5 @@
 """After `join` has returned, the client gets what any node publishes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

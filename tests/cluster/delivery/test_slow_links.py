@@ -1,7 +1,5 @@
 """A large message on a slow link arrives without causing a false failure detection."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

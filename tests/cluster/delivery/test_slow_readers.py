@@ -3,8 +3,6 @@
 Each node is a process with default settings. A message has 1 MiB, and a flood is thrice a queue.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Iterator

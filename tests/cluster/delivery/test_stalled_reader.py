@@ -1,7 +1,5 @@
 """A stalled reader costs other nodes bounded memory, and at most one wait."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

@@ -1,7 +1,5 @@
 """Subscribe, then start the job: its first message arrives."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

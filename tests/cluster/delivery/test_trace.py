@@ -1,7 +1,5 @@
 """A W3C `traceparent` in the headers, from a publisher in one process to a reader in another."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """How the surviving nodes react when a process is killed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

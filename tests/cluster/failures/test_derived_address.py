@@ -1,7 +1,5 @@
 """A node with a wildcard `bind` advertises the address from which its host reaches a seed."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The events that `Node.events` emits when a process dies."""
 
-from __future__ import annotations
-
 import asyncio
 
 from crdtpubsub import Node, NodeId, Notice, PeerDown, PeerUp

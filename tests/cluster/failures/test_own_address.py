@@ -1,7 +1,5 @@
 """A machine gets another address while its nodes run: DHCP, a VPN, Wi-Fi."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

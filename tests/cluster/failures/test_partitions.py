@@ -1,7 +1,5 @@
 """Partitions and missing links between real processes."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Any, Final

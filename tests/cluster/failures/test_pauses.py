@@ -1,7 +1,5 @@
 """Real processes that are paused or CPU-bound for a while."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

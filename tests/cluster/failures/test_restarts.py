@@ -1,7 +1,5 @@
 """Real processes that are killed, paused and started again."""
 
-from __future__ import annotations
-
 import signal
 from functools import partial
 

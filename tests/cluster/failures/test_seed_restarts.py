@@ -1,7 +1,5 @@
 """The only seed restarts. It has nobody to dial, so its cluster has to redial it in time."""
 
-from __future__ import annotations
-
 import pytest
 import zmq
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """A fork that skips Python's fork hooks, as those of C programs do."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from typing import Final

@@ -1,7 +1,5 @@
 """`drain` between processes: a slow reader, one that dies, and a rolling restart."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Local clusters under the restrictions of a hardened systemd unit or container."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

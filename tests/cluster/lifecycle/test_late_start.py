@@ -1,7 +1,5 @@
 """A node that starts while its process exits delivers its messages, or fails to start."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys
@@ -113,10 +111,7 @@ def in_worker(method: str, parent: str = "", target: str = "", late: str = "publ
 
 @pytest.mark.parametrize("case", AT_EXIT)
 def test_node_starts_in_an_atexit_function(case: str, tmp_path: Path) -> None:
-    if run("import threading; atexit.register(threading.Thread().start)", tmp_path):
-        assert REFUSAL in run(AT_EXIT[case], tmp_path)  # 3.12.0 to 3.12.2 start no thread there
-    else:
-        assert run_and_receive(AT_EXIT[case], tmp_path) == ""
+    assert run_and_receive(AT_EXIT[case], tmp_path) == ""
 
 
 def test_atexit_function_uses_a_node_that_started_before(tmp_path: Path) -> None:

@@ -1,7 +1,5 @@
 """How a process with a node begins, idles and ends."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """When memory runs out, the application gets a MemoryError and its node keeps running."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A process that runs out of file descriptors or threads survives, reports it and does not spin."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

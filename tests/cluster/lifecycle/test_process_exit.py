@@ -1,7 +1,5 @@
 """A process with a node ends without hangs or warnings: signals, exits, threads and forks."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

@@ -1,7 +1,5 @@
 """A `SIGTERM` that the application does not handle closes the nodes, and then ends the process."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """`close` waits for a peer behind a slow link for as long as that peer makes progress."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import Final

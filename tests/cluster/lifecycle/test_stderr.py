@@ -1,7 +1,5 @@
 """Without a logging configuration, a healthy cluster is silent and a broken one is not."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

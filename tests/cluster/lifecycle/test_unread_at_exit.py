@@ -1,7 +1,5 @@
 """Each way out that `lifecycle.py` lists saves the jobs, and logs unread direct messages once."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess
@@ -97,8 +95,6 @@ WAYS: Final = ("normal", "atexit", "fork", "forkserver", "spawn", "late thread",
 def test_jobs_are_saved_and_direct_messages_logged(way: str, closer: str, tmp_path) -> None:
     if WINDOWS and way in ("fork", "forkserver", "sigterm", "uvicorn"):
         pytest.skip("Windows has neither fork nor SIGTERM")
-    if way in ("atexit", "late thread") and sys.version_info >= (3, 12):
-        pytest.skip("this Python may refuse to start a thread during the exit")
     if way == "uvicorn":
         pytest.importorskip("uvicorn")
     path = tmp_path / "worker.py"

@@ -1,7 +1,5 @@
 """uvicorn ends its process with `SIGTERM`, which skips `atexit`. Its nodes still leave."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

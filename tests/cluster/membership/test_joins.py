@@ -1,7 +1,5 @@
 """Members that join and leave, on real processes."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Lasting channels among real processes."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import pytest

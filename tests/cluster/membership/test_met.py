@@ -1,7 +1,5 @@
 """`Node.met` tells a script when it can publish, and which nodes are unreachable."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Real nodes of local discovery, whose subscribers write to their peers' pipes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

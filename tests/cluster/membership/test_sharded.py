@@ -1,7 +1,5 @@
 """Sharded scopes between real processes: the cost of remote members, and killed nodes."""
 
-from __future__ import annotations
-
 import gc
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """A node changes the members of a second node, whose link to a third one is broken."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """Watches, waiting for replication, and scope isolation, with real processes."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.cluster import WAIT_S, Cluster, equals, until

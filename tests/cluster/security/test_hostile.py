@@ -1,7 +1,5 @@
 """A real node keeps serving honest peers while it receives malformed or forged input."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Tests of users' programs, side by side: each has a cluster of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

@@ -1,7 +1,5 @@
 """A node reports rejected peers, with the reason, to its operator."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A secret is changed while the cluster works; real processes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from pathlib import Path

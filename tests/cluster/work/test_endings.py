@@ -3,8 +3,6 @@
 The simulator has the whole matrix.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import product
 from typing import Final

@@ -1,7 +1,5 @@
 """Work shared by real processes, one of which is killed in the middle."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from itertools import cycle

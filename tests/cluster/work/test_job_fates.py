@@ -4,8 +4,6 @@ Each node is a process with default settings. A new worker stays in its first jo
 lets it go on or end, so the other jobs that it was lent are unread.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 from collections import defaultdict

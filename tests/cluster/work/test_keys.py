@@ -1,7 +1,5 @@
 """Keys across processes: the commands, and workers with other hash seeds."""
 
-from __future__ import annotations
-
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Jobs go to the worker that is free, and wait at their publisher until there is one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

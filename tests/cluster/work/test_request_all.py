@@ -1,7 +1,5 @@
 """`request_all` and `fail` between real processes."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """Requests, addresses in payloads and other nodes' members, over real processes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Jobs outlast the last process of their cluster, on the disk."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

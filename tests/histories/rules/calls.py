@@ -1,7 +1,5 @@
 """Rules about the results and the duration of calls."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Rules about the messages that arrived."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

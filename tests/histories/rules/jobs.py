@@ -7,8 +7,6 @@ No pause, cut, drain, exit, `SIGTERM`, full buffer or report excuses a lost job.
 - It never became a job, because its publisher did not know the queue group.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import pairwise, product
 from math import inf

@@ -1,7 +1,5 @@
 """Rules about what the processes logged, and how they exited."""
 
-from __future__ import annotations
-
 import logging
 import re
 from math import inf

@@ -1,7 +1,5 @@
 """Counts the losses that publishers reported, so that no report excuses more than it says."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from typing import Final

@@ -1,7 +1,5 @@
 """Rules about the broadcasts and direct messages that did not arrive."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Rules about member lists, watches and the election."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import combinations
 from math import inf

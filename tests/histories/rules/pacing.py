@@ -1,7 +1,5 @@
 """Rules about the readers that slow their publishers. `losses.py` accounts for their messages."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Rules about where a job waits if the workers have a prefetch. `jobs.py` accounts for each job."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from math import inf
 from typing import Final

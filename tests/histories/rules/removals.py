@@ -1,7 +1,5 @@
 """Rules about the removal of other nodes' clients, and their `Exit`."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from math import inf
 from typing import Final

@@ -3,8 +3,6 @@
 On a mesh, the node loses its connections to all peers instead of its broker.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from itertools import permutations

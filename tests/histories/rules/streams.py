@@ -1,7 +1,5 @@
 """Rules about resumable streams."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """Rules about the members that a node lists when it reads a message with `after=token`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """One process of a run. It speaks the line protocol of `tests.cluster.cluster.Process`."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

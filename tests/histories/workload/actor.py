@@ -1,7 +1,5 @@
 """The node of a process, and the recording of its calls, events and logs."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

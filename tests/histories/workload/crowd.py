@@ -1,7 +1,5 @@
 """Members that never stop changing, and the calls that must end nevertheless."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.histories.settings import ALL, CROWD, SHARDED_CROWD

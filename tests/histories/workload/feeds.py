@@ -4,8 +4,6 @@ Their queues are short and have `overflow="wait"`. A default queue paces only ab
 much data would fill the send buffers all the time, which excuses losses.
 """
 
-from __future__ import annotations
-
 import time
 from functools import partial
 from typing import Final

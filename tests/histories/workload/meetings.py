@@ -3,8 +3,6 @@
 Each such *meeting* has its own channel, in which only one process publishes and removes.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

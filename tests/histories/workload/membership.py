@@ -1,7 +1,5 @@
 """Changes, watches and lists members, and follows an election."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

@@ -3,8 +3,6 @@
 The rules excuse only the faults of the plan, and saturated cores would be another fault.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from typing import Final

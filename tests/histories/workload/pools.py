@@ -4,8 +4,6 @@ The services of `STEADY_HOSTS` keep one worker in each group. Those of the other
 worker also gets broadcasts, which overtake the waiting jobs and occupy places in its queue.
 """
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from functools import partial
 from typing import Final

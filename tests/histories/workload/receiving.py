@@ -1,7 +1,5 @@
 """Subscribes, records the messages and gaps, and answers requests."""
 
-from __future__ import annotations
-
 import time
 from contextlib import AsyncExitStack
 from functools import partial

@@ -1,7 +1,5 @@
 """The last process of a run. It is alone, so any job that it gets was on the disk."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.histories import records

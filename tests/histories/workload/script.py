@@ -1,7 +1,5 @@
 """A short script: it starts a node, works without waiting for any peer, and exits."""
 
-from __future__ import annotations
-
 from tests.histories import settings
 from tests.histories.settings import ALL, DUTY, JOBS, NEWS, SHARDED_DUTY
 from tests.histories.workload.crowd import meet

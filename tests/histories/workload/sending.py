@@ -1,7 +1,5 @@
 """Sends every kind of message. The payload is `[process, number, time, size, padding]`."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

@@ -1,7 +1,5 @@
 """A long-running process. Its public methods are the commands of the driver."""
 
-from __future__ import annotations
-
 import time
 from contextlib import AsyncExitStack
 from typing import Final

@@ -4,8 +4,6 @@ The services of `STEADY_HOSTS` stay in these groups, and each other service has 
 temporary worker in each.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from typing import Final

@@ -1,7 +1,5 @@
 """Writes resumable streams, and reads those of other processes from a cursor."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from typing import Final

@@ -1,7 +1,5 @@
 """Runs one workload, written as coroutines, on the asyncio API or on the blocking one."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

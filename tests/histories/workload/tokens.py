@@ -1,7 +1,5 @@
 """Publishes with `after=token`, and lists the members that the token is about on arrival."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The application that the tests with real workers and browsers serve."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """A server for an application in this process, and a client that speaks as a browser does."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """`Channels` without a server, and a `TestClient` that also sends what no browser would."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Coroutine, MutableMapping

@@ -1,7 +1,5 @@
 """Real ASGI servers, and the programs of the guide."""
 
-from __future__ import annotations
-
 import resource
 from contextlib import AsyncExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A site that records its leaves in the file `leaves`, in each way of serving `Channels`."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

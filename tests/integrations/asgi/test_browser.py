@@ -1,7 +1,5 @@
 """The npm package `phoenix` in a real browser, and three workers behind a balancer."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """`Channels` behind real web sockets: what browsers on two workers see of each other."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """What the application publishes, whom it excludes, and the leaves that it hears of."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Frames of the Phoenix protocol, without sockets."""
 
-from __future__ import annotations
-
 import json
 from math import inf, nan
 from typing import Any

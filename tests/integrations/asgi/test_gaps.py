@@ -1,7 +1,5 @@
 """A fault of another process makes only those pages rejoin that may have missed something."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

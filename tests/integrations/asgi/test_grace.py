@@ -1,7 +1,5 @@
 """`Channels(grace_s=...)`: what browsers on several workers list while a user is absent."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from time import monotonic

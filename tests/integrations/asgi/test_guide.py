@@ -1,7 +1,5 @@
 """The applications of the pages on browsers, with the users that their sessions name."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """The ASGI lifespan of `Channels.wrap`, and `node_lifespan`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

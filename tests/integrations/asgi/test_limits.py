@@ -1,7 +1,5 @@
 """One connection cannot harm another, and what is over a limit is refused at once."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

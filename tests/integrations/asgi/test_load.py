@@ -3,8 +3,6 @@
 `benchmarks.abusive_browsers` compares their delays, too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from multiprocessing import forkserver
 

@@ -1,7 +1,5 @@
 """Which pages count as those of the site itself."""
 
-from __future__ import annotations
-
 import pytest
 
 from crdtpubsub.asgi.origins import Origins

@@ -1,7 +1,5 @@
 """Publishers wait for a worker that lags, but not for a browser; a full backlog keeps removals."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

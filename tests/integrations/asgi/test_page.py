@@ -1,7 +1,5 @@
 """The programs of docs/guide/browsers.md, together as the page combines them."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

@@ -1,7 +1,5 @@
 """Many users whose workers are killed and started again, while messages flow."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`remove` keeps its place among the messages, and reaches a user whose join is under way."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,10 +1,7 @@
 """The same behaviour on each ASGI server, with several workers where it has them."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
-import sys
 from contextlib import AsyncExitStack
 
 import pytest
@@ -57,7 +54,7 @@ async def test_browsers_of_two_servers_share_a_room(name: str) -> None:
         assert await browsers[5].until(lambda: browsers[5].closed) == 3000
         assert browsers[5].events("count") == [{"n": number} for number in range(100)]
 
-        if name == "hypercorn" and sys.version_info >= (3, 12, 1):
+        if name == "hypercorn":
             return  # it does not stop while a browser is connected: see docs/reference/browsers.md
         ended = asyncio.create_task(two.end(signal.SIGTERM))
         for user in browsers[::2]:

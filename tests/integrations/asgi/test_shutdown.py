@@ -1,7 +1,5 @@
 """A server that stops lets `on_leave` finish, and its node leaves the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess
@@ -49,8 +47,8 @@ DAILY: Final = {("uvicorn", "wrapped"), ("daphne", "mounted")}
 async def test_sigterm_finishes_on_leave_and_is_no_crash(name: str, app: str, tmp_path: Path):
     program = SERVERS[name][0]
     pytest.importorskip(program, reason=f"{program} is not installed: pip install -e '.[nightly]'")
-    if program == "hypercorn" and sys.version_info >= (3, 12, 1):
-        pytest.skip("on this Python, hypercorn waits for its open connections before it stops")
+    if program == "hypercorn":
+        pytest.skip("hypercorn waits for its open connections before it stops")
     command = (*SERVERS[name], f"tests.integrations.asgi.last_seen:{app}")
     async with workers(1, command, tmp_path) as (server,), AsyncExitStack() as stack:
         node = await stack.enter_async_context(Node.from_env())

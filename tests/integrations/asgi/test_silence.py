@@ -1,7 +1,5 @@
 """Messages for browsers that have just gone are no loss."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,9 +1,6 @@
 """`TestClient`: what it passes to the application, and how it reports what went wrong."""
 
-from __future__ import annotations
-
 import asyncio
-import sys
 from typing import Any
 
 import pytest
@@ -132,7 +129,6 @@ async def test_an_error_of_the_application_is_raised() -> None:
         await TestClient(broken).__aenter__()
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks need Python 3.12")
 @async_test
 async def test_browser_is_served_under_eager_tasks() -> None:
     asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)

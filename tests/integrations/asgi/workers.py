@@ -1,7 +1,5 @@
 """Worker processes of an application, and a balancer in front of them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

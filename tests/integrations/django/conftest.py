@@ -1,7 +1,5 @@
 """Each test has a cluster and a channel layer of its own."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A Django project in real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

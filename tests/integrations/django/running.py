@@ -1,7 +1,5 @@
 """Real servers and commands, and the browsers that are connected to them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
@@ -72,7 +70,7 @@ async def browser(port: int, query: str = "") -> AsyncIterator[tuple[ClientConne
         try:
             socket = await connect(f"ws://127.0.0.1:{port}/{query}", open_timeout=WAIT_S)
             break
-        except (OSError, InvalidMessage):
+        except OSError, InvalidMessage:
             assert time.monotonic() < until_s, "the server does not answer"
             await asyncio.sleep(0.02)
     async with socket:

@@ -1,7 +1,5 @@
 """The Django project of tests/integrations/django/test_processes.py."""
 
-from __future__ import annotations
-
 import os
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 The broker is the directory `BROKER_DIR`.
 """
 
-from __future__ import annotations
-
 import os
 
 import socketio

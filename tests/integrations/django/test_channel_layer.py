@@ -1,7 +1,5 @@
 """The channel layer by its specification, over two or three nodes in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

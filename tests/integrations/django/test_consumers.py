@@ -1,7 +1,5 @@
 """Consumers of Django Channels that end in whatever way, and those that live long."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

@@ -1,7 +1,5 @@
 """The programs of docs/guide/django.md."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

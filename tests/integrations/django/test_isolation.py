@@ -1,7 +1,5 @@
 """A process that does not reach the others of its project says so, and why."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from io import StringIO

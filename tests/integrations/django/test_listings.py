@@ -1,7 +1,5 @@
 """Groups of self-named channels, such as reactpy-django creates for each page."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

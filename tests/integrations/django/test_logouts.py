@@ -1,7 +1,5 @@
 """Django's `logout` disconnects the pages of that session."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

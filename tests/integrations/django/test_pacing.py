@@ -1,7 +1,5 @@
 """What must not wait, or must go on waiting, while a busy cluster spaces its changes."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from math import inf

@@ -1,7 +1,5 @@
 """Django's error reports show no password of a broker."""
 
-from __future__ import annotations
-
 import sys
 
 import django

@@ -1,7 +1,5 @@
 """The channel layer beside a process that is paused or hangs, and in a process that is new."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Sending to a process that is hidden, or whose send buffer is full."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The channel layer in real processes: servers, commands, forks, workers; and some of them die."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
@@ -140,7 +138,7 @@ with get_context("fork").Pool(3, maxtasksperchild=2) as pool:
     pool.map(say, range(12), chunksize=1)
 say("done")
 """,
-            strict=False,  # Python 3.12 warns of each fork in a process with threads
+            strict=False,  # Python warns of each fork in a process with threads
         )
         assert await next_text(ann) == "parent"
         assert sorted([await next_text(ann) for _ in range(12)]) == [*range(12)]

@@ -1,7 +1,5 @@
 """Projects in different Python environments run on one host without a cluster name."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

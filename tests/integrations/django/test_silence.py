@@ -3,8 +3,6 @@
 `silent_nodes` makes the main assertion: when its block ends, no node has reported anything.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The user of a web socket, by the session that a view has begun."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

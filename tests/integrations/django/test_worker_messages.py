@@ -1,7 +1,5 @@
 """Messages to normal channels: they wait for a worker within limits, and run at most once."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 

@@ -1,7 +1,5 @@
 """A Socket.IO server of asyncio: `python -m tests.integrations.socketio.asyncio_server`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

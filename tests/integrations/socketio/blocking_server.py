@@ -1,7 +1,5 @@
 """A blocking Socket.IO server. Its argument is the mode: `threading` or `gevent`."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

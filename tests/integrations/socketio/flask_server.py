@@ -1,7 +1,5 @@
 """A Flask-SocketIO application for gunicorn, in the mode `ASYNC_MODE`."""
 
-from __future__ import annotations
-
 import os
 
 from gevent import monkey

@@ -1,7 +1,5 @@
 """The event handlers of each server in these tests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

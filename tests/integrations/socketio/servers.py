@@ -1,7 +1,5 @@
 """Real Socket.IO servers and clients for tests."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The programs of docs/guide/socketio.md, on the servers that the page names."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """The managers without a web server: settings, life, lists of sessions, what they log."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
@@ -37,7 +35,6 @@ import socketio
 from crdtpubsub._api.for_integrations import hidden_strangers, join_and_wait
 from crdtpubsub._util.concurrency.threads import run
 from crdtpubsub.socketio import AsyncManager, Manager
-from crdtpubsub.socketio.base import HAS_PRE_CONNECT
 from tests.integrations.socketio.without_sockets import Server, servers
 
 pytestmark = pytest.mark.net
@@ -424,7 +421,6 @@ async def test_participants_names_a_hidden_server_whose_sessions_are_unknown(
     assert warning.endswith("no answer from n1")
 
 
-@pytest.mark.skipif(not HAS_PRE_CONNECT, reason="this python-socketio does not report acceptance")
 @async_test
 async def test_session_is_listed_only_while_it_is_accepted() -> None:
     async with servers("a") as (a,):

@@ -1,7 +1,5 @@
 """Emits wait for a server that lags, and a full inbox keeps the commands."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

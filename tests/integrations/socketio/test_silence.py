@@ -1,7 +1,5 @@
 """Events for clients that have just gone are no loss."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Rooms, answers and lists of sessions over several server processes, with real clients."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

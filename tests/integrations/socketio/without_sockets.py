@@ -1,7 +1,5 @@
 """Socket.IO servers in the test's own process."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """The schedule and the bookkeeping of the benchmark of free workers."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -1,7 +1,5 @@
 """The harness and the table of `benchmarks.peers`, without processes."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The recorded run, and what the pages show of it."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

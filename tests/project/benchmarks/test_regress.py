@@ -1,7 +1,5 @@
 """What `benchmarks.regress` calls worse."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Each benchmark runs, at its smallest: its `main`, real nodes, real processes."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ It is the machine's release of Debian, with systemd and conda-forge's Python. It
 install from directories in the image, so that the Dockerfile builds unchanged without a network.
 """
 
-from __future__ import annotations
-
 import hashlib
 import platform
 import shutil

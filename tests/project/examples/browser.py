@@ -1,7 +1,5 @@
 """A real browser, if one is installed: chromium without a window, by the DevTools protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """The page that all web examples share, as a user sees it in a browser."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """An example behind a real server."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

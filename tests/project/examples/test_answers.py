@@ -1,7 +1,5 @@
 """The example of resumable streams, in a real browser."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import suppress

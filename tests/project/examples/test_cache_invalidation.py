@@ -1,7 +1,5 @@
 """The cache example: a worker that is back in touch serves no stale price."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

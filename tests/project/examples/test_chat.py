@@ -1,7 +1,5 @@
 """The chat room of examples/chat: four uvicorn workers on one port, and a browser."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The five operations of the control map, as the example has them."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections import Counter

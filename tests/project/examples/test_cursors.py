@@ -1,7 +1,5 @@
 """The live cursors of examples/cursors, with real servers and a real browser."""
 
-from __future__ import annotations
-
 import json
 import signal
 import time

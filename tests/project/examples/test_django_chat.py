@@ -1,7 +1,5 @@
 """The chat on Django Channels: three workers on one port, a view, a command, and a real browser."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

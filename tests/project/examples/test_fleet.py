@@ -1,7 +1,5 @@
 """The fleet, as its first lines say to start it: it survives the leader and another worker."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

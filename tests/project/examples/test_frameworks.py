@@ -1,7 +1,5 @@
 """The programs of docs/guide/frameworks.md, and those that it tests."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

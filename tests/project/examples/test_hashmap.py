@@ -1,7 +1,5 @@
 """The programs of docs/from-a-hashmap.md print what the page shows, and leave nothing behind."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import re

@@ -1,7 +1,5 @@
 """The programs of docs/guide/leader-election.md and examples/recipes/scheduled-jobs.md."""
 
-from __future__ import annotations
-
 import asyncio
 import runpy
 import sqlite3

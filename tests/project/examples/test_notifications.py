@@ -1,7 +1,5 @@
 """examples/notifications, and the programs of docs/guide/browsers/notifications.md."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

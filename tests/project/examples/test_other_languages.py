@@ -1,7 +1,5 @@
 """The commands of docs/guide/other-languages.md, run in a shell, print what the page shows."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """The pictures of the web examples in docs/images."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The presence board, as processes: printed through pipes, and drawn on a terminal."""
 
-from __future__ import annotations
-
 import os
 import pty
 import re

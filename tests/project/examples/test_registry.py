@@ -1,7 +1,5 @@
 """The service registry, in real processes that are started as its page says."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The service of docs/deployment.md answers every request that it had accepted before SIGTERM."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

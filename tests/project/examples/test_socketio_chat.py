@@ -1,7 +1,5 @@
 """The chat of examples/socketio_chat: uvicorn workers on one port, with real clients."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The programs of the README and of the tutorial, started as their reader would."""
 
-from __future__ import annotations
-
 import subprocess
 from contextlib import ExitStack
 from pathlib import Path

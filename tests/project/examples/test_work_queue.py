@@ -1,7 +1,5 @@
 """The work queue, as its first lines say to start it: all jobs are done, whoever dies."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import tempfile

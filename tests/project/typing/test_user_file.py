@@ -1,7 +1,5 @@
 """`user_file.py` uses every public name, and type checkers find nothing wrong with it."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import shutil

@@ -5,8 +5,6 @@ mypy checks it with the rest of the tree, pyright in `test_user_file.py`, if it 
 public name goes here, into both halves; that test says which are missing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Literal, assert_never, assert_type
 

@@ -1,7 +1,5 @@
 """Outboxes and counters without a `Sender`, and a check of the tables of jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from crdtpubsub._protocol.delivery.buffers.budget import Budget

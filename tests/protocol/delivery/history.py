@@ -4,8 +4,6 @@ The send buffers and `Admission` are the real ones. A history replaces the layer
 adds barriers and unrouted entries, and decides when they are resolved.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from enum import Enum, auto

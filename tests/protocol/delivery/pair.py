@@ -1,7 +1,5 @@
 """A `Sender` without an engine, and receivers whose frames and acknowledgements a test passes."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from contextlib import nullcontext
 from types import SimpleNamespace

@@ -3,8 +3,6 @@
 Here a broken link gives up its messages. In `test_resume.py` they are held and resent.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from hypothesis import given

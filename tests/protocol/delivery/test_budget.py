@@ -1,7 +1,5 @@
 """The memory budget of all outboxes is bounded and fair, and counts shared messages once."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """A send buffer reports the direct messages that expire in it, unless a receipt does."""
 
-from __future__ import annotations
-
 import pytest
 
 from crdtpubsub._protocol.delivery.buffers.batch import entries_of

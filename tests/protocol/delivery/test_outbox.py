@@ -1,7 +1,5 @@
 """The outbox of one link: chunking, order, and the amount of data in flight."""
 
-from __future__ import annotations
-
 import random
 from bisect import bisect
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """Mutation tests for the send buffers: the quick random histories must detect each bug."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import pytest

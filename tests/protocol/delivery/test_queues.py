@@ -1,7 +1,5 @@
 """Backpressure: a publisher that waits when it is asked to loses nothing to a peer that reads."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st

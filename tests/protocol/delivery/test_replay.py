@@ -1,7 +1,5 @@
 """The log of what a node published while its view was incomplete."""
 
-from __future__ import annotations
-
 from math import inf
 
 from crdtpubsub._protocol.delivery.buffers.entry import (

@@ -1,7 +1,5 @@
 """A `Sender` and a receiver's `Inbound`, joined by frames that get lost, delayed and damaged."""
 
-from __future__ import annotations
-
 from itertools import count
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The numbering of one node's messages, across links."""
 
-from __future__ import annotations
-
 import pytest
 
 from crdtpubsub._protocol.delivery.buffers.batch import discard

@@ -1,7 +1,5 @@
 """From the answers to a confirmed message to its receipt."""
 
-from __future__ import annotations
-
 import pytest
 
 from crdtpubsub._protocol.delivery.outgoing import Outgoing

@@ -1,7 +1,5 @@
 """An engine that meets many made-up peers."""
 
-from __future__ import annotations
-
 import random
 
 from crdtpubsub._protocol.engine import effects as ef

@@ -1,7 +1,5 @@
 """Helpers that drive an engine directly, with made-up messages from its peers."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

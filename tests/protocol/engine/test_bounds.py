@@ -3,8 +3,6 @@
 docs/dev/invariants.md lists all internal limits.
 """
 
-from __future__ import annotations
-
 from crdtpubsub._crdt.memberset import MemberSet
 from crdtpubsub._protocol.engine import effects as ef
 from crdtpubsub._protocol.engine import events as ev

@@ -3,8 +3,6 @@
 The attacker has the secret, if there is one, is admitted, and knows the protocol.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """`Engine.recover` repairs an interrupt at any point in the handling of an event."""
 
-from __future__ import annotations
-
 import pytest
 
 from crdtpubsub._crdt.memberset import MemberSet

@@ -1,7 +1,5 @@
 """Settings do what `help(Config)` says, on simulated time."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import fields
 from inspect import getdoc

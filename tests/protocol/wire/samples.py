@@ -1,7 +1,5 @@
 """Sample records, and frames that are built by hand."""
 
-from __future__ import annotations
-
 import msgpack
 
 from crdtpubsub._protocol.wire.decode import decode

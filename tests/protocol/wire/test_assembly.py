@@ -1,7 +1,5 @@
 """Records cut into chunks come back whole, or not at all; and what is begun is bounded."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any, Self
 

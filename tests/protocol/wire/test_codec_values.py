@@ -1,7 +1,5 @@
 """`Codec.standard`: a value arrives equal, or its publisher refuses it."""
 
-from __future__ import annotations
-
 import enum
 import importlib.util
 import itertools

@@ -1,7 +1,5 @@
 """Names and extras of members, which a node holds by the hundred thousand."""
 
-from __future__ import annotations
-
 import sys
 from uuid import uuid4
 
@@ -21,7 +19,7 @@ def read(*clients: str) -> dict[str, dict[str, int]]:
 
 
 def test_python_keeps_no_table_of_client_ids() -> None:
-    """msgpack interned them: on Python 3.12.1 each that ever joined stayed for good."""
+    """msgpack interns the keys of a map, which costs memory for each id."""
     (held,) = read(f"client-{uuid4()}")["room"]  # a literal is interned without the GIL
     same = str(held.encode(), "utf-8")
     assert same is not held

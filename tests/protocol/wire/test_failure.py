@@ -1,7 +1,5 @@
 """The payload of a failure is a bounded text."""
 
-from __future__ import annotations
-
 from crdtpubsub._protocol.wire.failure import pack_failure, read_failure
 
 

@@ -1,7 +1,5 @@
 """The caches of the codec do not change its results."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Payloads survive packing, and hostile payloads do no harm."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections import OrderedDict
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Packing and unpacking with a codec."""
 
-from __future__ import annotations
-
 import enum
 import pickle
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The entries of a pipe decode to what was encoded, or raise `WireError`."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """Measuring rejects only what could not be sent, and names the reason."""
 
-from __future__ import annotations
-
 import json
 from collections import OrderedDict
 from collections.abc import Iterator

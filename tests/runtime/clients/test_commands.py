@@ -1,7 +1,5 @@
 """A full queue evicts around its commands."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Message age and expiry, with a clock and an outbox that the test controls."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable
 from time import monotonic

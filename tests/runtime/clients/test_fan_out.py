@@ -1,7 +1,5 @@
 """Local fan-out fills the clients' queues in batches, with no visible difference."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Many threads publish to one client, and many read it. Without the GIL they run in parallel."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

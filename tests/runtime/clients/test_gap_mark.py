@@ -1,7 +1,5 @@
 """Each gap is reported with its own cause and channels, and a merge loses no channel."""
 
-from __future__ import annotations
-
 import pytest
 
 from crdtpubsub import Exit

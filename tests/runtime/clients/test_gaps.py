@@ -1,7 +1,5 @@
 """`on_gap` runs in the reader, at the place in the stream where messages may be missing."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -109,7 +107,7 @@ async def test_waiting_readers_are_woken_for_a_gap(kind: str) -> None:
         readers = [await there.subscribe("room", on_gap=log.gap) for log in logs]
         await here.wait_for("room", len(READS), timeout=WAIT_S)
         asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(len(READS) + 1))
-        reading = asyncio.gather(*map(read_to_the_end, READS, readers, logs))
+        reading = asyncio.gather(*map(read_to_the_end, READS, readers, logs, strict=True))
         try:
             await publish(here, 1)
             await until(lambda: all(logs) and all(len(mailbox_of(x.client).bell) for x in readers))

@@ -1,7 +1,5 @@
 """The channels and exits of a client, with and without a message queue."""
 
-from __future__ import annotations
-
 import pytest
 
 from crdtpubsub._runtime.clients.exit_box import ExitBox

@@ -1,7 +1,5 @@
 """A client's queue, checked against a naive model, and the wake-up of its readers."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

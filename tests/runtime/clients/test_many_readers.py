@@ -1,7 +1,5 @@
 """Many readers of one queue: a message wakes few of them, and none sleeps beside a message."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Cached member lists are updated incrementally and stay correct."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Readers that wait for a mailbox: their wake-ups, cancellation and memory."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

@@ -1,7 +1,5 @@
 """The feeds of watches: overflow, merging, collection, and peers that are down."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 

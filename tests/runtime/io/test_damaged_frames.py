@@ -1,7 +1,5 @@
 """One damaged number in a frame blocks no link for good."""
 
-from __future__ import annotations
-
 import pytest
 
 from crdtpubsub._protocol.delivery.buffers import sender

@@ -1,7 +1,5 @@
 """An error in the I/O thread costs one item of work: the node counts it, logs it and continues."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import threading

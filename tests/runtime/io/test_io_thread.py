@@ -1,7 +1,5 @@
 """The I/O thread, one iteration at a time: races between iterations."""
 
-from __future__ import annotations
-
 from functools import partial
 from time import monotonic, sleep
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Seeds and peers that stay out of reach cause one warning, with the cause."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Which ports of its range a starting node dials."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

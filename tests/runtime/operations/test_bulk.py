@@ -1,7 +1,5 @@
 """Bulk joins and leaves keep the derived state consistent."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Confirmed messages to peers that stall, and the tickets that they leave."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

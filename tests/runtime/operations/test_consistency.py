@@ -1,7 +1,5 @@
 """Tokens and `synced`, with peers that are unlinked or behind."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """`drain`, `flush` and `healthy`, with peers that stall."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine

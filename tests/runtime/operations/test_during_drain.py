@@ -1,7 +1,5 @@
 """The whole API in a job that a drain waits for: each public name behaves as listed here."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from contextlib import asynccontextmanager

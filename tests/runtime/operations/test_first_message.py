@@ -3,8 +3,6 @@
 The other nodes are stalled while it starts, so it cannot have found them yet.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -1,7 +1,5 @@
 """What `flush`, `drain` and `close` wait for."""
 
-from __future__ import annotations
-
 import asyncio
 
 from crdtpubsub import Config, Node

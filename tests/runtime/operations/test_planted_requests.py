@@ -4,8 +4,6 @@ Each scenario passes on the real code and must fail with its planted bug. Bugs i
 covered by `tests/sim/work/test_planted_work.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The table of open requests and invitations: limits, cancellation and interrupts."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from functools import partial

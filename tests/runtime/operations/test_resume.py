@@ -1,7 +1,5 @@
 """Messages for a peer without a connection are held for `Config.resume_s`."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The waiters and caches of a scope that closes."""
 
-from __future__ import annotations
-
 import asyncio
 
 from crdtpubsub import ClosedError

@@ -1,7 +1,5 @@
 """Sharded scopes with peers that stall, have no link, or send no marks."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

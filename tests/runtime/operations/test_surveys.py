@@ -1,7 +1,5 @@
 """Nodes answer requests for statistics, within bounds, and count by channel only when asked."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 from math import inf

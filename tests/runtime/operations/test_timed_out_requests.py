@@ -1,7 +1,5 @@
 """A request that is still unread at its timeout never reaches the member."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The cumulative counters of `Node.stats` never decrease."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

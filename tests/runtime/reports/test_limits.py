@@ -1,7 +1,5 @@
 """Each limit that a peer can reach increments a counter and emits `LimitReached`."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable

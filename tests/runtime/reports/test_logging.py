@@ -1,7 +1,5 @@
 """The `crdtpubsub` logger is silent in normal operation, and logs little under many failures."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

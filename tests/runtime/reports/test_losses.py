@@ -1,7 +1,5 @@
 """Warnings of loss are rate-limited, and their numbers add up."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

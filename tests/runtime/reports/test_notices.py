@@ -1,7 +1,5 @@
 """Tallies and feeds of notices, and the reports behind them."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The log lines of `Reporter`."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from threading import RLock

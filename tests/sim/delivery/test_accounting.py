@@ -1,7 +1,5 @@
 """In a failing cluster, every publication is either received or reported as lost."""
 
-from __future__ import annotations
-
 import pytest
 
 from crdtpubsub.config import Config

@@ -1,7 +1,5 @@
 """Chunks of large messages are lost, duplicated and reordered, but never wrongly reassembled."""
 
-from __future__ import annotations
-
 import pytest
 
 from crdtpubsub.config import Config

@@ -1,7 +1,5 @@
 """Confirmed publications: never twice to one client, none missing that was reported delivered."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace

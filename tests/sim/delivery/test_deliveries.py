@@ -1,7 +1,5 @@
 """Every message arrives once and in order, or `on_gap` is called; and never without a fault."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

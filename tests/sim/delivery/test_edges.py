@@ -1,7 +1,5 @@
 """Random worlds of the start, return and end of processes, with and without planted bugs."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

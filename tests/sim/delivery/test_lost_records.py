@@ -1,7 +1,5 @@
 """Protocol messages that are lost, repeated, damaged or unknown, on simulated time."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

@@ -1,7 +1,5 @@
 """Mutation tests for confirmed delivery: a storm or a scenario must detect each bug."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim.confirmed import storm

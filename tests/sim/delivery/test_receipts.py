@@ -1,7 +1,5 @@
 """The receipt of a confirmed broadcast is exact, while members keep joining and leaving."""
 
-from __future__ import annotations
-
 from collections import Counter
 from operator import methodcaller
 from random import Random

@@ -1,7 +1,5 @@
 """Slow readers slow their publishers, and random clusters detect the bugs planted in `pacing/`."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

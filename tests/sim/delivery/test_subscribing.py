@@ -1,7 +1,5 @@
 """What is published after a subscriber's wait arrives, or the subscriber is told."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Callers that wait during a broker outage must not queue work that delays the recovery."""
 
-from __future__ import annotations
-
 from math import inf
 
 from crdtpubsub._protocol.waits.changes import seen_by_all

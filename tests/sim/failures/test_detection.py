@@ -1,7 +1,5 @@
 """Failure detection (SWIM with Lifeguard) on simulated time: delays and false positives."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """How soon, and at what cost, replicas agree after a broken connection or a partition."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """A slow node is not a dead node: CPU limits, pauses and late answers on simulated time."""
 
-from __future__ import annotations
-
 import pytest
 
 from crdtpubsub._protocol.engine.engine import Engine

@@ -1,7 +1,5 @@
 """Partitions and missing links, on simulated time."""
 
-from __future__ import annotations
-
 from itertools import combinations, permutations
 from random import Random
 

@@ -1,7 +1,5 @@
 """Peers that repeatedly fail and return cause no stale members, growth or redundant transfers."""
 
-from __future__ import annotations
-
 from random import Random
 from statistics import median
 

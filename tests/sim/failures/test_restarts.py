@@ -1,7 +1,5 @@
 """Nodes that crash, pause, close and restart, on simulated time."""
 
-from __future__ import annotations
-
 import pytest
 
 from crdtpubsub.sim import World

@@ -1,7 +1,5 @@
 """Seeds that appear, disappear or start to point to another node."""
 
-from __future__ import annotations
-
 from crdtpubsub._protocol.engine.events import SeedsChanged
 from crdtpubsub.sim import World
 from crdtpubsub.sim.process import Process

@@ -3,8 +3,6 @@
 The oracle compares member sets. It never looks at a token or a digest.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import count, permutations
 from math import inf

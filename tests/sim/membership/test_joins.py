@@ -1,7 +1,5 @@
 """Members that join, on simulated time."""
 
-from __future__ import annotations
-
 from crdtpubsub.sim import World
 from tests.sim.helpers import Changes, changes, local_members, member_changes
 

@@ -1,7 +1,5 @@
 """Lasting channels in simulated clusters."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec import msgpack
 

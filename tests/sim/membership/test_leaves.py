@@ -1,7 +1,5 @@
 """Members that leave or are removed, on simulated time."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """A join in a peer's pipe counts as known there, and any doubt falls back to a question."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

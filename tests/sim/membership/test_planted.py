@@ -4,8 +4,6 @@ An undetected bug shows a gap in the oracle. A bug that random worlds rarely tri
 scenario, which passes on the real code and must fail with the bug.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Mutation tests for sharded scopes: the simulation must detect each planted bug."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Removals and tokens keep their place among the messages."""
 
-from __future__ import annotations
-
 from functools import partial
 from operator import methodcaller
 

@@ -1,7 +1,5 @@
 """`replace=True` where the new client's node does not know the old one: the newer client stays."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import product
 

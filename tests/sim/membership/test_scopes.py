@@ -1,7 +1,5 @@
 """Scopes that open and close, on simulated time."""
 
-from __future__ import annotations
-
 from crdtpubsub._crdt.delta import Delta
 from crdtpubsub._protocol.wire.messages import Deltas
 from crdtpubsub.sim import World

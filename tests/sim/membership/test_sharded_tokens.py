@@ -1,7 +1,5 @@
 """A follower confirms a token of a sharded scope only when its lists show the token's changes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Sharded scopes on simulated time: marks, routes, and what is not sent."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from functools import partial
@@ -393,7 +391,7 @@ def test_new_pattern_keeps_the_routes_of_other_channels(full: int) -> None:
     subscribe(2)
     after = routes()
     assert [route.members for route in (*before, *after)] == [1, 1, 0, 0, 1, 1, 1, 1]
-    assert [*map(is_, before, after)] == [True, True, False, False]
+    assert [*map(is_, before, after, strict=True)] == [True, True, False, False]
     leave(world, 1, "user.2.*", "ann")
     world.run_for(0.1)
     assert [route.members for route in routes()] == [1, 1, 0, 0]

@@ -1,7 +1,5 @@
 """A message waits for the tokens before it, and not for those that are published later."""
 
-from __future__ import annotations
-
 import pytest
 
 from crdtpubsub._protocol.delivery.ordering import token_barriers

@@ -4,8 +4,6 @@ The oracle records the script's operations before any query. It inspects the mem
 other nodes, and never a token.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import partial
 from random import Random

@@ -1,7 +1,5 @@
 """Metadata of members, on simulated time."""
 
-from __future__ import annotations
-
 from crdtpubsub.sim import World
 from tests.sim.helpers import member_changes, metadata
 

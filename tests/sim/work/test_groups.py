@@ -1,7 +1,5 @@
 """Queue groups under faults: no job is lost, or repeated without `redelivered`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

@@ -1,7 +1,5 @@
 """Random clusters account for every job, and detect each bug that is planted in `jobs/`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import pytest

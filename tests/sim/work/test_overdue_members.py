@@ -1,7 +1,5 @@
 """Requests avoid a member whose handler hangs while its node is healthy."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Mutation tests for work sharing: the simulation must detect each planted bug."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A queue group outlives its last worker by `forget_after_s`, on every node."""
 
-from __future__ import annotations
-
 import pytest
 
 from crdtpubsub._protocol.engine.replication import group_gossip, remembered_groups

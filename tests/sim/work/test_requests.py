@@ -1,7 +1,5 @@
 """Requests, replies and invitations under faults: each happens once or reports a failure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

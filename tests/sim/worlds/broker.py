@@ -1,7 +1,5 @@
 """A simulated cluster behind a broker. Its nodes run the real `Roster`, and listen nowhere."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

@@ -4,8 +4,6 @@ A world is a cold start and a few episodes. Each episode has at most one fault, 
 can demand delivery where the worlds of `sim/script.py` must accept a reported loss.
 """
 
-from __future__ import annotations
-
 from itertools import permutations
 from random import Random
 from typing import Any, Final

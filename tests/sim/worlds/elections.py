@@ -1,7 +1,5 @@
 """A candidate on a simulated node. It runs the real rules, as `ElectionThread` does."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from crdtpubsub.coordination.election_rules import Candidate, Contender, Contenders, Meeting, Role

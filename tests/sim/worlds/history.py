@@ -1,7 +1,5 @@
 """What the programs of one episode did, and the checks of `docs/guarantees.md` against that."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, NoReturn
 

@@ -6,8 +6,6 @@ excuses nothing. To replay a seed, or to try many:
     python -m tests.sim.worlds.jobs 0 100
 """
 
-from __future__ import annotations
-
 import sys
 from random import Random
 from typing import Final

@@ -1,7 +1,5 @@
 """Random clusters that add and delete lasting channels, checked against a model with tombstones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from random import Random
 

@@ -1,7 +1,5 @@
 """Programs that remove members and publish with tokens, for the worlds of `edges.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial

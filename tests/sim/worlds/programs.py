@@ -1,7 +1,5 @@
 """Short programs on simulated nodes. They run the waits of the public calls."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from operator import methodcaller

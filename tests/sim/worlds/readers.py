@@ -6,8 +6,6 @@ channels of their own, and at most one fault. To replay a seed, or to try many:
     python -m tests.sim.worlds.readers 0 100
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator

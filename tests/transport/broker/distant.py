@@ -1,7 +1,5 @@
 """Each kind of broker with TLS and a password, and distant lines to all of its servers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
@@ -70,10 +68,10 @@ class SecuredBroker:
 
     def _redirect_sentinels(self, ports: dict[Broker, int]) -> str:
         primary, sentinels = self._servers.primary, self._servers.sentinels
-        for sentinel in sentinels:
-            command(sentinel, "SENTINEL", "REMOVE", SERVICE)
-            command(sentinel, "SENTINEL", "MONITOR", SERVICE, primary.host, ports[primary], 2)
-        hosts = ",".join([f"{sentinel.host}:{ports[sentinel]}" for sentinel in sentinels])
+        for server in sentinels:
+            command(server, "SENTINEL", "REMOVE", SERVICE)
+            command(server, "SENTINEL", "MONITOR", SERVICE, primary.host, ports[primary], 2)
+        hosts = ",".join([f"{server.host}:{ports[server]}" for server in sentinels])
         options = f"ssl_ca_certs={self._pem}&sentinel_username=app&sentinel_password=pw"
         return f"rediss+sentinel://app:pw@{hosts}/0/{SERVICE}?{options}"
 

@@ -198,8 +198,8 @@ async def test_plus_in_a_password_option_is_a_space_and_is_explained():
 async def test_plus_in_the_password_of_a_sentinel_is_explained():
     with Broker("redis") as primary:
         settings = f"requirepass s3cr+t\nsentinel monitor main {primary.host} {primary.port} 1"
-        with Broker("redis", settings) as sentinel:
-            url = f"redis+sentinel://{sentinel.host}:{sentinel.port}/0/main?sentinel_password="
+        with Broker("redis", settings) as server:
+            url = f"redis+sentinel://{server.host}:{server.port}/0/main?sentinel_password="
             await exchange(f"{url}s3cr%2Bt")
             assert "write it as %2B" in await rejection(f"{url}s3cr+t")
 

@@ -160,8 +160,8 @@ async def test_node_on_a_replica_warns_until_that_is_promoted(caplog):
 async def test_death_of_sentinels_interrupts_nothing_and_one_suffices_for_a_start():
     with WithSentinels() as servers:
         async with traffic(servers.url, count=2) as (nodes, _):
-            for sentinel in servers.sentinels[:2]:
-                sentinel.kill()
+            for each in servers.sentinels[:2]:
+                each.kill()
             await exchange(servers.url, cluster="later")
             servers.sentinels[2].kill()
             async with Node(broker=servers.url) as late:
@@ -173,9 +173,9 @@ async def test_death_of_sentinels_interrupts_nothing_and_one_suffices_for_a_star
 async def test_nodes_follow_sentinels_that_are_given_another_primary():
     with WithSentinels() as servers, Broker("redis") as other:
         async with brokered(servers.url, servers.url):
-            for sentinel in servers.sentinels:
-                command(sentinel, "SENTINEL", "REMOVE", SERVICE)
-                command(sentinel, "SENTINEL", "MONITOR", SERVICE, other.host, other.port, 2)
+            for each in servers.sentinels:
+                command(each, "SENTINEL", "REMOVE", SERVICE)
+                command(each, "SENTINEL", "MONITOR", SERVICE, other.host, other.port, 2)
             await until_all_use(other, 2)
 
 
@@ -212,8 +212,8 @@ async def test_failover_with_tls(setup, tmp_path):
 async def test_sentinels_need_only_the_permissions_of_the_guide():
     with WithSentinels(settings=PERMISSIONS) as servers:
         words = "on >pw +sentinel|master +sentinel|get-master-addr-by-name".split()  # noqa: SIM905
-        for sentinel in servers.sentinels:
-            command(sentinel, "ACL", "SETUSER", "finder", *words)
+        for each in servers.sentinels:
+            command(each, "ACL", "SETUSER", "finder", *words)
         url = servers.url.replace("//", "//app:pw@")
         await exchange(f"{url}?sentinel_username=finder&sentinel_password=pw")
 

@@ -3,8 +3,6 @@
 A container here is a process with its own mounts, network, host name and process ids.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -2,8 +2,6 @@
 
 # ruff: noqa: ASYNC240 - to look at files is what these tests do, and nothing waits
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Seeds given as host names, including names that resolve late or change their address."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Lock handover: a waiting thread gets the lock before a thread that works in slices."""
 
-from __future__ import annotations
-
 import statistics
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Task wake-ups: tasks await the library's own futures, and one loop callback wakes them all."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import threading

@@ -1,7 +1,5 @@
 """Threads that wait in the blocking API: wake-ups, signals and interrupts."""
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import signal

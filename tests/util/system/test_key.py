@@ -1,7 +1,5 @@
 """The user key keeps other users from the nodes that have no secret."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

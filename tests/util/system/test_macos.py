@@ -1,7 +1,5 @@
 """Documented differences of macOS, imitated in a child process. On macOS they are real."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from textwrap import dedent

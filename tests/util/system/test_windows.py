@@ -1,7 +1,5 @@
 """What only Windows does. On Linux, `test_wine.py` runs these tests."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

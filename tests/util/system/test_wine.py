@@ -1,7 +1,5 @@
 """The portable tests on a Windows CPython under Wine, and a cluster of Windows and Linux."""
 
-from __future__ import annotations
-
 import platform
 import re
 import shutil

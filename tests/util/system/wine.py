@@ -1,7 +1,5 @@
 """A Windows CPython under Wine, in a directory of its own."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys
@@ -16,8 +14,7 @@ from tests.support.network import in_machine_network
 from tests.support.releases import ROOT
 from tests.support.tools import install_from_conda_forge
 
-PYTHON: Final = "3.12"
-"""A version whose `time.monotonic` is still coarse."""
+PYTHON: Final = "3.14"
 
 ONLY_ON_WINDOWS: Final = ("colorama", "pywin32", "tzdata")
 """Dependencies that pip misses, because it evaluates markers for the system on which it runs."""

@@ -15,8 +15,6 @@ carries that gap as `gap_follows`:
     a finds room                          the buffer gets a, and then the gap
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

@@ -22,8 +22,6 @@ The argument `full` collects what the publisher must wait for. This module appen
 queues to that list, and `admission.py` appends the publisher's turns in line.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

@@ -13,8 +13,6 @@ The buffers are checked once for each set of receivers, and not for each row: `S
 *admits* the set to the batch, and decides how many more bytes the batch takes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby, repeat

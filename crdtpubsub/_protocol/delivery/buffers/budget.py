@@ -1,7 +1,5 @@
 """The memory limit that all outboxes of a node share."""
 
-from __future__ import annotations
-
 from typing import Final
 
 FLOOR_BYTES: Final = 256 * 1024

@@ -28,8 +28,6 @@ Only the entries for a peer without a link are ever dropped.
 `shrink` never drops a removal. It moves it to `Stream.removals`, which the next link sends first.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate, islice

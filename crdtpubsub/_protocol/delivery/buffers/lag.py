@@ -4,8 +4,6 @@ The *lag* is the time that an entry spends in the outbox until it is acknowledge
 time is timed. Its age would not do: a job may have waited for a free worker before.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

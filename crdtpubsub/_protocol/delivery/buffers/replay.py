@@ -5,8 +5,6 @@ order. If the log has dropped some of them, they are reported as lost.
 `_protocol/engine/membership/discovery.py` decides when the view is complete.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Container
 from math import inf

@@ -23,8 +23,6 @@ A *response* is a message that a caller on the other node waits for: an answer a
 reply to a request, or a DISCARD, which tells the caller that no reply will come.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """A message that is sent to nobody yet: at the limit of the jobs, or for lack of credit."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Callable
 

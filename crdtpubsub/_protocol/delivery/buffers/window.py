@@ -10,8 +10,6 @@ frames waiting, and acknowledges them together, so it needs a large window to ke
 reports how long its *turns* take, from one read to the next, but misses a pause in its sleep.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

@@ -5,8 +5,6 @@ lending, this ignores keys and prefetch. A backup is dropped when its job ends, 
 has confirmed its loan.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from math import inf
 from typing import Final

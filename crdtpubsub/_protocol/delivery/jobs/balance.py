@@ -9,8 +9,6 @@
 The first two skip the jobs with a key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import islice, takewhile
 from math import ceil, inf

@@ -14,8 +14,6 @@ timer, the *look*, reports the rest, the jobs that run for long, and the workers
 It also grants the credit that a worker with unread jobs has deferred.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Container, Iterable, Sequence

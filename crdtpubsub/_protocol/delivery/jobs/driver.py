@@ -1,7 +1,5 @@
 """What jobs need from a driver, besides the methods of every driver."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

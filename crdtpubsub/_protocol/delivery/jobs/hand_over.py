@@ -11,8 +11,6 @@ A closing node also has backups, including the loans that it has just given back
 their owner confirms that it has those jobs. If that owner is silent, it hands them over as its own.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

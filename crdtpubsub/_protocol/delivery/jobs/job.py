@@ -1,7 +1,5 @@
 """One job, as its owner, its borrower and its keeper have it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from enum import Enum, auto
 from math import inf

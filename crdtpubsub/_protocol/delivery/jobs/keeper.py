@@ -4,8 +4,6 @@ A node adopts its loans and backups when their owner asks for that, or is lost. 
 request once it has backups of these jobs in turn. So they are on two nodes when their owner ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable
 from typing import Final
 

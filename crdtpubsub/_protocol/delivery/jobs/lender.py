@@ -6,8 +6,6 @@ only on credit, which this node demands: first from one worker for each job, and
 The handlers of records mostly note what has happened. `review` then does the work for a queue.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, cycle, groupby, islice
 from math import ceil, inf

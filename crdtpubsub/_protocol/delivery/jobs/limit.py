@@ -6,8 +6,6 @@ its channel's line, and is then published for its caller, so the calls keep thei
 A confirmed job needs no room: its caller waits for a worker anyway.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from typing import Final

@@ -4,8 +4,6 @@ The rule: each job is counted once in a cluster. Its owner counts it as unfinish
 as running. A purge removes it where it is: at its owner, or from the queue of its worker.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from heapq import nlargest

@@ -4,8 +4,6 @@ An acknowledged frame proves little, since the node may still refuse the jobs in
 sends a `Sync`, which the node answers behind its reports on all earlier jobs.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from math import inf

@@ -10,8 +10,6 @@ Waiting jobs stand in *lanes*, so that a job which a worker may not take never b
 The requests that wait for a member with a prefetch have a queue too, whose group is `NO_GROUP`.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ had its broker. In the second case a worker must also have been reachable for `R
 partition, the nodes that return thus report their finished jobs before any is repeated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from math import inf
 from operator import attrgetter

@@ -4,8 +4,6 @@ The rule: `jobs` and the fields of each job are the truth. All else is an index,
 restores after an interrupt.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from functools import partial

@@ -5,8 +5,6 @@ If this node closes before, the removal is *at risk*: it is lost, unless a third
 and passes it on by gossip. So `close` calls `ask` while it waits, and `warn` at the end.
 """
 
-from __future__ import annotations
-
 from crdtpubsub._crdt.intervals import EMPTY
 from crdtpubsub._crdt.token import Token, Writes
 from crdtpubsub._protocol.delivery.buffers.entry import RemovalEntry

@@ -17,8 +17,6 @@ for that is committed anyway, with a warning if it may overtake a message to a r
 This node does not store the members of a sharded peer, so `ask_owner` only queues the removal.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Sequence
 from math import inf

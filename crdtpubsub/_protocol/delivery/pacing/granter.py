@@ -4,8 +4,6 @@ Credit counts bytes. Each message also costs `message_bytes`, so that one number
 of a queue. Readers do no work for this: a timer, the *look*, finds out what they have taken.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import Final

@@ -4,8 +4,6 @@ A *grant* exists for each queue that has given this node credit, and has not lif
 slows a channel is cached with the channel's route, so each new or ended grant drops the routes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 from typing import Final, NamedTuple

@@ -10,8 +10,6 @@ A caller passes only into a queue that is not much fuller than its own, which ho
 reader of each cycle. Otherwise one queue could get all messages of the cycle.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Sequence
 from itertools import islice

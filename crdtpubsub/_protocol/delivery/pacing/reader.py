@@ -1,7 +1,5 @@
 """What pacing needs from a real or a simulated node."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import Any, Final, Protocol
 

@@ -1,7 +1,5 @@
 """`Pacing`: assembles the parts, and passes them records and timers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from math import inf

@@ -16,8 +16,6 @@ A message that its node may lack is in one of five places:
 The caller waits until `is_settled`, and then reads the total from `undelivered`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from math import inf

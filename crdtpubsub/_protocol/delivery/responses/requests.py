@@ -25,8 +25,6 @@ request. The value of a request is its timeout in milliseconds, that of a reply 
 failure, and that of a discard is whether the request was read.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
@@ -76,7 +74,6 @@ OVERDUE_MAX: Final = 4096
 _BUSY_LOAD: Final = 2**31  # more than any number of open requests
 _OVERDUE_LOAD: Final = 2**32
 _WITHIN_MAX_S: Final = U32_MAX // 1000  # the longest timeout that a request can carry
-_DELIVERED: Final = Outcome.DELIVERED  # looking up a member of an enum is slow in CPython 3.11
 
 _ANSWERS: Final = (Outcome.DELIVERED, Outcome.REFUSED_NOBODY)
 """The outcomes which prove that the receiver has handled an invitation: only it causes them."""
@@ -506,7 +503,7 @@ class Requests:
         else:
             pending.reply = row
             self._engine.counters["replies"] += 1
-        self._questions.settle(pending, _DELIVERED)
+        self._questions.settle(pending, Outcome.DELIVERED)
         return True
 
     def reply(self, scope: str, caller: NodeId, row: Row, until: float, blockers: Blockers) -> bool:

@@ -12,8 +12,6 @@ it names the client instead, and travels behind the invitation:
 because it cannot fetch the sequence numbers from that owner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from msgspec import Struct

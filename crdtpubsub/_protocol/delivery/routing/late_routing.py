@@ -19,8 +19,6 @@ A `Barrier` is an `Unrouted` entry without messages. It waits until its node has
 then leaves the queue.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Reversible
 from itertools import islice
 from math import inf

@@ -6,8 +6,6 @@ leaves when its frame is acknowledged, or when its buffer is dropped, as after i
 `_protocol/engine/messaging/returns.py` is the receiver's side.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from crdtpubsub._protocol.delivery.buffers.batch import batch_in, entries_of

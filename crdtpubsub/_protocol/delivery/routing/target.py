@@ -11,8 +11,6 @@ shortcut exists only if a message needs nothing but one row in the open batch:
 A *broadcast* reaches the members that are in no queue group.
 """
 
-from __future__ import annotations
-
 from crdtpubsub._protocol.delivery.buffers.batch import ROW_BYTES, Receivers
 from crdtpubsub._protocol.delivery.buffers.entry import Audience
 from crdtpubsub._protocol.delivery.jobs.queue import JobQueue

@@ -6,8 +6,6 @@ has met its peers, and is then *current*: all later changes come from the peers.
 caller can request a load.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

@@ -11,8 +11,6 @@ The rule: adds come first. A repeated add removes the older ones, so its removal
 like a deletion. For the same reason, a node only fetches, and never sends a repair unasked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from math import inf

@@ -11,8 +11,6 @@ The rows are divided into *buckets* by creator. A change updates one bucket's ch
 transfers only the buckets that differ. So neither visits all rows.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence

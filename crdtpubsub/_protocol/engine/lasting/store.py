@@ -8,8 +8,6 @@ deleted channels, so its row outlasts its last channel, for as long as `rows.py`
 creator leaves the member set, where it would take several times the memory, until a delta names it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from hashlib import blake2b
 from typing import Final

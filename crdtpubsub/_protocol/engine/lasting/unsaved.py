@@ -4,8 +4,6 @@ The rule: a change stays here until a write has succeeded. Only its seqs are kep
 failed writes needs no more memory than the channels themselves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

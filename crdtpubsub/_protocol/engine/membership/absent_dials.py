@@ -17,8 +17,6 @@ S knows only the members in its own scopes. If W and N share a scope that S lack
 it has members there.
 """
 
-from __future__ import annotations
-
 from crdtpubsub._protocol.engine.effects import ReplayMissed
 from crdtpubsub._protocol.engine.membership.cluster import Cluster
 from crdtpubsub._protocol.engine.membership.doubts import Doubt

@@ -8,8 +8,6 @@ frames. An ack is *relayed* if another node, the *helper*, has probed the node o
 one.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from crdtpubsub._protocol.engine.membership import departures, unverified

@@ -11,8 +11,6 @@ gossip cycle later, and gossip repairs the rest.
 The rule: a peer that loads all members once reaches no limit, and no transfer makes its calls fail.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from math import ceil, inf
 from typing import Final

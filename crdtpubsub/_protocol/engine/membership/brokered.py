@@ -16,8 +16,6 @@ A node that is far from the broker reconnects slowly. So its suspicion grows by 
 time (`reconnect_times.py`), whether it alone has lost the broker, or this node has too.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

@@ -27,8 +27,6 @@ The clock is *stopped* while the pulse is overdue. Apart from that, the engine c
 that reaches its peers only through a broker cannot listen while it lacks that broker.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 from typing import Final

@@ -14,8 +14,6 @@ So the goodbye of a peer enters both `left` and `departed`. A *stranger* is a no
 peer, and its goodbye enters only `left`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from crdtpubsub._protocol.engine.effects import Cause

@@ -19,8 +19,6 @@ Sources: Das, Gupta, Motivala, "SWIM", DSN 2002; Dadgar, Phillips, Currey, "Life
 arXiv:1707.00788 (dynamic suspicion time). All times are those of `LocalClock`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from math import inf, log
 from typing import Final, NamedTuple

@@ -10,8 +10,6 @@ The distance is unknown until the end, so a wait counts from the latest step. Ea
 a peer that keeps dropping the connection prolongs no wait. Times are those of `LocalClock`.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum, auto
 
 

@@ -6,8 +6,6 @@ nodes that are redialling a restarted seed. The rule: a node reports only its ow
 on, a report could circle among seeds and never end.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from crdtpubsub._protocol.engine.membership.cluster import Cluster

@@ -3,8 +3,6 @@
 docs/dev/startup.md explains start-up as a whole.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from math import inf
 from typing import Final

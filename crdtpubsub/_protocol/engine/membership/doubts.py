@@ -8,8 +8,6 @@ The rule: a timeout ends a wait, but proves nothing. So a row outlasts the wait 
 `discovery.py` adds and resolves the rows. Times are those of `LocalClock`.
 """
 
-from __future__ import annotations
-
 from enum import Enum, IntEnum, auto
 from math import inf
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ A publisher usually flags a gap when it reaches the receiver again. But a short-
 and exit while the receiver is unreachable. Another node, or the receiver itself, must infer that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Counts the admissions of peers, and tells whether the cluster is growing quickly."""
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 

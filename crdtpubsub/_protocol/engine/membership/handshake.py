@@ -12,8 +12,6 @@ The rule: a link is up only once its nonce has come back. Until then it carries 
 records and GOODBYE. A *stranger* is a node that is not a peer. Times are those of `LocalClock`.
 """
 
-from __future__ import annotations
-
 from crdtpubsub._protocol.engine.effects import Bind, Redial, Send
 from crdtpubsub._protocol.engine.membership import (
     absent_dials,

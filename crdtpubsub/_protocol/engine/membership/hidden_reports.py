@@ -7,8 +7,6 @@ dial tells the cases apart: a dead node refuses the connection, and a paused one
 An observer also dials those on other hosts, since it may reach both sides of a partition.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

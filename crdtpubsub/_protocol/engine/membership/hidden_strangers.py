@@ -3,8 +3,6 @@
 They may have unknown members: a removal may miss those, and an election may have its leader there.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from crdtpubsub._protocol.wire.messages import NodeInfo

@@ -3,8 +3,6 @@
 A hold ends with the next link, with the peer's process, or after `Config.resume_s`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from math import inf
 

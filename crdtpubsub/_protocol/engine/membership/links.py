@@ -17,8 +17,6 @@ skip it. A seed address is an *alias* if the node there advertises another endpo
 Times are those of `LocalClock`, which leaves out this node's pauses, unless marked as monotonic.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from enum import Enum, auto

@@ -29,8 +29,6 @@ All times are those of `cluster.clock`, the *local clock*. It stops while this n
 runs slower while this node is overloaded, so that peers are not blamed for this node's delays.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from heapq import nsmallest
 from math import inf

@@ -11,8 +11,6 @@ A frame is *fresh* unless a newer one of its sender has arrived before it. Times
 `LocalClock`, which omits this node's pauses, unless they are marked as monotonic.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum, StrEnum, auto
 from ipaddress import ip_address

@@ -8,8 +8,6 @@ of a near node is 0.
 The I/O thread changes this table without the node's lock. Each read is a single step.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 

@@ -19,8 +19,6 @@ the request does not return to one of them:
     H -> G   PROBE_FOR(H's nonce, T, through=[A])
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

@@ -5,8 +5,6 @@ answer adds that to its limit, and only the delay beyond it is a sign of load. T
 because an overloaded node's `LocalClock` would make its peers look closer.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec import Struct

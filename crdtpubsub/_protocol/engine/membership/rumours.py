@@ -10,8 +10,6 @@ It is a NODES record with one of two statements about a peer T, its *subject*:
   not answer every node itself. A receiver that never heard the accusation only piggybacks it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import islice
 from math import ceil, log10

@@ -1,7 +1,5 @@
 """The configured seeds of this node, and what they have answered."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from enum import IntEnum, auto
 

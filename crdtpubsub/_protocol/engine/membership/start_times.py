@@ -13,8 +13,6 @@ that it gets too many of the logged messages rather than too few. For a peer tha
     is at a seed that had refused a connection     5 s, on any host
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import Final

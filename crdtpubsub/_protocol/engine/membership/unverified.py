@@ -13,8 +13,6 @@ An *unverified peer* takes these steps, and an answer at any of them admits it:
 Without an endpoint to dial, it starts at step 3. If the ack names one, it goes back to step 1.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from crdtpubsub._protocol.engine.membership.cluster import Cluster

@@ -4,8 +4,6 @@ Such a node can read only the start of a HELLO. So this node answers its HELLO b
 the HELLO on that link causes the same refusal there.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Exchanges views with the peers: whom each node knows, and whether that list is complete."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from heapq import nsmallest
 from math import inf

@@ -31,8 +31,6 @@ The engine handles a long frame in *slices*, and calls `begin` only for the firs
 the acknowledgements because it keeps only a window of unacknowledged bytes in flight, its *credit*.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterator, Sequence
 from math import inf

@@ -7,8 +7,6 @@ later record of the same frame may end a membership:
     x receives     the message, and then its `Exit`
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import compress
 from operator import is_not
@@ -154,5 +152,5 @@ class Arrivals:
 def _ends_of_runs(envelopes: Sequence[Envelope]) -> list[int]:
     """Return the end of each run of identical envelopes: [2, 3] for a, a, b."""
     count = len(envelopes)
-    differs_from_next = map(is_not, envelopes, envelopes[1:])
+    differs_from_next = map(is_not, envelopes, envelopes[1:], strict=False)
     return [*compress(range(1, count), differs_from_next), count]

@@ -6,8 +6,6 @@ pushed to the inviter ahead of the answer, so the inviter lists the member when 
 An invitation is an `Envelope` that names the scope, the channel, the client and its queue group.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ The rule: after a join, the search visits only the members that have joined sinc
 and those that had a queue then. So ten thousand browser tabs do not slow down a publish.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, cast
 

@@ -5,8 +5,6 @@ A node answers a confirmed message, an invitation, or a request that it refuses,
 node has no such member.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final
 

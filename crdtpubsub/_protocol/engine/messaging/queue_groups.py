@@ -1,7 +1,5 @@
 """Round-robin selection among the members that can answer a request."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum

@@ -12,8 +12,6 @@ Where the publisher cannot do that, this node logs the loss.
 `_protocol/delivery/routing/returned.py` is the publisher's side.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec import Struct

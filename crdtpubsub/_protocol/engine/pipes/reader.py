@@ -11,8 +11,6 @@ Writers rely on a proof for as long as the pipe's *generation* stays the same. S
 *revokes* all proofs, by raising that number, as soon as it could not give one of them again.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final

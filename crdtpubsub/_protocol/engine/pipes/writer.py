@@ -13,8 +13,6 @@ known to the peer at its last proof. Every question brings a new proof along. Fo
     join 5 is written                4             4 and 5       needs no answer
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -5,8 +5,6 @@ missing answer is then probably late rather than lost. Each repeat would lengthe
 delay the answers to all later questions, which would be repeated in turn.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final
 

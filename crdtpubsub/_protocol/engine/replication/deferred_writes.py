@@ -9,8 +9,6 @@ leaves another. The caller queues the first of each series for the next push, so
     the push       `record` queues 8 too, and adds all three to the ledger
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from crdtpubsub._crdt.intervals import Ranges, from_seqs

@@ -15,8 +15,6 @@ A member that a peer removes meanwhile must get nothing more, so `on_removed` an
 its copy. `_protocol/waits/departure.py` decides how long the drain waits for the confirmations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from crdtpubsub._crdt.delta import MemberRow

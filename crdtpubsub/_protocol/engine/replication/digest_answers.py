@@ -1,7 +1,5 @@
 """The digests that peers have sent on request. `met` and `converged` wait for them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

@@ -16,8 +16,6 @@ Two sharded nodes do not store each other's workers. So each sends the other the
 A *transient* worker, which is that of a command, counts for none of this.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 
 from crdtpubsub._crdt.delta import Extra

@@ -29,8 +29,6 @@ Sizes are counted in *numbers*: a range takes two, and so does an update. There 
 For example, after the removals of 4, 9 and 6, the summary is 6, and the span is 4 to 9.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from math import inf

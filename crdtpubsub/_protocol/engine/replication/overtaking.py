@@ -13,8 +13,6 @@ names the first missing one, and the asker repeats its question from there. Leav
 rejoins never overtake, as in a pipe: see `docs/dev/pipes.md`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from math import inf
 from operator import itemgetter

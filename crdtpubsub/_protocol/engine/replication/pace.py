@@ -18,8 +18,6 @@ For example, with 45 peers that answer promptly:
 A leave waits so that it can share a frame with the next round or message.
 """
 
-from __future__ import annotations
-
 from math import exp, inf, log
 from typing import Final
 

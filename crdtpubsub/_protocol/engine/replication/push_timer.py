@@ -1,7 +1,5 @@
 """When the pending membership changes of one scope are pushed."""
 
-from __future__ import annotations
-
 from math import inf
 
 

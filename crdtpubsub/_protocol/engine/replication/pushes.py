@@ -8,8 +8,6 @@ depends on a change overtakes it. A message or a digest for one peer first calls
 A lagging peer gets no pushes: its send buffer has dropped gossip, and a digest repairs that later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from math import inf
 from typing import Final

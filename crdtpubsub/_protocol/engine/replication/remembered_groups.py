@@ -5,8 +5,6 @@ worker. It may have workers again meanwhile. Of two expiry times the later one w
 of two nodes merge in any order. `group_gossip.py` fills this table and replicates it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from hashlib import blake2b
 from heapq import heappop, heappush, heapreplace

@@ -6,8 +6,6 @@ cannot show whether C has seen the removal. Instead, this node's tokens name the
 while. Calls such as `synced` and `converged` then ask C about it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

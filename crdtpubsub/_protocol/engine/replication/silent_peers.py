@@ -4,8 +4,6 @@ Subscriptions, removals and watches share this set, so that a paused peer delays
 The dials of a starting node follow the table of doubts, and only its brief rows are skipped here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from math import inf
 from typing import Final

@@ -16,8 +16,6 @@ Joins are named by their sequence numbers. A *run* is a range of joins that wait
 The last run includes all later joins, because a channel's second subscriber may need no round.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec import Struct

@@ -5,8 +5,6 @@ members of a channel until it *follows* that channel: it asks each *owner*, a pe
 members there, for its list. A call passes its `Need`, and gets the nodes that have yet to meet it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from enum import Flag, auto
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The requested digests of a sharded scope, where a sharded peer's row describes its marks."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from crdtpubsub._crdt.intervals import top

@@ -10,8 +10,6 @@ even if nothing needs repair. They would exchange all rows in every cycle. So th
 A change on either side alters F or S, and the nodes compare their rows again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

@@ -20,8 +20,6 @@ these calls, equal marks do not suffice: the member lists that one node follows 
 current too. If B knows that its copy of such a list lacks changes of A, it replies with stamp 0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 from typing import Final

@@ -4,8 +4,6 @@ They are kept apart from the announced marks. The version of those also covers l
 so it must not rise before these arrive. A mark is dropped here once that version covers its join.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

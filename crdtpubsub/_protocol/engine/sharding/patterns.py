@@ -10,8 +10,6 @@ and `follows.py` transfers them like any member list. For example:
     A has the list                          A sends B only the publications that match "room.*"
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from crdtpubsub._crdt.followed import Followed

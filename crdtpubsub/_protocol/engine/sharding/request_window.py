@@ -5,8 +5,6 @@ and each unanswered request is repeated twice a second. Without a limit, the rep
 arrive faster than the owner can answer.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Final
 

@@ -4,8 +4,6 @@ The base class covers the members that this node stores: its own, those of full 
 followed channels.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from crdtpubsub._crdt.delta import OwnerChange

@@ -1,7 +1,5 @@
 """`manage.py check_channel_layer`: which processes this one reaches, and why not the others."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Say something to everybody in the chat, and end."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from asgiref.sync import async_to_sync

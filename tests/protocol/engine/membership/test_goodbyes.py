@@ -1,7 +1,5 @@
 """What a node sends before and after its goodbye."""
 
-from __future__ import annotations
-
 from crdtpubsub._protocol.engine import effects as ef
 from crdtpubsub._protocol.engine import events as ev
 from crdtpubsub._protocol.engine.membership.peers import PeerState

@@ -1,7 +1,5 @@
 """Links to peers and seeds: which one counts, and what is repeated on the next."""
 
-from __future__ import annotations
-
 import random
 
 from crdtpubsub._protocol.engine import effects as ef

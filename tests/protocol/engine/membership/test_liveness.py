@@ -1,7 +1,5 @@
 """Signs of life that arrive late, and the budget of the failure detector."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from crdtpubsub._protocol.engine import effects as ef

@@ -1,7 +1,5 @@
 """A router without an engine."""
 
-from __future__ import annotations
-
 from random import Random
 from types import SimpleNamespace
 

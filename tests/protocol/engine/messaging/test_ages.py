@@ -1,7 +1,5 @@
 """The ages of publications that the engine reports to its driver."""
 
-from __future__ import annotations
-
 from crdtpubsub._protocol.engine import effects as ef
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.wire import messages as msg

@@ -1,7 +1,5 @@
 """Queue groups: round-robin order, skipped members, and routes."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

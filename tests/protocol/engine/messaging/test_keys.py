@@ -1,7 +1,5 @@
 """Rendezvous hashing: even shares, minimal movement, and the same choice in every version."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from random import Random

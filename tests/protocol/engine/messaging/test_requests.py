@@ -1,7 +1,5 @@
 """Requests, replies and invitations from a peer that may be hostile."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

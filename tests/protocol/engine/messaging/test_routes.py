@@ -1,7 +1,5 @@
 """Shared routes, and the routes of large rooms: their receivers, and their cost."""
 
-from __future__ import annotations
-
 from fnmatch import fnmatchcase
 from unittest.mock import patch
 

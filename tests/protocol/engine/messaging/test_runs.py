@@ -1,7 +1,5 @@
 """Batched delivery gives the same messages to the same clients, in the same order."""
 
-from __future__ import annotations
-
 import re
 from itertools import groupby
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Comparing members with a peer costs little, whatever the peer claims."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A follower and an owner, with records that are lost or overtaken."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import pytest

@@ -1,7 +1,5 @@
 """What a node knows of the marks of others equals what they have, whatever arrives and when."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """A sharded scope in one engine: an exception anywhere, lies, and what a peer is told."""
 
-from __future__ import annotations
-
 import pytest
 
 from crdtpubsub._crdt.delta import Delta, Extra
