@@ -22,7 +22,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import repeat
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, Self
+from typing import Any, Final, Literal, Protocol, Self
 
 from crdtpubsub._api.iterators import AsyncStepIterator
 from crdtpubsub._api.joining import Joining, check_open
@@ -44,10 +44,7 @@ from crdtpubsub._util.concurrency.signals import wait_for_ring
 from crdtpubsub._util.concurrency.threads import in_blocking_call
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.errors import ClosedError, ConfigError, short_repr
-
-if TYPE_CHECKING:
-    from crdtpubsub._api.node import Node
-
+lazy from crdtpubsub._api.node import Node
 
 _HANDLER_BATCH_MAX: Final = 1024
 

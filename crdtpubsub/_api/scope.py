@@ -1,15 +1,11 @@
 """`Scope`: a separate set of channels of a node."""
 
-from typing import TYPE_CHECKING
-
 from crdtpubsub._api.scope_base import ScopeBase
 from crdtpubsub._api.suspending import stop_leader_jobs, wait_until_unneeded
 from crdtpubsub._api.types import Member
 from crdtpubsub._runtime.operations.views import Views
 from crdtpubsub._util.concurrency.conditions import yield_gil
-
-if TYPE_CHECKING:
-    from crdtpubsub._api.node import Node
+lazy from crdtpubsub._api.node import Node
 
 
 class Scope(ScopeBase):

@@ -19,7 +19,7 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from operator import attrgetter
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from crdtpubsub._api.addressing import direct, in_ms, key_bytes
 from crdtpubsub._api.bulk import in_batches
@@ -77,9 +77,7 @@ from crdtpubsub._util.concurrency.conditions import wait_until
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.errors import ClosedError, ConfigError, QueueFullError, WouldBlockError, short_repr
 from crdtpubsub.names import NodeId, check_channel, check_client, check_group
-
-if TYPE_CHECKING:
-    from crdtpubsub._api.node import Node
+lazy from crdtpubsub._api.node import Node
 
 
 class ScopeBase:

@@ -5,7 +5,6 @@ to them. A follow expires after a minute, unless a call renews it.
 """
 
 from functools import partial
-from typing import TYPE_CHECKING
 
 from crdtpubsub._api.channel_watch import ChannelWatch
 from crdtpubsub._api.client import Client
@@ -27,9 +26,7 @@ from crdtpubsub._runtime.operations.views import Views
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.errors import ConfigError, UnreachableError
 from crdtpubsub.names import NodeId, check_channel
-
-if TYPE_CHECKING:
-    from crdtpubsub._api.node import Node
+lazy from crdtpubsub._api.node import Node
 
 
 class ShardedScope(Scope):

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from crdtpubsub._util.logger import log, log_fields
 
-_MISSING: Final = object()
+_MISSING: Final = sentinel("_MISSING")
 
 
 def private_attribute(owner: object, name: str, *, of: str, otherwise: str) -> Any:

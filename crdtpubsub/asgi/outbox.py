@@ -37,7 +37,7 @@ queueing about half as much, so a burst is sent faster than it is queued."""
 SEND_BYTES: Final = 4096
 """A call of `send` costs as much time as this many bytes in its frame."""
 
-_DONE: Final = object()
+_DONE: Final = sentinel("_DONE")
 """The default for `next`, which avoids a `StopIteration` for each frame."""
 
 _ready: Final[dict[asyncio.AbstractEventLoop, list[BrowserOutbox]]] = {}

@@ -122,7 +122,7 @@ def _import_verbs(first_argument: str) -> list[ModuleType]:
     if first_argument in VERBS:
         return [import_module(f"crdtpubsub.cli.{first_argument}")]
     # This must remain a statement: PyInstaller bundles only the modules that statements name.
-    from crdtpubsub.cli import (
+    from crdtpubsub.cli import (  # noqa: PLC0415
         backup,
         bench,
         channels,

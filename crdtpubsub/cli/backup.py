@@ -7,6 +7,9 @@ from crdtpubsub._runtime.storage.database import FILE_NAME
 from crdtpubsub.cli.options import Subparsers, verb_parser
 from crdtpubsub.cli.output import notify
 
+# Some builds of Python lack sqlite3, and `--help` imports all commands.
+lazy from crdtpubsub._runtime.storage.backup import copy_checked
+
 
 def add_parser(subparsers: Subparsers) -> None:
     parser = verb_parser(
@@ -27,9 +30,6 @@ def add_parser(subparsers: Subparsers) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    # Some builds of Python lack sqlite3, and `--help` imports all commands.
-    from crdtpubsub._runtime.storage.backup import copy_checked
-
     try:
         if args.restore:
             args.directory.mkdir(mode=0o700, exist_ok=True)

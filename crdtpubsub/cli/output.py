@@ -15,6 +15,10 @@ from io import TextIOWrapper
 from typing import Final
 from unicodedata import east_asian_width
 
+lazy from rich.console import Console
+lazy from rich.table import Table
+lazy from rich.text import Text
+
 from crdtpubsub import Member, Message, PayloadError
 from crdtpubsub._util.text import escape
 
@@ -122,10 +126,6 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     texts = [[printable(value) for value in row] for row in rows]
     lines = align([column.upper() for column in columns], texts)
     if sys.stdout.isatty() and len(texts) <= BORDERED_ROWS_MAX:
-        from rich.console import Console
-        from rich.table import Table
-        from rich.text import Text
-
         bordered = Table(*columns, header_style="bold")
         for row in texts:
             bordered.add_row(*map(Text, row))  # `Text` disables markup

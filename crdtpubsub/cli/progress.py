@@ -1,10 +1,10 @@
 """A progress bar on stderr, shown only on a terminal."""
 
 import sys
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
-if TYPE_CHECKING:
-    from rich.progress import Progress
+lazy from rich.console import Console
+lazy from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
 
 
 class Bar:
@@ -36,9 +36,6 @@ class Bar:
 
 
 def _create_progress(what: str, total: int | None) -> Progress:
-    from rich.console import Console
-    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
-
     count = (MofNCompleteColumn(), what)
     columns = count if total is None else (BarColumn(), *count, TimeRemainingColumn())
     progress = Progress(

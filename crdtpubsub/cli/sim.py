@@ -4,13 +4,11 @@ import argparse
 import json
 import sys
 from contextlib import ExitStack
-from typing import TYPE_CHECKING
 
 from crdtpubsub.cli.options import Subparsers, number, verb_parser, whole
 from crdtpubsub.cli.progress import Bar
-
-if TYPE_CHECKING:
-    from crdtpubsub.sim import Summary
+lazy from crdtpubsub.sim import Summary, run_world
+lazy from crdtpubsub.sim.summary import RareWalks
 
 
 def add_parser(subparsers: Subparsers) -> None:
@@ -60,9 +58,6 @@ def add_parser(subparsers: Subparsers) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Run the simulations; return 0 if all passed, or 1 after the first that failed."""
-    from crdtpubsub.sim import run_world
-    from crdtpubsub.sim.summary import RareWalks
-
     longest_s = 0.0
     walks = RareWalks()
     steps = 0

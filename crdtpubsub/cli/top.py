@@ -14,7 +14,7 @@ A reply omits the numbers that are 0, so they are read through a `Counter`.
 
 import asyncio
 from collections import Counter, defaultdict
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from crdtpubsub import Node, Scope
 from crdtpubsub._api.for_integrations.access import with_round_trips
@@ -33,9 +33,7 @@ from crdtpubsub.cli.scopes import add_scope, joined_scope, warn_if_unopened
 from crdtpubsub.cli.session import Session
 from crdtpubsub.cli.verbs import add_verb
 from crdtpubsub.names import DEFAULT_SCOPE
-
-if TYPE_CHECKING:
-    from crdtpubsub.cli.top_screen import Sample
+lazy from crdtpubsub.cli.top_screen import Sample, draw
 
 CHANNELS_SHOWN: Final = 20
 ANSWER_S: Final = 2.0
@@ -231,6 +229,4 @@ def _show(sample: Sample, scope_name: str, *, as_json: bool) -> None:
     if as_json:
         print_json(sample)
     else:
-        from crdtpubsub.cli.top_screen import draw  # it imports rich
-
         draw(sample, scope_name)

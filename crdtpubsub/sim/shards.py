@@ -26,7 +26,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from operator import methodcaller
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from crdtpubsub._crdt.delta import PATTERN, USUAL
 from crdtpubsub._crdt.marks import DECLARED, MEMBERS, mark_of
@@ -35,11 +35,8 @@ from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub._protocol.engine.sharding.state import ShardedState
 from crdtpubsub.errors import QueueFullError
 from crdtpubsub.names import DECLARATION, NodeId
-
-if TYPE_CHECKING:
-    from crdtpubsub.sim.process import Process
-    from crdtpubsub.sim.world import World
-
+lazy from crdtpubsub.sim.process import Process
+lazy from crdtpubsub.sim.world import World
 
 SHARDED: Final = "sharded"
 """The name of the scope."""

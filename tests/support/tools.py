@@ -4,6 +4,7 @@
 pass by skipping. `.ci/run` installs them, and asks for it.
 """
 
+import json
 import os
 import shutil
 import subprocess
@@ -59,6 +60,14 @@ def require_micromamba(purpose: str) -> None:
     """
     if shutil.which("micromamba") is None:
         pytest.skip(f"micromamba is missing, which would fetch {purpose} from conda-forge")
+
+
+def is_on_conda_forge(*arguments: str) -> bool:
+    require_micromamba(arguments[-1])
+    search = ["micromamba", "search", "--json", "--override-channels", "-c", "conda-forge"]
+    with in_machine_network():
+        found = subprocess.run([*search, *arguments], stdout=subprocess.PIPE, check=False)
+    return bool(json.loads(found.stdout)["result"]["pkgs"])
 
 
 def install_from_conda_forge(directory: Path, *arguments: str) -> None:

@@ -10,7 +10,8 @@ from contextlib import closing, contextmanager, suppress
 from math import inf
 from pathlib import Path
 from random import SystemRandom
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from sqlite3 import Connection
 
 from crdtpubsub._runtime.storage.causes import (
     Cause,
@@ -24,10 +25,6 @@ from crdtpubsub._util.concurrency.forks import after_fork_in_child
 from crdtpubsub._util.concurrency.native import RLock, close, sleep
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.errors import PayloadError, StorageError
-
-if TYPE_CHECKING:  # importing it takes a millisecond, and some builds of Python lack it
-    from sqlite3 import Connection
-
 
 FILE_NAME: Final = "lasting.sqlite3"
 APPLICATION_ID: Final = int.from_bytes(b"CRDT")

@@ -18,7 +18,8 @@ from contextlib import suppress
 from math import inf
 from pathlib import Path
 from random import SystemRandom
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+lazy from sqlite3 import Connection
 
 import msgspec
 
@@ -28,9 +29,6 @@ from crdtpubsub._runtime.claim import FINISHED, Claim, journal_if_ended
 from crdtpubsub._runtime.storage.database import Database
 from crdtpubsub._util.system import monotonic
 from crdtpubsub.names import NodeId
-
-if TYPE_CHECKING:
-    from sqlite3 import Connection
 
 FILE_NAME: Final = "jobs.sqlite3"
 CLAIMS: Final = "claims"

@@ -9,7 +9,8 @@ node does.
 
 import secrets
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+lazy from sqlite3 import Connection
 
 from crdtpubsub._crdt.delta import Delta
 from crdtpubsub._crdt.intervals import count
@@ -20,9 +21,6 @@ from crdtpubsub._protocol.wire.limits import SEQ_MAX
 from crdtpubsub._protocol.wire.stored import check_deltas, decode_deltas, encode_deltas
 from crdtpubsub._runtime.storage.database import DAMAGED, Database
 from crdtpubsub.names import NodeId
-
-if TYPE_CHECKING:
-    from sqlite3 import Connection
 
 ROW_BYTES: Final = 40
 """What a row takes besides its delta."""

@@ -3,7 +3,6 @@
 # ruff: noqa: PLC0415
 
 from importlib import import_module
-from typing import TYPE_CHECKING
 
 from crdtpubsub._transport import CurveSecurity
 from crdtpubsub._transport.broker.client import BrokerClient, LoginFiles, UnusableError
@@ -16,9 +15,7 @@ from crdtpubsub._transport.broker.tls import tls_context
 from crdtpubsub._transport.broker.urls import FILE_OPTIONS, BrokerUrl, read_broker
 from crdtpubsub._util.spelling import spelled
 from crdtpubsub.errors import ConfigError
-
-if TYPE_CHECKING:
-    from crdtpubsub._transport.broker.seal import Seal
+lazy from crdtpubsub._transport.broker.seal import Seal
 
 
 def has_login_files(url: BrokerUrl) -> bool:

@@ -6,6 +6,10 @@ import io
 import sys
 
 from crdtpubsub.cli.options import Subparsers, verb_parser
+lazy from crdtpubsub.cli.demo.narrator import JsonNarrator, StoryNarrator
+lazy from crdtpubsub.cli.demo.process import DemoCluster
+lazy from crdtpubsub.cli.demo.stage import NODES, PATIENCE_S
+lazy from crdtpubsub.cli.demo.story import Story
 
 
 def add_parser(subparsers: Subparsers) -> None:
@@ -34,11 +38,6 @@ def run(args: argparse.Namespace) -> int:
 
 async def _run_story(*, as_json: bool) -> bool:
     """Run the steps of the demo (`Story`) on five child processes; the narrator prints them."""
-    from crdtpubsub.cli.demo.narrator import JsonNarrator, StoryNarrator
-    from crdtpubsub.cli.demo.process import DemoCluster
-    from crdtpubsub.cli.demo.stage import NODES, PATIENCE_S
-    from crdtpubsub.cli.demo.story import Story
-
     narrator = JsonNarrator() if as_json else StoryNarrator(NODES)
     # Avoid the slow-callback warnings of `-X dev` on a busy machine.
     asyncio.get_running_loop().slow_callback_duration = PATIENCE_S

@@ -5,6 +5,9 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
+lazy from rich.console import Console
+lazy from rich.text import Text
+
 Spans = Iterable[tuple[str, str]]
 """The pieces of a line, as `(style, text)`. A style is a name that the library rich knows."""
 
@@ -54,8 +57,6 @@ class StoryNarrator(Narrator):
     """Lines for people; in colour on a terminal."""
 
     def __init__(self, names: Iterable[str]) -> None:
-        from rich.console import Console
-
         self._styles = dict(zip(names, _NODE_STYLES, strict=False))
         self._names = re.compile(rf"\b({'|'.join(self._styles)})\b")
         self._width = max(map(len, self._styles))
@@ -109,8 +110,6 @@ class StoryNarrator(Narrator):
         return [(self._styles.get(part, ""), part) for part in self._names.split(text)]
 
     def _print(self, spans: Spans) -> None:
-        from rich.text import Text
-
         # Let rich only render the line. If it wrote to a closed pipe itself, it would raise
         # `SystemExit` inside the event loop; `print` raises an ordinary `OSError`.
         with self._console.capture() as painted:

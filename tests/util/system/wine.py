@@ -10,11 +10,13 @@ from pathlib import Path
 from threading import Thread
 from typing import Final
 
+import pytest
+
 from tests.support.network import in_machine_network
 from tests.support.releases import ROOT
-from tests.support.tools import install_from_conda_forge
+from tests.support.tools import install_from_conda_forge, is_on_conda_forge
 
-PYTHON: Final = "3.14"
+PYTHON: Final = (ROOT / ".python-version").read_text("utf-8").strip()
 
 ONLY_ON_WINDOWS: Final = ("colorama", "pywin32", "tzdata")
 """Dependencies that pip misses, because it evaluates markers for the system on which it runs."""
@@ -57,6 +59,8 @@ class Wine:
         }
 
     def install(self) -> None:
+        if not is_on_conda_forge("--platform", "win-64", f"python={PYTHON}"):
+            pytest.skip(f"conda-forge offers no Python {PYTHON} for Windows")
         install_from_conda_forge(self._python, "--platform", "win-64", f"python={PYTHON}")
         events = self._python / "Lib" / "asyncio" / "windows_events.py"
         source = events.read_text("utf-8")
