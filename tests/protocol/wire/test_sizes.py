@@ -47,6 +47,13 @@ def test_cycle_is_named(cls: Any, links: int, beside: object) -> None:
     assert pack([1]) == b"\x91\x01"
 
 
+@pytest.mark.parametrize("odd", [msgpack.ExtType(1, b""), msgpack.Timestamp(1)])
+def test_small_dict_hides_no_extension_type(odd: object) -> None:
+    for data in ({"a": odd}, {odd: 1}, {"a": 1, odd: 2}):
+        with pytest.raises(PayloadError):
+            pack(data)
+
+
 def test_very_deep_data_is_named() -> None:
     data: object = 0
     for _ in range(100_000):
