@@ -5,6 +5,7 @@ import inspect
 import json
 import os
 import re
+from annotationlib import Format
 from collections.abc import Callable, Collection, Sequence
 from math import inf, isnan
 from pathlib import Path
@@ -187,7 +188,8 @@ def check_on_gap(on_gap: Callable[[], object], max_pending: int | None) -> None:
             "on_gap cannot be combined with max_pending=0, which receives no messages"
         )
     try:
-        inspect.signature(on_gap).bind()
+        # An annotation may name a class that is imported only for type checkers.
+        inspect.signature(on_gap, annotation_format=Format.FORWARDREF).bind()
     except ValueError:  # some built-in functions have no signature
         pass
     except TypeError:

@@ -22,7 +22,7 @@ class Limits:
             limit: object = getattr(self, field.name)
             if limit is None and field.name == "bytes_per_s":
                 continue
-            is_integer = field.type == "int"
+            is_integer = field.type is int
             types = int if is_integer else int | float
             if isinstance(limit, bool) or not isinstance(limit, types) or not 0 < limit < inf:
                 rule = "an integer of at least 1" if is_integer else "a positive number"

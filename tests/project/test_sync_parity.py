@@ -2,6 +2,7 @@
 
 import inspect
 import re
+from annotationlib import Format
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -60,6 +61,10 @@ def plain(signature: inspect.Signature) -> list[tuple[str, object, object, str]]
     return [*said, ("return", None, None, returned.replace("Iterator", "Iter"))]
 
 
+def signature(value: Callable[..., Any]) -> inspect.Signature:
+    return inspect.signature(value, annotation_format=Format.STRING)
+
+
 def function(value: object) -> Callable[..., Any] | None:
     found = getattr(value, "__func__", value)
     return found if inspect.isfunction(found) else None
@@ -78,13 +83,13 @@ def test_blocking_api_has_the_signatures_of_the_asyncio_api(one: type, name: str
     assert type(twin) is type(mine)  # a class method stays one
     assert not inspect.iscoroutinefunction(answered)
     assert not inspect.isasyncgenfunction(answered)
-    assert plain(inspect.signature(answered)) == plain(inspect.signature(asked))
+    assert plain(signature(answered)) == plain(signature(asked))
 
 
 @pytest.mark.parametrize("one", TWINS, ids=lambda one: one.__name__)
 def test_each_is_made_alike(one: type) -> None:
     if one in (Node, Streams):
-        assert plain(inspect.signature(TWINS[one])) == plain(inspect.signature(one))
+        assert plain(signature(TWINS[one])) == plain(signature(one))
     extra = {
         name
         for cls in TWINS[one].__mro__[:-1]

@@ -94,8 +94,7 @@ def test_unknown_option_is_rejected(make):
 
 def test_typed_options_are_the_arguments_of_a_node():
     parameters = inspect.signature(Node).parameters.values()
-    types = {name: x.__forward_arg__ for name, x in NodeOptions.__annotations__.items()}
-    assert types == {parameter.name: parameter.annotation for parameter in parameters}
+    assert NodeOptions.__annotations__ == {x.name: x.annotation for x in parameters}
 
 
 def test_version_is_that_of_the_distribution():

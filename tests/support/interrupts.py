@@ -14,6 +14,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
+from itertools import pairwise
 from types import CodeType, FrameType
 from typing import Any, Final
 
@@ -66,7 +67,7 @@ def interrupted(
         enters_generator = event == "call" and bool(frame.f_code.co_flags & inspect.CO_GENERATOR)
         if frame.f_code.co_name in spared and event in ("call", "return"):
             within += 1 if event == "call" else -1
-        elif event in ("call", "c_return") and frame.f_code is not here:
+        elif _checks_signals(frame, event) and frame.f_code is not here:
             strike()
 
     def on_unraisable(unraisable: Any) -> None:
@@ -103,7 +104,7 @@ def everywhere(act: Callable[[], object], handler: Callable[[], object]) -> int:
         nonlocal places, postponed
         if frame.f_code.co_name == "_run_postponed" and event in ("call", "return"):
             postponed += 1 if event == "call" else -1
-        elif event in ("call", "c_return") and not postponed:
+        elif _checks_signals(frame, event) and not postponed:
             places += 1
             handler()  # no event comes of what is called here
 
@@ -113,6 +114,20 @@ def everywhere(act: Callable[[], object], handler: Callable[[], object]) -> int:
     finally:
         sys.setprofile(None)
     return places - 1  # the last is `setprofile` itself
+
+
+def _checks_signals(frame: FrameType, event: str) -> bool:
+    """CPython makes no check between an `__enter__` that is written in C and the block."""
+    if event == "c_return":
+        return frame.f_lasti not in _block_entries(frame.f_code)
+    return event == "call"
+
+
+@cache
+def _block_entries(code: CodeType) -> frozenset[int]:
+    """Find the calls of `__enter__` that begin a `with`."""
+    steps = pairwise(dis.Bytecode(code))
+    return frozenset(call.offset for load, call in steps if load.opname == "LOAD_SPECIAL")
 
 
 @contextmanager

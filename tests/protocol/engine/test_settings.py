@@ -18,6 +18,12 @@ from tests.protocol.engine.helpers import run
 from tests.support.internals import replication_of
 
 
+@pytest.mark.parametrize("name", [x.name for x in fields(Config) if type(x.default) is int])
+def test_count_rejects_a_fraction(name: str) -> None:
+    with pytest.raises(ConfigError, match=name):
+        Config(**{name: getattr(Config(), name) + 0.5})
+
+
 @pytest.mark.parametrize("interval_s", [0.5, 2.0])
 def test_hello_is_repeated_each_interval_until_answered(interval_s: float) -> None:
     node = engine(Config(hello_interval_s=interval_s), at(1))

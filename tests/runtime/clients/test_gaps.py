@@ -280,6 +280,8 @@ async def test_error_of_on_gap_ends_a_waiting_handle() -> None:
 async def test_invalid_on_gap_is_rejected_at_once(kind: str) -> None:
     async def coroutine() -> None: ...
 
+    def annotated() -> OnlyForTypeCheckers: ...  # noqa: F821
+
     async with scopes(kind, 1) as [here]:
         for options, rule in (
             ({"on_gap": "clear"}, "must be a function"),
@@ -295,6 +297,7 @@ async def test_invalid_on_gap_is_rejected_at_once(kind: str) -> None:
         valid: Any
         for valid in ({}.clear, set().clear, print, dict, threading.Event().set, lambda _=1: None):
             await here.client("ann", on_gap=valid).close()
+        await here.client("ann", on_gap=annotated).close()
 
 
 def test_blocking_on_gap_runs_in_the_reader_and_may_call_the_node() -> None:
