@@ -70,8 +70,6 @@ _ROLE_QUESTIONS: Final = ((b"HELLO", b"2"), (b"INFO",), (b"PING",))
 but requires Redis 6."""
 
 _TRANSIENT_ERRORS: Final = (OutOfMemoryError, AskError, ClusterDownError, TryAgainError)
-_TRANSIENT_TEXTS: Final = ("BUSY", "MOVED", "ASK", "CLUSTERDOWN", "TRYAGAIN", "MASTERDOWN")
-"""Older releases of redis-py have no exception classes for these errors."""
 
 _TEST_TAG: Final = "counted"
 """The tag, and the end of the subject, of the message that tests the server's count."""
@@ -241,7 +239,8 @@ class RedisAdapter(BrokerClient):
         await answered
 
     def is_permanent(self, error: BaseException) -> bool:
-        if isinstance(error, _TRANSIENT_ERRORS) or str(error).startswith(_TRANSIENT_TEXTS):
+        # redis-py has no exception class for BUSY.
+        if isinstance(error, _TRANSIENT_ERRORS) or str(error).startswith("BUSY"):
             return False
         return isinstance(error, AuthenticationError | ResponseError | InvalidResponse)
 
