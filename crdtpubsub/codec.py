@@ -15,8 +15,17 @@ from enum import Enum, IntEnum, StrEnum
 from functools import cache, lru_cache, partial, reduce
 from importlib import import_module
 from operator import getitem
-from types import NoneType, UnionType
-from typing import Any, Final, NamedTuple, Union, get_args, get_origin, get_type_hints
+from types import NoneType
+from typing import (
+    Any,
+    Final,
+    NamedTuple,
+    TypeAliasType,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
 from uuid import UUID
 
 from crdtpubsub.errors import ConfigError, PayloadError, short_repr
@@ -44,7 +53,8 @@ _ROOT: Final = "$root"
 _SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
 _LEAVES: Final = _SCALARS | {datetime, date, time, timedelta, Decimal, UUID}
 """Immutable types that contain no other values, and arrive unchanged."""
-_CONTAINERS: Final = (dict, list, tuple)
+_MAPS: Final = (dict, frozendict)  # msgpack packs both alike
+_CONTAINERS: Final = (*_MAPS, list, tuple)
 _FEW_ITEMS: Final = 8  # a loop over these is faster than `_is_flat`
 _ENUM_KEYS: Final = frozenset({TYPE, "value", "name"})
 
@@ -126,15 +136,15 @@ class Codec:
         and a model with a `SecretStr` or a changed private attribute. If only the receiver has this
         codec, avoid the key `$type` in your own dicts.
 
-        A model of pydantic 2.11 or later is sent as its `model_dump`, and validated by its reader.
-        The publisher checks that this gives an equal model. Only the outermost model must be in
-        `types`.
+        A pydantic model is sent as its `model_dump`, and validated by its reader. The publisher
+        checks that this gives an equal model. Only the outermost model must be in `types`.
 
-        A subclass of these types arrives as its base class, an `IntEnum` or `StrEnum` as its value,
-        a numpy number as a Python number, and a numpy array read-only. A time zone other than a
-        `ZoneInfo` arrives as its UTC offset. An `IntEnum` or `StrEnum` in `types` is restored in a
-        dataclass's field that is annotated with it, as in `team: Team` or `team: Team | None`,
-        unless the reader does not know the value or cannot resolve the annotation.
+        A subclass of these types arrives as its base class, a `frozendict` as a dict, an `IntEnum`
+        or `StrEnum` as its value, a numpy number as a Python number, and a numpy array read-only. A
+        time zone other than a `ZoneInfo` arrives as its UTC offset. An `IntEnum` or `StrEnum` in
+        `types` is restored in a dataclass's field that is annotated with it, as in `team: Team` or
+        `team: Team | None`, unless the reader does not know the value or cannot resolve the
+        annotation.
 
         Args:
             types: the dataclasses, enums and models that this node creates from received data. All
@@ -179,15 +189,15 @@ class _Escaper:
     def default(self, value: Any) -> Any:
         """Convert `value`, and escape the dicts inside the result. Its own tag stays first."""
         plain = self._default(value)
-        return self._in_values(plain) if isinstance(plain, dict) else self.escape(plain)
+        return self._in_values(plain) if isinstance(plain, _MAPS) else self.escape(plain)
 
-    def _in_values(self, table: Table) -> Table:
+    def _in_values(self, table: Mapping[Any, Any]) -> Table:
         return {key: self.escape(value) for key, value in table.items()}
 
     def escape(self, data: Any) -> Any:
         if isinstance(data, list | tuple):
             return [*map(self.escape, data)]
-        if not isinstance(data, dict):
+        if not isinstance(data, _MAPS):
             return data
         table = self._in_values(data)
         if self._claims(table):
@@ -349,7 +359,7 @@ class _Standard:
             return True
         # A container cannot be packed if it contains itself. Nor can a dict with a key that is no
         # scalar or tuple of scalars, because the codec does not convert keys.
-        if id(value) in outer or (isinstance(value, dict) and not all(map(_is_literal, value))):
+        if id(value) in outer or (isinstance(value, _MAPS) and not all(map(_is_literal, value))):
             return False
         try:
             if _is_dataclass_value(value):
@@ -400,7 +410,7 @@ def _is_equal(one: Any, other: Any) -> bool:
 
 
 def _values(container: Any) -> Any:
-    return container.values() if isinstance(container, dict) else container
+    return container.values() if isinstance(container, _MAPS) else container
 
 
 def _is_flat(container: Any) -> bool:
@@ -449,9 +459,9 @@ def _enum_fields(cls: Any) -> list[tuple[str, type, Mapping[object, Enum]]]:
     """Return each `StrEnum` or `IntEnum` field: its name, its enum, and the members by value."""
     found: list[tuple[str, type, Mapping[object, Enum]]] = []
     for field in fields(cls):
-        hint = _annotation(cls, field)
-        options = get_args(hint) if get_origin(hint) in (Union, UnionType, Final) else (hint,)
-        match [option for option in options if option is not NoneType]:
+        hint = _without_alias(_annotation(cls, field))
+        options = get_args(hint) if get_origin(hint) in (Union, Final) else (hint,)
+        match [_without_alias(option) for option in options if option is not NoneType]:
             case [type() as enum] if issubclass(enum, StrEnum | IntEnum):
                 found.append((field.name, enum, {member.value: member for member in enum}))
     return found
@@ -469,6 +479,14 @@ def _annotation(cls: type, field: Field[Any]) -> object:
     except Exception:  # noqa: BLE001  (an annotation can be any expression)
         return None
     return hints[field.name]
+
+
+def _without_alias(hint: object) -> object:
+    """Return the value of a `type` statement, or None if that cannot be resolved."""
+    try:
+        return hint.__value__ if isinstance(hint, TypeAliasType) else hint
+    except Exception:  # noqa: BLE001  (it can be any expression)
+        return None
 
 
 def _has_only_arguments(cls: Any) -> bool:
@@ -501,7 +519,7 @@ def _copy(value: Any) -> Any:
     """
     if type(value) in _LEAVES:
         return value
-    if isinstance(value, dict):
+    if isinstance(value, _MAPS):
         return dict(value) if _is_flat(value) else {key: _copy(x) for key, x in value.items()}
     if isinstance(value, list | tuple):
         items = value if _is_flat(value) else map(_copy, value)
@@ -523,7 +541,8 @@ def _tuple_paths(container: Any, path: list[Any]) -> list[list[Any]]:
     """Return the keys and indexes that lead to each tuple, the innermost first."""
     paths = []
     if len(container) <= _FEW_ITEMS or not _is_flat(container):
-        for key, item in container.items() if isinstance(container, dict) else enumerate(container):
+        pairs = container.items() if isinstance(container, _MAPS) else enumerate(container)
+        for key, item in pairs:
             if type(item) not in _LEAVES and isinstance(item, _CONTAINERS):
                 paths += _tuple_paths(item, [*path, key])
     if isinstance(container, tuple):
@@ -587,7 +606,7 @@ def _simplify(value: Any) -> Any:
     """Return `value` as data that arrives unchanged on any node with the standard codec."""
     if type(value) in _LEAVES:
         return value
-    if isinstance(value, dict):
+    if isinstance(value, _MAPS):
         return {_simplify_key(key): _simplify(item) for key, item in value.items()}
     if isinstance(value, list | tuple | set | frozenset):
         return [*map(_simplify, value)]

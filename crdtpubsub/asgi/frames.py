@@ -210,7 +210,7 @@ def json_of(value: object) -> str:
 
 
 def _finite(value: object) -> object:
-    if isinstance(value, dict):
+    if isinstance(value, dict | frozendict):
         return {key: _finite(part) for key, part in value.items()}
     if isinstance(value, list | tuple):
         return [_finite(part) for part in value]

@@ -29,7 +29,9 @@ NESTED_MAX: Final = 1024  # msgpack's stack; no more arrays can be open at a tim
 TOO_DEEP: Final = f"it is nested more than {NESTED_MAX} levels deep, or contains itself"
 PLAIN_DATA: Final = "use None, bool, int, float, str, bytes, and lists and dicts of these"
 _EXTENSIONS: Final = (msgpack.ExtType, msgpack.Timestamp)
-_PACKABLE: Final = (dict, list, tuple, str, bytes, bytearray, memoryview, msgpack.Timestamp)
+_MAPS: Final = (dict, frozendict)
+_CONTAINERS: Final = (*_MAPS, list, tuple)
+_PACKABLE: Final = (*_CONTAINERS, str, bytes, bytearray, memoryview, msgpack.Timestamp)
 _FIXED_SIZE: Final = frozenset({type(None), bool, float})
 _FEW_ITEMS: Final = 200
 _ITEM_BYTES: Final = 9  # the most that msgpack takes for a number, or for a header
@@ -140,7 +142,7 @@ def measure_few(data: object, fields_of: FieldsOf | None = None) -> int | None:
             if len(found) + len(items) > _FEW_ITEMS:
                 return None
             found += items
-            if isinstance(items, dict):
+            if isinstance(items, _MAPS):
                 found += items.values()
     return size_bytes + _ITEM_BYTES * len(found)
 
@@ -207,13 +209,13 @@ def _contents(value: Any, fields_of: FieldsOf | None) -> tuple[int, Collection[o
         raise PayloadError(
             f"cannot pack a msgpack.{cls.__name__}, which no subscriber can read; {PLAIN_DATA}"
         )
-    if issubclass(cls, (dict, list, tuple)):
+    if issubclass(cls, _CONTAINERS):
         return 0, value
     return _view_bytes(value) if cls is memoryview else len(value), ()
 
 
 def _iterate(items: Collection[object]) -> Iterator[object]:
-    if isinstance(items, dict):  # a copy, because another thread may change it meanwhile
+    if isinstance(items, _MAPS):  # a copy, because another thread may change it meanwhile
         return iter((*items, *items.values()))
     return iter(items)
 

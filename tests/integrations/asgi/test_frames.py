@@ -111,6 +111,7 @@ def test_whole_numbers_are_read_as_javascript_has_them() -> None:
 def test_nan_and_infinity_are_never_sent() -> None:
     sent = text_of(frames.broadcast("t", "e", {"n": [nan, {"m": -inf}, 1.5], "t": (inf,)}))
     assert sent == '[null,null,"t","e",{"n":[null,{"m":null},1.5],"t":[null]}]'
+    assert frames.json_of([frozendict(n=nan)]) == '[{"n":null}]'
 
 
 def test_lone_surrogate_is_echoed_unchanged() -> None:

@@ -371,6 +371,30 @@ def test_field_keeps_its_registered_enum_and_any_other_value(cls, values) -> Non
     assert repr(unpack(packed, codec.object_hook)) == repr(seat)
 
 
+type OptionalSide = Side | None
+type SameSide = Side
+type Unresolved = Nowhere  # noqa: F821
+
+
+@dataclass
+class Match:
+    later: Side | None
+    quoted: "Side"  # noqa: UP037
+    alias: OptionalSide
+    alias_in_union: SameSide | None
+    unresolved: Unresolved = "home"
+
+
+class Side(enum.StrEnum):
+    HOME = "home"
+
+
+def test_field_keeps_an_enum_that_is_defined_later_or_has_an_alias() -> None:
+    codec = Codec.standard(Match, Side)
+    match = Match(*[Side.HOME] * 4)
+    assert repr(unpack(pack(match, codec=codec), codec.object_hook)) == repr(match)
+
+
 def test_field_with_an_unregistered_enum_arrives_as_its_value() -> None:
     codec = Codec.standard(Seat, Rank)
     seat = unpack(pack(Seat(Team.RED, Rank.FIRST), codec=codec), codec.object_hook)

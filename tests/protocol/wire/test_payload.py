@@ -30,6 +30,10 @@ def test_lists_stay_lists() -> None:
     assert unpack(pack([1, (2, [3])])) == [1, [2, [3]]]
 
 
+def test_frozendict_arrives_as_a_dict() -> None:
+    assert repr(unpack(pack(frozendict(a=frozendict(b=1))))) == "{'a': {'b': 1}}"
+
+
 def _endless() -> list[object]:
     data: list[object] = []
     data.append(data)
@@ -69,6 +73,8 @@ PLACES: dict[str, Callable[[object], object]] = {
     "in a row of many": lambda it: [*({"id": n} for n in range(500)), {"id": 500, "at": it}],
     "behind many numbers": lambda it: {"series": [*range(1000), it]},
     "in a dict subclass": lambda it: [*([] for _ in range(50)), OrderedDict(at=[it])],
+    "in a frozendict": lambda it: frozendict(at=it),
+    "in a frozendict among many": lambda it: [*range(500), frozendict(at=[it])],
     "in a named tuple": lambda it: [*([] for _ in range(50)), Pair(1, {"at": it})],
     "beside a named tuple": lambda it: [Pair(1, 2), {"at": [it]}],
     "as a key of many rows": lambda it: [{it: n} for n in range(50)],

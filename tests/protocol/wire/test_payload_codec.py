@@ -28,6 +28,25 @@ def through(data: object, codec: Codec = STANDARD) -> Any:
     return unpack(pack(data, codec=codec), codec.object_hook)
 
 
+@dataclass
+class Settings:
+    values: Any
+
+    def __post_init__(self) -> None:
+        self.values.get("log", []).append("created")
+
+
+def test_frozendict_is_converted_like_a_dict() -> None:
+    codec = Codec.standard(Settings)
+    tagged = frozendict({"$type": "Decimal", "value": "1"})
+    assert through([tagged, Settings(tagged)], codec) == [tagged, Settings(tagged)]
+    assert through(Settings(frozendict(size=(1, 2))), codec).values == {"size": (1, 2)}
+    settings = Settings(frozendict(log=[]))
+    with pytest.raises(PayloadError, match="would change its field"):
+        pack(settings, codec=codec)
+    assert settings.values["log"] == ["created"]
+
+
 @given(plain_data)
 def test_plain_data_are_packed_as_without_a_codec(data: object) -> None:
     assert pack(data, codec=STANDARD) == pack(data)
