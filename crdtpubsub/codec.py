@@ -28,6 +28,7 @@ from typing import (
 )
 from uuid import UUID
 
+from crdtpubsub._util.type_tags import PACKED_TYPE, TYPE, TagReader
 from crdtpubsub.errors import ConfigError, PayloadError, short_repr
 
 __all__ = ["Codec"]
@@ -40,9 +41,6 @@ __all__ = ["Codec"]
 #    value as a reader will, and compares (`_write_subclass`, `_rebuild`, `_write_model`).
 # 2. The application's own dicts must arrive as dicts, even if they have the key `$type`. `_Escaper`
 #    reorders their keys for that.
-
-TYPE: Final = "$type"
-"""The first key of a dict that stands for another type."""
 
 _TUPLES: Final = "$tuples"
 """msgpack turns tuples into lists. Under this key, a dataclass has the paths to its tuples."""
@@ -119,7 +117,7 @@ class Codec:
         if not isinstance(standard, _Standard):  # only `Codec.standard` has tags
             return None
         tags = sum([isinstance(plain, dict) and TYPE in plain for plain in converted])
-        has_more = packed.count(TYPE.encode()) > tags
+        has_more = packed.count(PACKED_TYPE) > tags
         return _Escaper(standard.claims, self.default) if has_more else None
 
     @staticmethod
@@ -207,7 +205,7 @@ class _Escaper:
         return table
 
 
-class _Standard:
+class _Standard(TagReader):
     """The functions of `Codec.standard`. A class, so that they can be pickled."""
 
     def __init__(self, types: tuple[type, ...]) -> None:

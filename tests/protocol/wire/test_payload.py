@@ -5,7 +5,9 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
+from decimal import Decimal
 from typing import Any, NamedTuple
+from uuid import UUID
 
 import msgpack
 import pytest
@@ -15,6 +17,7 @@ from hypothesis import strategies as st
 from crdtpubsub import Codec
 from crdtpubsub._protocol.wire import payload as module
 from crdtpubsub._protocol.wire.payload import PayloadPacker, pack, unpack, unpack_many
+from crdtpubsub._protocol.wire.sizes import NESTED_MAX, encode_draft
 from crdtpubsub.errors import PayloadError, PayloadTooLargeError
 from tests.support.steps import steps
 from tests.support.strategies import plain_data
@@ -97,7 +100,7 @@ def test_plain_rows_are_not_visited_in_python(row: object) -> None:
         rows = [msgpack.unpackb(pack(row)) for _ in range(count)]
         return steps(lambda: PayloadPacker().pack(rows))
 
-    cost(1)  # fills the pool of meters
+    cost(2000)  # fills the pool of meters
     assert cost(4000) == cost(2000) > 0
 
 
@@ -114,6 +117,33 @@ def test_cost_of_refusing_a_repeated_object_does_not_grow_with_its_depth() -> No
         return steps(refuse)
 
     assert cost(250) < 3 * cost(50)
+
+
+def test_data_like_the_last_is_not_pickled(monkeypatch: pytest.MonkeyPatch) -> None:
+    packer = PayloadPacker()
+    rows = [{"id": n, "tags": ["a"]} for n in range(3000)]
+    packer.pack(rows[:2000])
+    monkeypatch.delattr(module, "measure")
+    assert packer.pack(rows) == msgpack.packb(rows)
+
+
+@pytest.mark.parametrize("data", [[bytes(2**20)], [[0] * 1000] * 1000], ids=["blob", "items"])
+def test_draft_stops_at_its_room(data: object) -> None:
+    tracemalloc.start()
+    try:
+        assert encode_draft(data, 4096) is None
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 2**16
+
+
+@pytest.mark.parametrize(
+    "value", [{1}, frozenset(), UUID(int=1), Decimal(1), datetime(2026, 1, 2, tzinfo=UTC)], ids=repr
+)
+def test_types_that_only_msgspec_converts_are_refused(value: object) -> None:
+    with pytest.raises(PayloadError, match="give the node a codec"):
+        pack({"a": [value]})
 
 
 def test_packing_does_not_compute_with_the_payload() -> None:
@@ -246,6 +276,9 @@ def test_random_bytes(data: bytes) -> None:
         msgpack.packb(msgpack.ExtType(5, b"")),
         b"\x91" * 2**20,
         b"\xdd\xff\xff\xff\xff",
+        b"\xdd\x01\x00\x00\x00" * 200,
+        b"\x81" + b"\xdd\x01\x00\x00\x00" * 200,
+        b"\xdd\x00\x01\x00\x00" * 50_000,
         b"\xdd\x00\x0f\xff\xff" * 200_000,
         b"\xdc\xff\xff" * 300_000,
         b"\x92" + msgpack.packb(bytes(100_000)) + b"\xdd\x00\x0f\xff\xff" * 200_000,
@@ -263,6 +296,48 @@ def test_hostile_payloads(data: bytes) -> None:
     finally:
         tracemalloc.stop()
     assert peak < 160 * 2**20
+
+
+def _outcome(payload: bytes, object_hook: module.ObjectHook | None) -> str | None:
+    try:
+        return repr(unpack(payload, object_hook))
+    except PayloadError:
+        return None
+
+
+@given(plain_data, st.integers(0), st.binary(max_size=3), st.integers(0, 3))
+def test_both_unpackers_agree(data: object, place: int, noise: bytes, removed: int) -> None:
+    """With a hook, msgpack unpacks."""
+    packed = pack([data, {(1, (2,)): data}])
+    at = place % len(packed)
+    for payload in (packed, packed[:at] + noise + packed[at + removed :]):
+        assert _outcome(payload, None) == _outcome(payload, lambda table: table)
+
+
+@pytest.mark.parametrize("before", [0, 1, 63, 64, 65, 2000])
+@pytest.mark.parametrize(
+    ("header", "length"),
+    [
+        (b"\xd6", 4),
+        (b"\xd7", 8),
+        *[(b"\xc7" + n.to_bytes(1), n) for n in (4, 8, 12)],
+        *[(b"\xc8" + n.to_bytes(2), n) for n in (4, 8, 12)],
+        *[(b"\xc9" + n.to_bytes(4), n) for n in (4, 8, 12)],
+    ],
+    ids=repr,
+)
+def test_timestamp_is_refused_in_each_form(header: bytes, length: int, before: int) -> None:
+    stamp = header + b"\xff" + bytes(length)
+    for payload in (stamp, b"\x92" + pack([-1] * before) + stamp, b"\x81" + stamp + b"\x01"):
+        with pytest.raises(PayloadError):
+            unpack(payload)
+
+
+@pytest.mark.parametrize("level", [b"\x91", b"\x81\x01"], ids=["list", "dict"])
+def test_received_depth_is_limited(level: bytes) -> None:
+    assert unpack(level * NESTED_MAX + b"\x01")
+    with pytest.raises(PayloadError):
+        unpack(level * (NESTED_MAX + 1) + b"\x01")
 
 
 @pytest.mark.slow

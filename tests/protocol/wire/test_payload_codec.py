@@ -5,6 +5,7 @@ import pickle
 from dataclasses import dataclass
 from datetime import date, time, timedelta
 from decimal import Decimal
+from functools import wraps
 from typing import Any
 from uuid import UUID
 
@@ -16,6 +17,7 @@ from crdtpubsub import Codec, ConfigError, Node, PayloadError
 from crdtpubsub import codec as module
 from crdtpubsub._protocol.wire import sizes
 from crdtpubsub._protocol.wire.payload import pack, unpack
+from crdtpubsub._util.type_tags import has_no_effect
 from tests.api.samples import AT, ID, ORDER, STANDARD, Color, Order
 from tests.support.strategies import plain_data
 
@@ -34,6 +36,12 @@ class Settings:
 
     def __post_init__(self) -> None:
         self.values.get("log", []).append("created")
+
+
+def test_only_the_standard_hook_is_skipped_for_data_without_tags() -> None:
+    payload = pack({"price": "$1"})
+    assert has_no_effect(STANDARD.object_hook, payload)
+    assert unpack(payload, wraps(STANDARD.object_hook)(lambda _: 1)) == 1
 
 
 def test_frozendict_is_converted_like_a_dict() -> None:
