@@ -27,6 +27,18 @@ def test_long_message_arrives_whole_and_before_later_ones() -> None:
     assert not counters.get("assemblies_dropped")
 
 
+@pytest.mark.slow
+def test_many_nodes_send_long_messages_to_one_at_once() -> None:
+    world = World(1, nodes=13, weather=Weather(delay_s=0.005, jitter_s=0), settle=True)
+    world.join(0, "results", "collector")
+    world.run_until_quiet()
+    result = bytes(10_000_000)
+    for sender in range(1, 13):
+        world.publish(sender, "results", result)
+    world.run_until(lambda: len(world.slots[0].delivered) == 12, within=30.0)
+    assert not world.counters().get("chunks_refused")
+
+
 @pytest.mark.parametrize("seed", range(6))
 def test_lossy_links_deliver_long_messages_at_most_once(seed: int) -> None:
     weather = Weather(loss=0.05, duplicate=0.1, shuffle=0.05)
