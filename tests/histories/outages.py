@@ -288,9 +288,12 @@ class Outages:
         is_new = at < max(sender.started.at, receiver.started.at) + RECONNECT_S
         is_starved = near(self.stalls, at, at + RECONNECT_S, RECONNECT_S)
         since, until = span or (at - RECONNECT_S, at)
+        is_long = self._outlasts(DOWN_WAIT_S, sender, receiver, at)
         if self.is_behind(at, at, sender, receiver):
-            since = min(since, self.arrivals.unread_since(sender, receiver, at))
-        elif not (is_new or is_starved or self._outlasts(DOWN_WAIT_S, sender, receiver, at)):
+            unread_since = self.arrivals.unread_since(sender, receiver, at)
+            since = min(since, unread_since)
+            is_long |= self.healed_at(sender, receiver, at) - unread_since > DOWN_WAIT_S
+        if not (is_new or is_starved or is_long):
             return False
         return sent_much(sender, since - 2 * IN_FLIGHT_S, until + RECONNECT_S)
 

@@ -1087,6 +1087,14 @@ def test_subscribe_waits_up_to_resume_s_only_in_a_backlog(took_s, cause, is_allo
     assert breaks("hang", builder) != (is_allowed and took_s == RESUME_S)
 
 
+@only_in_a_backlog
+@pytest.mark.parametrize("closed_at", [50, 70])
+def test_close_waits_only_until_a_backlog_ends(closed_at, cause, is_allowed):
+    builder = with_backlog(cause)
+    builder.add("h1", records.Called(1, "close", 13, at=30), records.Returned(1, at=closed_at))
+    assert breaks("hang", builder) != (is_allowed and closed_at == 50)
+
+
 @pytest.mark.parametrize(("caller", "is_allowed"), [("h2", True), ("h1", False)])
 def test_only_a_throttled_node_subscribes_slowly_without_a_backlog(caller, is_allowed):
     builder = with_backlog("no lag")
@@ -1111,6 +1119,16 @@ def test_long_backlog_loses_a_message_only_from_a_full_buffer(size_bytes, has_ga
         builder.add("h2", records.GapSignalled(INBOX, at=60.1))
     violations = judge(builder.build(), ["silent_loss", "needless_loss"]).violations
     assert {rule for rule, found in violations.items() if 50 in dict(found)} == expected
+
+
+def test_short_backlog_loses_no_message_even_at_a_full_buffer():
+    builder = with_backlog("throttle", until=34)
+    builder.send("h1", ALL, 29)
+    builder.send("h1", ALL, 30, size_bytes=OUTBOX_BYTES, delay_s=4)
+    builder.send("h1", ALL, 31, lost_at=["h2"], delay_s=3)
+    builder.send("h1", ALL, 35)
+    builder.add("h2", records.GapSignalled(INBOX, at=34.1))
+    assert 31 in dict(judge(builder.build(), ["needless_loss"]).violations["needless_loss"])
 
 
 @pytest.mark.parametrize(("caught_up_at", "is_allowed"), [(50, True), (20, False)])
