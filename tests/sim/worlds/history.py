@@ -142,20 +142,23 @@ class History:
             self._check_order(process)
             self._check_ages(process)
             may_gap = self.has_fault or any(process.node not in x for x in self.known_at_close)
-            has_gap = any(at >= self.since for at in process.gap_times)
-            if has_gap and not (may_gap or self._has_missed_confirmed_broadcast(process)):
+            if not may_gap and self._has_unexplained_gap(process):
                 self._fail(f"on_gap on node {process.index} without a fault")
         if wrong := self.unfinished():
             self._fail(wrong)
 
-    def _has_missed_confirmed_broadcast(self, receiver: Process) -> bool:
-        """Return whether one was still unsent at its timeout, and so was refused for this node."""
-        return any(
-            isinstance(call.result, Ticket)
+    def _has_unexplained_gap(self, receiver: Process) -> bool:
+        """Each confirmed broadcast that was still unsent at its timeout explains one later gap."""
+        refused_at = [
+            call.at
+            for call in self.calls.values()
+            if isinstance(call.result, Ticket)
             and call.message.owner is None
             and call.result.ungrouped.get(receiver.node) is Outcome.REFUSED_LAGGING
-            for call in self.calls.values()
-        )
+        ]
+        gaps_at = [at for at in receiver.gap_times if at >= self.since]
+        pairs = zip(gaps_at, refused_at, strict=False)
+        return len(gaps_at) > len(refused_at) or any(gap < call for gap, call in pairs)
 
     def unfinished(self) -> str | None:
         """Describe a call that still lacks an arrival, a report or an answer."""
