@@ -12,7 +12,7 @@ from typing import Final
 
 import pytest
 
-from tests.cluster.cluster import suspend
+from tests.cluster.cluster import rss_bytes, suspend
 from tests.cluster.team import Team, running_team
 from tests.cluster.workers import Worker
 from tests.support import waiting
@@ -28,6 +28,7 @@ FLOOD: Final = 64
 CRAWL_S: Final = 0.5
 """A reader that takes this long for a message needs longer for the floods than any wait here."""
 SLOW_S: Final = 0.01
+MIB: Final = 1024 * 1024
 
 NIGHTLY_SETUPS: Final = [pytest.param(x, marks=pytest.mark.nightly) for x in ("seeds", "redis")]
 each_setup = pytest.mark.parametrize("team", ["local", *NIGHTLY_SETUPS], indirect=True)
@@ -152,6 +153,20 @@ def test_stalled_reader_stops_pacing_until_it_reads_again(team: Team) -> None:
     second_flood = [*range(FLOOD, 2 * FLOOD)]
     received = {name: before["received"].get(name, []) + second_flood for name in PUBLISHERS}
     assert read_to_the_end(stalled, floods=2) == {"received": received, "gaps": before["gaps"]}
+
+
+@pytest.mark.slow
+def test_stalled_reader_costs_bounded_memory(team: Team) -> None:
+    team.config["resume_s"] = 2
+    stalled = start_reader(team, "stalled", read_s=None)
+    publisher = team.start("camera", PROGRAM)
+    before = {each: rss_bytes(each, peak=True) for each in (stalled, publisher)}
+    publisher.ask("begin_flood", 5 * QUEUE)
+    wait_until_finished([publisher])
+    grown_mib = {each: (rss_bytes(each, peak=True) - before[each]) / MIB for each in before}
+    slack_mib = 24  # for the allocator, and the frames inside ZeroMQ
+    assert grown_mib[stalled] <= QUEUE + slack_mib
+    assert grown_mib[publisher] <= 16 + slack_mib
 
 
 @pytest.mark.nightly
