@@ -197,9 +197,10 @@ def run_tests(directory: str, place: Path) -> tuple[set[str], set[str], set[str]
     outer = ("PYTEST_", "HYPOTHESIS_PROFILE", "CRDTPUBSUB_TEST_PERCENT")
     env = {name: value for name, value in os.environ.items() if not name.startswith(outer)}
     command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "--junitxml=results.xml"]
-    # One test drops subscriptions, which now join at the call. As an error, their warning would
-    # fail whatever runs when they are collected, even pytest itself.
-    command += ["-W", "ignore:unclosed subscription:ResourceWarning"]
+    if directory == "tests/api":
+        # One test drops subscriptions, which now join at the call. As an error, their warning would
+        # fail whatever runs when they are collected, even pytest itself.
+        command += ["-W", "ignore:unclosed subscription:ResourceWarning"]
     files = sorted((place / directory).glob("test_*.py"))
     code = subprocess.run([*command, *files], cwd=place, env=env, check=False).returncode
     assert code in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED)
