@@ -262,12 +262,20 @@ async def test_drain_waits_for_other_loops_but_not_for_the_calling_one():
         assert isinstance((await outcomes)[0], UnreachableError)
 
 
+async def in_task_group(call):
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(call)
+
+
 WRAPPERS = {
     "create_task": asyncio.create_task,
     "wait_for": lambda call: asyncio.wait_for(call, FOR_EVER_S),
     "gather": asyncio.gather,
     "shield": asyncio.shield,
     "wait": lambda call: asyncio.wait([asyncio.create_task(call)]),
+    "as_completed": lambda call: next(asyncio.as_completed([call])),
+    "async as_completed": lambda call: anext(asyncio.as_completed([call], timeout=FOR_EVER_S)),
+    "TaskGroup": in_task_group,
 }
 
 
@@ -293,12 +301,13 @@ async def test_drain_ends_at_its_timeout_without_a_private_part_of_tasks(part, m
     assert f"asyncio.Task.{part}, so drain() and close() may wait" in warning
 
 
+@pytest.mark.parametrize("watch", [list, asyncio.as_completed])
 @async_test
-async def test_drain_waits_for_a_loop_that_starts_it_and_continues():
+async def test_drain_waits_for_a_loop_that_starts_it_and_continues(watch):
     async with backlog(3) as (_, results, worker, jobs), asyncio.TaskGroup() as tasks:
         async for job in jobs:
             if job.data == 0:
-                tasks.create_task(worker.drain(timeout=FOR_EVER_S))
+                watch([tasks.create_task(worker.drain(timeout=FOR_EVER_S))])
             await asyncio.sleep(0.05)
             await worker.publish("results", job.data)
         assert received(results) == 3

@@ -92,8 +92,8 @@ class Caller:
 def awaits(outer: object, inner: object) -> bool:
     """Return whether task `outer` awaits task `inner`, also through `wait_for`, `gather` and so on.
 
-    With these, as with `shield` or a `TaskGroup`, `outer` awaits a future of their own, which a
-    done callback of `inner` completes. If in doubt, return False.
+    With these, as with `shield`, `as_completed` or a `TaskGroup`, `outer` awaits a future of their
+    own, which a done callback of `inner` completes. If in doubt, return False.
     """
     if outer is None or inner is None:
         return False
@@ -109,8 +109,11 @@ def _futures_behind(task: object) -> list[object]:
         for cell in getattr(callback, "__closure__", None) or ():
             with suppress(ValueError):  # an empty cell
                 held.append(cell.cell_contents)
-        if isinstance(group := getattr(callback, "__self__", None), asyncio.TaskGroup):
-            held += [*vars(group).values()]
+        owner = getattr(callback, "__self__", None)
+        if isinstance(owner, asyncio.TaskGroup):
+            held += [*vars(owner).values()]
+        elif isinstance(queue := getattr(owner, "_done", None), asyncio.Queue):  # `as_completed`
+            held += getattr(queue, "_getters", ())
     return [task, *[x for x in held if isinstance(x, asyncio.Future) and not _is_task(x)]]
 
 
