@@ -12,6 +12,7 @@ from uuid import UUID
 import msgpack
 import pytest
 from hypothesis import given
+from hypothesis import strategies as st
 
 from crdtpubsub import Codec, ConfigError, Node, PayloadError
 from crdtpubsub import codec as module
@@ -53,6 +54,25 @@ def test_frozendict_is_converted_like_a_dict() -> None:
     with pytest.raises(PayloadError, match="would change its field"):
         pack(settings, codec=codec)
     assert settings.values["log"] == ["created"]
+
+
+keys = st.recursive(
+    st.integers(0, 9) | st.text("ab"),
+    lambda inner: st.lists(inner).map(tuple) | st.dictionaries(inner, inner).map(frozendict),
+    max_leaves=6,
+)
+
+
+@given(keys)
+def test_key_of_tuples_and_frozendicts_arrives_unchanged(key: object) -> None:
+    assert repr(unpack(pack({key: [{}]}))) == repr({key: [{}]})
+    assert through({key: ID}) == {key: ID}
+
+
+@pytest.mark.parametrize("key", [ID, (1, ID), frozendict(id=ID)], ids=repr)
+def test_key_that_needs_the_codec_is_rejected(key: object) -> None:
+    with pytest.raises(PayloadError, match="keys of a dict must be plain data"):
+        pack({key: 1}, codec=STANDARD)
 
 
 @given(plain_data)
