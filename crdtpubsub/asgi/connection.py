@@ -344,6 +344,10 @@ class Connection:
             await self._join(frame)
             return
         session = self._sessions.get(frame.topic)
+        if event != frames.LEAVE and session is not None:
+            keys = [session.presence.key, *self._keys, *self._login_keys()]
+            await session.rooms.wait_for_removals(session.room.channel, keys)
+            session = self._sessions.get(frame.topic)
         if event == frames.LEAVE or session is None:
             self._answer(frame)
         elif event not in service.relay and event not in service.handlers:

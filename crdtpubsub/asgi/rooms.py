@@ -51,6 +51,7 @@ from crdtpubsub._api.for_integrations import (
     join_and_wait,
     log_fields,
     open_client,
+    peek_commands,
 )
 from crdtpubsub.asgi import frames, removals
 from crdtpubsub.asgi.admissions import Admissions, Attempt, Socket
@@ -58,6 +59,7 @@ from crdtpubsub.asgi.expiry import has_passed
 from crdtpubsub.asgi.outbox import SEND_BYTES, BrowserOutbox
 from crdtpubsub.asgi.payloads import without_objects
 from crdtpubsub.asgi.people import MemberId, People, identity_of
+from crdtpubsub.asgi.queued_removals import QueuedRemovals
 from crdtpubsub.asgi.removals import REMOVALS, Removal
 from crdtpubsub.asgi.tasks import Tasks, log
 from crdtpubsub.asgi.types import Presence
@@ -227,6 +229,7 @@ class Rooms:
         self.tasks = tasks
         self._admissions = Admissions()
         self.rejoins = self._admissions.rejoins
+        self._queued = QueuedRemovals()
         self._prefix = prefix
         self._counters = counters_of(node)
         self._throttle = Throttle()
@@ -295,7 +298,14 @@ class Rooms:
         self._admissions.record(socket, keys)
         self._end_if_unused()
 
+    async def wait_for_removals(self, channel: str, keys: Collection[str]) -> None:
+        """Wait for the removals in the backlog that may end these keys' access to a channel."""
+        if self._open:
+            self._queued.add(peek_commands(self._client, REMOVALS))
+            await self._queued.wait(channel, keys)
+
     def _apply(self, removal: Removal) -> None:
+        self._queued.discard(removal)
         if removal.channel is not None:  # from `remove` or `close_topic`
             self._admissions.remove(removal.channel, removal)
             if (room := self._rooms.get(removal.channel)) is not None:
@@ -370,6 +380,7 @@ class Rooms:
         self._open = False
         self._ended(self)
         self.rejoins.clear()
+        self._queued.clear()
         for room in tuple(self._rooms.values()):
             self._forget_room(room)
             self._counters["browser_rejoins_closed"] += len(room.users())
@@ -431,7 +442,9 @@ class Rooms:
         sends = 0
         try:
             while True:
-                for item in await self._client.get_many():
+                items = await self._client.get_many()
+                self._queued.add(items)  # `peek_commands` no longer finds these
+                for item in items:
                     if sends >= SENDS_MAX:  # nothing else here suspends during a burst
                         sends = 0
                         await asyncio.sleep(0)

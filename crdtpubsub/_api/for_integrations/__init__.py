@@ -27,6 +27,7 @@ from crdtpubsub._api.for_integrations.access import (
     may_miss_members,
     nodes_with_unknown_members,
     open_client,
+    peek_commands,
     possible_owners,
     runtime_of,
     set_max_age,

@@ -24,6 +24,7 @@ from crdtpubsub._runtime.clients.commands import Commands
 from crdtpubsub._runtime.clients.gap_mark import GapMark
 from crdtpubsub._runtime.clients.inbox import Inbox
 from crdtpubsub._runtime.clients.mailbox import ClientOptions, IntegrationOptions, Mailbox
+from crdtpubsub._runtime.clients.message import Message
 from crdtpubsub._runtime.runtime import Runtime
 from crdtpubsub.names import NodeId
 
@@ -66,6 +67,16 @@ def open_client(
     return scope._open_client(
         id, ClientOptions(outlives_drain=outlives_drain, integration=integration, **options)
     )
+
+
+def peek_commands(client: Client, channel: str) -> list[Message]:
+    """Return the commands of `channel` that a client has queued since the last call, or earlier.
+
+    They stay in the queue.
+    """
+    _, mailbox = inside_client(client)
+    assert isinstance(mailbox, Mailbox)
+    return mailbox.peek_commands(channel)
 
 
 def set_max_age(client: Client, max_age_s: float) -> None:

@@ -16,6 +16,26 @@ class Commands:
         """`is_command` is called under the node's lock."""
         self.is_command = is_command
         self._last_skipped: tuple[int, object] = (0, None)  # its index, and the item
+        self._last_peeked: Message | Run | None = None
+
+    def peek_new(self, items: deque[Any], channel: str) -> list[Message]:
+        """Return the messages of `channel` that were queued since the last call, in any order.
+
+        Older ones that are still queued may be repeated.
+        """
+        found: list[Message] = []
+        newest = None
+        for item in reversed(items):
+            if not isinstance(item, Message | Run):
+                continue
+            if newest is None:
+                newest = item
+            if item is self._last_peeked:
+                break
+            if isinstance(item, Message) or item.may_have(channel):
+                found += [message for message in _messages_in(item) if message.channel == channel]
+        self._last_peeked = newest
+        return found
 
     def oldest_evictable(self, items: deque[Any]) -> tuple[int, Run | None] | None:
         """Return the index of the first item with another message, and the item's commands."""

@@ -340,6 +340,12 @@ class Mailbox(Inbox):
             self._discard_expired()
         return self._messages >= self.integration.max_addressed
 
+    def peek_commands(self, channel: str) -> list[Message]:
+        """See `Commands.peek_new`."""
+        assert self.integration.commands is not None
+        with self._fan_out.lock:
+            return self.integration.commands.peek_new(self._items, channel)
+
     def direct_lister(self) -> Callable[[], list[Message]]:
         """Return a function that lists the direct messages, even once this mailbox is gone."""
         return partial(_direct_in, self._items)

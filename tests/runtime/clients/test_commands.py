@@ -64,3 +64,25 @@ def test_queue_that_is_full_of_commands_refuses_more():
     mailbox = mailbox_for(2)
     assert [mailbox.put(message("command", x)) for x in range(3)] == [True, True, False]
     assert mailbox.dropped == 1
+
+
+@given(steps, st.sets(st.integers(0, 30)))
+def test_peeking_finds_each_queued_command(steps, peeks):
+    mailbox = mailbox_for(max(sum(sum(step or ()) for step in steps), 1))
+    queued, peeked = set(), set()
+    for index, step in enumerate(steps):
+        if step is not READ:
+            for place, is_command in enumerate(step):
+                number = 10 * index + place
+                run = Run("command" if is_command else "event", SENDER, [pack(number, 100)])
+                if not mailbox.put_run(run):
+                    mailbox.put_singly(run)
+                if is_command:
+                    queued.add(number)
+        elif (item := mailbox.take()) is not None:
+            queued.discard(item.data)
+        if index in peeks:
+            found = {x.data for x in mailbox.peek_commands("command")}
+            peeked |= found
+            assert found <= queued <= peeked
+            assert mailbox.peek_commands("command") == []
