@@ -126,6 +126,7 @@ class Connection:
         "_inbox",
         "_keys",
         "_leave_tasks",
+        "_login_watch",
         "_monitor",
         "_query",
         "_rooms",
@@ -158,6 +159,7 @@ class Connection:
         self._rooms: Rooms | None = None  # where `Channels.disconnect` finds this socket
         self._keys: tuple[str, ...] = ()  # the users as whom this socket has joined topics
         self._expiry: Expiry | None = None
+        self._login_watch: asyncio.Task[None] | None = None
         self._calls: dict[str, HandlerCall] = {}  # the handlers that run, by topic
         self._leave_tasks: list[asyncio.Task[None]] = []  # calls of `on_leave`
         # The code to send when the deadline passes. It is `IDLE` until there is another reason to
@@ -236,6 +238,8 @@ class Connection:
         self._closed = True
         self._inbox.clear()
         self._expire_at(None)
+        if self._login_watch is not None:
+            self._login_watch.cancel()
         for session in tuple(self._sessions.values()):
             session.end()
         if self._rooms is not None:
@@ -472,6 +476,12 @@ class Connection:
             session.room.add(session)  # the browser first gets the list of who is online
             self._record_keys(session.rooms)
             self._schedule_expiry()
+            if LOGIN in self._scope and self._login_watch is None:
+                self._login_watch = self._service.tasks.spawn(self._end_with_login())
+
+    async def _end_with_login(self) -> None:
+        await self._scope[LOGIN].wait_for_end()
+        self.disconnect()
 
     def _record_keys(self, rooms: Rooms) -> None:
         """Record the users for whom `Channels.disconnect` closes this socket.

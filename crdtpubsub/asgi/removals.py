@@ -88,6 +88,7 @@ class Login(NamedTuple):
 
     keys: tuple[str, ...]  # the ids of the login and of its user's account
     check_node: Callable[[Node], Awaitable[None]]  # raises if a logout would not reach this node
+    wait_for_end: Callable[[], Awaitable[None]]  # returns if it ends otherwise, as by expiry
 
 
 class Removal(NamedTuple):

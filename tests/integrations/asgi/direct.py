@@ -49,8 +49,8 @@ def await_in_thread(work: Coroutine[Any, Any, None]) -> None:
 class Raw(TestClient):
     """Sends frames without waiting for their replies, and keeps all text frames."""
 
-    def __init__(self, app: Any, token: str | None = None) -> None:
-        super().__init__(app, token=token)
+    def __init__(self, app: Any, token: str | None = None, **options: Any) -> None:
+        super().__init__(app, token=token, **options)
         self.frames: list[Any] = []
         self.close_code: int | None = None
 
