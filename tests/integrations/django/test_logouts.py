@@ -1,7 +1,6 @@
 """Django's `logout` disconnects the pages of that session."""
 
 import asyncio
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -10,48 +9,17 @@ from channels import auth as channels_auth
 from django.contrib import auth
 from django.db import connections, transaction
 from django.http import HttpRequest
-from django.test import Client, override_settings
+from django.test import override_settings
 
 from crdtpubsub import ClosedError, Node
 from crdtpubsub.asgi import Channels, Join, Presence, PushError, TestClient
-from crdtpubsub.django import get_user
+from tests.integrations.django.logins import assert_served, authorize, in_view, log_in
 from tests.support.coroutines import async_test
 from tests.support.ports import free_port
 
 
-async def authorize(join: Join) -> Presence | None:
-    user = await get_user(join.scope)
-    return Presence(user.get_username()) if user.is_authenticated else None
-
-
-async def in_view(function: Callable[..., Any], *arguments: object) -> Any:
-    """Call a function in a thread with its own connection to the database."""
-
-    def call() -> Any:
-        try:
-            return function(*arguments)
-        finally:
-            connections.close_all()
-
-    return await asyncio.to_thread(call)
-
-
-def log_in(user: Any) -> Any:
-    """Return a request of a new browser that has logged in."""
-    browser = Client()
-    browser.force_login(user)
-    request = HttpRequest()
-    request.session = browser.session
-    return request
-
-
 def page_of(request: Any, sockets: Channels) -> TestClient:
     return TestClient(sockets, headers={"cookie": f"sessionid={request.session.session_key}"})
-
-
-async def assert_served(page: TestClient, sockets: Channels) -> None:
-    await sockets.publish("room", {"text": "for members"})
-    assert await page.receive("room") == {"text": "for members"}
 
 
 async def assert_disconnected(page: TestClient, sockets: Channels) -> None:

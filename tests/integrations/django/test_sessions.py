@@ -14,7 +14,7 @@ from django.utils import timezone
 from crdtpubsub.asgi import Channels, PushError
 from crdtpubsub.django import sessions
 from tests.integrations.asgi.direct import Raw
-from tests.integrations.django.test_logouts import assert_served, authorize, in_view, log_in
+from tests.integrations.django.logins import assert_served, authorize, in_view, log_in
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, until
 

@@ -270,7 +270,7 @@ def test_random_bytes(data: bytes) -> None:
         b"\xc1",
         b"\xa2\xff\xfe",
         b"\x92\x01",
-        b"\x81\x80\x01",
+        b"\x81" + msgpack.packb({"$type": "UUID"}) + b"\x01",  # an unhashable key
         msgpack.packb(msgpack.Timestamp(1)),
         msgpack.packb([msgpack.ExtType(5, b"x")]),
         msgpack.packb(msgpack.ExtType(5, b"")),
