@@ -2,6 +2,8 @@
 
 import enum
 import pickle
+import weakref
+from collections import OrderedDict
 from dataclasses import dataclass
 from datetime import date, time, timedelta
 from decimal import Decimal
@@ -43,6 +45,25 @@ def test_only_the_standard_hook_is_skipped_for_data_without_tags() -> None:
     payload = pack({"price": "$1"})
     assert has_no_effect(STANDARD.object_hook, payload)
     assert unpack(payload, wraps(STANDARD.object_hook)(lambda _: 1)) == 1
+
+
+def test_codec_may_pack_with_another_codec() -> None:
+    outer = Codec(lambda _: pack([ID, ID], codec=STANDARD))
+    first, second = unpack(pack([object(), object()], codec=outer))
+    assert unpack(first, STANDARD.object_hook) == unpack(second, STANDARD.object_hook) == [ID, ID]
+
+
+def test_failed_call_leaves_nothing_behind() -> None:
+    with pytest.raises(PayloadError):
+        pack([ORDER, object()], codec=STANDARD)
+    assert through(ORDER) == ORDER
+
+
+def test_packer_keeps_no_converted_value() -> None:
+    results = [OrderedDict(a=1)]
+    reference = weakref.ref(results[0])
+    pack(object(), codec=Codec(lambda _: results.pop()))
+    assert reference() is None
 
 
 def test_frozendict_is_converted_like_a_dict() -> None:
