@@ -117,14 +117,13 @@ class Desk(BorrowerDesk):
             for item in items:
                 if item.__class__ is JobMessage:
                     self._messages[item.job.id] = item
-        holder = None if not self.auto_ack else self._holder_for(loop)
+        holder = self._holder_for(loop) if self.auto_ack else None
         if holder is not None:
             holder.job_ids = ids
         self.running.update(dict.fromkeys(ids, holder))
         if holder is not None and holder is not loop:
-            self.until_next_read.append(
-                holder
-            )  # last, because another thread's read may finish it at once
+            # Last, because another thread's read may finish it at once.
+            self.until_next_read.append(holder)
         if not self.is_watched:
             self.notify()
 

@@ -23,6 +23,17 @@ The states of a job at its owner:
                                                             the third time given up
     delayed   `RETRY_DELAY_S` pass                          waiting, for an idle worker alone
 
+The path of a job that nothing disturbs:
+
+    owner      `Jobs.submit`        owns it. In a burst, `JobTable.on_sealed` does so afterwards
+               `Lender.place`       sends it to a worker as a row of a batch, or lets it wait
+               `Lender.review`      demands credit for a waiting job, and then sends it in `Loans`
+    borrower   `Borrower.accept`    puts it into the worker's queue, through that client's `Desk`
+               `Desk.on_taken`      notes that it runs; this and the next are in `_runtime/clients`
+               `Desk.finish`        appends its id to `Borrower.finished`
+               `Borrower.on_read`   sends that id in a `LoanReport`, unless a timer is faster
+    owner      `Lender.on_report`   forgets it; the next `Sync` drops its backup, if it has one
+
 When an owner closes, it asks the borrowers and the keeper to adopt its jobs. If it is lost, they do
 so unasked. Two nodes may then own one job, so a borrower merges the loans by the job's id.
 

@@ -37,11 +37,7 @@ class Balance:
         now = self._post.clock()
         for worker in queue.behind:
             can_answer = self._post.is_linked(worker.node) and not worker.is_recalled
-            if (
-                can_answer
-                and now >= worker.spared_until
-                and len(worker.loans) > len(worker.started)
-            ):
+            if can_answer and now >= worker.spared_until and worker.unread:
                 yield worker
 
     def _oldest_for(self, taker: Worker) -> tuple[Worker, OwnedJob] | None:
@@ -61,7 +57,7 @@ class Balance:
         if (oldest := self._oldest_for(taker)) is None:
             return None
         source, _ = oldest
-        half = ceil((len(source.loans) - len(source.started)) / 2)
+        half = ceil(source.unread / 2)
         jobs: list[OwnedJob] = []
         for job in islice(_movable(source, taker), min(half, jobs_max)):
             bytes_max -= job.size_bytes
@@ -74,7 +70,7 @@ class Balance:
     def recall_overtaken(self, taker: Worker, finished_since: float) -> None:
         queue = taker.queue
         now = self._post.clock()
-        if now < queue.compare_at or not taker.seq:
+        if now < queue.compare_at or not taker.is_listed:
             return
         queue.compare_at = now + COMPARE_PAUSE_S * len(queue.behind)
         if (oldest := self._oldest_for(taker)) is not None:

@@ -3,6 +3,16 @@
 The rule: nothing evicts a job. A loan that finds no room is *refused*, and so are the later ones of
 that owner until it has learned of that. So it knows exactly which came back, and keeps their order.
 
+The states of a loan, which is in an `Account` until it is reported:
+
+    state     what happens                                its `LoanReport` lists it as
+    new       there is room: it is unread                 accepted, if a caller waits
+              there is none, or the client is gone        refused
+    unread    a reader takes it: it is running            started, if it runs for long
+              it is recalled, or this node closes         returned
+              it expires, or is purged                    finished
+    running   its run ends                                finished, failed or stopped
+
 An owner with waiting jobs sends a `Demand`. The demands for a worker are served in turn:
 
     owner      Demand(3 jobs)
@@ -228,8 +238,8 @@ class Borrower:
             holder = self._holder(account.owner, first)
             holder.jobs[job.id] = job
             self._loans[job.id] = (*[x for x in accounts if x is not holder], holder)
-            own = [x for x in accounts if x.owner == self._post.me != account.owner]
-            if own:
+            own = [x for x in accounts if x.owner == self._post.me]
+            if own and account.owner != self._post.me:
                 self._detach(job.id, own[0])
                 self.on_owner_found(job.id)
         return True
@@ -237,11 +247,9 @@ class Borrower:
     def _holder(self, owner: NodeId, like: Account) -> Account:
         """Return an account of another owner for the desk of `like`, which may be closed."""
         account = self._account(owner, like.queue, like.client)
-        return (
-            account
-            if account.desk is like.desk
-            else Account(owner, like.queue, like.client, like.desk)
-        )
+        if account.desk is like.desk:
+            return account
+        return Account(owner, like.queue, like.client, like.desk)
 
     def _detach(self, job_id: int, account: Account) -> None:
         account.jobs.pop(job_id, None)

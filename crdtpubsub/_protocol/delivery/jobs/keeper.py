@@ -156,8 +156,7 @@ class Keeper:
             worker = table.worker(queue, (client, self._post.me))
             table.add(queue, job)
             table.lend(job, worker)
-            if not worker.seq and worker not in queue.departed:
-                queue.departed.append(worker)
+            queue.note_if_departed(worker)
             table.to_review[queue] = None
             self._engine.counters["jobs_adopted"] += 1
 
@@ -179,6 +178,5 @@ class Keeper:
         if member not in queue.workers:
             queue.forget_former_workers()
         worker = table.worker(queue, member)
-        if not worker.seq and worker not in queue.departed:
-            queue.departed.append(worker)
+        queue.note_if_departed(worker)
         self._lender.lend(worker, [job])

@@ -30,7 +30,7 @@ from crdtpubsub._protocol.delivery.jobs.queue import (
 from crdtpubsub._protocol.delivery.jobs.table import JobTable
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
-from crdtpubsub._protocol.engine.messaging.queue_groups import Grade
+from crdtpubsub._protocol.engine.messaging.queue_groups import Grade, GroupMember
 from crdtpubsub._protocol.wire.envelope import envelope_of
 from crdtpubsub._protocol.wire.messages import JOB, Credit, Demand, Envelope, LoanReport, Loans
 from crdtpubsub.names import NodeId
@@ -81,13 +81,7 @@ class Lender:
 
     def _wait_or_refuse(self, queue: JobQueue, job: OwnedJob, refusal: Outcome) -> None:
         """A confirmed job waits for no room in a queue that has just refused it."""
-        refused_by = () if job.caller is None else job.caller.refused_by
-        takers = [x for x in queue.listed if x.member not in job.excluded] if refused_by else ()
-        if job.key_digest and refused_by:
-            takers = [*filter(None, [queue.key_owner(job.key_digest, job.excluded)])]
-        is_refused = refused_by and all(worker.member in refused_by for worker in takers)
-        if job.is_named and not takers:  # it waits for a new worker
-            is_refused = False
+        is_refused = job.caller is not None and _is_refused(queue, job, job.caller.refused_by)
         if job.worker is not None:
             job.worker.forget_loan(job)
         if not (is_refused and self._table.withdraw(job, refusal)):
@@ -99,9 +93,9 @@ class Lender:
         if self._post.is_closing or not queue.name.group:
             return
         if job.key_digest:
-            owner = queue.key_owner(job.key_digest, job.excluded)
-            if owner is not None and not (owner.keyed.count or owner.member in refused_by):
-                yield owner
+            by_key = queue.worker_by_key(job)
+            if by_key is not None and not (by_key.keyed.count or by_key.member in refused_by):
+                yield by_key
             return
         workers = queue.without_prefetch
         if not workers or job.excluded in queue.lanes:
@@ -109,7 +103,7 @@ class Lender:
         count = len(workers)
         start = queue.turn % count
         # In a burst, the turn alone decides, as in `Publisher.append`.
-        is_burst = queue.batch is self._sender.open_batch is not None
+        is_burst = queue.has_job_in(self._sender.open_batch)
         order: Iterable[int] = range(start, start + count)
         if workers[start].loans and not is_burst:
             choices = range(start, start + min(count, CHOICES))
@@ -437,8 +431,8 @@ class Lender:
 
     def _can_lend(self, worker: Worker) -> bool:
         queue = self._table.queue(worker.queue.name)
-        is_free = worker.seq and worker.trial is None and not self.is_leaving(queue)
-        return bool(is_free) and self._post.is_linked(worker.node)
+        is_free = worker.is_listed and worker.trial is None and not self.is_leaving(queue)
+        return is_free and self._post.is_linked(worker.node)
 
     def _can_take(self, worker: Worker, jobs: Iterable[OwnedJob]) -> bool:
         is_bound = any(job.key_digest or worker.member in job.excluded for job in jobs)
@@ -486,8 +480,7 @@ class Lender:
         """Use a worker's credit, if it has one, and renew the demand."""
         credit = worker.credit
         if credit is not None and self._can_lend(worker):
-            has_unread = len(worker.loans) > len(worker.started)
-            is_outdated = has_unread and worker.last_loan != worker.last_loan_when_asked
+            is_outdated = worker.unread > 0 and worker.last_loan != worker.last_loan_when_asked
             is_idle = credit.is_idle and not is_outdated
             jobs = self._jobs_for(worker, credit, is_idle=is_idle)
             if jobs:
@@ -538,8 +531,8 @@ class Lender:
             return None
 
         def may_run(job: OwnedJob) -> bool:
-            owner = queue.key_owner(job.key_digest, job.excluded) if job.key_digest else worker
-            return owner is worker and worker.member not in job.excluded
+            taker = queue.worker_by_key(job) if job.key_digest else worker
+            return taker is worker and worker.member not in job.excluded
 
         if may_run(suspects.first):  # after an outage, all jobs may be suspects
             return suspects.first
@@ -548,7 +541,7 @@ class Lender:
     def _demand(self, worker: Worker, *, ends_refusal: bool = False) -> None:
         """Tell a worker's node what this node has for it."""
         queue = worker.queue
-        is_usable = worker.seq and worker.trial is None and not self.is_leaving(queue)
+        is_usable = worker.is_listed and worker.trial is None and not self.is_leaving(queue)
         first = queue.first_for(worker) if is_usable else None
         asked = Asked.NOTHING
         jobs = 0
@@ -630,7 +623,7 @@ class Lender:
         shares: dict[Worker, list[OwnedJob]] = {worker: [] for worker in workers}
         for job in queue.waiting_jobs():
             if job.key_digest:
-                taker = queue.key_owner(job.key_digest, job.excluded)
+                taker = queue.worker_by_key(job)
             else:
                 takers = islice(in_turn, len(workers))
                 taker = next((x for x in takers if x.member not in job.excluded), None)
@@ -639,3 +632,16 @@ class Lender:
         for worker, jobs in shares.items():
             if jobs:
                 self.lend(worker, jobs)
+
+
+def _is_refused(queue: JobQueue, job: OwnedJob, refused_by: set[GroupMember]) -> bool:
+    """Return whether a confirmed job was refused, and no other worker could take it."""
+    if not refused_by:
+        return False
+    if job.key_digest:
+        takers = [*filter(None, [queue.worker_by_key(job)])]
+    else:
+        takers = [x for x in queue.listed if x.member not in job.excluded]
+    if job.is_named and not takers:  # it waits for a new worker
+        return False
+    return all(worker.member in refused_by for worker in takers)

@@ -60,7 +60,7 @@ class Limit:
         return queue.size_bytes > BACKLOG_SHARE * self.bytes_max
 
     def _is_bystander(self, queue: JobQueue, *, is_named: bool) -> bool:
-        if queue.listed or queue.has_hidden or is_named or queue.route is None:
+        if queue.has_workers or is_named or queue.route is None:
             return False
         return bool(queue.route.members or queue.route.held or queue.route.hidden)
 
@@ -87,7 +87,7 @@ class Limit:
         queue = self._full_queue(message, groups)
         if queue is None and key not in self.lines:
             return None
-        if not can_wait or (queue is not None and not _has_workers(queue)):
+        if not can_wait or (queue is not None and not queue.has_workers):
             raise self._error(message, queue)
         now = self._post.clock()
         wait = LimitWait(self, message, groups, now + self._engine.config.resume_s)
@@ -98,7 +98,7 @@ class Limit:
 
     def _error(self, message: Outgoing, queue: JobQueue | None) -> QueueFullError:
         who = f"channel {message.channel!r}" if queue is None else describe_queue(queue.name)
-        cause = "has a backlog" if queue is None or _has_workers(queue) else "has no worker"
+        cause = "has a backlog" if queue is None or queue.has_workers else "has no worker"
         return QueueFullError(
             f"{who} {cause}, and this node's unfinished jobs have reached Config.jobs_bytes_max "
             f"({self.bytes_max} bytes); nothing was sent: add workers, or publish less"
@@ -114,7 +114,7 @@ class Limit:
                     wait.error = ClosedError("closed while the job waited; nothing was sent")
                 elif (queue := self._full_queue(message, wait.groups)) is None:
                     wait.receipt = publish(message, wait.blockers)
-                elif now >= wait.deadline or not _has_workers(queue):
+                elif now >= wait.deadline or not queue.has_workers:
                     wait.error = self._error(message, queue)
                 else:
                     self._engine.set_alarm(now + CHECK_S)
@@ -129,7 +129,3 @@ class Limit:
             line.remove(wait)
             if not line:
                 del self.lines[key]
-
-
-def _has_workers(queue: JobQueue) -> bool:
-    return bool(queue.listed) or queue.has_hidden

@@ -118,9 +118,8 @@ class Worker:
         self.trial: OwnedJob | None = None  # a suspect, beside which it gets no other job
 
         self.asked = Asked.NOTHING
-        self.last_loan_when_asked = (
-            0  # a credit answers a demand, and so covers the loans before it
-        )
+        # A credit answers a demand, and so covers the loans before it.
+        self.last_loan_when_asked = 0
         self.credit: Credit | None = None  # until this node answers it
         self.awaits_recall_until = -inf  # that answer waits for the jobs of another worker
         self.is_recalled = False  # it has yet to answer a recall
@@ -137,9 +136,18 @@ class Worker:
         self.receipt = Receipt(1, {self.node: Outcome.QUEUED}, groups={group: Outcome.QUEUED})
 
     @property
+    def is_listed(self) -> bool:
+        return self.seq != 0
+
+    @property
     def load(self) -> int:
         """A job that is reported as started runs for long, and so counts twice."""
         return len(self.loans) + len(self.started)
+
+    @property
+    def unread(self) -> int:
+        """The number of loans that are not known to run."""
+        return len(self.loans) - len(self.started)
 
     @property
     def last_loan(self) -> int:
@@ -167,7 +175,7 @@ class JobQueue:
         self.keeper: Partner | None = None
         self.rank_by_origin: dict[str, float] = {}  # of adopted jobs
 
-        # What `JobTable.refresh` derives from the channel's route.
+        # What `JobTable._refresh` derives from the channel's route.
         self.route: Route | None = None
         self.router: Router | None = None  # None while the scope is closed
         self.workers: dict[GroupMember, Worker] = {}
@@ -192,7 +200,18 @@ class JobQueue:
         self.follow_at = -inf
         self.review_at = inf
 
-    def key_owner(self, digest: bytes, excluded: Iterable[GroupMember] = ()) -> Worker | None:
+    @property
+    def has_workers(self) -> bool:
+        return bool(self.listed) or self.has_hidden
+
+    def has_job_in(self, batch: OpenBatch | None) -> bool:
+        return batch is not None and batch is self.batch
+
+    def worker_by_key(self, job: Job) -> Worker | None:
+        """Return the only worker that may run a job; None if it has no key, or no such worker."""
+        return self._worker_of_key(job.key_digest, job.excluded) if job.key_digest else None
+
+    def _worker_of_key(self, digest: bytes, excluded: Iterable[GroupMember] = ()) -> Worker | None:
         if self.keys is None:
             if self.router is None:
                 return None
@@ -205,7 +224,7 @@ class JobQueue:
         """Choose the worker of a job in a burst, if it may get one without the lock."""
         workers = self.without_prefetch
         if key_digest:
-            worker = None if self.keys is None else self.key_owner(key_digest)
+            worker = None if self.keys is None else self._worker_of_key(key_digest)
         else:
             worker = workers[self.turn % len(workers)] if workers and not self.lanes else None
         if worker is None:
@@ -223,7 +242,7 @@ class JobQueue:
 
     def lanes_of(self, worker: Worker) -> list[Lane]:
         """Return the lanes whose jobs a worker may take."""
-        if not worker.seq or worker.trial is not None or worker is self.emptying:
+        if not worker.is_listed or worker.trial is not None or worker is self.emptying:
             return []
         lanes = [lane for excluded, lane in self.lanes.items() if worker.member not in excluded]
         return [*lanes, worker.keyed] if worker.keyed.count else lanes
@@ -244,8 +263,14 @@ class JobQueue:
         lanes = [*self.lanes.values(), *keyed, self.unowned, self.suspects]
         return sorted([job for lane in lanes for job in lane.jobs()], key=_order)
 
+    def note_if_departed(self, worker: Worker) -> None:
+        if not worker.is_listed and worker not in self.departed:
+            self.departed.append(worker)
+
     def forget_former_workers(self) -> None:
-        for worker in [x for x in self.workers.values() if not (x.seq or x.loans or x.credit)]:
+        for worker in [
+            x for x in self.workers.values() if not (x.is_listed or x.loans or x.credit)
+        ]:
             del self.workers[worker.member]
             self.behind.pop(worker, None)
             worker.partner.workers.pop(worker, None)
@@ -255,7 +280,7 @@ class JobQueue:
         worker.asked = asked
         self.not_asked.pop(worker, None)
         self.not_asked_for_room.pop(worker, None)
-        if worker.seq and asked is not Asked.FOR_ROOM:
+        if worker.is_listed and asked is not Asked.FOR_ROOM:
             self.not_asked_for_room[worker] = None
             if asked is Asked.NOTHING:
                 self.not_asked[worker] = None
@@ -279,9 +304,8 @@ class Shipment:
     oldest_since: float = inf  # of those that no other node has
     backup_bytes: int = 0
     has_drops: bool = False
-    with_keeper: list[OwnedJob] = field(
-        default_factory=list
-    )  # loans whose backup can go afterwards
+    with_keeper: list[OwnedJob] = field(default_factory=list)
+    """The loans whose backups can be dropped once this shipment is confirmed."""
 
 
 class Partner:

@@ -145,9 +145,9 @@ class Jobs:
             first_node = queue.listed[0].node
             if router.round_robin.grade(first_node) is Grade.GOOD:
                 return group, first_node, Outcome.QUEUED
-        owner = queue.key_owner(job.key_digest, job.excluded) if job.key_digest else None
+        by_key = queue.worker_by_key(job)
         eligible = router.eligible_members(job.queue.channel, group, None, job.excluded)
-        _, node_id = next(eligible, ("", None)) if owner is None else owner.member
+        _, node_id = next(eligible, ("", None)) if by_key is None else by_key.member
         return group, node_id, Outcome.QUEUED
 
     def take_up(self, jobs: list[Job]) -> None:

@@ -69,9 +69,7 @@ class JobTable:
         self._by_channel: dict[tuple[str, str], dict[str, JobQueue]] = {}
         self._prune_above = QUEUES_MAX
         self._reviews: list[tuple[float, QueueName]] = []  # a heap
-        self._timed: dict[
-            OwnedJob, None
-        ] = {}  # they are delayed, have a caller, or can expire here
+        self._timed: dict[OwnedJob, None] = {}  # delayed, with a caller, or able to expire here
         self._check_at = inf  # a lower bound of those times
         self._scan_at = -inf
 
@@ -112,7 +110,7 @@ class JobTable:
     def _on_route_dropped(self, scope: str, channel: str) -> None:
         for queue in self.queues_of(scope, channel):
             queue.route = None
-            if queue.count or queue.batch is self._sender.open_batch is not None:
+            if queue.count or queue.has_job_in(self._sender.open_batch):
                 self.review_at(queue, self._post.clock())
 
     def _refresh(self, queue: JobQueue) -> None:
@@ -141,13 +139,12 @@ class JobTable:
                 worker.seq = seq
                 queue.set_asked(worker, Asked.NOTHING)
         queue.without_prefetch = [worker for worker in queue.listed if not worker.has_prefetch]
-        queue.departed = [x for x in queue.workers.values() if x.loans and not x.seq]
+        queue.departed = [x for x in queue.workers.values() if x.loans and not x.is_listed]
         queue.has_hidden = route is not None and group in dict(route.hidden)
         now = self._engine.cluster.clock.now
         is_served = any(self._post.is_linked(worker.node) for worker in queue.listed)
         queue.served_since = min(queue.served_since, now) if is_served else inf
-        has_workers = queue.listed or queue.has_hidden
-        queue.unserved_since = inf if has_workers else min(queue.unserved_since, now)
+        queue.unserved_since = inf if queue.has_workers else min(queue.unserved_since, now)
         if queue.listed != was_listed:
             self._redistribute_keys(queue)
         queue.route = route
@@ -258,12 +255,12 @@ class JobTable:
 
     def put_in_lane(self, queue: JobQueue, job: OwnedJob) -> None:
         """Let a job wait that is neither lent nor waiting. This causes no review."""
-        owner = queue.key_owner(job.key_digest, job.excluded) if job.key_digest else None
+        worker = queue.worker_by_key(job)
         if job.failures >= FAILURES_MAX - 1:
             queue.suspects.add(job)
-        elif owner is not None:
-            owner.keyed.add(job)
-            queue.to_ask[owner] = None
+        elif worker is not None:
+            worker.keyed.add(job)
+            queue.to_ask[worker] = None
         elif job.key_digest:
             queue.unowned.add(job)
         else:
@@ -367,10 +364,10 @@ class JobTable:
         if job.worker is not None:
             return job.worker.node
         queue = self.queues[job.queue]
-        if job.key_digest and (owner := queue.key_owner(job.key_digest, job.excluded)):
-            return owner.node
+        if (worker := queue.worker_by_key(job)) is not None:
+            return worker.node
         hidden = () if queue.route is None else dict(queue.route.hidden).get(job.queue.group, ())
-        members = [*[worker.member for worker in queue.listed], *hidden]
+        members = [*[x.member for x in queue.listed], *hidden]
         return next((member[1] for member in members if member not in job.excluded), self._me)
 
     def withdraw(self, job: OwnedJob, refusal: Outcome | None = None) -> bool:
@@ -386,13 +383,12 @@ class JobTable:
 
     def _refusal_of(self, job: OwnedJob) -> Outcome:
         queue = self.queue(job.queue)
-        owner = queue.key_owner(job.key_digest, job.excluded) if job.key_digest else None
-        if owner is not None and not self._post.is_linked(owner.node):
+        worker = queue.worker_by_key(job)
+        if worker is not None and not self._post.is_linked(worker.node):
             return Outcome.REFUSED_NO_LINK
         if queue.served_since < inf:
             return Outcome.REFUSED_FULL
-        has_workers = queue.listed or queue.has_hidden
-        return Outcome.REFUSED_NO_LINK if has_workers else Outcome.REFUSED_NOBODY
+        return Outcome.REFUSED_NO_LINK if queue.has_workers else Outcome.REFUSED_NOBODY
 
     # ---------------------------------------------------------------- backups
 
