@@ -44,7 +44,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
-from itertools import islice, takewhile
+from itertools import repeat, starmap, takewhile
 from math import inf
 from sys import maxsize
 from typing import Any, Final, Literal
@@ -626,13 +626,14 @@ class Mailbox(Inbox):
         if removed:
             count = len(removed)
             size_bytes = sum([message.size_bytes for message in removed])
-            kept += islice(self._items, scanned, None)
-            self._items *= 0  # in place, for `direct_lister`. No calls until the totals are right
-            self._items += kept
+            kept.reverse()
+            pops = starmap(self._items.popleft, repeat((), scanned))
+            _ = [*pops]  # removes the scanned items. No calls until the kept ones are back
             self._leading_exits = 0
             self._messages -= count
             self.queued_bytes -= size_bytes
             self._fan_out.queued_bytes -= size_bytes
+            self._items.extendleft(kept)
         return [message.job.id for message in removed]
 
     def put_exit(self, notice: Exit) -> None:

@@ -1,13 +1,29 @@
-"""The records and reviews that jobs cause, in counted calls."""
+"""The records, reviews and interpreter steps that jobs cause."""
 
+import sys
 from collections import Counter
 
 import pytest
 
 from crdtpubsub._protocol.delivery.jobs.borrower import LOOK_S, Borrower
 from crdtpubsub._protocol.delivery.jobs.lender import Lender
+from crdtpubsub._protocol.delivery.outgoing import Outgoing
+from crdtpubsub._protocol.wire.messages import QueueName
 from crdtpubsub.sim import Weather
-from tests.sim.prefetching import add_worker, cluster, job, keep_busy, names, publish, waiting
+from crdtpubsub.sim.jobs.worker import SimulatedWorker, job_payload
+from tests.sim.prefetching import (
+    CHANNEL,
+    GROUP,
+    SCOPE,
+    add_worker,
+    cluster,
+    job,
+    keep_busy,
+    names,
+    publish,
+    waiting,
+)
+from tests.support.steps import steps
 
 PUBLISHER, WORKER = range(2)
 ONE_HOST = Weather(delay_s=0.0001, jitter_s=0.0)
@@ -83,3 +99,81 @@ def test_jobs_of_a_batch_are_queued_with_one_call_for_each_worker(calls):
     assert all(numbers == sorted(numbers) for numbers in got)
     assert sorted(number for numbers in got for number in numbers) == [*range(100)]
     assert calls["accept"] <= 2 * len(workers)
+
+
+# ---------------------------------------------------------------- at ten times the size
+
+
+def add_waiting_jobs(world, size):
+    publish(world, PUBLISHER, *[job_for("idle", GROUP) for _ in range(20 * size)])
+
+
+def add_backlog(world, size):
+    publish(world, PUBLISHER, *[job("late", 0.01) for _ in range(20 * size)])
+
+
+def add_queue(world, channel, group):
+    """Add a queue whose only worker is busy, while another job waits."""
+    name = QueueName(SCOPE, channel, group)
+    SimulatedWorker(world.slots[WORKER], name, f"{channel}/{group}", prefetch=0)
+    publish(world, PUBLISHER, job_for(channel, group), job_for(channel, group))
+
+
+def job_for(channel, group):
+    return Outgoing(SCOPE, channel, job_payload("long", 1000.0), queue=group)
+
+
+def add_channels(world, size):
+    for number in range(size):
+        add_queue(world, f"channel-{number}", GROUP)
+
+
+def add_groups(world, size):
+    for number in range(size):
+        add_queue(world, "other", f"group-{number}")
+
+
+def add_readers(world, size):
+    name = QueueName(SCOPE, CHANNEL, GROUP)
+    SimulatedWorker(world.slots[WORKER], name, "many", prefetch=0, readers=5 * size)
+
+
+def steps_per_job(add_load, size):
+    """Count the steps of the job modules, in both nodes, for jobs that arrive one by one."""
+    world = cluster(2, weather=ONE_HOST)
+    add_worker(world, WORKER)
+    add_load(world, size)
+    world.run_for(1.0)
+    counters = world.slots[PUBLISHER].engine.counters
+    finished_before = counters["jobs_finished"]
+
+    def work():
+        for number in range(30):
+            publish(world, PUBLISHER, job(number, 0.01))
+            world.run_for(0.02)
+
+    return steps_in_job_modules(work) / (counters["jobs_finished"] - finished_before)
+
+
+def steps_in_job_modules(act):
+    # The frames above the one that takes the step are those of `steps` and of this lambda.
+    return steps(act, lambda: "delivery.jobs" in sys._getframe(2).f_globals.get("__name__", ""))
+
+
+@pytest.mark.parametrize(
+    "add_load", [add_waiting_jobs, add_backlog, add_channels, add_groups, add_readers]
+)
+def test_cost_of_a_job_does_not_grow_at_ten_times_the_size(add_load):
+    assert steps_per_job(add_load, 100) < 1.2 * steps_per_job(add_load, 10)
+
+
+def test_jobs_of_a_closed_scope_cost_nothing_while_no_node_can_adopt_them():
+    def idle_steps(count):
+        world = cluster(1)
+        publish(world, PUBLISHER, *[job_for(CHANNEL, GROUP) for _ in range(count)])
+        world.close_scope(PUBLISHER, SCOPE)
+        world.run_for(1.0)
+        assert waiting(world.slots[PUBLISHER]) == count
+        return steps_in_job_modules(lambda: world.run_for(1.0))
+
+    assert idle_steps(500) < 1.2 * idle_steps(50)

@@ -22,6 +22,8 @@ OVERTAKEN_S: Final = 0.25
 """How much newer a finished job must be for the second rule."""
 COMPARE_PAUSE_S: Final = 1e-4
 """That rule visits all workers that are behind, so its next check waits this long for each."""
+SKIP_PAUSE_S: Final = 5e-6
+"""It also skips their running jobs, and waits this long for each of those."""
 SPARED_S: Final = 1.0
 """A worker whose unread jobs all have keys is not searched again for this long."""
 
@@ -72,7 +74,8 @@ class Balance:
         now = self._post.clock()
         if now < queue.compare_at or not taker.is_listed:
             return
-        queue.compare_at = now + COMPARE_PAUSE_S * len(queue.behind)
+        running = sum([len(worker.started) for worker in queue.behind])
+        queue.compare_at = now + COMPARE_PAUSE_S * len(queue.behind) + SKIP_PAUSE_S * running
         if (oldest := self._oldest_for(taker)) is not None:
             source, job = oldest
             if job.since < finished_since - OVERTAKEN_S:

@@ -507,8 +507,9 @@ class Borrower:
             self._report(account, started=tuple(ids))
 
     def _check_pace(self, account: Account, *, has_many_desks: bool) -> None:
-        running = () if account.desk is None else [*account.desk.running]
-        unread = len(account.jobs) - len(account.jobs.keys() & running)
+        # The look has copied `Desk.running` there. A copy for each account would cost too much.
+        running = {} if account.desk is None else account.desk.started_at
+        unread = len(account.jobs) - len(account.jobs.keys() & running.keys())
         # On a busy node, a look may come before the reader of a new job has woken up.
         wake_s = BEHIND_LOOKS * LOOK_S if has_many_desks and not running else LOOK_S / 2
         is_new = self._post.clock() < account.busy_since + wake_s

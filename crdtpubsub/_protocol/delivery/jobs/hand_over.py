@@ -109,7 +109,7 @@ class HandOver:
             self._go_around(partner, jobs, is_silent=True)
         self.queues = {x: None for x in self.queues if x.count and self._is_leaving(x)}
         asked = {job_id for jobs in self._asked.values() for job_id in jobs}
-        by_queue: dict[JobQueue, list[OwnedJob]] = {queue: [] for queue in self.queues}
+        by_queue: dict[JobQueue, list[OwnedJob]] = {x: [] for x in self.queues if self._can_move(x)}
         for job in table.jobs.values() if by_queue else ():
             if (its_jobs := by_queue.get(table.queues[job.queue])) is not None:
                 its_jobs.append(job)
@@ -123,6 +123,11 @@ class HandOver:
 
     def _is_leaving(self, queue: JobQueue) -> bool:
         return self._lender.is_leaving(self._table.queue(queue.name))
+
+    def _can_move(self, queue: JobQueue) -> bool:
+        """The jobs of a closed scope may wait for a keeper for as long as this node runs."""
+        all_need_keeper = queue.count == queue.waiting == len(queue.unprotected)
+        return not all_need_keeper or self._backups.keeper_of(queue) is not None
 
     def _has_not_answered(self, partner: Partner) -> bool:
         partner.asked_at = min(partner.asked_at, self._post.clock())
