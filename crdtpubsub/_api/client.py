@@ -620,8 +620,10 @@ class Subscription:
         while not (messages := self._take_messages(at_most)):
             # `wait_and_take` handles every case. The wait after it is a shortcut for a task.
             if mailbox.closed or timeout is not None or mailbox.has_prefetch or in_blocking_call():
-                take = partial(self._take_messages, at_most)
-                return await wait_and_take(self._runtime, mailbox, take, timeout)
+                # No `partial`: it is C code, after which an interrupt would discard the result.
+                return await wait_and_take(
+                    self._runtime, mailbox, lambda: self._take_messages(at_most), timeout
+                )
             self._runtime.status.check_can_wait()
             await wait_for_ring(mailbox.bell, mailbox.ready)
         return messages

@@ -4,6 +4,7 @@ No job is lost, none is repeated without `redelivered`, and none stays in a tabl
 """
 
 import asyncio
+import threading
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import count
@@ -11,7 +12,7 @@ from time import monotonic
 
 import pytest
 
-from crdtpubsub import SyncNode
+from crdtpubsub import SyncNode, UnsavedJobsError
 from tests.robustness.interrupting import PLACES_MIN, SPARED, check
 from tests.support.cancelling import cancelled_everywhere
 from tests.support.coroutines import async_test
@@ -139,16 +140,50 @@ def test_interrupted_sender_disturbs_no_earlier_job(is_local, prefetch, what):
 @pytest.mark.slow
 @anywhere
 @with_any_prefetch
-def test_reader_that_goes_on_after_an_interrupt_misses_only_the_job_of_that_read(
-    is_local, prefetch
-):
+@pytest.mark.parametrize("read", ["get", "get_many"])
+def test_reader_that_goes_on_after_an_interrupt_misses_no_job(is_local, prefetch, read):
+    def read_one():
+        if read == "get":
+            stage.get(worker)
+        else:
+            stage.read += worker.get_many(1, timeout=WAIT_S)
+
     with crew(is_local, prefetch) as stage, stage.hire() as worker:
         for interrupt in places():
             stage.publish(worker, 1, 2, 3)
             stage.get(worker)
-            interrupt(lambda: stage.get(worker))
-            # An interrupt can discard the result of any call, and the next read finishes that job.
-            assert stage.finish(worker) in ([1, 2, 3], [1, 3])
+            interrupt(read_one)
+            assert stage.finish(worker) == [1, 2, 3]
+
+
+@pytest.mark.parametrize("step", ["take_back", "_report"])
+def test_interrupted_recall_strands_no_job(step, monkeypatch):
+    """If one node has all parts, the idle worker's read recalls the job in its own thread."""
+    with crew(True, None) as stage, stage.hire() as busy:
+        stage.publish(busy, 1, 2)
+        stage.get(busy)
+        with stage.home.subscribe("jobs", queue="g", prefetch=0) as idle:
+            mailbox = mailbox_of(idle.client)
+            wait_until(lambda: mailbox.desk and mailbox.desk.idle_demands)
+            borrower = core_of(stage.home).dispatcher.jobs.borrower
+            owner = borrower if step == "_report" else mailbox_of(busy.client).desk
+            interrupt_after(owner, step, monkeypatch)
+            with pytest.raises(KeyboardInterrupt):
+                stage.get(idle)
+        assert stage.finish(busy) == [1, 2]
+
+
+def interrupt_after(owner, name, monkeypatch):
+    method = getattr(owner, name)
+
+    def interrupted_method(*arguments, **options):
+        result = method(*arguments, **options)
+        if threading.current_thread() is not threading.main_thread():
+            return result
+        monkeypatch.undo()
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(owner, name, interrupted_method)
 
 
 def by_get(stage, worker):
@@ -186,6 +221,22 @@ def test_interrupt_that_ends_the_block_of_a_worker_loses_no_job(is_local, prefet
                 break
         assert place > PLACES_MIN
         assert counter(stage.boss, "jobs_failed") == 0
+
+
+@pytest.mark.slow
+def test_node_that_closes_right_after_an_interrupt_keeps_its_unfinished_jobs():
+    """The interrupt may discard a record, which the node repeats only a little later."""
+    for interrupt in places():
+        node = SyncNode("tcp://127.0.0.1:*", seeds=[], state_dir=None).start()
+        worker = node.subscribe("jobs", queue="g", prefetch=0)
+        for job in range(4):
+            node.publish("jobs", job)
+        worker.get(timeout=WAIT_S).ack()
+        read = []
+        interrupt(lambda: read.append(worker.get(timeout=WAIT_S)))  # noqa: B023
+        with pytest.raises(UnsavedJobsError) as caught:
+            node.close()
+        assert sorted(job.data for job in [*read, *caught.value.jobs]) == [1, 2, 3]
 
 
 @pytest.mark.slow

@@ -140,6 +140,7 @@ class Borrower:
         self._with_credits: dict[Desk, None] = {}
         self._lapse_at = inf
         self._being_queued: tuple[Desk | None, Sequence[int]] = None, ()  # for `recover`
+        self._being_recalled: Sequence[int] = ()  # the same
 
     def _account(self, owner: NodeId, queue: QueueName, client: str) -> Account:
         desk = self._desk_of(client)
@@ -260,7 +261,9 @@ class Borrower:
         self._collect_finished()
         mine = [x for x in recall.ids if any(a.owner == owner for a in self._loans.get(x, ()))]
         account = self._account(owner, recall.queue, recall.client)
+        self._being_recalled = mine
         self._give_back(self._take_back(mine))
+        self._being_recalled = ()
         started = tuple([job_id for job_id in mine if job_id in self._loans])
         self._report(account, started=started, answers_recall=True)
 
@@ -602,12 +605,23 @@ class Borrower:
         if desk is not None:  # their owner lends them again
             desk.take_back({job_id for job_id in ids if job_id not in self._loans})
         self._being_queued = None, ()
+        self._forget_recalled()
         for account in self._accounts.values():
             for job_id in account.jobs.keys() - self._loans.keys():
                 del account.jobs[job_id]
         self._look_at = inf
         for desk in [None, *self._watched_desks]:
             self.watch(desk)
+
+    def _forget_recalled(self) -> None:
+        """They may have left their queue without a report. Their owner lends them again."""
+        ids = [job_id for job_id in self._being_recalled if job_id in self._loans]
+        self._take_back(ids)
+        for job_id in ids:
+            desk = self._loans[job_id][0].desk
+            if desk is None or job_id not in desk.running:
+                del self._loans[job_id]
+        self._being_recalled = ()
 
 
 def _refusal(account: Account, job_id: int, *, is_gone: bool) -> LoanReport:

@@ -151,6 +151,8 @@ class HandOver:
             if worker is None:
                 if job.keeper is not None and post.is_silent(job.keeper):
                     self._backups.replace([job])
+            elif worker.node == post.me and post.is_closing:
+                self._lender.reclaim_unreported(worker)
             elif worker.node == post.me:
                 if not worker.is_recalled and job.id not in worker.started:
                     self._lender.balance.recall(worker, worker.loans.values(), taker=None)

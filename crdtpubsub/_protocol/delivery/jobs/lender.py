@@ -405,6 +405,14 @@ class Lender:
             else:
                 self._table.wait(job)
 
+    def reclaim_unreported(self, worker: Worker) -> None:
+        """Take back the loans that a local worker still has after this node has ended them all.
+
+        An interrupt has discarded their report, so a recall would be answered without them.
+        """
+        self.on_finished([*filter(self._borrower.has_finished, worker.loans)], worker)
+        self.reclaim(worker, has_failed=False)
+
     def forget_answers(self, worker: Worker) -> None:
         worker.credit = None
         worker.is_recalled = False
