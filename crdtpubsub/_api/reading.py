@@ -53,6 +53,7 @@ async def wait_and_take[T](
 ) -> T:
     """Return the first non-empty result of `take`; raise `TimeoutError` or `ClosedError`."""
     until = None if timeout is None else monotonic() + timeout
+    has_waited = False
     while True:
         closed = mailbox.closed
         if taken := take():
@@ -62,11 +63,12 @@ async def wait_and_take[T](
         runtime.status.check_can_wait()
         left_s = None if until is None else until - monotonic()
         has_time = left_s is None or left_s > 0
+        has_waited |= has_time
         if has_time and await _wait_as_reader(mailbox, left_s):
             continue
         if taken := take():  # an item may have arrived at the last moment
             return taken
-        if timeout == 0:
+        if not has_waited:
             mailbox.on_polled()
         within_s = round(timeout or 0, 3)  # a subscription passes its remaining time
         raise TimeoutError(f"no message for client {mailbox.client!r} within {within_s:g} s")

@@ -71,9 +71,10 @@ async def test_worker_is_lent_only_its_prefetch(kind: str, at: int) -> None:
 @anywhere
 @pytest.mark.parametrize("prefetch", [None, 0, 1])
 @pytest.mark.parametrize("read", ["get", "get_many"])
+@pytest.mark.parametrize("timeout_s", [0, 1e-7])
 @async_test
 async def test_worker_that_polls_gets_jobs(
-    kind: str, at: int, prefetch: int | None, read: str
+    kind: str, at: int, prefetch: int | None, read: str, timeout_s: float
 ) -> None:
     async with scopes(kind, 2) as homes:
         await publish(homes[0], *"abc", queue="workers")
@@ -82,7 +83,7 @@ async def test_worker_that_polls_gets_jobs(
 
         async def poll() -> bool:
             with suppress(TimeoutError):
-                got = await getattr(jobs, read)(timeout=0)
+                got = await getattr(jobs, read)(timeout=timeout_s)
                 done.extend([job.data for job in (got if read == "get_many" else [got])])
             return len(done) >= 3
 
