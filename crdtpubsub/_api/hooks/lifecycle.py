@@ -56,6 +56,9 @@ _uwsgi: Final = UwsgiSupport(lambda: list(_running))
 POOL_PACKAGES: Final = ("multiprocessing", "billiard")
 """These end their forked workers with `os._exit`. billiard is Celery's copy of the first."""
 
+STOP_SIGNALS: Final = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGBREAK")
+"""Those whose handlers often call `sys.exit`. No system has all of them."""
+
 JOB_FLUSH_MAX_S: Final = 0.25
 """How long the node of an RQ job waits for its peers at the exit. Its calls have waited already."""
 
@@ -110,11 +113,16 @@ def _close_all(cause: BaseException | None = None) -> None:
 def _cause_of_exit() -> BaseException | None:
     """Return the exception that may have ended the program, and so has interrupted its job.
 
-    `atexit` cannot see a `SystemExit`. The application's `SIGTERM` handler may have raised one.
+    `atexit` cannot see a `SystemExit`. A signal handler of the application may have raised one.
     """
     error: BaseException | None = getattr(sys, "last_value", None)
-    has_own_handler = callable(signal.getsignal(signal.SIGTERM)) and not _sigterm.is_installed()
-    return KeyboardInterrupt() if error is None and has_own_handler else error
+    return KeyboardInterrupt() if error is None and _has_own_stop_handler() else error
+
+
+def _has_own_stop_handler() -> bool:
+    numbers = [getattr(signal, name) for name in STOP_SIGNALS if hasattr(signal, name)]
+    handlers = filter(callable, map(signal.getsignal, numbers))
+    return any(x is not _sigterm and x is not signal.default_int_handler for x in handlers)
 
 
 def _close_at_sigterm() -> None:

@@ -115,15 +115,17 @@ def test_orderly_restarts_lose_and_repeat_nothing(host):
 ENDED_BY_HANDLER = """
 import signal, sys
 from crdtpubsub import SyncNode
-signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+number = getattr(signal, sys.argv[1])
+signal.signal(number, lambda *_: sys.exit(0))
 for job in SyncNode().start().subscribe("jobs", queue="workers"):
-    signal.raise_signal(signal.SIGTERM)
+    signal.raise_signal(number)
 """
 
 
-def test_exit_from_a_signal_handler_without_a_block_finishes_no_job(host):
+@pytest.mark.parametrize("name", ["SIGTERM", "SIGINT"])
+def test_exit_from_a_signal_handler_without_a_block_finishes_no_job(host, name):
     host.publish(1)
-    log_at_end(host.start("-c", ENDED_BY_HANDLER))
+    log_at_end(host.start("-c", ENDED_BY_HANDLER, name))
     log_at_end(host.worker(stop_after=1))
     assert host.runs() == [(0, True)]
 
