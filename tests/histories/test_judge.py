@@ -444,7 +444,16 @@ def test_job_that_was_started_must_also_be_finished(is_finished, expected):
     assert broken_job_rules(builder) == expected
 
 
+def drain_and_pause(builder: Builder, drained_at: float) -> None:
+    builder.drain("h1", drained_at)
+    builder.pause("h2", 40, 45)
+
+
 REPEAT_CAUSES = {
+    "exit during a pause": (lambda builder: drain_and_pause(builder, 41), True),
+    "exit long before a pause": (lambda builder: drain_and_pause(builder, 30.5), False),
+    "drain that times out": (lambda x: x.call("h2", "drain", 21, error="DrainError"), True),
+    "drain that fails later": (lambda x: x.call("h2", "drain", 29, error="DrainError"), False),
     "none": (lambda builder: None, False),
     "kill of the worker": (lambda builder: builder.kill("h2", 30.5), True),
     "kill of the publisher": (lambda builder: builder.kill("h1", 30.5), True),

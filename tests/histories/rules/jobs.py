@@ -57,7 +57,7 @@ def needless_repeat(history: History, outages: Outages) -> Violations:
         is_excused = (
             _was_interrupted(run)
             or _was_unreported_at_kill(run, repeat, history, outages)
-            or _was_cut_off(run, repeat, outages)
+            or _was_cut_off(run, repeat, history, outages)
         )
         if not is_excused:
             yield repeat.at, _describe(run, repeat)
@@ -69,7 +69,7 @@ def unmarked_repeat(history: History, outages: Outages) -> Violations:
     """
     for run, repeat in _repeats(history):
         originals = [each for each in run.call.deliveries if not each.received.redelivered]
-        is_late_original = originals == [repeat] and _was_cut_off(run, repeat, outages)
+        is_late_original = originals == [repeat] and _was_cut_off(run, repeat, history, outages)
         if repeat in originals and not (is_late_original and _was_delayed(repeat, outages)):
             yield repeat.at, _describe(run, repeat)
 
@@ -93,7 +93,9 @@ def _was_interrupted(run: Delivery) -> bool:
     if worker.was_terminated and run.finished_at > worker.closing_at - IN_FLIGHT_S:
         return True
     drains = [x for x in worker.calls.values() if x.operation == "drain"]
-    return run.finished_at == inf or any(x.error and x.at < run.finished_at for x in drains)
+    # A drain waits for the running jobs during most of its timeout.
+    is_late = any(x.error and x.at + x.called.limit_s / 2 < run.finished_at for x in drains)
+    return run.finished_at == inf or is_late
 
 
 def _was_unreported_at_kill(
@@ -107,16 +109,23 @@ def _was_unreported_at_kill(
     )
 
 
-def _was_cut_off(run: Delivery, repeat: Delivery, outages: Outages) -> bool:
+def _was_cut_off(run: Delivery, repeat: Delivery, history: History, outages: Outages) -> bool:
     """Jobs change hands only if a silence lasts for `resume_s`, or a node ends during it."""
     call = run.call
     silences = [fault for fault in outages.all if not is_short(fault)] + outages.backlogs
     cuts = near(silences, call.at, repeat.at, RECONNECT_S)
     if not cuts:
         return False
-    ends_at = min(call.process.gone_at, run.subscription.process.gone_at)
-    lasted_s = min(repeat.at, max(x.at for x in cuts)) - min(x.since for x in cuts)
-    return ends_at < repeat.at or lasted_s > RESUME_S - RECONNECT_S
+    since = min(x.since for x in cuts)
+    if min(repeat.at, max(x.at for x in cuts)) - since > RESUME_S - RECONNECT_S:
+        return True
+    if min(call.process.gone_at, run.subscription.process.gone_at) >= repeat.at:
+        return False
+    # No record names the node that has adopted the job, so the end of any counts.
+    return any(
+        process.gone_at < repeat.at and process.ended_at > since - RECONNECT_S
+        for process in history.processes.values()
+    )
 
 
 def _was_delayed(run: Delivery, outages: Outages) -> bool:
