@@ -106,6 +106,18 @@ def test_jobs_outlast_the_close_of_all_nodes_on_their_disks(prefetch):
     assert [disk.jobs for disk in world.disks.values()] == [{}] * 3
 
 
+@pytest.mark.parametrize("other", ["service", "command", "closing node"])
+def test_commands_and_closing_nodes_never_adopt(other):
+    world = cluster(2)
+    if other == "command":
+        world.slots[1].engine.cluster.become_observer()
+    backlog(world, queue=GROUP)
+    close(world, nodes=[PUBLISHER, 1] if other == "closing node" else [PUBLISHER])
+    saved = {job_id for disk in world.disks.values() for job_id in disk.jobs}
+    (adopted,) = counted(world, 1, "jobs_adopted")
+    assert (adopted, len(saved)) == ((20, 0) if other == "service" else (0, 20))
+
+
 @each_medium
 @each_prefetch
 @pytest.mark.parametrize("paused", [PUBLISHER, WORKER])
