@@ -1,8 +1,8 @@
 """Accounts for each job and request. For each queue group that has accepted a job:
 
     loss       It is finished, has expired, is given up for a reason, or some node or disk has it.
-               A kill excuses its loss only if no other node had received it yet, or if it has met
-               an earlier *interruption* too.
+               A kill excuses its loss only if no other node had received it yet, or if an earlier
+               *interruption* may have taken its second copy, which could not be replaced yet.
     copies     Two nodes have it once the cluster has been *healthy* for `_SETTLE_S`, unless its
                group has no worker and its owner may have been lost.
     repeats    It runs again only after a failed or stopped run, or after an interruption. At most
@@ -67,6 +67,7 @@ class Ledger:
         self._world = world
         self._scope = scope
         self._unhealthy_at = [world.now]
+        self._settled_since = world.now  # the start of the last `_SETTLE_S` of health
         self._ends_at: list[float] = []  # of the processes whose end was an interruption
         self._members: dict[str, list[SimulatedWorker]] = {}  # by group
         self._changed_at = defaultdict[str, list[float]](list)  # of those members
@@ -152,6 +153,8 @@ class Ledger:
         now = self._world.now
         if not self.is_healthy():
             self._unhealthy_at.append(now)
+        if not self._was_unhealthy(since=now - _SETTLE_S):
+            self._settled_since = now - _SETTLE_S
         self._note_members()
         self._check_given_up()
         copies = self._copies()
@@ -188,9 +191,10 @@ class Ledger:
         copies = self._copies()
         for name in self.held_by(process):
             payload, _ = name
-            is_unshared = name not in self._shared and not copies[name]
-            if is_unshared or self._interruptions(self.calls[payload].at, now):
-                self._excused.update([name] if copies[name] <= 1 else [])
+            since = max(self.calls[payload].at, self._settled_since)
+            may_be_single = self._interruptions(since, now) or self._awaits_adoption(name)
+            if not copies[name] and (name not in self._shared or may_be_single):
+                self._excused.add(name)
         self._ends_at.append(now)
 
     def on_start(self, run: Run) -> None:
