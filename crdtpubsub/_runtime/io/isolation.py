@@ -147,6 +147,10 @@ class Isolation:
         """Yield the nodes that have no link, and are not known to have ended. Requires the lock."""
         cluster = self._core.engine.cluster
         brokered = self._core.engine.brokered
+        # A closing node unlinks each peer that gets its goodbye, and no longer detects failures. So
+        # such a peer stays listed as alive for the rest of the close, even after it has ended.
+        if self._core.engine.is_leaving:
+            return
         if brokered.is_cut_off:  # this node has lost its broker, which has its own warning
             return
         has_found_nodes = brokered.has_roll or cluster.growth.admissions > 0  # it ever had a peer

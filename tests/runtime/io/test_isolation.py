@@ -1,5 +1,6 @@
 """Seeds and peers that stay out of reach cause one warning, with the cause."""
 
+import asyncio
 import logging
 from typing import Any
 
@@ -12,7 +13,7 @@ from crdtpubsub._transport.discovery import names
 from tests.runtime.helpers import loop_of, ours
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of, stalled
-from tests.support.nodes import WAIT_S, nodes, until
+from tests.support.nodes import PATIENT, WAIT_S, nodes, until
 from tests.support.ports import free_port
 
 pytestmark = pytest.mark.net
@@ -159,3 +160,18 @@ async def test_peer_that_hangs_is_reported_and_one_that_closed_is_not(caplog) ->
             f"a peer does not answer, so its members are hidden: n1 at {hangs.endpoint}." in warning
         )
         await until(lambda: warnings_after(node, caplog, 1000) == [])
+
+
+@async_test
+async def test_closing_node_does_not_report_the_peers_that_have_its_goodbye(caplog) -> None:
+    async with nodes(4, config=PATIENT) as (node, slow, stays, ends):
+        await slow.client("c").join("room")
+        await node.wait_for("room", 1, timeout=WAIT_S)
+        async with stalled(slow):
+            node.publish_nowait("room", "prolongs the close")
+            closing = asyncio.create_task(node.close())
+            await until(lambda: all(node.id != x.node for x in [*stays.peers(), *ends.peers()]))
+            await ends.close()
+            assert warnings_after(node, caplog, 1000) == []
+            assert not closing.done()
+        await closing
