@@ -120,6 +120,16 @@ class BackupSender:
         partner.refuses_until = self._post.clock() + REFUSAL_S
         self.replace(jobs)
 
+    def on_away(self, partner: Partner) -> None:
+        """Back up the loans that stay with a node after `resume_s`. It may never have got them."""
+        if partner.is_away:
+            return
+        partner.is_away = True
+        for worker in partner.workers:
+            for job in worker.loans.values():
+                job.redelivered = True
+                self._table.protect(job)
+
     def replace(self, jobs: list[OwnedJob]) -> None:
         """Find another keeper for these jobs."""
         for job in jobs:
@@ -148,6 +158,12 @@ class BackupSender:
                 is_confirmed = (job.keeper or lent_to) and job.since < holder.oldest_unconfirmed
                 counts[holder.node] += not is_confirmed
         return +counts
+
+    def count_without_keeper(self, until: float) -> int:
+        """Count the jobs that were published until then, and for which no keeper is available."""
+        queues = [x for x in self._table.to_protect if self.keeper_of(x) is None]
+        queues += [x for x in self._without_keeper if x not in self._table.to_protect]
+        return sum([job.since <= until for queue in queues for job in queue.unprotected.values()])
 
 
 def _is_by(since: float, until: float) -> bool:

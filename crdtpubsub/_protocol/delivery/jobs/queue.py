@@ -321,6 +321,7 @@ class Partner:
         self.asked_at = inf  # since then, it has not answered
         self.refuses_until = -inf  # it keeps no further backups
         self.is_closing = False
+        self.is_away = False  # for `resume_s` or longer, so its loans need backups
         self.resync_at = inf
 
     @property

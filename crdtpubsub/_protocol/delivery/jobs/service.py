@@ -294,6 +294,7 @@ class Jobs:
         post = self.post
         self._sender.seal()
         partner.resync_at = inf
+        partner.is_away = False
         self.hand_over.forget_asked(partner)
         lent = [job_id for worker in partner.workers for job_id in worker.loans]
         finished = self.borrower.finished_ids()
@@ -364,6 +365,7 @@ class Jobs:
         for worker in [*partner.workers]:
             if worker.loans and is_due(worker.queue.name):
                 self.lender.reclaim(worker, has_failed=not (has_left or partner.is_closing))
+        self.backups.on_away(partner)
         self.borrower.forget_demands(node_id)
         self.keeper.adopt_from_lost(node_id, is_due)
         partner.forget_shipments()

@@ -397,7 +397,8 @@ class JobTable:
 
         It gets none while its caller waits: a keeper might run it although it was withdrawn.
         """
-        is_lent_out = job.worker is not None and job.worker.node != self._me
+        worker = job.worker
+        is_lent_out = worker is not None and worker.node != self._me and not worker.partner.is_away
         if job.keeper is None and job.caller is None and not is_lent_out and job.queue.group:
             queue = self.queues[job.queue]
             queue.unprotected[job.id] = job

@@ -80,6 +80,7 @@ class Backlog:
         # Only at start-up: the endpoints whose dial has timed out, and whose node a peer has then
         # reported as hidden. They were hidden before the wait, so `undiscovered` omits them.
         self._down_dials = engine.cluster.doubts.hidden_when_overdue()
+        self._awaited_for_jobs = {*backups.awaited(self.until)} - self._down
         queues.outbound.backlogs.append(self)  # so that `on_loss` is called
 
     def close(self) -> None:
@@ -175,10 +176,20 @@ class Backlog:
             counts[owner] = len([entry for entry in entries if entry.since <= self.until])
         return +counts  # without the zeros
 
+    def _jobs_without_copy(self) -> Counter[NodeId]:
+        """Count the jobs that only this node has, because the awaited nodes have become silent."""
+        engine = self._engine
+        hidden = [x for x in self._awaited_for_jobs if not engine.is_visible(x)]
+        silent = sorted(filter(engine.cluster.may_run, hidden))
+        return Counter(
+            {silent[0]: self._backups.count_without_keeper(self.until)} if silent else {}
+        )
+
     def undelivered(self) -> Counter[NodeId]:
         """Count what is unacknowledged or lost, except for nodes that were down all the time."""
         unacknowledged = self.owed() | self.undiscovered()  # the higher count for each node
         counts = unacknowledged + self._lost + self._backups.count_unconfirmed(self.until)
+        counts |= self._jobs_without_copy()  # their messages may be counted already
         for node_id in self._down:
             if not self._engine.is_visible(node_id):
                 del counts[node_id]
