@@ -33,6 +33,7 @@ class Call:
     losses: int  # that the node had reported before
     result: Receipt | Ticket | PendingRequest | None = None
     abandoned: bool = False  # its scope was closed before all nodes had answered
+    behind_confirmed: frozenset[str] = frozenset()  # the groups in which its job had to wait
 
     def __str__(self) -> str:
         return f"{self.message.payload.decode()} of node {self.process.index}"
@@ -101,6 +102,16 @@ class History:
         """Return the nodes that some other node considers down."""
         running, hidden = self.world.running(), self.world.checks.hidden
         return {x for x in running if any(x.node in hidden[other.node] for other in running)}
+
+    def groups_behind_confirmed(self, process: Process, scope: str, channel: str) -> frozenset[str]:
+        """Return the groups in which a confirmed job waits, or a job that was queued behind one."""
+        groups = set()
+        for queue in process.dispatcher.jobs.table.queues_of(scope, channel):
+            for job in queue.waiting_jobs():
+                call = self.calls.get(job.payload)
+                if job.caller or (call and queue.name.group in call.behind_confirmed):
+                    groups.add(queue.name.group)
+        return frozenset(groups)
 
     def is_misled(self, process: Process) -> bool:
         """Return whether a new node may take itself for the first of its cluster.
@@ -210,17 +221,19 @@ class History:
 
     def _check_order(self, receiver: Process) -> None:
         numbers = {payload: number for number, payload in enumerate(self.calls)}
-        jobs = {payload for _, _, payload in receiver.worked}
+        groups = {(client, payload): group for group, client, payload in receiver.worked}
         latest: dict[Process, int] = {}
-        for _, _, payload in receiver.delivered:
+        for client, _, payload in receiver.delivered:
             if (call := self.calls.get(payload)) is None or call.process is receiver:
                 continue
             # A job may have waited for a link, or moved. Later calls also pass a confirmed one.
-            if payload in jobs and (self.has_fault or isinstance(call.result, Ticket)):
+            group = groups.get((client, payload))
+            if group is not None and (self.has_fault or isinstance(call.result, Ticket)):
                 continue
-            if numbers[payload] < latest.get(call.process, 0):
+            if numbers[payload] >= latest.get(call.process, 0):
+                latest[call.process] = numbers[payload]
+            elif group not in call.behind_confirmed:
                 self._fail(f"{call} arrived out of order on node {receiver.index}")
-            latest[call.process] = numbers[payload]
 
     def _check_ages(self, receiver: Process) -> None:
         for payload, (at, age_ms) in receiver.ages.items():

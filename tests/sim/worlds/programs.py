@@ -222,6 +222,7 @@ class Programs:
         audience = [to] if to else self._subscribed(scope, channel)
         down, losses = self.history.hidden(), len(process.losses)
         call = Call(process, message, self._world.now, audience, down, losses)
+        call.behind_confirmed = self.history.groups_behind_confirmed(process, scope, channel)
         self.history.calls[message.payload] = call
         return call
 
