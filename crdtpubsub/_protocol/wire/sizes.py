@@ -11,8 +11,6 @@ Python takes more than twice as long, and so does a walk with `map`, level by le
 pickle is slow at objects of other classes, so `measure_few` counts the small ones.
 
 Both steps see every value that is not plain data, so they also reject msgpack's extension types.
-
-`encode_draft` is a shortcut for plain data whose size can be guessed. It takes half the time.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -21,7 +19,6 @@ from pickle import Pickler
 from typing import Any, Final, NamedTuple
 
 import msgpack  # type: ignore[import-untyped,unused-ignore]
-import msgspec
 
 from crdtpubsub.errors import PayloadError, PayloadTooLargeError
 
@@ -83,26 +80,6 @@ class _Meter(Pickler):
 
 _idle_meters: Final[list[_Meter]] = []
 """A meter in use is not in this pool, so threads and signal handlers share none."""
-
-
-_encode_into: Final = msgspec.msgpack.Encoder().encode_into
-
-
-def encode_draft(data: object, room_bytes: int) -> bytearray | None:
-    """Encode `data` with msgspec. Return None if it fails, or needs more than `room_bytes`.
-
-    The draft cannot be sent, because msgspec silently converts sets, UUIDs and other types.
-
-    Do not use this on a node with a codec. For some of those types, msgspec calls Python code while
-    it has only borrowed references, and another thread could then free the data.
-    """
-    draft = bytearray(room_bytes)
-    try:
-        with memoryview(draft):  # a buffer with a view cannot grow
-            _encode_into(data, draft)
-    except Exception:  # noqa: BLE001
-        return None
-    return draft
 
 
 def measure(

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from crdtpubsub import Codec
 from crdtpubsub._protocol.wire import payload as module
 from crdtpubsub._protocol.wire.payload import PayloadPacker, pack, unpack, unpack_many
-from crdtpubsub._protocol.wire.sizes import NESTED_MAX, encode_draft
+from crdtpubsub._protocol.wire.sizes import NESTED_MAX
 from crdtpubsub.errors import PayloadError, PayloadTooLargeError
 from tests.support.steps import steps
 from tests.support.strategies import plain_data
@@ -117,25 +117,6 @@ def test_cost_of_refusing_a_repeated_object_does_not_grow_with_its_depth() -> No
         return steps(refuse)
 
     assert cost(250) < 3 * cost(50)
-
-
-def test_data_like_the_last_is_not_pickled(monkeypatch: pytest.MonkeyPatch) -> None:
-    packer = PayloadPacker()
-    rows = [{"id": n, "tags": ["a"]} for n in range(3000)]
-    packer.pack(rows[:2000])
-    monkeypatch.delattr(module, "measure")
-    assert packer.pack(rows) == msgpack.packb(rows)
-
-
-@pytest.mark.parametrize("data", [[bytes(2**20)], [[0] * 1000] * 1000], ids=["blob", "items"])
-def test_draft_stops_at_its_room(data: object) -> None:
-    tracemalloc.start()
-    try:
-        assert encode_draft(data, 4096) is None
-        _, peak = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    assert peak < 2**16
 
 
 @pytest.mark.parametrize(
