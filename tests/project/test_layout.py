@@ -57,7 +57,9 @@ def test_only_annotations_of_public_classes_form_import_cycles() -> None:
     for path in files_in(PACKAGE):
         module = ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts)
         tree = ast.parse(path.read_text("utf-8"))
-        nodes = tree.body if path.parent.name == "_api" else ast.walk(tree)
+        nodes = ast.walk(tree)
+        if path.parent.name == "_api":
+            nodes = [node for node in tree.body if not getattr(node, "is_lazy", False)]
         imports[module] = {
             name
             for node in nodes
