@@ -203,6 +203,15 @@ async def test_converged_alone_and_together() -> None:
 
 
 @async_test
+async def test_publications_count_direct_messages_too() -> None:
+    async with nodes(2) as (here, there):
+        await here.publish("room", 1)
+        for client in (here.client(), there.client()):
+            await here.send(client.address, 2)
+        assert here.stats().counters["publications"] == 3
+
+
+@async_test
 async def test_stats_and_peers() -> None:
     async with nodes(2) as (a, b):
         (peer,) = a.peers()
