@@ -72,6 +72,9 @@ class Pacing:
 
     def report_soon(self, stream: StreamId, reading: Reading) -> None:
         with self._store.lock:
+            log = self._store.logs.get(stream.channel)
+            if log is not None and log.epoch == stream.epoch and log.end is not None:
+                return  # a writer that has ended waits for no reader
             self._readings.setdefault(stream, WeakSet()).add(reading)
             self._due.setdefault(stream.origin, {})[stream] = None
         self._bell.ring()

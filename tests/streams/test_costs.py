@@ -40,3 +40,13 @@ async def test_reader_reports_nothing_once_it_knows_of_the_end(monkeypatch):
         reports = record_calls(monkeypatch, Pacing, "report_soon")
         assert await outcome(entries) == ([1, 2], "finished")
         assert reports == []
+
+
+@async_test
+async def test_reader_reports_nothing_if_the_copy_on_its_node_has_ended():
+    async with cluster(2) as (here, there):
+        await write(here, "answer", range(3))
+        await until(lambda: held(there) == {"answer": 4})
+        entries = there.read("answer")
+        await anext(entries)
+        assert not there._service.pacing._readings
