@@ -52,6 +52,8 @@ key. `ABORTED` is one that timed out, or in which the other side closed the conn
 _POLL_S: Final = 0.25
 _POLL_CROWDED_S: Final = 0.05
 """The polling interval while the process is *crowded*: over half of its descriptors are in use."""
+_EARLY_SHARE: Final = 0.5
+"""A thread that is awake anyway polls after this share of the interval, which saves a wake-up."""
 FILES_LOW: Final = 16
 FILES_LOW_CROWDED: Final = 64
 """With fewer free descriptors the listeners pause, because the application may use the rest before
@@ -92,7 +94,8 @@ class Acceptor:
         self.files: dict[str, SocketFile] = {}  # by endpoint
         self.paused = False  # descriptors are scarce
         self._reserve: int | None = _open_reserve()
-        self._poll_at = 0.0
+        self._polled_at = -inf
+        self._interval_s = _POLL_S
         self._monitor = open_monitor(context, inbound, _WATCHED)
         # The monitor's descriptor is edge-triggered, and signals only after it was read empty once.
         self._on_monitor([])
@@ -122,22 +125,23 @@ class Acceptor:
     @property
     def poll_at(self) -> float:
         """When `poll` is next due, even if the transport is idle or paused."""
-        return self._poll_at if self._ports or self.files else inf
+        return self._polled_at + self._interval_s if self._ports or self.files else inf
 
     def poll(self, now: float) -> None:
         """If a check is due, pause or resume the listeners according to the free descriptors."""
-        if now < self._poll_at:
+        if now < self._polled_at + _EARLY_SHARE * self._interval_s:
             return
         if self._reserve is None:
             self._reserve = _open_reserve()
         threshold = FILES_LOW
         free = free_files(threshold)  # up to that many free descriptor numbers
-        self._poll_at = now + _POLL_S
+        self._polled_at = now
+        self._interval_s = _POLL_S
         # `free_files` prefers numbers in the lower half, so a higher one means a crowded process.
         if free and free[0] > self._files_max // 2:
             threshold = self._files_low_crowded
             free = free_files(threshold)
-            self._poll_at = now + _POLL_CROWDED_S
+            self._interval_s = _POLL_CROWDED_S
         is_scarce = len(free) < threshold
         if is_scarce != self.paused:
             self.paused = is_scarce
