@@ -54,6 +54,19 @@ def test_timers_of_an_idle_node_cost_the_same_among_more_peers(kind, many, monke
     assert idle_steps(kind, many, monkeypatch) < 1.2 * idle_steps(kind, few, monkeypatch)
 
 
+@pytest.mark.parametrize("count", [2, 3, 5])
+def test_gossip_of_idle_nodes_shares_the_ticks_and_frames_of_probes(count, monkeypatch):
+    world = World(1, count, settle=True)
+    world.run_for(QUIET_AFTER_S)
+    ticks, tick = [], Engine._tick
+    monkeypatch.setattr(Engine, "_tick", lambda *arguments: ticks.append(tick(*arguments)))
+    before = sum(process.frames_sent for process in world.slots)
+    world.run_for(10)
+    probes = count * (1 + 10 / Config().probe_interval_s)
+    assert len(ticks) <= probes
+    assert sum(process.frames_sent for process in world.slots) - before <= 2 * probes
+
+
 def test_goodbye_causes_no_further_probes():
     world = BrokerWorld(1, 6, settle=True)
 

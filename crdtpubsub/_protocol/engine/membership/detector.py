@@ -103,6 +103,8 @@ class Detector:
         self._clock = clock
         self.round_trips = RoundTrips()
         self._targets_left: list[NodeId] = []
+        self._target: NodeId | None = None
+        self._target_at = -inf  # monotonic
         self.extra_targets: dict[NodeId, None] = {}  # peers to probe out of turn, oldest first
         self._probing: dict[int, _Probing] = {}  # by nonce
         self._nonce_by_target: dict[NodeId, int] = {}
@@ -120,6 +122,17 @@ class Detector:
         self, node_ids: Sequence[NodeId], is_up: Callable[[NodeId], bool]
     ) -> NodeId | None:
         """Return the next probe target, in shuffled round-robin order (SWIM, section 4.3)."""
+        self._target = self._pop_target(node_ids, is_up)
+        self._target_at = self._clock.monotonic
+        return self._target
+
+    def target_chosen_at(self, monotonic: float) -> NodeId | None:
+        """Return the result of `next_target`, if that was called at this very time."""
+        return self._target if self._target_at == monotonic else None
+
+    def _pop_target(
+        self, node_ids: Sequence[NodeId], is_up: Callable[[NodeId], bool]
+    ) -> NodeId | None:
         while self._targets_left:
             target = self._targets_left.pop()
             if is_up(target):
