@@ -68,14 +68,29 @@ class BackupSender:
                 post.sync(partner)
 
     def can_keep(self, node_id: NodeId, scope: str) -> bool:
+        if not (self._is_willing(node_id, scope) and self._engine.cluster.peers[node_id].linked):
+            return False
+        partner = self._post.partners.get(node_id)
+        return partner is None or not self._post.is_silent(partner)
+
+    def _is_willing(self, node_id: NodeId, scope: str) -> bool:
+        """Return whether a visible peer would keep backups, if it had a link and answered."""
         peer = self._engine.cluster.peers.get(node_id)
-        if peer is None or not (peer.up and peer.linked) or scope not in peer.info.scopes:
+        if peer is None or not peer.up or scope not in peer.info.scopes:
             return False
         partner = self._post.partners.get(node_id)
         if partner is None:
             return True
-        has_refused = partner.is_closing or self._post.clock() < partner.refuses_until
-        return not has_refused and not self._post.is_silent(partner)
+        return not partner.is_closing and self._post.clock() >= partner.refuses_until
+
+    def _next_keepers(self, queue: JobQueue) -> list[NodeId]:
+        """Return the keeper of a queue, or else the peers that may become it when they answer."""
+        if (keeper := self.keeper_of(queue)) is not None:
+            return [keeper.node]
+        cluster = self._engine.cluster
+        # As for messages, the wait for a link ends after `resume_s`.
+        expected = [x for x in cluster.peers if self._post.is_linked(x) or cluster.is_held(x)]
+        return [x for x in expected if self._is_willing(x, queue.name.scope) and cluster.may_run(x)]
 
     def keeper_of(self, queue: JobQueue) -> Partner | None:
         """Prefer a node with a worker, and then the oldest peer, which is no short script."""
@@ -140,10 +155,9 @@ class BackupSender:
         """Return the nodes that have yet to confirm a job which was published until then."""
         partners = self._post.partners.values()
         nodes = [x.node for x in partners if _is_by(x.oldest_unconfirmed, until)]
-        for queue in self._table.to_protect:
-            is_covered = any(job.since <= until for job in queue.unprotected.values())
-            if is_covered and (keeper := self.keeper_of(queue)) is not None:
-                nodes.append(keeper.node)
+        for queue in self._table.to_protect | self._without_keeper:
+            if any(job.since <= until for job in queue.unprotected.values()):
+                nodes += self._next_keepers(queue)
         return nodes
 
     def count_unconfirmed(self, until: float) -> Counter[NodeId]:
@@ -161,9 +175,24 @@ class BackupSender:
 
     def count_without_keeper(self, until: float) -> int:
         """Count the jobs that were published until then, and for which no keeper is available."""
-        queues = [x for x in self._table.to_protect if self.keeper_of(x) is None]
-        queues += [x for x in self._without_keeper if x not in self._table.to_protect]
-        return sum([job.since <= until for queue in queues for job in queue.unprotected.values()])
+        queues = self._table.to_protect | self._without_keeper
+        jobs = [job for x in queues if self.keeper_of(x) is None for job in x.unprotected.values()]
+        return sum([job.since <= until for job in jobs])
+
+    def count_with_caller(self, until: float) -> Counter[NodeId]:
+        """Count the confirmed jobs that await the answer of a peer. They get no backup.
+
+        A job that waits for a worker with a prefetch is omitted: that takes until others have run.
+        """
+        table = self._table
+        counts = Counter[NodeId]()
+        for job in table.confirmed_jobs():
+            workers = table.queues[job.queue].listed
+            awaits_free_worker = job.worker is None and any(x.has_prefetch for x in workers)
+            if job.since <= until and not awaits_free_worker:
+                counts[table.node_for(job)] += 1
+        del counts[self._post.me]
+        return counts
 
 
 def _is_by(since: float, until: float) -> bool:

@@ -349,17 +349,21 @@ class JobTable:
 
     # ---------------------------------------------------------------- callers
 
+    def confirmed_jobs(self) -> list[OwnedJob]:
+        """Return the jobs of queue groups whose callers still wait."""
+        return [job for job in self._timed if job.caller is not None and job.queue.group]
+
     def settle(self, job: OwnedJob, outcome: Outcome) -> None:
         """End the wait of a job's caller, if it has one."""
         if (caller := job.caller) is None:
             return
-        caller.on_settled(outcome, self._node_for(job))
+        caller.on_settled(outcome, self.node_for(job))
         job.caller = None
         self.protect(job)
         if job.retry_at == inf and not (job.max_age_ms and job.lane):
             self._timed.pop(job, None)
 
-    def _node_for(self, job: OwnedJob) -> NodeId:
+    def node_for(self, job: OwnedJob) -> NodeId:
         """Return the node that has a job, or else that of a possible worker, even if hidden."""
         if job.worker is not None:
             return job.worker.node

@@ -111,7 +111,11 @@ class Backlog:
             counts = (self._count_covered(stream, entry) for entry in entries)
             if self._awaits(stream.node_id) and any(counts):
                 return False
-        if any(map(self._awaits, self._backups.awaited(self.until))):
+        job_nodes = [
+            *self._backups.awaited(self.until),
+            *self._backups.count_with_caller(self.until),
+        ]
+        if any(map(self._awaits, job_nodes)):
             return False
         return not (any(map(self._awaits, self._unanswered())) or self._undiscovered_nodes())
 
@@ -177,19 +181,23 @@ class Backlog:
         return +counts  # without the zeros
 
     def _jobs_without_copy(self) -> Counter[NodeId]:
-        """Count the jobs that only this node has, because the awaited nodes have become silent."""
+        """Count the jobs that only this node has, because the awaited nodes do not answer."""
         engine = self._engine
-        hidden = [x for x in self._awaited_for_jobs if not engine.is_visible(x)]
-        silent = sorted(filter(engine.cluster.may_run, hidden))
-        return Counter(
-            {silent[0]: self._backups.count_without_keeper(self.until)} if silent else {}
-        )
+        away = [
+            x for x in self._awaited_for_jobs if not (engine.is_visible(x) and engine.link_of(x))
+        ]
+        still_awaited = filter(self._awaits, self._backups.awaited(self.until))
+        silent = [*filter(engine.cluster.may_run, away), *still_awaited]
+        if not silent:
+            return Counter()
+        return Counter({min(silent): self._backups.count_without_keeper(self.until)})
 
     def undelivered(self) -> Counter[NodeId]:
         """Count what is unacknowledged or lost, except for nodes that were down all the time."""
         unacknowledged = self.owed() | self.undiscovered()  # the higher count for each node
         counts = unacknowledged + self._lost + self._backups.count_unconfirmed(self.until)
-        counts |= self._jobs_without_copy()  # their messages may be counted already
+        # The messages of these jobs may be counted already.
+        counts |= self._jobs_without_copy() | self._backups.count_with_caller(self.until)
         for node_id in self._down:
             if not self._engine.is_visible(node_id):
                 del counts[node_id]
