@@ -33,7 +33,7 @@ class Call:
     losses: int  # that the node had reported before
     result: Receipt | Ticket | PendingRequest | None = None
     abandoned: bool = False  # its scope was closed before all nodes had answered
-    behind_confirmed: frozenset[str] = frozenset()  # the groups in which its job had to wait
+    waited_in: frozenset[str] = frozenset()  # the groups whose jobs waited as the call returned
 
     def __str__(self) -> str:
         return f"{self.message.payload.decode()} of node {self.process.index}"
@@ -102,16 +102,6 @@ class History:
         """Return the nodes that some other node considers down."""
         running, hidden = self.world.running(), self.world.checks.hidden
         return {x for x in running if any(x.node in hidden[other.node] for other in running)}
-
-    def groups_behind_confirmed(self, process: Process, scope: str, channel: str) -> frozenset[str]:
-        """Return the groups in which a confirmed job waits, or a job that was queued behind one."""
-        groups = set()
-        for queue in process.dispatcher.jobs.table.queues_of(scope, channel):
-            for job in queue.waiting_jobs():
-                call = self.calls.get(job.payload)
-                if job.caller or (call and queue.name.group in call.behind_confirmed):
-                    groups.add(queue.name.group)
-        return frozenset(groups)
 
     def is_misled(self, process: Process) -> bool:
         """Return whether a new node may take itself for the first of its cluster.
@@ -232,7 +222,7 @@ class History:
                 continue
             if numbers[payload] >= latest.get(call.process, 0):
                 latest[call.process] = numbers[payload]
-            elif group not in call.behind_confirmed:
+            elif group not in call.waited_in:  # later messages may overtake a job that waits
                 self._fail(f"{call} arrived out of order on node {receiver.index}")
 
     def _check_ages(self, receiver: Process) -> None:

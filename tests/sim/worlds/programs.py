@@ -213,6 +213,8 @@ class Programs:
             call.result = process.confirm(call.message, confirm_s)
         else:
             (call.result,) = process.publish(call.message)
+        queues = process.dispatcher.jobs.table.queues_of(scope, call.message.channel)
+        call.waited_in = frozenset([x.name.group for x in queues if x.waiting])
 
     def _record(self, process: Process, scope: str, channel: str, to: Subscription | None) -> Call:
         self._count += 1
@@ -222,7 +224,6 @@ class Programs:
         audience = [to] if to else self._subscribed(scope, channel)
         down, losses = self.history.hidden(), len(process.losses)
         call = Call(process, message, self._world.now, audience, down, losses)
-        call.behind_confirmed = self.history.groups_behind_confirmed(process, scope, channel)
         self.history.calls[message.payload] = call
         return call
 
