@@ -17,11 +17,12 @@ from benchmarks.harness import namespace
 from benchmarks.harness.output import ROOT
 from benchmarks.suite import BENCHMARKS
 from benchmarks.systems.registry import SYSTEMS
-from benchmarks.wide_cases import cases as wide
 from benchmarks.workload.board import Board
 from benchmarks.workload.cases import CASES
 from tests.conftest import NIGHTLY
 from tests.support.releases import unpack_release
+
+wide = pytest.importorskip("benchmarks.wide_cases.cases", reason="pydantic is not installed")
 
 pytestmark = pytest.mark.net
 
