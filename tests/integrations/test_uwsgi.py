@@ -2,7 +2,6 @@
 
 import os
 import signal
-import site
 import subprocess
 import sys
 from contextlib import contextmanager, suppress
@@ -107,8 +106,7 @@ def uwsgi(directory: Path, setup: str, *options: str):
             cwd=directory,
             env={
                 **os.environ,
-                "PYTHONPATH": os.pathsep.join([str(ROOT), *site.getsitepackages()]),
-                "CRDTPUBSUB_CLUSTER": "default",  # uWSGI runs in another Python environment
+                "PYTHONPATH": str(ROOT),
             },
             stdin=subprocess.DEVNULL,
             stderr=log,
@@ -163,6 +161,29 @@ uwsgi.post_fork_hook = started
         assert server.call("node.publish('events', 'swallowed')") == "ForkedError"
         assert server.call("SyncNode.shared().publish('events', 'worker')") == "done"
         assert events.get(timeout=WAIT_S).data == "worker"
+
+
+def test_locks_of_a_worker_forget_the_waiting_threads_of_the_master(tmp_path: Path) -> None:
+    """The node's own threads wait in this way. A worker that finds their remains can crash."""
+    setup = """
+import threading
+
+def wakes_a_new_waiter():
+    waiter = threading.Thread(target=lock.acquire, daemon=True)
+    waiter.start()
+    waiter.join(0.1)  # it should be waiting by then; otherwise the test proves less
+    lock.release()
+    waiter.join(10)
+    assert not waiter.is_alive()
+
+node = SyncNode.shared()
+lock = threading.Lock()
+lock.acquire()
+for _ in range(4):
+    threading.Thread(target=lock.acquire, daemon=True).start()
+"""
+    with uwsgi(tmp_path, setup, "--master", "-T") as server:
+        assert server.call("wakes_a_new_waiter()") == "done"
 
 
 @pytest.mark.slow
