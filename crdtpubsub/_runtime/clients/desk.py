@@ -27,7 +27,7 @@ from types import FrameType
 from typing import Any
 from weakref import WeakValueDictionary
 
-from crdtpubsub._protocol.delivery.jobs.borrower import REPORT_S, Borrower
+from crdtpubsub._protocol.delivery.jobs.borrower import REFILL_S, REPORT_S, Borrower
 from crdtpubsub._protocol.delivery.jobs.borrower import Desk as BorrowerDesk
 from crdtpubsub._protocol.delivery.jobs.job import Ending
 from crdtpubsub._protocol.delivery.jobs.table import FAILURES_MAX
@@ -93,20 +93,29 @@ class Desk(BorrowerDesk):
         loop.job_ids = (job_id,)
         self.running[job_id] = loop
         if self._is_hungry:
-            self._is_hungry = False
-            if self._borrower.has_many_desks():
-                self.report_at = monotonic() + REPORT_S
+            self._on_woken()
         if not self.is_watched:
             self.notify()
 
+    def _on_woken(self) -> None:
+        """Count from now, or a reader that was slow to wake up would report its first job alone."""
+        self._is_hungry = False
+        if self.prefetch and self.demands:  # the report can share a frame with the next credit
+            self.refill_at = monotonic() + REFILL_S
+        elif not self._borrower.has_many_desks():
+            return
+        self.report_at = monotonic() + REPORT_S
+
     def on_taken(self, items: Sequence[object], loop: Holder | None) -> None:
         """Note the result of a read. `loop` is None for a single read."""
-        self._is_hungry = not items
         if not items:
+            self._is_hungry = True
             # With a prefetch, the room appears only when the reader begins to wait.
             if self.idle_demands or (self.demands and self.prefetch is None):
                 self.notify()
             return
+        if self._is_hungry:
+            self._on_woken()
         ids = [item.job.id for item in items if item.__class__ is JobMessage]
         if not ids:
             return
