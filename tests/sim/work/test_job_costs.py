@@ -44,7 +44,9 @@ def calls(monkeypatch):
 
     count(Lender, "review")
     count(Lender, "on_credit")
+    count(Lender, "on_report")
     count(Borrower, "accept")
+    count(Borrower, "on_recall")
     return counts
 
 
@@ -99,6 +101,35 @@ def test_jobs_of_a_batch_are_queued_with_one_call_for_each_worker(calls):
     assert all(numbers == sorted(numbers) for numbers in got)
     assert sorted(number for numbers in got for number in numbers) == [*range(100)]
     assert calls["accept"] <= 2 * len(workers)
+
+
+def test_workers_of_a_node_share_a_report(calls):
+    world = cluster(2, weather=ONE_HOST)
+    workers = [add_worker(world, WORKER, prefetch=None) for _ in range(10)]
+    publish(world, PUBLISHER, *[job(number, 0.00001) for number in range(100)])
+    world.run_for(1.0)
+    assert world.slots[PUBLISHER].engine.counters["jobs_finished"] == 100
+    assert calls["on_report"] <= len(workers) + 1  # each reports its first job at once
+    assert calls["on_recall"] == 0
+
+
+def test_backlog_of_one_key_asks_no_idle_worker(calls):
+    world = cluster(2, weather=ONE_HOST)
+    workers = [add_worker(world, WORKER, prefetch=None) for _ in range(5)]
+    publish(world, PUBLISHER, *[job(number, 1.0, key=b"a") for number in range(3)])
+    world.run_for(4.0)
+    assert max(map(names, workers)) == ["0", "1", "2"]
+    assert calls["on_credit"] == 0
+
+
+def test_first_job_without_a_key_leaves_a_worker_that_is_behind():
+    world = cluster(2, weather=ONE_HOST)
+    workers = [add_worker(world, WORKER, prefetch=None) for _ in range(2)]
+    publish(world, PUBLISHER, *[job(number, 10.0, key=b"a") for number in range(2)])
+    world.run_for(0.1)
+    publish(world, PUBLISHER, *[job("free", 0.00001) for _ in range(10)])
+    world.run_for(0.1)
+    assert sorted(map(names, workers)) == [["0", "1"], ["free"] * 10]
 
 
 # ---------------------------------------------------------------- at ten times the size

@@ -36,6 +36,8 @@ class Balance:
         return any(self._sources(queue))
 
     def _sources(self, queue: JobQueue) -> Iterator[Worker]:
+        if not queue.has_had_keyless:
+            return
         now = self._post.clock()
         for worker in queue.behind:
             can_answer = self._post.is_linked(worker.node) and not worker.is_recalled

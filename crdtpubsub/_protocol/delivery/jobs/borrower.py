@@ -27,6 +27,7 @@ It also grants the credit that a worker with unread jobs has deferred.
 from abc import abstractmethod
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Container, Iterable, Sequence
+from itertools import chain
 from math import inf
 from typing import Any, Final
 
@@ -452,24 +453,35 @@ class Borrower:
         del self.finished[:count]
 
     def report_finished(self) -> None:
+        """The accounts of one owner share a report, except those that are behind."""
         self._collect_finished()
+        by_owner: dict[NodeId, list[Account]] = {}
         for account in [*self._to_report]:
-            self._report(account)
+            if account.is_behind:
+                self._report(account)
+            else:
+                by_owner.setdefault(account.owner, []).append(account)
+        for accounts in by_owner.values():
+            self._report(*accounts)
 
-    def _report(self, account: Account, **fields: Any) -> None:
-        finished = tuple(account.finished)
-        account.progress += len(finished)
-        if account.desk is not None:
-            account.desk.progress += len(finished)
-        if not account.jobs:
-            account.is_behind = False
-        elif finished:
-            self._watched_accounts[account] = None
-        report = LoanReport(account.queue, account.client, finished, account.is_behind, **fields)
-        self._post.send(account.owner, report, since=self._post.clock())
-        account.finished.clear()
-        self._to_report.pop(account, None)
-        self._prune(account)
+    def _report(self, first: Account, *others: Account, **fields: Any) -> None:
+        """Of the other accounts, the report has only the finished jobs."""
+        accounts = first, *others
+        finished = tuple(chain(*[account.finished for account in accounts]))
+        if not first.jobs:
+            first.is_behind = False
+        report = LoanReport(first.queue, first.client, finished, first.is_behind, **fields)
+        self._post.send(first.owner, report, since=self._post.clock())
+        for account in accounts:
+            count = len(account.finished)
+            account.progress += count
+            if account.desk is not None:
+                account.desk.progress += count
+            if count and account.jobs:
+                self._watched_accounts[account] = None
+            account.finished.clear()
+            self._to_report.pop(account, None)
+            self._prune(account)
 
     def tick(self, now: float) -> None:
         if now >= self._look_at:

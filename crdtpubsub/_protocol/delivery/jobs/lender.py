@@ -249,9 +249,8 @@ class Lender:
         table = self._table
         queue = table.queues.get(report.queue)
         worker = None if queue is None else queue.workers.get((report.client, node_id))
-        if worker is None:
-            self.on_finished(report.finished)
-        else:
+        self._on_finished_at(node_id, report.finished)
+        if worker is not None:
             self._on_progress(worker, report)
         returned = self._take_back(node_id, report.returned)
         for job in self._take_back(node_id, report.stopped, has_run=True):
@@ -289,18 +288,31 @@ class Lender:
             now = self._post.clock()
             for job_id in filter(worker.loans.__contains__, report.started):
                 worker.started.setdefault(job_id, now)
-        if report.finished:
-            newest = worker.loans.get(report.finished[-1])
-            others = table.finish(worker, report.finished)
-            self._engine.counters["jobs_finished"] += len(report.finished) - len(others)
-            self.on_finished(others, worker)
-            if newest is not None and queue.behind and not self.is_leaving(queue):
-                self.balance.recall_overtaken(worker, newest.since)
         if report.is_behind:
             queue.behind[worker] = None
             table.to_review[queue] = None
         else:
             queue.behind.pop(worker, None)
+
+    def _on_finished_at(self, node_id: NodeId, ids: Iterable[int]) -> None:
+        """One report may list the jobs of several workers, of which only its own can be behind."""
+        jobs = [*filter(None, map(self._table.jobs.get, ids))]
+        not_lent_there: list[int] = []
+        for worker, same_worker in groupby(jobs, attrgetter("worker")):
+            finished = [*same_worker]
+            if worker is None or worker.node != node_id:
+                not_lent_there += [job.id for job in finished]
+                continue
+            others = self._table.finish(worker, finished)
+            self._engine.counters["jobs_finished"] += len(finished) - len(others)
+            if others:
+                self.on_finished(others, worker)
+            queue = worker.queue
+            queue.behind.pop(worker, None)
+            if queue.behind and not self.is_leaving(queue):
+                self.balance.recall_overtaken(worker, finished[-1].since)
+        if not_lent_there:
+            self.on_finished(not_lent_there)
 
     def on_finished(self, ids: Iterable[int], worker: Worker | None = None) -> None:
         """Remove finished jobs. Recall those that another worker has got meanwhile."""

@@ -196,6 +196,7 @@ class JobQueue:
         self.new_jobs = 0  # they wait, and have caused no demand yet
         self.asks_all_at = inf
         self.behind: dict[Worker, None] = {}  # these have unread jobs that they will not reach soon
+        self.has_had_keyless = False  # until then, no job could move to an idle worker
         self.compare_at = -inf
         self.follow_at = -inf
         self.review_at = inf

@@ -178,10 +178,17 @@ class JobTable:
             # The jobs of one publisher share a rank. Their ages are too inexact for an order.
             job.rank = queue.rank_by_origin.get(job.origin, job.since)
             put_bounded(queue.rank_by_origin, job.origin, job.rank, ORIGINS_MAX)
+        if not (job.key_digest or queue.has_had_keyless):
+            self._on_first_keyless(queue)
         self.jobs[job.id] = job
         self._count_job(queue, job, 1)
         if job.caller is not None:
             self._check_by(job, job.caller.deadline)
+
+    def _on_first_keyless(self, queue: JobQueue) -> None:
+        queue.has_had_keyless = True
+        if queue.behind:
+            self.review_at(queue, self._post.clock())
 
     def _count_job(self, queue: JobQueue, job: OwnedJob, sign: int) -> None:
         self._count(queue, sign, sign * job.size_bytes, is_adopted=job.origin != self._me)
@@ -210,6 +217,8 @@ class JobTable:
                 worker.loans[job_id] = worker.loans.pop(job_id, jobs[job_id])  # restores the order
                 continue
             queue = worker.queue
+            if not (queue.has_had_keyless or key_digest):
+                self._on_first_keyless(queue)
             size = size_of(payload, headers) if headers else len(payload)
             job = OwnedJob(
                 job_id, payload, headers, key_digest, size, now, me, queue.name, to.is_named
@@ -311,20 +320,20 @@ class JobTable:
         if saved:
             self._driver.forget_saved(saved)
 
-    def finish(self, worker: Worker, ids: Sequence[int]) -> list[int]:
+    def finish(self, worker: Worker, finished: Sequence[OwnedJob]) -> list[int]:
         """Remove the usual finished loans, at half the cost of `remove`; return the other ids."""
         queue = worker.queue
         if worker.started or worker.trial is not None or self._timed:
-            return [*ids]
+            return [job.id for job in finished]
         jobs = self.jobs
         loans = worker.loans
         unprotected = queue.unprotected
         me = self._me
         others = []
         size_bytes = 0
-        for job_id in ids:
-            job = loans.get(job_id)
-            if job is None or job.origin is not me or job.is_saved:
+        for job in finished:
+            job_id = job.id
+            if job.worker is not worker or job.origin is not me or job.is_saved:
                 others.append(job_id)
                 continue
             if job.keeper is not None:
@@ -334,7 +343,7 @@ class JobTable:
             del jobs[job_id], loans[job_id]
             job.worker = None
             size_bytes += job.size_bytes
-        self._count(queue, len(others) - len(ids), -size_bytes, is_adopted=False)
+        self._count(queue, len(others) - len(finished), -size_bytes, is_adopted=False)
         return others
 
     def give_up(self, jobs: Sequence[OwnedJob], cause: str) -> None:
