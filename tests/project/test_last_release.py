@@ -69,16 +69,6 @@ CORRECTED: Final = {
     "tests/api/test_fail.py::test_only_an_open_request_can_fail": (
         "it reads a request without `max_age_s` after its timeout"
     ),
-    **{
-        f"tests/integrations/test_uwsgi.py::test_{name}": (
-            "an unnamed node refuses to start beside one of another Python environment"
-        )
-        for name in (
-            "workers_send_after_the_master_did[node]",
-            "workers_send_after_the_master_did[socketio]",
-            "application_may_replace_the_hook",
-        )
-    },
     "tests/coordination/test_election.py::test_job_runs_only_with_the_quorum_and_starts_again": (
         "it writes a candidate's undocumented metadata, which has gained the grace period"
     ),
@@ -189,11 +179,8 @@ def assemble(directory: str, place: Path, tmp_path_factory: pytest.TempPathFacto
     (place / directory / "test_package.py").write_text(PACKAGE_CHECK, "utf-8")
 
 
-def run_tests(directory: str, place: Path) -> tuple[set[str], set[str], set[str]]:
-    """Run the files of a directory, without the nightly tests.
-
-    Return the tests that pass, those that fail, and those that need the Python that uWSGI embeds.
-    """
+def run_tests(directory: str, place: Path) -> tuple[set[str], set[str]]:
+    """Run the files of a directory, but no nightly tests; return those that pass and that fail."""
     outer = ("PYTEST_", "HYPOTHESIS_PROFILE", "CRDTPUBSUB_TEST_PERCENT")
     env = {name: value for name, value in os.environ.items() if not name.startswith(outer)}
     command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "--junitxml=results.xml"]
@@ -204,7 +191,7 @@ def run_tests(directory: str, place: Path) -> tuple[set[str], set[str], set[str]
     files = sorted((place / directory).glob("test_*.py"))
     code = subprocess.run([*command, *files], cwd=place, env=env, check=False).returncode
     assert code in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED)
-    passed, failed, need_other_python = set(), set(), set()
+    passed, failed = set(), set()
     for case in ET.parse(place / "results.xml").iter("testcase"):
         name = f"{case.get('classname').replace('.', '/')}.py::{case.get('name')}"
         outcomes = {child.tag for child in case}
@@ -212,9 +199,7 @@ def run_tests(directory: str, place: Path) -> tuple[set[str], set[str], set[str]
             failed.add(name)
         elif "skipped" not in outcomes:
             passed.add(name)
-        elif case.find("skipped").get("message", "").startswith("uWSGI embeds Python"):
-            need_other_python.add(name)
-    return passed, failed, need_other_python
+    return passed, failed
 
 
 @pytest.mark.nightly
@@ -225,12 +210,12 @@ def test_public_tests_of_the_last_release_pass(
     directory: str, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     assemble(directory, tmp_path, tmp_path_factory)
-    passed, failed, need_other_python = run_tests(directory, tmp_path)
+    passed, failed = run_tests(directory, tmp_path)
     corrected = {x for x in CORRECTED if x.partition("::")[0].rpartition("/")[0] == directory}
     assert not failed - corrected - RACING, "these tests of the last release fail"
-    assert not corrected - failed - need_other_python, "these entries of CORRECTED are stale"
+    assert not corrected - failed, "these entries of CORRECTED are stale"
     assert f"{directory}/test_package.py::test_package_is_the_current_one" in passed
-    assert len(passed | need_other_python) >= PASSED_MIN[directory]
+    assert len(passed) >= PASSED_MIN[directory]
 
 
 EXAMPLE: Final = """
