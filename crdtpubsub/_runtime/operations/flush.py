@@ -138,7 +138,7 @@ class FinalFlush:
         self._progress: dict[NodeId, _Progress] = {}
         # Each peer's lowest: the messages that it owes, and minus the sent bytes of a long one.
         self._least_owed: dict[NodeId, tuple[int, int]] = {}
-        self._fewest_jobs = inf
+        self._least_job_work = inf, 0
 
     def should_wait(self, now: float) -> bool:
         self._began_at = min(self._began_at, now)
@@ -204,9 +204,9 @@ class FinalFlush:
             if owed < self._least_owed.get(node_id, (inf, 0)):
                 self._least_owed[node_id] = owed
                 has_advanced = True
-        jobs_left = core.dispatcher.jobs.hand_over.steps_left()
-        if jobs_left < self._fewest_jobs:
-            self._fewest_jobs = jobs_left
+        job_work = core.dispatcher.jobs.hand_over.work_left()
+        if job_work < self._least_job_work:
+            self._least_job_work = job_work
             has_advanced = True
         return has_advanced
 

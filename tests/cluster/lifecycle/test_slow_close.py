@@ -38,7 +38,8 @@ os._exit(0)  # no exit hook goes on waiting
     [
         pytest.param("", 40, 10_000, 2, id="messages"),
         pytest.param("", 1, 700_000, 4, id="one long message", marks=pytest.mark.nightly),
-        pytest.param("workers", 400, 1000, 2, id="jobs", marks=pytest.mark.nightly),
+        pytest.param("workers", 700, 1000, 2, id="jobs"),
+        pytest.param("workers", 1, 700_000, 4, id="one long job", marks=pytest.mark.nightly),
         pytest.param("", 160, 10_000, "", id="default limits", marks=pytest.mark.nightly),
     ],
 )

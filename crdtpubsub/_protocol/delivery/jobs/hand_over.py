@@ -179,9 +179,14 @@ class HandOver:
             partner.asked_at = min(partner.asked_at, post.clock())
             post.send(partner.node, Adopt(queue.name, tuple([job.id for job in its_jobs])))
 
-    def steps_left(self) -> int:
-        """Count each job that awaits its adoption, and twice if it needs a backup first."""
-        return sum([queue.count + len(queue.unprotected) for queue in self.queues])
+    def work_left(self) -> tuple[int, int]:
+        """Return a pair that gets smaller as the jobs come closer to their adoption.
+
+        The first number counts each job, and twice if it needs a backup first. The second is the
+        bytes that are still on their way.
+        """
+        steps = sum([queue.count + len(queue.unprotected) for queue in self.queues])
+        return steps, self._post.unacknowledged_bytes() if steps else 0
 
     def is_done(self) -> bool:
         """Return whether no other node can take more. The remaining jobs go to the disk."""

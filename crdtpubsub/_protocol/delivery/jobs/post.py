@@ -66,7 +66,16 @@ class Post:
         cluster = self._engine.cluster
         if not cluster.is_visible(partner.node) or cluster.has_refused(partner.node):
             return True
-        return self.clock() > partner.asked_at + self._patience_s
+        # On a slow link, the question waits behind the jobs that the node is still receiving.
+        link = self._sender.link_of(partner.node)
+        heard_at = partner.asked_at if link is None else max(partner.asked_at, link.progress_at)
+        return self.clock() > heard_at + self._patience_s
+
+    def unacknowledged_bytes(self) -> int:
+        """Return how much is on its way to the partners."""
+        links = filter(None, map(self._sender.link_of, self.partners))
+        in_flight_bytes = sum([link.outbox.in_flight_bytes for link in links])
+        return in_flight_bytes + sum(map(self._sender.queued_bytes, self.partners))
 
     def answer_s(self, node_id: NodeId) -> float:
         """Return how much longer than on one host the answer of a node may take."""
