@@ -33,7 +33,7 @@ class Call:
     losses: int  # that the node had reported before
     result: Receipt | Ticket | PendingRequest | None = None
     abandoned: bool = False  # its scope was closed before all nodes had answered
-    waited_in: frozenset[str] = frozenset()  # the groups whose jobs waited as the call returned
+    waited_in: frozenset[str] = frozenset()  # the groups whose jobs waited at its return or close
 
     def __str__(self) -> str:
         return f"{self.message.payload.decode()} of node {self.process.index}"
@@ -102,6 +102,13 @@ class History:
         """Return the nodes that some other node considers down."""
         running, hidden = self.world.running(), self.world.checks.hidden
         return {x for x in running if any(x.node in hidden[other.node] for other in running)}
+
+    def note_handed_over(self, process: Process, scope: str) -> None:
+        """Note the jobs that still wait as their scope closes. They move to another owner."""
+        for job in process.dispatcher.jobs.table.jobs.values():
+            call = self.calls.get(job.payload)
+            if call and job.queue.scope == scope and job.worker is None:
+                call.waited_in |= {job.queue.group}
 
     def is_misled(self, process: Process) -> bool:
         """Return whether a new node may take itself for the first of its cluster.

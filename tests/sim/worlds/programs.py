@@ -152,6 +152,7 @@ class Programs:
         yield from self._wait(may_close)
         for call in calls:
             call.abandoned = self.history.has_fault
+        self.history.note_handed_over(process, _TENANT)
         if (cluster := process.engine.cluster).doubts.keeps_log:
             self.history.known_at_close.append({process.node, *cluster.peers})
         process.feed(methodcaller("close_scope", _TENANT))
