@@ -48,6 +48,7 @@ from crdtpubsub._protocol.engine.membership.peers import PeerState
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub.errors import NoMembersError, QueueFullError, UnreachableError
 from crdtpubsub.names import NodeId
+from crdtpubsub.sim.order import ArrivalOrder
 from crdtpubsub.sim.process import Process, payload_of
 from crdtpubsub.sim.receipts import wrong_verdict
 from crdtpubsub.sim.world import World
@@ -495,12 +496,15 @@ class Work:
 
     def _check_order(self, receiver: Process) -> None:
         """Check that the messages and replies of each sender arrived in the order of sending."""
-        latest: dict[Process, int] = {}  # by sender: the place of its last message that arrived
-        arrived = [(client, payload) for client, _, payload in receiver.delivered]
+        order = ArrivalOrder()
+        arrived = [
+            (client, payload, receiver.job_runs.get(at))
+            for at, (client, _, payload) in enumerate(receiver.delivered)
+        ]
         # Merge the replies into the messages, the last first, so that the positions stay valid.
         for position, payload in reversed(receiver.replies):
-            arrived.insert(position, ("", payload))
-        for client, payload in arrived:
+            arrived.insert(position, ("", payload, None))
+        for client, payload, run in arrived:
             if payload not in self._order:
                 continue  # a message of another workload
             sender, number = self._order[payload]
@@ -508,10 +512,9 @@ class Work:
             is_repeated = (_GROUP_OF.get(client), payload) in receiver.redelivered
             if is_repeated or (call and _may_have_moved(call, client)):
                 continue
-            if number < latest.get(sender, 0):
+            if not order.add(sender, number, client, run):
                 pair = f"node {receiver.index}, of node {sender.index}"
                 self._world.checks.fail(f"{pair}: {payload.strip()!r} arrived out of order")
-            latest[sender] = number
 
     def _wrong_repeat(self, call: _Call, got: _Got) -> str | None:
         runs = Counter(group for client, _ in got if (group := _GROUP_OF.get(client)))

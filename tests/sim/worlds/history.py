@@ -8,6 +8,7 @@ from crdtpubsub._protocol.delivery.receipt import Receipt
 from crdtpubsub._protocol.delivery.responses.requests import PendingRequest
 from crdtpubsub._protocol.delivery.responses.ticket import Ticket
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
+from crdtpubsub.sim.order import ArrivalOrder
 from crdtpubsub.sim.process import Process
 from crdtpubsub.sim.world import World
 
@@ -219,17 +220,17 @@ class History:
     def _check_order(self, receiver: Process) -> None:
         numbers = {payload: number for number, payload in enumerate(self.calls)}
         groups = {(client, payload): group for group, client, payload in receiver.worked}
-        latest: dict[Process, int] = {}
-        for client, _, payload in receiver.delivered:
+        order = ArrivalOrder()
+        for at, (client, _, payload) in enumerate(receiver.delivered):
             if (call := self.calls.get(payload)) is None or call.process is receiver:
                 continue
             # A job may have waited for a link, or moved. Later calls also pass a confirmed one.
             group = groups.get((client, payload))
             if group is not None and (self.has_fault or isinstance(call.result, Ticket)):
                 continue
-            if numbers[payload] >= latest.get(call.process, 0):
-                latest[call.process] = numbers[payload]
-            elif group not in call.waited_in:  # later messages may overtake a job that waits
+            run = receiver.job_runs.get(at)
+            is_in_order = order.add(call.process, numbers[payload], client, run)
+            if not is_in_order and group not in call.waited_in:  # a waiting job may be overtaken
                 self._fail(f"{call} arrived out of order on node {receiver.index}")
 
     def _check_ages(self, receiver: Process) -> None:
