@@ -323,3 +323,20 @@ def test_no_loan_is_placed_ahead_of_the_end_of_a_refusal():
     queue = QueueName(SCOPE, "jobs", GROUP)
     assert entry_for(Demand(queue, "ann", ends_refusal=True), 0.0).job_queue == queue
     assert entry_for(Demand(queue, "ann", jobs=1), 0.0).job_queue is None
+
+
+def test_loan_that_overtakes_the_backup_of_a_former_keeper_leaves_no_copy():
+    world = cluster(3, sharded=True)
+    publisher = world.slots[0]
+    first, second = publisher.engine.cluster.peers
+    keeper = world.slots[world.number(first)]
+    worker = add_worker(world, keeper.index, prefetch=None)
+    world.pause(keeper.index)
+    publish(world, 0, job("a", queue=GROUP))
+    (owned,) = publisher.dispatcher.jobs.table.jobs.values()
+    world.run_until(lambda: owned.keeper and owned.keeper.node == first, within=1.0)
+    world.run_until(lambda: owned.keeper and owned.keeper.node == second, within=20.0)
+    world.resume(keeper.index)
+    world.run_for(10.0)
+    assert names(worker) == ["a"]
+    assert [x.dispatcher.jobs.keeper.by_owner for x in world.slots] == [{}, {}, {}]

@@ -226,10 +226,11 @@ class Lender:
                 break
             if job.keeper is not None and self.is_leaving(queue):  # the keeper may be adopting it
                 break
-            may_overtake_backup = job.keeper is worker.partner
+            partner = worker.partner
+            may_overtake_backup = job.keeper is partner or job.id in partner.to_drop
             self._table.lend(job, worker)
-            if may_overtake_backup:
-                worker.partner.to_drop[job.id] = None
+            if may_overtake_backup:  # also as a former keeper, the node has yet to drop it
+                partner.to_drop[job.id] = None
             shares.setdefault(worker, []).append(job)
         return [loans for worker, jobs in shares.items() for loans in self._loans(worker, jobs)]
 
