@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from crdtpubsub import Config, QueueFullError
+from crdtpubsub import Config, NoMembersError, QueueFullError, UnreachableError
 from crdtpubsub._protocol.delivery.jobs.job import Ending
 from crdtpubsub._protocol.delivery.jobs.post import entry_for
 from crdtpubsub._protocol.delivery.jobs.queue import Lane
@@ -13,6 +13,7 @@ from crdtpubsub._protocol.wire.messages import Demand, QueueName
 from crdtpubsub.sim import CutMode
 from tests.sim.helpers import slow
 from tests.sim.prefetching import (
+    CHANNEL,
     DELAY_S,
     GROUP,
     SCOPE,
@@ -340,3 +341,35 @@ def test_loan_that_overtakes_the_backup_of_a_former_keeper_leaves_no_copy():
     world.run_for(10.0)
     assert names(worker) == ["a"]
     assert [x.dispatcher.jobs.keeper.by_owner for x in world.slots] == [{}, {}, {}]
+
+
+def confirm_beside_a_group_without_workers(group, *, is_excluded):
+    """Confirm a job for a channel whose only member is excluded, or leaves meanwhile."""
+    world = cluster(2)
+    publisher, home = world.slots
+    add_worker(world, WORKER).close()
+    home.feed(lambda writer: writer.join(SCOPE, CHANNEL, "only", group))
+    world.run_for(3.0)
+    ticket = publisher.confirm(job("a", exclude=(home.node, "only") if is_excluded else None), 5.0)
+    if not is_excluded:
+        home.feed(lambda writer: writer.leave(SCOPE, CHANNEL, "only"))
+    world.run_until(lambda: ticket.ready, within=6.0)
+    worker = add_worker(world, WORKER)
+    world.run_for(3.0)
+    return ticket.receipt(list), names(worker)
+
+
+@pytest.mark.parametrize("group", ["", "others"])
+def test_confirmed_job_that_excludes_the_only_member_is_not_kept(group):
+    receipt, started = confirm_beside_a_group_without_workers(group, is_excluded=True)
+    with pytest.raises(NoMembersError):
+        receipt.check()
+    assert started == []
+
+
+def test_confirmed_job_that_is_kept_after_the_only_member_has_left_is_reported_as_kept():
+    receipt, started = confirm_beside_a_group_without_workers("", is_excluded=False)
+    with pytest.raises(UnreachableError, match="kept for queue group 'workers'") as raised:
+        receipt.check()
+    assert not isinstance(raised.value, NoMembersError)
+    assert started == ["a"]
