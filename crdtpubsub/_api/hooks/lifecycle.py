@@ -30,6 +30,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import Final, NoReturn, Protocol
 
+from crdtpubsub._api.hooks.exit_status import ExitStatus
 from crdtpubsub._api.hooks.rq import is_in_job
 from crdtpubsub._api.hooks.sigterm import SigtermHandler, is_multiprocessing_worker
 from crdtpubsub._api.hooks.uwsgi import UwsgiSupport, install_post_fork_hook
@@ -51,6 +52,7 @@ class LossReporter(Protocol):
 _created: weakref.WeakSet[Runtime] = weakref.WeakSet()
 _running: weakref.WeakSet[Runtime] = weakref.WeakSet()
 _loss_reporters: weakref.WeakSet[LossReporter] = weakref.WeakSet()
+_exit_status: Final = ExitStatus()
 _uwsgi: Final = UwsgiSupport(lambda: list(_running))
 
 POOL_PACKAGES: Final = ("multiprocessing", "billiard")
@@ -82,6 +84,7 @@ def register_started(node: Runtime) -> None:
     _running.add(node)  # first, so that a `SIGTERM` either finds this node or is noticed here
     if _sigterm.is_ending:  # nothing would close this node, so its messages would be lost
         raise ClosedError("cannot start a node: SIGTERM is ending this process")
+    _exit_status.watch()
     install_sigterm_hook()
     _install_worker_exit()
     _install_celery_hooks()
@@ -113,10 +116,12 @@ def _close_all(cause: BaseException | None = None) -> None:
 def _cause_of_exit() -> BaseException | None:
     """Return the exception that may have ended the program, and so has interrupted its job.
 
-    `atexit` cannot see a `SystemExit`. A signal handler of the application may have raised one.
+    A signal handler of the application may have called `sys.exit`, with any status.
     """
     error: BaseException | None = getattr(sys, "last_value", None)
-    return KeyboardInterrupt() if error is None and _has_own_stop_handler() else error
+    if error is None and _has_own_stop_handler():
+        return KeyboardInterrupt()
+    return error or _exit_status.failure
 
 
 def _has_own_stop_handler() -> bool:

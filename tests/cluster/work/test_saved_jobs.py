@@ -130,6 +130,28 @@ def test_exit_from_a_signal_handler_without_a_block_finishes_no_job(host, name):
     assert host.runs() == [(0, True)]
 
 
+ENDED_BY_EXIT = """
+import sys
+from crdtpubsub import SyncNode
+
+def work():
+    for job in SyncNode().start().subscribe("jobs", queue="workers"):
+        sys.exit(eval(sys.argv[1]))
+
+work()
+"""
+
+
+@pytest.mark.parametrize("status", [0, None, 1, "the job has failed"])
+def test_exit_without_a_block_finishes_its_job_only_with_success(host, status):
+    host.publish(2)
+    log_at_end(host.start("-c", ENDED_BY_EXIT, repr(status)), code=int(bool(status)))
+    left = [(0, True), (1, False)] if status else [(1, False)]
+    log_at_end(host.worker(stop_after=len(left)))
+    assert sorted(host.runs()) == left
+    assert host.counts() == []
+
+
 def test_group_is_remembered_while_no_process_runs(host):
     log_at_end(host.worker(stop_after=0))
     host.publish(12, queue="")
