@@ -9,6 +9,7 @@ import pytest
 from crdtpubsub._protocol.delivery import receiver
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.responses.questions import Questions
+from crdtpubsub.errors import UnreachableError
 from crdtpubsub.sim.faults import Weather
 from crdtpubsub.sim.receipts import wrong_verdict
 from crdtpubsub.sim.world import World
@@ -73,3 +74,28 @@ def test_model_detects_a_wrong_verdict(sharded, plant, monkeypatch):
     plant(monkeypatch)
     wrong, _ = churn(0, sharded=sharded)
     assert any("check() says None" in text for text in wrong)
+
+
+def test_silent_node_whose_members_are_unknown_may_have_the_message():
+    world = World(1, 1, weather=Weather(delay_s=0.02))
+    world.join(0, "room")
+    for number in range(600):  # too many for the handshake, so they arrive after the groups
+        world.join(0, "crowd", f"user-{number}")
+    world.run_for(10.0)
+    receiver, publisher = world.slots[0], world.slots[world.add_node()]
+
+    def knows_only_groups():
+        route = publisher.engine.route("default", "room")
+        return route.maybe and not route.unrouted
+
+    while not knows_only_groups():
+        assert world.now < 11.0
+        world.run_for(0.001)
+    world.pause(receiver.index)
+    ticket = publisher.confirm(Outgoing("default", "room", b"hello"), 1.0)
+    world.run_until(lambda: ticket.ready, within=2.0)
+    with pytest.raises(UnreachableError, match=f"{receiver.node}: no answer; it may have arrived"):
+        ticket.receipt(list).check()
+    world.resume(receiver.index)
+    world.run_for(1.0)
+    assert [payload for _, _, payload in receiver.delivered] == [b"hello"]
