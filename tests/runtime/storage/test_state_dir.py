@@ -19,6 +19,7 @@ from crdtpubsub._runtime.storage.database import FILE_NAME, Database
 from crdtpubsub.testing import private_cluster
 from tests.runtime.storage.helpers import LOOPBACK, on_disk, save, stalled
 from tests.support.coroutines import async_test
+from tests.support.internals import core_of
 from tests.support.nodes import WAIT_S, forked, until
 from tests.support.systems import WINDOWS
 
@@ -108,6 +109,8 @@ async def test_deletion_by_a_peer_is_on_disk_after(ending, tmp_path):
         games = saver.scope("games")
         await games.met(1, timeout=WAIT_S)
         await other.scope("games").met(1, timeout=WAIT_S)
+        # A save follows each load, and could include the deletion. So wait for an idle disk thread.
+        await until(lambda: core_of(saver).lasting_bell.wakers)
         await other.scope("games").del_channel("chess")
         assert (games.channels(), on_disk(tmp_path, "games")) == ((), ["chess"])
         if ending == "call":
