@@ -23,6 +23,7 @@ class Team:
     def __init__(self, directory: Path, setup: str, stack: ExitStack) -> None:
         kind = setup.removeprefix("sharded ")
         self.directory = directory
+        self.setup = setup
         self.has_broker = kind in KINDS
         self.config: dict[str, object] = {}
         self._is_sharded = kind != setup

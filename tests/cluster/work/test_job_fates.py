@@ -248,7 +248,10 @@ def test_only_worker_restarts(drill, ending):
 
 
 def assert_only_logged_a_take_up(team: Team) -> None:
-    assert {"took up" in line for line in team.warnings()} == {True}, team.warnings()
+    lines = team.warnings()
+    if team.setup != "local":  # the publisher cannot know that a worker will start on its host
+        lines = [line for line in lines if not line.startswith("publisher: saved ")]
+    assert {"took up" in line for line in lines} == {True}, lines
 
 
 def test_only_worker_restarts_after_the_publisher_has_exited(drill):
