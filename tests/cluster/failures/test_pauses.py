@@ -93,9 +93,10 @@ async def test_wait_at_a_full_buffer_ends_when_the_paused_peer_is_killed() -> No
             await process.join("room", "reader")
         await equals(partial(a.sees, "room"), {("b", "reader"), ("c", "reader")})
         b.signal(signal.SIGSTOP)
+        # A down peer has ended at its first refusal. That of a suspect needs a confirmation.
+        await until_down(a, b.id)
         flooding = asyncio.create_task(a.ask("flood", channel="room", size_bytes=2**20, count=40))
         await until(partial(has_received, c, 17))  # so the buffer for b is full
-        await until_down(c, b.id)
         await b.kill()
         async with asyncio.timeout(ABSENT_WAIT_S / 2):
             await flooding
