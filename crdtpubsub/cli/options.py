@@ -27,13 +27,14 @@ def wrap_help(text: str, indent: int = 0) -> str:
 class Parser(argparse.ArgumentParser):
     """A parser that keeps the lines of its examples, and hides passwords and keys in its errors."""
 
-    def format_help(self, formatter: argparse.HelpFormatter | None = None) -> str:
+    def format_help(self, formatter: argparse.HelpFormatter | None = None) -> str:  # noqa: ARG002
         """Wrap the description, and show the examples unchanged."""
-        # The raw formatter wraps neither of them, so it gets a copy with a wrapped description.
+        # `formatter` would wrap both, and the raw one wraps neither. So that gets a copy of this
+        # parser with a wrapped description.
         wrapped = copy(self)
         wrapped.description = wrap_help(self.description or "")
         wrapped.formatter_class = argparse.RawDescriptionHelpFormatter
-        return argparse.ArgumentParser.format_help(wrapped, formatter)
+        return argparse.ArgumentParser.format_help(wrapped)
 
     def error(self, message: str) -> NoReturn:
         super().error(hide_credentials(message))

@@ -41,10 +41,11 @@ def world() -> Iterator[str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("verb", VERBS)
-def test_help_describes_every_option_and_its_examples_parse(verb: str) -> None:
+def test_help_describes_every_option_and_its_examples_parse(verb: str, capsys) -> None:
     parser = VERBS[verb]
     assert [action.dest for action in parser._actions if not action.help] == []
-    said = parser.format_help()
+    parser.print_help()
+    said = capsys.readouterr().out
     examples = re.findall(rf"^  crdtpubsub ({verb}\b.*)$", said, re.MULTILINE)
     assert examples
     for example in examples:
