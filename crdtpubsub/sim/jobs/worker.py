@@ -182,6 +182,7 @@ class SimulatedWorker(Desk):
             self._borrower.finished.append(job.id)
 
     def _start(self, run: Run) -> None:
+        run.redelivered |= run.job is not None and run.job.is_stale
         run.started_at = self.process.world.now
         self.runs.append(run)
         if run.job is not None:

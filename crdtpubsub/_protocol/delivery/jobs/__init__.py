@@ -6,7 +6,7 @@ A *job* is a message for one *worker*, a member of a queue group. Three nodes ma
     its borrower   the node of the worker to which the owner has *lent* it; this may be the owner
     its keeper     has a *backup*, while no borrower on another node has the job
 
-The rule: an owner forgets a job only when it is finished, given up, or adopted by another node.
+The rule: an owner forgets a job only when it is finished, given up, or taken by another node.
 
 The states of a job at its owner:
 
@@ -35,7 +35,8 @@ The path of a job that nothing disturbs:
     owner      `Lender.on_report`   forgets it; the next `Sync` drops its backup, if it has one
 
 When an owner closes, it asks the borrowers and the keeper to adopt its jobs. If it is lost, they do
-so unasked. Two nodes may then own one job, so a borrower merges the loans by the job's id.
+so unasked. Two nodes may then own one job, so a borrower merges the loans by the job's id, and an
+owner that returns reclaims its jobs.
 
 A job is marked `redelivered` wherever a run may have begun that no report has covered: when a run
 fails or is stopped, when its borrower or owner is lost or silent, and after a dropped record.
@@ -46,6 +47,7 @@ The parts, each of which imports only those below it:
     service     `Jobs`, the entry for records, timers and changes of peers
     limit       lets publishers wait while the jobs take too much memory
     hand_over   the owner: has its jobs adopted before it closes
+    reunion     leaves each job with one owner when a lost node returns
     keeper      keeps the backups of other owners, and adopts jobs
     backups     the owner: gives each job a second node
     lender      the owner: lends new and waiting jobs, and handles the reports
@@ -55,6 +57,7 @@ The parts, each of which imports only those below it:
     borrower    puts loans into the queues of clients, reports on them, and grants credit
     post        sends the records, and tracks which of them a node has confirmed
     queue       the owner's view of its jobs, their workers, and the nodes that have them
+    finished    the ids of the latest finished jobs
     job         one job
 
 The records are in `_protocol/wire/messages.py`. They are numbered like messages, so they arrive in

@@ -31,6 +31,7 @@ from itertools import chain
 from math import inf
 from typing import Any, Final
 
+from crdtpubsub._protocol.delivery.jobs.finished import FinishedIds
 from crdtpubsub._protocol.delivery.jobs.job import Ending, Job
 from crdtpubsub._protocol.delivery.jobs.post import ENTRIES_MAX, Post
 from crdtpubsub._protocol.engine.engine import Engine
@@ -49,9 +50,6 @@ BEHIND_LOOKS: Final = 4
 CREDIT_S: Final = 1.0
 """How long a credit reserves room, plus round trips. Jobs that come later are still accepted."""
 CREDIT_BYTES_MAX: Final = 4 * 1024 * 1024
-
-FINISHED_MAX: Final = 32_768
-"""This many ids of finished jobs are remembered, and at times twice as many."""
 
 
 class Desk:
@@ -124,17 +122,17 @@ class Account:
 class Borrower:
     def __init__(self, engine: Engine, post: Post, desk_of: Callable[[str], Desk | None]) -> None:
         self.finished: list[int] = []  # readers append to it without the lock
+        self.known_finished = FinishedIds()  # the lender adds those that other nodes report
         self.on_returned: Callable[[NodeId, list[Job]], object] = lambda _owner, _jobs: None
         """Gets the jobs that go back to another node, which this one keeps until that has them."""
-        self.on_owner_found: Callable[[int], object] = lambda _job_id: None
-        """Called if another node lends a job that this node has lent to its own worker."""
+        self.yield_job: Callable[[int], bool] = lambda _job_id: True
+        """Called if another node lends a job that this node has lent to its own worker. Returns
+        whether this node has ceased to own it."""
         self._engine = engine
         self._post = post
         self._desk_of = desk_of
         self._accounts: dict[tuple[NodeId, QueueName, str], Account] = {}
         self._loans: dict[int, tuple[Account, ...]] = {}  # rarely with several owners
-        self._recently_finished: set[int] = set()
-        self._earlier_finished: set[int] = set()
         self._to_report: dict[Account, None] = {}
         self._watched_accounts: dict[Account, None] = {}
         self._watched_desks: dict[Desk, None] = {}
@@ -200,14 +198,10 @@ class Borrower:
             self._return_refused(owner, ids)
             return None
         new_jobs = [*by_id.values()]
-        are_all_new = (
-            self._loans.keys().isdisjoint(ids)
-            and self._recently_finished.isdisjoint(ids)
-            and self._earlier_finished.isdisjoint(ids)
-        )
+        are_all_new = self._loans.keys().isdisjoint(ids) and not self.known_finished.has_any(ids)
         if not are_all_new:
             new_jobs = [job for job in new_jobs if not self._merge(account, job)]
-        if owner != self._post.me and self.has_just_woken():  # they may have waited in a socket
+        if owner != self._post.me and self._may_have_waited(owner):
             for job in new_jobs:
                 job.redelivered = True
         if not is_member or self._post.is_closing:
@@ -247,6 +241,10 @@ class Borrower:
             self._limit_accounts()
         return None
 
+    def _may_have_waited(self, owner: NodeId) -> bool:
+        """Return whether the loans of an owner may have been sent before a long outage."""
+        return self.has_just_woken() or self._post.partner(owner).is_outdated
+
     def _merge(self, account: Account, job: Job) -> bool:
         """Return whether this node has the job already, or has finished it."""
         accounts = self._loans.get(job.id)
@@ -263,9 +261,8 @@ class Borrower:
                 holder.desk.has_misplaced = True
             self._loans[job.id] = (*[x for x in accounts if x is not holder], holder)
             own = [x for x in accounts if x.owner == self._post.me]
-            if own and account.owner != self._post.me:
+            if own and account.owner != self._post.me and self.yield_job(job.id):
                 self._detach(job.id, own[0])
-                self.on_owner_found(job.id)
         return True
 
     def _holder(self, owner: NodeId, like: Account) -> Account:
@@ -419,11 +416,11 @@ class Borrower:
         return job_id in self._loans or self.has_finished(job_id)
 
     def has_finished(self, job_id: int) -> bool:
-        return job_id in self._recently_finished or job_id in self._earlier_finished
+        return job_id in self.known_finished
 
     def finished_ids(self) -> tuple[int, ...]:
         self._collect_finished()
-        return tuple(sorted(self._recently_finished | self._earlier_finished))
+        return self.known_finished.in_order()
 
     def start_over(self, owner: NodeId, lent: Container[int]) -> None:
         """Drop an owner's demands, and the unread loans that it has since given to others."""
@@ -474,10 +471,7 @@ class Borrower:
         if not count:
             return
         ids = self.finished[:count]
-        if len(self._recently_finished) >= FINISHED_MAX:
-            self._earlier_finished = self._recently_finished
-            self._recently_finished = set()
-        self._recently_finished.update(ids)
+        self.known_finished.add(ids)
         loans = self._loans
         to_report = self._to_report
         for job_id in ids:

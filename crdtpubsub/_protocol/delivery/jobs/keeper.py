@@ -114,6 +114,7 @@ class Keeper:
             for job in () if self._engine.cluster.is_observer else self.drop(owner, adopt.ids):
                 adopted.append(job.id)
                 self.own(job)
+        self._set_former_owner(adopted, None)  # a `Reclaim` that is on its way is outdated
         refused = sorted({*adopt.ids}.difference(adopted))
         now = self._post.clock()
         self.answers.append((now, owner, Adopted(tuple(adopted), tuple(refused))))
@@ -137,12 +138,18 @@ class Keeper:
         backups = self.by_owner.get(owner, {})
         names = {*loans.values(), *[job.queue for job in backups.values()]}
         due = {*filter(is_due, sorted(names))}
+        new_ids = [x for x in (*loans, *backups) if x not in self._table.jobs]
         self._adopt_loans(owner, [job_id for job_id, name in loans.items() if name in due])
         for job in self.drop(owner, [job.id for job in backups.values() if job.queue in due]):
             job.redelivered = True  # its owner may have lent it since
             self.own(job)
+        self._set_former_owner(new_ids, owner)
         self._refused.pop(owner, None)
         self._table.schedule_backups(0.0)
+
+    def _set_former_owner(self, ids: Iterable[int], owner: NodeId | None) -> None:
+        for job in filter(None, map(self._table.jobs.get, ids)):
+            job.former_owner = owner
 
     def _adopt_loans(self, owner: NodeId, ids: Iterable[int]) -> None:
         table = self._table

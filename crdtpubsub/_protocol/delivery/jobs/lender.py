@@ -32,7 +32,15 @@ from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub._protocol.engine.messaging.queue_groups import Grade, GroupMember
 from crdtpubsub._protocol.wire.envelope import envelope_of
-from crdtpubsub._protocol.wire.messages import JOB, Credit, Demand, Envelope, LoanReport, Loans
+from crdtpubsub._protocol.wire.messages import (
+    JOB,
+    Credit,
+    Demand,
+    Envelope,
+    Finished,
+    LoanReport,
+    Loans,
+)
 from crdtpubsub.names import NodeId
 
 CHOICES: Final = 8
@@ -304,9 +312,10 @@ class Lender:
         else:
             queue.behind.pop(worker, None)
 
-    def _on_finished_at(self, node_id: NodeId, ids: Iterable[int]) -> None:
+    def _on_finished_at(self, node_id: NodeId, ids: Sequence[int]) -> None:
         """One report may list the jobs of several workers, of which only its own can be behind."""
         jobs = [*filter(None, map(self._table.jobs.get, ids))]
+        self._borrower.known_finished.add(ids)
         not_lent_there: list[int] = []
         for worker, same_worker in groupby(jobs, attrgetter("worker")):
             finished = [*same_worker]
@@ -325,16 +334,23 @@ class Lender:
             self.on_finished(not_lent_there)
 
     def on_finished(self, ids: Iterable[int], worker: Worker | None = None) -> None:
-        """Remove finished jobs. Recall those that another worker has got meanwhile."""
-        table = self._table
-        jobs = [*filter(None, map(table.jobs.get, ids))]
+        """Remove the jobs that `worker` has finished, and tell a former owner that has returned."""
+        jobs = [*filter(None, map(self._table.jobs.get, ids))]
+        self._borrower.known_finished.add([job.id for job in jobs])
+        self._engine.counters["jobs_finished"] += len(jobs)
+        self.forget(jobs, spared=worker)
+        for owner, its_jobs in groupby(jobs, attrgetter("former_owner")):
+            if owner is not None and self._post.is_linked(owner):
+                self._post.send(owner, Finished(tuple([job.id for job in its_jobs])))
+
+    def forget(self, jobs: list[OwnedJob], spared: Worker | None = None) -> None:
+        """Remove jobs that need no further run from this node, and recall their loans."""
         needless: dict[Worker, list[OwnedJob]] = {}
         for job in jobs:
-            table.settle(job, Outcome.DELIVERED)
-            if job.worker is not None and job.worker is not worker:
+            self._table.settle(job, Outcome.DELIVERED)
+            if job.worker is not None and job.worker is not spared:
                 needless.setdefault(job.worker, []).append(job)
-        self._engine.counters["jobs_finished"] += len(jobs)
-        table.remove(jobs)
+        self._table.remove(jobs)
         for other, its_jobs in needless.items():
             self.balance.recall(other, its_jobs, recipient=None)
 
@@ -476,6 +492,9 @@ class Lender:
             self._post.push_changes(queue.name.scope)
         queue = table.queue(queue.name)
         now = self._post.clock()
+        if now < queue.lends_at and not self.is_leaving(queue):
+            table.review_at(queue, queue.lends_at)
+            return
         if queue.suspects.count or queue.emptying is not None:
             self._choose_emptying(queue)
         for worker in [*queue.to_ask]:

@@ -54,6 +54,8 @@ class OwnedJob(Job, eq=False, gc=True):
     lane: Lane | None = None  # while it waits
     retry_at: float = inf  # while it is delayed
     keeper: Partner | None = None
+    former_owner: NodeId | None = None  # it was lost, but may return and still own the job
+    is_reclaimed: bool = False  # another owner forgets it, so this node must not yield it
 
     @classmethod
     def of(cls, job: Job) -> OwnedJob:
@@ -200,6 +202,7 @@ class JobQueue:
         self.has_had_keyless = False  # until then, no job could move to an idle worker
         self.compare_at = -inf
         self.follow_at = -inf
+        self.lends_at = -inf  # until then, other nodes may report its waiting jobs as finished
         self.review_at = inf
 
     @property
@@ -326,6 +329,7 @@ class Partner:
         self.refuses_until = -inf  # it keeps no further backups
         self.is_closing = False
         self.is_away = False  # for `resume_s` or longer, so its loans need backups
+        self.is_outdated = False  # until its `Resync`, it may lend jobs that others have adopted
         self.resync_at = inf
 
     @property

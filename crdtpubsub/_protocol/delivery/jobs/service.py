@@ -25,6 +25,7 @@ from crdtpubsub._protocol.delivery.jobs.lender import Lender
 from crdtpubsub._protocol.delivery.jobs.limit import Limit
 from crdtpubsub._protocol.delivery.jobs.post import Post
 from crdtpubsub._protocol.delivery.jobs.queue import Caller, OwnedJob, Partner
+from crdtpubsub._protocol.delivery.jobs.reunion import RECONNECT_S, Reunion
 from crdtpubsub._protocol.delivery.jobs.table import JobTable
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.engine.effects import Segment
@@ -38,7 +39,6 @@ from crdtpubsub._util.bounded import put_bounded
 from crdtpubsub._util.rendezvous import digest_of
 from crdtpubsub.names import NodeId
 
-RECONNECT_S: Final = 2.0
 ABSENT_CHECK_S: Final = 0.5
 FORGOTTEN_MAX: Final = 1024
 
@@ -64,9 +64,10 @@ class Jobs:
         self.backups = backups = BackupSender(engine, post, table)
         self.keeper = keeper = Keeper(engine, post, table, borrower, lender, backups)
         self.hand_over = HandOver(post, table, lender, backups, keeper)
+        self.reunion = Reunion(post, table, lender, backups)
         self.limit = Limit(engine, driver, post, table)
         borrower.on_returned = keeper.on_returned
-        borrower.on_owner_found = self._on_owner_found
+        borrower.yield_job = self._yield_job
         sender.on_jobs_sealed = table.on_sealed
         sender.outbound.on_jobs_dropped = post.on_dropped
         self.is_in_use = False  # until then, `advance` and `tick` have nothing to do
@@ -278,6 +279,10 @@ class Jobs:
                 self.hand_over.on_adopted(partner, record)
             case msg.Resync():
                 self._on_resync(partner, record)
+            case msg.Reclaim():
+                self.reunion.on_reclaim(node_id, record)
+            case msg.Finished(ids):
+                self.lender.on_finished(ids)
         if not self.post.is_linked(node_id):
             self._note_if_ended(node_id)
 
@@ -286,11 +291,14 @@ class Jobs:
         if not (self._sender.has_buffer(node_id) or self._engine.cluster.may_run(node_id)):
             self.on_released(node_id)
 
-    def _on_owner_found(self, job_id: int) -> None:
+    def _yield_job(self, job_id: int) -> bool:
         job = self.table.jobs.get(job_id)
+        if job is not None and job.is_reclaimed:
+            return False
         if job is not None and job.worker is not None and job.worker.node == self.post.me:
             self.table.settle(job, Outcome.DELIVERED)
             self.table.remove([job])
+        return True
 
     # ---------------------------------------------------------------- lost records and peers
 
@@ -302,7 +310,8 @@ class Jobs:
         self.hand_over.forget_asked(partner)
         lent = [job_id for worker in partner.workers for job_id in worker.loans]
         finished = self.borrower.finished_ids()
-        resync = msg.Resync((*lent, *partner.backups), finished, is_answer)
+        adopted = self.reunion.adopted_from(partner.node)
+        resync = msg.Resync((*lent, *partner.backups), finished, is_answer, adopted)
         if partner.node == post.me:
             self.borrower.start_over(post.me, {*lent})
         else:
@@ -316,9 +325,11 @@ class Jobs:
 
     def _on_resync(self, partner: Partner, resync: msg.Resync) -> None:
         held = {*resync.held}
+        partner.is_outdated = False
         self.lender.on_finished(resync.finished)
         self.borrower.start_over(partner.node, held)
         self.keeper.drop_others(partner.node, held)
+        self.reunion.on_adopted(partner.node, resync.adopted)
         if not resync.is_answer:
             self._resync(partner, is_answer=True)
 
@@ -328,17 +339,28 @@ class Jobs:
             self._absent[node_id] = None
             self._absent_check_at = -inf
             self.post.on_dropped(node_id, after_s=0.0)  # it may have jobs that others finish now
-            if self._engine.cluster.may_run(node_id):  # and may lend its jobs elsewhere
-                self.borrower.mark_redelivered(self.borrower.loans_of(node_id))
+            if self._engine.cluster.may_run(node_id):
+                partner = self.post.partners[node_id]
+                partner.is_outdated = True
+                self._suspect_repeats(partner)
 
     def on_gap(self) -> None:
-        """After a long pause of this node, the owners may have lent its unread jobs elsewhere."""
+        """After a long pause of this node, its own jobs and its loans may have run elsewhere."""
         if self.borrower.has_just_woken():
-            for node_id in self.post.partners:
-                self.borrower.mark_redelivered(self.borrower.loans_of(node_id))
+            for partner in self.post.partners.values():
+                self._suspect_repeats(partner)
+            self.reunion.await_reports()
+
+    def _suspect_repeats(self, partner: Partner) -> None:
+        """A node that has missed this one may lend its loans elsewhere, and adopt its backups."""
+        self.borrower.mark_redelivered(self.borrower.loans_of(partner.node))
+        for job in partner.backups.values():
+            job.redelivered = True
 
     def on_peers_changed(self) -> None:
         self._has_news = True
+        if any(map(self.post.is_linked, [*self._absent, *self._forgotten])):
+            self.reunion.await_reports()
         self._absent = {x: None for x in self._absent if not self.post.is_linked(x)}
         for node_id in [*filter(self.post.is_linked, self._forgotten)]:
             del self._forgotten[node_id]
@@ -419,6 +441,8 @@ class Jobs:
         hand_over = self.hand_over
         if self.keeper.answers:
             self.keeper.send_answers()
+        if self.reunion.to_reclaim:
+            self.reunion.advance()
         if hand_over.is_due():
             hand_over.advance()
         self._engine.set_alarm(hand_over.check_at)

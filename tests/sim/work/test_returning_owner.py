@@ -1,0 +1,223 @@
+"""An owner returns after other nodes have adopted its jobs."""
+
+from collections import Counter
+
+import pytest
+from msgspec.structs import replace
+
+from crdtpubsub._protocol.wire.messages import Adopt, Loans, QueueName, Reclaim, Resync
+from crdtpubsub.sim import CutMode, Weather
+from tests.sim.helpers import slow
+from tests.sim.prefetching import CHANNEL, GROUP, SCOPE, Mesh, add_worker, cluster, job, publish
+from tests.sim.work.test_job_fates import BRIEF, PUBLISHER, close, finished
+from tests.sim.worlds.broker import BrokerWorld
+
+UNEVEN = Weather(delay_s=0.005, jitter_s=0.02)
+AWAY_S = 20.0
+WORKERS = 3
+
+each_prefetch = pytest.mark.parametrize("prefetch", [None, 0, *slow(2)])
+each_outage = pytest.mark.parametrize("outage", ["pause", *slow("cut", "broker")])
+
+
+class Outage:
+    """The publisher is away while workers of different speeds share its backlog."""
+
+    def __init__(self, kind, prefetch, count):
+        world_type = BrokerWorld if kind == "broker" else Mesh
+        self.world = world = cluster(
+            WORKERS + 1, world_type=world_type, config=BRIEF, weather=UNEVEN
+        )
+        self.workers = [add_worker(world, i + 1, prefetch) for i in range(WORKERS)]
+        self._kind = kind
+        publish(world, PUBLISHER, *[job(n, 0.3 + 1.0 * (n % WORKERS)) for n in range(count)])
+        world.run_for(0.25)
+        if kind == "cut":
+            world.partition([PUBLISHER], mode=CutMode.BREAK)
+        else:
+            world.pause(PUBLISHER)
+
+    def end(self):
+        if self._kind == "cut":
+            self.world.heal()
+        else:
+            self.world.resume(PUBLISHER)
+
+    def runs(self):
+        return sorted([x for each in self.workers for x in each.runs], key=lambda x: x.started_at)
+
+    def owners(self):
+        """Count the owners of each job."""
+        return Counter([x for node in self.world.running() for x in jobs_at(node).table.jobs])
+
+
+def jobs_at(process):
+    return process.dispatcher.jobs
+
+
+@each_outage
+@each_prefetch
+def test_no_finished_job_is_repeated(prefetch, outage):
+    away = Outage(outage, prefetch, count=30)
+    away.world.run_until(lambda: len(finished(*away.workers)) == 30, within=60.0)
+    away.world.run_for(3.0)
+    runs = away.runs()
+    away.end()
+    away.world.run_for(15.0)
+    assert away.runs() == runs
+    assert away.owners() == {}
+
+
+@each_outage
+@each_prefetch
+def test_backlog_is_lent_by_one_owner(prefetch, outage):
+    away = Outage(outage, prefetch, count=120)
+    away.world.run_for(AWAY_S)
+    earlier = len(away.runs())
+    away.end()
+    away.world.run_for(60.0)
+    assert sorted(finished(*away.workers)) == [*range(120)]
+    runs = away.runs()
+    later = enumerate(runs[earlier:], earlier)
+    repeats = [run for at, run in later if run.payload in [x.payload for x in runs[:at]]]
+    assert len(repeats) <= WORKERS, "only the jobs that ran at the return may run again"
+    assert all(run.redelivered for run in repeats)
+
+
+@pytest.mark.parametrize("after_s", [0.0, 0.05, 0.1, *slow(0.15, 0.2, 0.3, 1.0)])
+@pytest.mark.parametrize("is_killed", [True, False])
+def test_owner_that_ends_just_after_its_return_loses_no_job(is_killed, after_s):
+    away = Outage("pause", prefetch=0, count=60)
+    away.world.run_for(AWAY_S)
+    away.end()
+    away.world.run_for(after_s)
+    if is_killed:
+        away.world.crash(PUBLISHER)
+    else:
+        close(away.world, nodes=[PUBLISHER])
+    away.world.run_for(40.0)
+    assert sorted(finished(*away.workers)) == [*range(60)]
+
+
+def test_adopter_yields_a_large_backlog_only_once_it_has_backups():
+    world = cluster(3, config=BRIEF)
+    busy = add_worker(world, 1)
+    publish(world, PUBLISHER, job(0, 30.0), *[job(n, size_bytes=2**18) for n in range(1, 60)])
+    world.run_for(3.0)
+    world.pause(PUBLISHER)
+    world.run_for(AWAY_S)
+    adopted = jobs_at(busy.process).table.jobs
+    assert len(adopted) == 60
+    world.resume(PUBLISHER)
+    while len(adopted) > 1:
+        world.run_for(0.001)
+    assert not finished(busy)
+    world.crash(PUBLISHER)
+    world.run_for(30.0)
+    assert finished(busy) == Counter(range(60))
+
+
+@pytest.mark.parametrize("prefetch", [None, 0])
+def test_adopter_drops_what_the_owner_has_had_finished_on_its_side(prefetch):
+    world = cluster(3, config=BRIEF)
+    slow_worker = add_worker(world, 1)
+    publish(world, PUBLISHER, job(0, 60.0), *[job(n) for n in range(1, 20)])
+    world.run_for(0.3)
+    world.partition([1], mode=CutMode.BREAK)
+    near = add_worker(world, 2, prefetch)
+    world.run_for(AWAY_S)
+    assert (len(finished(near)), len(jobs_at(world.slots[1]).table.jobs)) == (19, 20)
+    world.heal()
+    world.run_for(60.0)
+    assert finished(slow_worker) == Counter([0])
+
+
+def test_job_that_ends_just_after_the_return_is_not_repeated():
+    world = cluster(3, config=BRIEF)
+    first = add_worker(world, 1)
+    publish(world, PUBLISHER, job(0, 1.0), job(1, AWAY_S))
+    world.run_for(0.3)
+    world.pause(PUBLISHER)
+    world.run_until(lambda: len(first.runs) == 2, within=AWAY_S)
+    idle = add_worker(world, 2)
+    world.run_for(AWAY_S - 1.0)
+    world.resume(PUBLISHER)
+    world.run_until(lambda: len(finished(first)) == 2, within=1.5)
+    first.close()  # its node would know that the job is finished
+    world.run_for(AWAY_S)
+    assert (finished(first), idle.runs) == (Counter([0, 1]), [])
+
+
+def adopter_of_waiting_jobs():
+    """Return the publisher and the node that has adopted its backlog, and the ids of that."""
+    world = cluster(2, config=BRIEF)
+    add_worker(world, 1)
+    publish(world, PUBLISHER, job("long", 100.0), job("a"), job("b"))
+    world.run_for(0.3)
+    world.pause(PUBLISHER)
+    world.run_for(AWAY_S)
+    publisher, adopter = world.slots
+    _long, *ids = sorted(jobs_at(adopter).table.jobs)
+    return publisher, adopter, tuple(ids)
+
+
+def receive(process, sender, *records):
+    for record in records:
+        process.feed(lambda _, record=record: jobs_at(process).on_record(sender.node, record))
+
+
+def reclaim(process, other, ids):
+    """Let a node reclaim jobs, as if the other one had adopted them from it."""
+    receive(process, other, Resync(held=(), finished=(), is_answer=True, adopted=ids))
+
+
+def loan_of(lent, **changes):
+    record = replace(lent.as_record(lent.since), **changes)
+    return Loans(lent.queue, lent.worker.client, (record,))
+
+
+def test_adopter_yields_the_waiting_jobs_but_not_the_running_one():
+    publisher, adopter, waiting = adopter_of_waiting_jobs()
+    owned = {*jobs_at(adopter).table.jobs}
+    receive(adopter, publisher, Reclaim(tuple(owned)))
+    assert {*jobs_at(adopter).table.jobs} == owned.difference(waiting)
+
+
+def test_node_keeps_the_jobs_that_it_has_reclaimed_itself():
+    publisher, adopter, ids = adopter_of_waiting_jobs()
+    reclaim(adopter, publisher, ids)
+    receive(adopter, publisher, Reclaim(ids))
+    assert {*ids} <= jobs_at(adopter).table.jobs.keys()
+
+
+def test_loan_of_another_owner_takes_no_reclaimed_job_away():
+    publisher, adopter, _ids = adopter_of_waiting_jobs()
+    service = jobs_at(adopter)
+    (running,) = [x for x in service.table.jobs.values() if x.worker is not None]
+    reclaim(adopter, publisher, (running.id,))
+    receive(adopter, publisher, loan_of(running))
+    assert running.id in service.table.jobs
+
+
+def test_loan_from_before_the_outage_is_redelivered():
+    publisher, adopter, _ids = adopter_of_waiting_jobs()
+    (running,) = [x for x in jobs_at(adopter).table.jobs.values() if x.worker is not None]
+    receive(adopter, publisher, loan_of(running, id=1, redelivered=False))
+    (late,) = adopter.desks[running.worker.client].unread
+    assert late.redelivered
+
+
+def test_node_remembers_the_jobs_that_an_owner_reports_as_finished():
+    publisher, adopter, ids = adopter_of_waiting_jobs()
+    receive(adopter, publisher, Resync(held=(), finished=ids, is_answer=True))
+    assert {*ids} <= {*jobs_at(adopter).borrower.finished_ids()}
+
+
+def test_reclaim_is_void_after_a_hand_over():
+    publisher, adopter, ids = adopter_of_waiting_jobs()
+    service = jobs_at(adopter)
+    queue = QueueName(SCOPE, CHANNEL, GROUP)
+    copies = [service.table.jobs[x].copy() for x in ids]
+    service.keeper.on_backups(publisher.node, queue, copies)
+    receive(adopter, publisher, Adopt(queue, ids), Reclaim(ids))
+    assert {*ids} <= service.table.jobs.keys()
