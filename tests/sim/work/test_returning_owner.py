@@ -5,7 +5,14 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from crdtpubsub._protocol.wire.messages import Adopt, Loans, QueueName, Reclaim, Resync
+from crdtpubsub._protocol.wire.messages import (
+    Adopt,
+    AdoptionReport,
+    Loans,
+    QueueName,
+    Reclaim,
+    Resync,
+)
 from crdtpubsub.sim import CutMode, Weather
 from tests.sim.helpers import slow
 from tests.sim.prefetching import CHANNEL, GROUP, SCOPE, Mesh, add_worker, cluster, job, publish
@@ -55,6 +62,14 @@ def jobs_at(process):
     return process.dispatcher.jobs
 
 
+def run_finely_until(world, holds):
+    """Stop before the frames that were sent in the last step have arrived."""
+    deadline = world.now + 5.0
+    while not holds():
+        assert world.now < deadline
+        world.run_for(0.0005)
+
+
 @each_outage
 @each_prefetch
 def test_no_finished_job_is_repeated(prefetch, outage):
@@ -99,7 +114,7 @@ def test_owner_that_ends_just_after_its_return_loses_no_job(is_killed, after_s):
     assert sorted(finished(*away.workers)) == [*range(60)]
 
 
-def test_adopter_yields_a_large_backlog_only_once_it_has_backups():
+def test_adopter_keeps_what_it_yields_as_backups():
     world = cluster(3, config=BRIEF)
     busy = add_worker(world, 1)
     publish(world, PUBLISHER, job(0, 30.0), *[job(n, size_bytes=2**18) for n in range(1, 60)])
@@ -109,12 +124,95 @@ def test_adopter_yields_a_large_backlog_only_once_it_has_backups():
     adopted = jobs_at(busy.process).table.jobs
     assert len(adopted) == 60
     world.resume(PUBLISHER)
-    while len(adopted) > 1:
-        world.run_for(0.001)
+    run_finely_until(world, lambda: len(adopted) <= 1)
     assert not finished(busy)
     world.crash(PUBLISHER)
     world.run_for(30.0)
     assert finished(busy) == Counter(range(60))
+
+
+def test_reclaim_that_is_read_after_the_owners_end_loses_no_job():
+    world = cluster(2, config=BRIEF)
+    busy = add_worker(world, 1)
+    publish(world, PUBLISHER, job(0, 30.0), *[job(n) for n in range(1, 20)])
+    world.run_for(0.3)
+    world.pause(PUBLISHER)
+    world.run_for(AWAY_S)
+    world.resume(PUBLISHER)
+    owned = jobs_at(world.slots[PUBLISHER]).table.jobs.values()
+    run_finely_until(world, lambda: any(x.is_reclaimed for x in owned))
+    world.run_for(0.001)
+    world.crash(PUBLISHER)
+    world.run_for(30.0)
+    assert finished(busy) == Counter(range(20))
+
+
+@pytest.mark.parametrize("before_s", [0.03, *slow(0.01, 0.02, 0.04, 0.06)])
+def test_job_that_starts_during_the_return_keeps_an_owner(before_s):
+    world = cluster(3, config=BRIEF)
+    busy = add_worker(world, 1)
+    publish(world, PUBLISHER, job(0, 1000.0), job(1, 1.0), job(2, 10.0), job(3, 1.0))
+    world.run_for(0.3)
+    world.pause(PUBLISHER)
+    world.run_for(AWAY_S)
+    leaver = add_worker(world, 2, prefetch=None)
+    world.run_until(lambda: leaver.runs, within=5.0)
+    world.run_for(leaver.runs[0].started_at + 1.0 - before_s - world.now)
+    world.resume(PUBLISHER)
+    world.run_for(4.0)
+    close(world, nodes=[PUBLISHER])
+    close(world, leaver)
+    successor = add_worker(world, 1)
+    world.run_for(20.0)
+    assert sorted(finished(busy, leaver, successor)) == [1, 2, 3]
+
+
+def test_unread_jobs_that_the_adopter_has_moved_are_not_lent_twice():
+    world = cluster(4, config=BRIEF)
+    first = add_worker(world, 1, prefetch=None)
+    publish(world, PUBLISHER, *[job(n, 3.0) for n in range(60)])
+    world.run_for(0.3)
+    world.pause(PUBLISHER)
+    second = add_worker(world, 2, prefetch=None)
+    world.run_for(AWAY_S)
+    assert len(second.unread) > 5
+    third = add_worker(world, 3, prefetch=None)
+    world.resume(PUBLISHER)
+    world.run_for(90.0)
+    counts = finished(first, second, third)
+    assert sorted(counts) == [*range(60)]
+    assert counts.total() <= 60 + 3, "only the jobs that ran at the return may run again"
+
+
+@pytest.mark.parametrize("mode", [CutMode.BREAK, *slow(CutMode.DROP)])
+def test_job_that_the_other_side_has_finished_is_redelivered(mode):
+    world = cluster(3, config=BRIEF)
+    far = add_worker(world, 1)
+    publish(world, PUBLISHER, *[job(n, 0.2) for n in range(20)])
+    world.run_for(0.3)
+    world.partition([1], mode=mode)
+    world.run_for(2 * AWAY_S)
+    assert len(finished(far)) == 20
+    near = add_worker(world, 2)
+    world.run_for(10.0)
+    assert {run.redelivered for run in near.runs} == {True}
+
+
+def test_new_worker_that_is_reached_before_the_adopter_repeats_no_job():
+    world = cluster(3, config=BRIEF)
+    far = add_worker(world, 1)
+    publish(world, PUBLISHER, *[job(n, 0.05) for n in range(40)])
+    world.run_for(0.3)
+    world.partition([PUBLISHER], mode=CutMode.BREAK)
+    world.run_for(30.0)
+    near = add_worker(world, 2)
+    world.heal(keep=[(PUBLISHER, 1), (1, PUBLISHER)])
+    post = jobs_at(world.slots[PUBLISHER]).post
+    world.run_until(lambda: post.is_linked(near.process.node), within=30.0)
+    world.run_for(0.5)
+    world.heal()
+    world.run_for(AWAY_S)
+    assert (finished(far), near.runs) == (Counter(range(40)), [])
 
 
 @pytest.mark.parametrize("prefetch", [None, 0])
@@ -168,7 +266,7 @@ def receive(process, sender, *records):
 
 def reclaim(process, other, ids):
     """Let a node reclaim jobs, as if the other one had adopted them from it."""
-    receive(process, other, Resync(held=(), finished=(), is_answer=True, adopted=ids))
+    receive(process, other, AdoptionReport(waiting=ids))
 
 
 def loan_of(lent, **changes):
@@ -211,6 +309,18 @@ def test_node_remembers_the_jobs_that_an_owner_reports_as_finished():
     publisher, adopter, ids = adopter_of_waiting_jobs()
     receive(adopter, publisher, Resync(held=(), finished=ids, is_answer=True))
     assert {*ids} <= {*jobs_at(adopter).borrower.finished_ids()}
+
+
+def test_job_can_wait_again_at_a_node_that_has_yielded_it():
+    _publisher, adopter, (_first, second) = adopter_of_waiting_jobs()
+    service = jobs_at(adopter)
+    earlier = service.table.jobs[second]
+    lane = earlier.lane
+    service.table.remove([earlier])
+    adopter.feed(lambda _: service.take_up([earlier.copy()]))
+    assert [job.id for job in lane.jobs()].count(second) == 1
+    lane.remove(lane.first)
+    assert lane.first is service.table.jobs[second]
 
 
 def test_reclaim_is_void_after_a_hand_over():

@@ -52,9 +52,9 @@ class Keeper:
         if self._is_full(RETURNED_SHARE) and not self._post.is_closing:
             self._refuse(owner, jobs)
         else:
-            self._keep(owner, jobs)
+            self.keep(owner, jobs)
 
-    def _keep(self, owner: NodeId, jobs: Iterable[Job]) -> None:
+    def keep(self, owner: NodeId, jobs: Iterable[Job]) -> None:
         kept = self.by_owner.setdefault(owner, {})
         for job in jobs:
             old = kept.get(job.id)
@@ -66,7 +66,7 @@ class Keeper:
         if self._is_full(FOREIGN_SHARE) or is_observer or not self._can_own(queue):
             self._refuse(owner, jobs)
         else:
-            self._keep(owner, jobs)
+            self.keep(owner, jobs)
 
     def _is_full(self, share: int) -> bool:
         limit_bytes = share * self._engine.config.jobs_bytes_max

@@ -6,7 +6,7 @@ only on credit, which this node demands: first from one worker for each job, and
 The handlers of records mostly note what has happened. `review` then does the work for a queue.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, cycle, groupby, islice
 from math import ceil, inf
 from operator import attrgetter
@@ -34,10 +34,10 @@ from crdtpubsub._protocol.engine.messaging.queue_groups import Grade, GroupMembe
 from crdtpubsub._protocol.wire.envelope import envelope_of
 from crdtpubsub._protocol.wire.messages import (
     JOB,
+    AdoptionReport,
     Credit,
     Demand,
     Envelope,
-    Finished,
     LoanReport,
     Loans,
 )
@@ -67,6 +67,8 @@ class Lender:
         borrower: Borrower,
     ) -> None:
         self.balance = Balance(post)
+        self.on_returned: Callable[[list[OwnedJob]], object] = lambda _jobs: None
+        """Gets the unread jobs that have come back, and wait again."""
         self._engine = engine
         self._sender = sender
         self._driver = driver
@@ -295,6 +297,7 @@ class Lender:
                 self._demand(recipient)
         for job in returned:
             self._table.wait(job)
+        self.on_returned(returned)
 
     def _on_progress(self, worker: Worker, report: LoanReport) -> None:
         table = self._table
@@ -334,25 +337,27 @@ class Lender:
             self.on_finished(not_lent_there)
 
     def on_finished(self, ids: Iterable[int], worker: Worker | None = None) -> None:
-        """Remove the jobs that `worker` has finished, and tell a former owner that has returned."""
-        jobs = [*filter(None, map(self._table.jobs.get, ids))]
+        """Remove finished jobs. Recall them from other workers, and tell their former owners."""
+        table = self._table
+        jobs = [*filter(None, map(table.jobs.get, ids))]
         self._borrower.known_finished.add([job.id for job in jobs])
         self._engine.counters["jobs_finished"] += len(jobs)
-        self.forget(jobs, spared=worker)
+        for job in jobs:
+            table.settle(job, Outcome.DELIVERED)
+        self.recall([job for job in jobs if job.worker is not worker])
+        table.remove(jobs)
         for owner, its_jobs in groupby(jobs, attrgetter("former_owner")):
             if owner is not None and self._post.is_linked(owner):
-                self._post.send(owner, Finished(tuple([job.id for job in its_jobs])))
+                self._post.send(owner, AdoptionReport(finished=tuple([x.id for x in its_jobs])))
 
-    def forget(self, jobs: list[OwnedJob], spared: Worker | None = None) -> None:
-        """Remove jobs that need no further run from this node, and recall their loans."""
-        needless: dict[Worker, list[OwnedJob]] = {}
+    def recall(self, jobs: Iterable[OwnedJob]) -> None:
+        """Recall those of these jobs that are lent."""
+        by_worker: dict[Worker, list[OwnedJob]] = {}
         for job in jobs:
-            self._table.settle(job, Outcome.DELIVERED)
-            if job.worker is not None and job.worker is not spared:
-                needless.setdefault(job.worker, []).append(job)
-        self._table.remove(jobs)
-        for other, its_jobs in needless.items():
-            self.balance.recall(other, its_jobs, recipient=None)
+            if job.worker is not None:
+                by_worker.setdefault(job.worker, []).append(job)
+        for worker, its_jobs in by_worker.items():
+            self.balance.recall(worker, its_jobs, recipient=None)
 
     def _take_back(
         self, node_id: NodeId, ids: Iterable[int], *, has_run: bool = False

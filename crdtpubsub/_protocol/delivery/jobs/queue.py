@@ -61,6 +61,10 @@ class OwnedJob(Job, eq=False, gc=True):
     def of(cls, job: Job) -> OwnedJob:
         return cls(*astuple(job))
 
+    def __lt__(self, other: OwnedJob) -> bool:
+        """A lane's heap compares a job with its earlier copy, if this node has owned it before."""
+        return False
+
 
 class Lane:
     """Waiting jobs, the oldest first."""
@@ -311,6 +315,7 @@ class Shipment:
     oldest_since: float = inf  # of those that no other node has
     backup_bytes: int = 0
     has_drops: bool = False
+    dropped: tuple[int, ...] = ()  # the backups that its `Sync` has named
     with_keeper: list[OwnedJob] = field(default_factory=list)
     """The loans whose backups can be dropped once this shipment is confirmed."""
 
@@ -344,6 +349,11 @@ class Partner:
     @property
     def may_have_outdated_backups(self) -> bool:
         return bool(self.to_drop) or any(x.has_drops for x in self.unconfirmed)
+
+    @property
+    def possible_backups(self) -> list[int]:
+        """The ids of its backups, including those that it has not confirmed to have dropped."""
+        return [*self.backups, *self.to_drop, *[x for s in self.unconfirmed for x in s.dropped]]
 
     def forget_shipments(self) -> None:
         self.shipment = Shipment(self.shipment.id)

@@ -1,23 +1,25 @@
 """Leaves each job with one owner when a node returns whose jobs others have adopted.
 
-Otherwise both owners would lend the whole backlog. The returning node *reclaims* its jobs:
+Otherwise both owners would lend the whole backlog. After its `Resync`, the node *reclaims* them:
 
-    adopter     `Resync`    lists the jobs that it has adopted from that node, and the finished ones
-    returning   `Reclaim`   names those that it still owns, once another node has each of them
-    adopter                 forgets them and recalls their loans, but keeps those that run
+    adopter     `AdoptionReport`   names the waiting ones, and the unread ones once it has recalled
+                                   them. It keeps those that run, and reports their end
+    returning   `Reclaim`          names those that it still owns, and takes the adopter as keeper
+    adopter                        *yields* those that still wait: they become backups
 
-Until the adopters have had `RECONNECT_S` to report, the returning node lends none of those jobs.
-A node never yields a job that it has reclaimed, so two owners cannot yield to each other.
+So each job stays on two nodes. A node never yields a job that it has reclaimed, so two owners
+cannot yield to each other. Both pause their lending for `RECONNECT_S`, so that the reports arrive.
 """
 
+from collections.abc import Iterable
 from typing import Final
 
-from crdtpubsub._protocol.delivery.jobs.backups import BackupSender
+from crdtpubsub._protocol.delivery.jobs.keeper import Keeper
 from crdtpubsub._protocol.delivery.jobs.lender import Lender
 from crdtpubsub._protocol.delivery.jobs.post import Post
-from crdtpubsub._protocol.delivery.jobs.queue import OwnedJob
+from crdtpubsub._protocol.delivery.jobs.queue import JobQueue, OwnedJob, Partner
 from crdtpubsub._protocol.delivery.jobs.table import JobTable
-from crdtpubsub._protocol.wire.messages import Reclaim
+from crdtpubsub._protocol.wire.messages import AdoptionReport, Reclaim
 from crdtpubsub.names import NodeId
 
 RECONNECT_S: Final = 2.0
@@ -25,54 +27,64 @@ RECONNECT_S: Final = 2.0
 
 
 class Reunion:
-    def __init__(self, post: Post, table: JobTable, lender: Lender, backups: BackupSender) -> None:
-        self.to_reclaim: dict[NodeId, tuple[float, list[OwnedJob]]] = {}  # by adopter; since when
+    def __init__(self, post: Post, table: JobTable, lender: Lender, keeper: Keeper) -> None:
         self._post = post
         self._table = table
         self._lender = lender
-        self._backups = backups
+        self._keeper = keeper
+
+    def _owned(self, ids: Iterable[int]) -> list[OwnedJob]:
+        return [*filter(None, map(self._table.jobs.get, ids))]
 
     # ---------------------------------------------------------------- the returning node
 
-    def await_reports(self) -> None:
+    def suspect_adoption(self, keeper: Partner) -> None:
+        """Note that a node has missed this one for so long that it may adopt its backups."""
+        for job in self._owned(keeper.possible_backups):
+            job.redelivered = True
+
+    def await_reports(self, queues: Iterable[JobQueue]) -> None:
         """Pause the lending from each queue with a waiting job that may have run elsewhere."""
-        until = self._post.clock() + RECONNECT_S
-        for queue in self._table.queues.values():
+        for queue in queues:
             if queue.waiting and any(job.redelivered for job in queue.waiting_jobs()):
-                queue.lends_at = until
+                queue.lends_at = self._post.clock() + RECONNECT_S
 
-    def on_adopted(self, adopter: NodeId, ids: tuple[int, ...]) -> None:
-        if jobs := [*filter(None, map(self._table.jobs.get, ids))]:
-            for job in jobs:
-                job.redelivered = True
-            self.to_reclaim[adopter] = self._post.clock(), jobs
-
-    def advance(self) -> None:
-        for adopter, (since, jobs) in [*self.to_reclaim.items()]:
-            self._backups.send(until=since)
-            if self._backups.awaited(since):
-                continue
-            del self.to_reclaim[adopter]
-            reclaimed = [*filter(self._can_reclaim, jobs)]
-            for job in reclaimed:
-                job.is_reclaimed = True
-            self._post.send(adopter, Reclaim(tuple([job.id for job in reclaimed])))
-
-    def _can_reclaim(self, job: OwnedJob) -> bool:
+    def on_report(self, adopter: Partner, report: AdoptionReport) -> None:
         table = self._table
-        return table.jobs.get(job.id) is job and not self._lender.is_leaving(table.queue(job.queue))
+        self._lender.on_finished(report.finished)
+        jobs = self._owned(report.waiting)
+        jobs = [job for job in jobs if not self._lender.is_leaving(table.queue(job.queue))]
+        for job in jobs:
+            job.redelivered = job.is_reclaimed = True
+            table.set_keeper(job, adopter)
+        if jobs:
+            self._post.send(adopter.node, Reclaim(tuple([job.id for job in jobs])))
 
     # ---------------------------------------------------------------- the adopter
 
-    def adopted_from(self, owner: NodeId) -> tuple[int, ...]:
-        return tuple([job.id for job in self._table.jobs.values() if job.former_owner == owner])
+    def on_return(self, owner: NodeId) -> None:
+        jobs = [job for job in self._table.jobs.values() if job.former_owner == owner]
+        self.report_waiting(jobs)
+        unread = [x for x in jobs if x.worker is not None and x.id not in x.worker.started]
+        self._lender.recall(unread)
+
+    def report_waiting(self, jobs: Iterable[OwnedJob]) -> None:
+        post = self._post
+        until = post.clock() + RECONNECT_S
+        by_owner: dict[NodeId, list[int]] = {}
+        for job in jobs:
+            owner = job.former_owner
+            if owner is not None and post.is_linked(owner) and self._can_yield(job):
+                by_owner.setdefault(owner, []).append(job.id)
+                self._table.queues[job.queue].lends_at = until
+        for owner, ids in by_owner.items():
+            post.send(owner, AdoptionReport(waiting=tuple(ids)))
 
     def on_reclaim(self, owner: NodeId, reclaim: Reclaim) -> None:
-        jobs = filter(None, map(self._table.jobs.get, reclaim.ids))
-        self._lender.forget(
-            [x for x in jobs if x.former_owner == owner and not (x.is_reclaimed or _runs(x))]
-        )
+        adopted = [job for job in self._owned(reclaim.ids) if job.former_owner == owner]
+        if jobs := [*filter(self._can_yield, adopted)]:
+            self._keeper.keep(owner, [job.copy() for job in jobs])
+            self._table.remove(jobs)
 
-
-def _runs(job: OwnedJob) -> bool:
-    return job.worker is not None and job.id in job.worker.started
+    def _can_yield(self, job: OwnedJob) -> bool:
+        return job.worker is None and not (job.is_reclaimed or self._post.is_closing)

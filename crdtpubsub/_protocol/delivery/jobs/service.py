@@ -24,7 +24,7 @@ from crdtpubsub._protocol.delivery.jobs.keeper import Keeper
 from crdtpubsub._protocol.delivery.jobs.lender import Lender
 from crdtpubsub._protocol.delivery.jobs.limit import Limit
 from crdtpubsub._protocol.delivery.jobs.post import Post
-from crdtpubsub._protocol.delivery.jobs.queue import Caller, OwnedJob, Partner
+from crdtpubsub._protocol.delivery.jobs.queue import Caller, JobQueue, OwnedJob, Partner
 from crdtpubsub._protocol.delivery.jobs.reunion import RECONNECT_S, Reunion
 from crdtpubsub._protocol.delivery.jobs.table import JobTable
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
@@ -64,10 +64,12 @@ class Jobs:
         self.backups = backups = BackupSender(engine, post, table)
         self.keeper = keeper = Keeper(engine, post, table, borrower, lender, backups)
         self.hand_over = HandOver(post, table, lender, backups, keeper)
-        self.reunion = Reunion(post, table, lender, backups)
+        self.reunion = reunion = Reunion(post, table, lender, keeper)
         self.limit = Limit(engine, driver, post, table)
         borrower.on_returned = keeper.on_returned
         borrower.yield_job = self._yield_job
+        lender.on_returned = reunion.report_waiting
+        table.on_served = self._on_served
         sender.on_jobs_sealed = table.on_sealed
         sender.outbound.on_jobs_dropped = post.on_dropped
         self.is_in_use = False  # until then, `advance` and `tick` have nothing to do
@@ -279,10 +281,10 @@ class Jobs:
                 self.hand_over.on_adopted(partner, record)
             case msg.Resync():
                 self._on_resync(partner, record)
+            case msg.AdoptionReport():
+                self.reunion.on_report(partner, record)
             case msg.Reclaim():
                 self.reunion.on_reclaim(node_id, record)
-            case msg.Finished(ids):
-                self.lender.on_finished(ids)
         if not self.post.is_linked(node_id):
             self._note_if_ended(node_id)
 
@@ -310,8 +312,7 @@ class Jobs:
         self.hand_over.forget_asked(partner)
         lent = [job_id for worker in partner.workers for job_id in worker.loans]
         finished = self.borrower.finished_ids()
-        adopted = self.reunion.adopted_from(partner.node)
-        resync = msg.Resync((*lent, *partner.backups), finished, is_answer, adopted)
+        resync = msg.Resync((*lent, *partner.backups), finished, is_answer)
         if partner.node == post.me:
             self.borrower.start_over(post.me, {*lent})
         else:
@@ -329,9 +330,9 @@ class Jobs:
         self.lender.on_finished(resync.finished)
         self.borrower.start_over(partner.node, held)
         self.keeper.drop_others(partner.node, held)
-        self.reunion.on_adopted(partner.node, resync.adopted)
         if not resync.is_answer:
             self._resync(partner, is_answer=True)
+        self.reunion.on_return(partner.node)
 
     def on_released(self, node_id: NodeId) -> None:
         """Note that a peer has ended, or has been away for `resume_s`."""
@@ -349,18 +350,22 @@ class Jobs:
         if self.borrower.has_just_woken():
             for partner in self.post.partners.values():
                 self._suspect_repeats(partner)
-            self.reunion.await_reports()
+            self.reunion.await_reports(self.table.queues.values())
 
     def _suspect_repeats(self, partner: Partner) -> None:
         """A node that has missed this one may lend its loans elsewhere, and adopt its backups."""
         self.borrower.mark_redelivered(self.borrower.loans_of(partner.node))
-        for job in partner.backups.values():
-            job.redelivered = True
+        self.reunion.suspect_adoption(partner)
+
+    def _on_served(self, queue: JobQueue) -> None:
+        """After a partition, the node of a new worker may get its link before the adopters."""
+        if any(map(self._engine.cluster.may_run, self._absent)):
+            self.reunion.await_reports([queue])
 
     def on_peers_changed(self) -> None:
         self._has_news = True
         if any(map(self.post.is_linked, [*self._absent, *self._forgotten])):
-            self.reunion.await_reports()
+            self.reunion.await_reports(self.table.queues.values())
         self._absent = {x: None for x in self._absent if not self.post.is_linked(x)}
         for node_id in [*filter(self.post.is_linked, self._forgotten)]:
             del self._forgotten[node_id]
@@ -441,8 +446,6 @@ class Jobs:
         hand_over = self.hand_over
         if self.keeper.answers:
             self.keeper.send_answers()
-        if self.reunion.to_reclaim:
-            self.reunion.advance()
         if hand_over.is_due():
             hand_over.advance()
         self._engine.set_alarm(hand_over.check_at)

@@ -5,7 +5,7 @@ restores after an interrupt.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from hashlib import blake2b
 from heapq import heappop, heappush
@@ -61,6 +61,8 @@ class JobTable:
         self.to_review: dict[JobQueue, None] = {}
         self.to_protect: dict[JobQueue, None] = {}  # those with unprotected jobs
         self.backups_due_at = inf
+        self.on_served: Callable[[JobQueue], object] = lambda _queue: None
+        """Called when a worker of a queue has a link, after a time in which none had."""
         self._engine = engine
         self._sender = sender
         self._driver = driver
@@ -143,6 +145,8 @@ class JobTable:
         queue.has_hidden = route is not None and group in dict(route.hidden)
         now = self._engine.cluster.clock.now
         is_served = any(self._post.is_linked(worker.node) for worker in queue.listed)
+        if is_served and queue.served_since == inf:
+            self.on_served(queue)
         queue.served_since = min(queue.served_since, now) if is_served else inf
         queue.unserved_since = inf if queue.has_workers else min(queue.unserved_since, now)
         if queue.listed != was_listed:
