@@ -45,7 +45,7 @@ class Process:
         self.gone_at = min(self.killed_at, self.closing_at)
         self.was_terminated = any(closing.by_signal for closing in self.all(records.Closing))
         self.aborted_at = self.gone_at if self.was_terminated else self.killed_at
-        """When a signal stopped its readers. `SIGTERM` excuses nothing else, unlike a kill."""
+        """When a signal stopped its program. `SIGTERM` excuses nothing else, unlike a kill."""
         self.was_aborted = self.aborted_at < inf
         self.last_record_at = max(each[-1].at for each in self.by_type.values())
         self.ended_at = self.killed_at if self.was_killed else self.last_record_at

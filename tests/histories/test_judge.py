@@ -1037,6 +1037,18 @@ def test_wait_for_credit_is_bounded(waits_s, is_allowed):
     assert breaks("hang", builder) != is_allowed
 
 
+@pytest.mark.parametrize(
+    ("by_signal", "closing_at", "is_allowed"),
+    [(True, 32, True), (True, 38, False), (False, 32, False)],
+)
+def test_sigterm_ends_a_call_while_the_nodes_still_close(by_signal, closing_at, is_allowed):
+    builder = Builder()
+    builder.add("h1", records.Called(1, "synced", 3, at=30))
+    builder.drain("h1", closing_at, by_signal=by_signal)
+    builder.warn("h1", "closed, and dropped messages", 40)
+    assert breaks("hang", builder) != is_allowed
+
+
 @pytest.mark.parametrize(("filled_at", "is_allowed"), [(30, True), (45, False)])
 def test_wait_for_a_full_buffer_can_follow_the_wait_for_credit(filled_at, is_allowed):
     builder = Builder()

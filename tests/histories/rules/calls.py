@@ -28,7 +28,7 @@ def hang(history: History, outages: Outages) -> Violations:
     """
     for call in history.calls():
         process, limit_s = call.process, call.called.limit_s
-        until = min(call.ended_at, process.killed_at, process.last_record_at)
+        until = min(call.ended_at, process.aborted_at, process.last_record_at)
         if until - call.at <= limit_s + LATENESS_S:
             continue
         sent_by = call.at + RESUME_S if call.is_paced else call.at  # it first waits for credit
