@@ -1,7 +1,10 @@
 """Simulated clusters with workers, whose prefetch is 0 unless a test says otherwise."""
 
+from collections import Counter
+from collections.abc import Iterable
 from typing import Any, Final
 
+from crdtpubsub._protocol.delivery.jobs.job import Ending
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.receipt import Receipt
 from crdtpubsub._protocol.wire.messages import QueueName
@@ -76,3 +79,19 @@ def waiting(process: Process) -> int:
 
 def refusals(process: Process) -> int:
     return process.engine.counters["jobs_refused"]
+
+
+def finished(*workers: SimulatedWorker) -> Counter[int]:
+    """Count the finished runs of each job, whose name must be a number."""
+    runs = [run for worker in workers for run in worker.runs if run.ending is Ending.FINISHED]
+    return Counter([int(run.payload.split()[0]) for run in runs])
+
+
+def close(world: World, *workers: SimulatedWorker, nodes: Iterable[int] = ()) -> None:
+    """Close the nodes of these workers, and further ones, at the same time."""
+    for worker in workers:
+        worker.stop()
+    indexes = [*[worker.process.index for worker in workers], *nodes]
+    for i in indexes:
+        world.close_node(i)
+    world.run_until(lambda: not any(world.slots[i].running for i in indexes), within=10.0)

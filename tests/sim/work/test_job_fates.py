@@ -20,7 +20,9 @@ from tests.sim.prefetching import (
     SCOPE,
     Mesh,
     add_worker,
+    close,
     cluster,
+    finished,
     job,
     names,
     publish,
@@ -39,21 +41,6 @@ each_medium = pytest.mark.parametrize("world_type", [Mesh, *slow(BrokerWorld)])
 def backlog(world, count=20, work_s=0.5, **options):
     publish(world, PUBLISHER, *[job(number, work_s, **options) for number in range(count)])
     world.run_for(0.3)
-
-
-def finished(*workers):
-    runs = [run for worker in workers for run in worker.runs if run.ending is Ending.FINISHED]
-    return Counter([int(run.payload.split()[0]) for run in runs])
-
-
-def close(world, *workers, nodes=()):
-    """Close the nodes of these workers, and further ones, at the same time."""
-    for worker in workers:
-        worker.stop()
-    indexes = [*[worker.process.index for worker in workers], *nodes]
-    for i in indexes:
-        world.close_node(i)
-    world.run_until(lambda: not any(world.slots[i].running for i in indexes), within=10.0)
 
 
 def restart_worker(world, i, prefetch):

@@ -5,6 +5,7 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
+from crdtpubsub import Config
 from crdtpubsub._protocol.wire.messages import (
     Adopt,
     AdoptionReport,
@@ -15,10 +16,22 @@ from crdtpubsub._protocol.wire.messages import (
 )
 from crdtpubsub.sim import CutMode, Weather
 from tests.sim.helpers import slow
-from tests.sim.prefetching import CHANNEL, GROUP, SCOPE, Mesh, add_worker, cluster, job, publish
-from tests.sim.work.test_job_fates import BRIEF, PUBLISHER, close, finished
+from tests.sim.prefetching import (
+    CHANNEL,
+    GROUP,
+    SCOPE,
+    Mesh,
+    add_worker,
+    close,
+    cluster,
+    finished,
+    job,
+    publish,
+)
 from tests.sim.worlds.broker import BrokerWorld
 
+PUBLISHER = 0
+BRIEF = Config(resume_s=5.0)
 UNEVEN = Weather(delay_s=0.005, jitter_s=0.02)
 AWAY_S = 20.0
 WORKERS = 3
