@@ -23,8 +23,8 @@ from tests.conftest import NIGHTLY
 DENSE, SPARSE = 10, 5
 """The first ten places, and every fifth of the others."""
 
-TOOL: Final = 3
-"""The first identifier of `sys.monitoring` that no known tool takes."""
+TOOL: Final = sys.monitoring.PROFILER_ID
+"""This module displaces a profiler anyway. Hypothesis takes the id 3, and keeps it."""
 
 
 @contextmanager

@@ -9,7 +9,7 @@ from typing import Final
 from tests.support.interrupts import without_collections
 
 TOOL: Final = 4
-"""The `sys.monitoring` tool id; `tests/support/interrupts.py` uses the previous one."""
+"""The identifier of `sys.monitoring` that no known tool takes."""
 
 
 @without_collections()

@@ -283,14 +283,17 @@ class Inbound:
         A frame is `punctual` unless this node has just been paused. Each punctual frame becomes
         the reference, and so does any frame that was quicker than the reference.
         """
-        offset_s = now - header.sent_cs / 100
         if not punctual:
+            offset_s = now - header.sent_cs / 100
             period_s = (SENT_CS_MAX + 1) / 100  # `sent_cs` wraps around after this time
             longer_s = (offset_s - self._clocks.get(header.sender, offset_s)) % period_s
             if 0 < longer_s < period_s / 2:  # the upper half stands for negative values
                 return longer_s
-        self._clocks[header.sender] = offset_s
+        self.take_as_reference(header, now)
         return 0.0
+
+    def take_as_reference(self, header: Header, now: float) -> None:
+        self._clocks[header.sender] = now - header.sent_cs / 100
 
     def owe(self, sender: NodeId, now: float) -> None:
         """Schedule an acknowledgement for `sender`, unless one is scheduled already."""

@@ -5,7 +5,7 @@ from itertools import groupby
 from unittest.mock import Mock
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
@@ -191,6 +191,7 @@ steps = st.tuples(
 
 @pytest.mark.slow
 @given(st.lists(steps, min_size=1, max_size=30))
+@example([(PEER, batch(DEFAULT_SCOPE, "a", (b"",)), 0, 0, ME, 100, x) for x in (0.001, 30.0)])
 def test_fast_path_receives_the_same_as_the_normal_path(
     steps: list[tuple[NodeId, Record, int, int, NodeId, int, float]],
 ) -> None:
