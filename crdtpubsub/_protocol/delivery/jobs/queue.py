@@ -55,7 +55,7 @@ class OwnedJob(Job, eq=False, gc=True):
     retry_at: float = inf  # while it is delayed
     keeper: Partner | None = None
     former_owner: NodeId | None = None  # it was lost, but may return and still own the job
-    is_reclaimed: bool = False  # another owner forgets it, so this node must not yield it
+    is_reclaimed: bool = False  # its adopter was told to give up ownership, so this node keeps it
 
     @classmethod
     def of(cls, job: Job) -> OwnedJob:

@@ -87,4 +87,6 @@ class Reunion:
             self._table.remove(jobs)
 
     def _can_yield(self, job: OwnedJob) -> bool:
-        return job.worker is None and not (job.is_reclaimed or self._post.is_closing)
+        """Return whether this node may transfer the ownership of a job to its former owner."""
+        is_lent = job.worker is not None
+        return not (is_lent or job.is_reclaimed or self._post.is_closing)

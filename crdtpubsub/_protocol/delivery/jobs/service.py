@@ -294,6 +294,7 @@ class Jobs:
             self.on_released(node_id)
 
     def _yield_job(self, job_id: int) -> bool:
+        """Leave a job to a second owner that has lent it here too; return False if it must stay."""
         job = self.table.jobs.get(job_id)
         if job is not None and job.is_reclaimed:
             return False
