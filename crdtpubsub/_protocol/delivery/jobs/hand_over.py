@@ -152,7 +152,7 @@ class HandOver:
                 if job.keeper is not None and post.is_silent(job.keeper):
                     self._backups.replace([job])
             elif worker.node == post.me and post.is_closing:
-                self._lender.reclaim_unreported(worker)
+                self._lender.take_back_unreported(worker)
             elif worker.node == post.me:
                 if not worker.is_recalled and job.id not in worker.started:
                     self._lender.balance.recall(worker, worker.loans.values(), recipient=None)

@@ -430,7 +430,7 @@ class Lender:
 
     # ---------------------------------------------------------------- borrowers that are lost
 
-    def reclaim(self, worker: Worker, *, has_failed: bool) -> None:
+    def take_back_all(self, worker: Worker, *, has_failed: bool) -> None:
         """Take back all loans of a worker whose node has ended, or is silent."""
         jobs = [*worker.loans.values()]
         blamed = {job.id for job in jobs} if has_failed else set()
@@ -450,13 +450,13 @@ class Lender:
             else:
                 self._table.wait(job)
 
-    def reclaim_unreported(self, worker: Worker) -> None:
+    def take_back_unreported(self, worker: Worker) -> None:
         """Take back the loans that a local worker still has after this node has ended them all.
 
         An interrupt has discarded their report, so a recall would be answered without them.
         """
         self.on_finished([*filter(self._borrower.has_finished, worker.loans)], worker)
-        self.reclaim(worker, has_failed=False)
+        self.take_back_all(worker, has_failed=False)
 
     def forget_answers(self, worker: Worker) -> None:
         worker.credit = None

@@ -396,7 +396,7 @@ class Jobs:
         self.backups.replace([*partner.backups.values()])
         for worker in [*partner.workers]:
             if worker.loans and is_due(worker.queue.name):
-                self.lender.reclaim(worker, has_failed=not (has_left or partner.is_closing))
+                self.lender.take_back_all(worker, has_failed=not (has_left or partner.is_closing))
         self.backups.on_away(partner)
         self.borrower.forget_demands(node_id)
         self.keeper.adopt_from_lost(node_id, is_due)
