@@ -43,15 +43,15 @@ each_outage = pytest.mark.parametrize("outage", ["pause", *slow("cut", "broker")
 class Outage:
     """The publisher is away while workers of different speeds share its backlog."""
 
-    def __init__(self, kind, prefetch, count):
+    def __init__(self, kind, prefetch, count, weather=UNEVEN, spreading_s=0.25):
         world_type = BrokerWorld if kind == "broker" else Mesh
         self.world = world = cluster(
-            WORKERS + 1, world_type=world_type, config=BRIEF, weather=UNEVEN
+            WORKERS + 1, world_type=world_type, config=BRIEF, weather=weather
         )
         self.workers = [add_worker(world, i + 1, prefetch) for i in range(WORKERS)]
         self._kind = kind
         publish(world, PUBLISHER, *[job(n, 0.3 + 1.0 * (n % WORKERS)) for n in range(count)])
-        world.run_for(0.25)
+        world.run_for(spreading_s)
         if kind == "cut":
             world.partition([PUBLISHER], mode=CutMode.BREAK)
         else:
@@ -92,6 +92,19 @@ def test_no_finished_job_is_repeated(prefetch, outage):
     runs = away.runs()
     away.end()
     away.world.run_for(15.0)
+    assert away.runs() == runs
+    assert away.owners() == {}
+
+
+@pytest.mark.parametrize("delay_s", [0.3, *slow(0.25, 0.35)])
+def test_owner_waits_for_the_reports_of_distant_adopters(delay_s):
+    distant = Weather(delay_s=delay_s, jitter_s=0.02)
+    away = Outage("broker", prefetch=0, count=30, weather=distant, spreading_s=8 * delay_s)
+    away.world.run_for(90.0)
+    assert len(finished(*away.workers)) == 30
+    runs = away.runs()
+    away.end()
+    away.world.run_for(30.0)
     assert away.runs() == runs
     assert away.owners() == {}
 

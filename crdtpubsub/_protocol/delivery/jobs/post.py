@@ -23,6 +23,9 @@ from crdtpubsub.names import NodeId
 RESYNC_AFTER_S: Final = 0.25
 """The state is repeated this long after a loss. A buffer that is still full would drop it again."""
 
+REPORTS_S: Final = 2.0
+"""After an outage, the nodes of one host have this long to reconnect and report finished jobs."""
+
 ENTRIES_MAX: Final = 65_536
 """The most job ids or demands that a node can make this one remember in a table, besides jobs."""
 
@@ -82,6 +85,10 @@ class Post:
     def answer_s(self, node_id: NodeId) -> float:
         """Return how much longer than on one host the answer of a node may take."""
         return ANSWER_TRIPS * self._engine.cluster.round_trips.to(node_id)
+
+    def reports_s(self) -> float:
+        """Return how long the nodes may take to report their finished jobs after an outage."""
+        return REPORTS_S + self._engine.cluster.round_trips.longest_reconnect_s()
 
     def record_bytes_max(self, node_id: NodeId) -> int:
         """Return the size of a record that needs no chunks. One lost chunk repeats them all."""

@@ -8,11 +8,10 @@ Otherwise both owners would lend the whole backlog. After its `Resync`, the node
     adopter                        *yields* those that still wait: they become backups
 
 So each job stays on two nodes. A node never yields a job that it has reclaimed, so two owners
-cannot yield to each other. Both pause their lending for `RECONNECT_S`, so that the reports arrive.
+cannot yield to each other. Both pause their lending for `Post.reports_s`.
 """
 
 from collections.abc import Iterable
-from typing import Final
 
 from crdtpubsub._protocol.delivery.jobs.keeper import Keeper
 from crdtpubsub._protocol.delivery.jobs.lender import Lender
@@ -21,9 +20,6 @@ from crdtpubsub._protocol.delivery.jobs.queue import JobQueue, OwnedJob, Partner
 from crdtpubsub._protocol.delivery.jobs.table import JobTable
 from crdtpubsub._protocol.wire.messages import AdoptionReport, Reclaim
 from crdtpubsub.names import NodeId
-
-RECONNECT_S: Final = 2.0
-"""After an outage, the nodes have this long to report their finished jobs."""
 
 
 class Reunion:
@@ -47,7 +43,7 @@ class Reunion:
         """Pause the lending from each queue with a waiting job that may have run elsewhere."""
         for queue in queues:
             if queue.waiting and any(job.redelivered for job in queue.waiting_jobs()):
-                queue.lends_at = self._post.clock() + RECONNECT_S
+                queue.lends_at = self._post.clock() + self._post.reports_s()
 
     def on_report(self, adopter: Partner, report: AdoptionReport) -> None:
         table = self._table
@@ -70,7 +66,7 @@ class Reunion:
 
     def report_waiting(self, jobs: Iterable[OwnedJob]) -> None:
         post = self._post
-        until = post.clock() + RECONNECT_S
+        until = post.clock() + post.reports_s()
         by_owner: dict[NodeId, list[int]] = {}
         for job in jobs:
             owner = job.former_owner

@@ -2,8 +2,8 @@
 
 The rule for a peer that is lost: silence is no death. A peer's jobs change hands when its process
 has ended, or when it has been away for `resume_s` of the time in which this node was running and
-had its broker. In the second case a worker must also have been reachable for `RECONNECT_S`. After a
-partition, the nodes that return thus report their finished jobs before any is repeated.
+had its broker. In the second case a worker must also have been reachable for `Post.reports_s`.
+After a partition, the nodes that return thus report their finished jobs before any is repeated.
 """
 
 from collections.abc import Callable, Collection
@@ -25,7 +25,7 @@ from crdtpubsub._protocol.delivery.jobs.lender import Lender
 from crdtpubsub._protocol.delivery.jobs.limit import Limit
 from crdtpubsub._protocol.delivery.jobs.post import Post
 from crdtpubsub._protocol.delivery.jobs.queue import Caller, JobQueue, OwnedJob, Partner
-from crdtpubsub._protocol.delivery.jobs.reunion import RECONNECT_S, Reunion
+from crdtpubsub._protocol.delivery.jobs.reunion import Reunion
 from crdtpubsub._protocol.delivery.jobs.table import JobTable
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.engine.effects import Segment
@@ -389,7 +389,7 @@ class Jobs:
         def is_due(name: QueueName) -> bool:
             queue = self.table.queue(name)
             self.lender.follow(queue)
-            is_served = cluster.clock.now >= queue.served_since + RECONNECT_S
+            is_served = cluster.clock.now >= queue.served_since + self.post.reports_s()
             return has_ended or (is_served and self.post.clock() >= self._silence_counts_at)
 
         self.hand_over.forget_asked(partner)

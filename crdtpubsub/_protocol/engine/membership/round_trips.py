@@ -26,6 +26,10 @@ class _Window(Struct):
     shortest_s: float
 
 
+def _reconnect_s(round_trip_s: float) -> float:
+    return min(RECONNECT_TRIPS * round_trip_s, RECONNECT_MAX_S)
+
+
 class RoundTrips:
     def __init__(self) -> None:
         self._shortest_s: dict[NodeId, float] = {}
@@ -38,7 +42,10 @@ class RoundTrips:
 
     def reconnect_s(self, node_id: NodeId) -> float:
         """Return how much longer than on one host a peer takes to answer after a broken link."""
-        return min(RECONNECT_TRIPS * self.to(node_id), RECONNECT_MAX_S)
+        return _reconnect_s(self.to(node_id))
+
+    def longest_reconnect_s(self) -> float:
+        return _reconnect_s(self._longest_s)
 
     def longest_s(self) -> float:
         """Return the round trip to the farthest peer, or 0 without peers. Needs no lock."""
