@@ -109,6 +109,20 @@ def test_owner_waits_for_the_reports_of_distant_adopters(delay_s):
     assert away.owners() == {}
 
 
+def test_distance_does_not_prolong_the_time_in_which_a_job_has_one_copy():
+    world = cluster(3, config=BRIEF, weather=Weather(delay_s=0.3))
+    add_worker(world, PUBLISHER)
+    world.run_for(5.0)
+    publish(world, PUBLISHER, job(0, 100.0))
+    world.run_for(5.0)
+    world.pause(PUBLISHER)
+    world.run_for(AWAY_S)
+    (keeper,) = [x for x in world.slots if jobs_at(x).keeper.by_owner]
+    add_worker(world, keeper.index)
+    world.run_for(3.0)
+    assert all(jobs_at(x).table.jobs or jobs_at(x).keeper.by_owner for x in world.slots[1:])
+
+
 @each_outage
 @each_prefetch
 def test_backlog_is_lent_by_one_owner(prefetch, outage):

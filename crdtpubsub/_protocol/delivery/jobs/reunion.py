@@ -8,7 +8,7 @@ Otherwise both owners would lend the whole backlog. After its `Resync`, the node
     adopter                        *yields* those that still wait: they become backups
 
 So each job stays on two nodes. A node never yields a job that it has reclaimed, so two owners
-cannot yield to each other. Both pause their lending for `Post.reports_s`.
+cannot yield to each other. Both pause their lending until the reports can have arrived.
 """
 
 from collections.abc import Iterable

@@ -2,8 +2,8 @@
 
 The rule for a peer that is lost: silence is no death. A peer's jobs change hands when its process
 has ended, or when it has been away for `resume_s` of the time in which this node was running and
-had its broker. In the second case a worker must also have been reachable for `Post.reports_s`.
-After a partition, the nodes that return thus report their finished jobs before any is repeated.
+had its broker. In the second case a worker must also have been reachable for `REPORTS_S`. After a
+partition, the nodes that return thus report their finished jobs before any is repeated.
 """
 
 from collections.abc import Callable, Collection
@@ -23,7 +23,7 @@ from crdtpubsub._protocol.delivery.jobs.job import NO_KEY, NOBODY, Job, job_of, 
 from crdtpubsub._protocol.delivery.jobs.keeper import Keeper
 from crdtpubsub._protocol.delivery.jobs.lender import Lender
 from crdtpubsub._protocol.delivery.jobs.limit import Limit
-from crdtpubsub._protocol.delivery.jobs.post import Post
+from crdtpubsub._protocol.delivery.jobs.post import REPORTS_S, Post
 from crdtpubsub._protocol.delivery.jobs.queue import Caller, JobQueue, OwnedJob, Partner
 from crdtpubsub._protocol.delivery.jobs.reunion import Reunion
 from crdtpubsub._protocol.delivery.jobs.table import JobTable
@@ -389,7 +389,7 @@ class Jobs:
         def is_due(name: QueueName) -> bool:
             queue = self.table.queue(name)
             self.lender.follow(queue)
-            is_served = cluster.clock.now >= queue.served_since + self.post.reports_s()
+            is_served = cluster.clock.now >= queue.served_since + REPORTS_S
             return has_ended or (is_served and self.post.clock() >= self._silence_counts_at)
 
         self.hand_over.forget_asked(partner)

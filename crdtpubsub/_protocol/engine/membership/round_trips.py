@@ -45,6 +45,7 @@ class RoundTrips:
         return _reconnect_s(self.to(node_id))
 
     def longest_reconnect_s(self) -> float:
+        """Return `reconnect_s` of the farthest peer."""
         return _reconnect_s(self._longest_s)
 
     def longest_s(self) -> float:
