@@ -7,9 +7,9 @@ from decimal import Decimal
 import pytest
 
 from crdtpubsub import Codec, Node, PayloadError, SyncNode
-from tests.api.samples import AT, ORDER, STANDARD, Color
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, message
+from tests.support.samples import AT, ORDER, STANDARD, Color
 
 
 @pytest.mark.slow

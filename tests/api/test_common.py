@@ -26,7 +26,7 @@ from crdtpubsub import (
     Replied,
     Snapshot,
 )
-from tests.api.adapters import KINDS_AND_BROKERS, scopes
+from tests.support.adapters import KINDS_AND_BROKERS, scopes
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, exits, joined, message, nothing_before, until, until_raises
 

@@ -6,7 +6,7 @@ import time
 import pytest
 
 from crdtpubsub import BindError, Node, PeerLeft, PeerUp, SlowConsumer, Snapshot
-from tests.api.helpers import next_notice
+from tests.contract.helpers import next_notice
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, nodes
 

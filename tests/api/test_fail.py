@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from crdtpubsub import Client, Codec, ConfigError, Message, Node, RemoteError
-from tests.api.adapters import scopes
+from tests.support.adapters import scopes
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, joined, message, nodes, until
 

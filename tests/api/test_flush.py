@@ -7,9 +7,9 @@ import threading
 import pytest
 
 from crdtpubsub import SyncNode
-from tests.cluster.cluster import ROOT
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, nodes, until
+from tests.support.processes.cluster import ROOT
 
 pytestmark = pytest.mark.net
 

@@ -9,7 +9,7 @@ import pytest
 
 from crdtpubsub import BindError, Config, ConfigError, InvalidNameError, Node, SyncNode
 from crdtpubsub.testing import private_cluster
-from tests.api.helpers import ENV_SECRET
+from tests.contract.helpers import ENV_SECRET
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, until
 from tests.support.ports import free_port

@@ -6,8 +6,8 @@ from time import get_clock_info, monotonic
 import pytest
 
 from crdtpubsub import Cause, Change, ConfigError, Node
-from tests.api.adapters import KINDS, scopes
-from tests.api.watching import change, ids, read
+from tests.contract.watching import change, ids, read
+from tests.support.adapters import KINDS, scopes
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S
 

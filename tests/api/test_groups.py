@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from crdtpubsub import Client, ConfigError, InvalidNameError, NodeId, Outcome
-from tests.api.workers import jobs_of, workers
+from tests.contract.workers import jobs_of, workers
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, message, nodes, until
 

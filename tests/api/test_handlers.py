@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from crdtpubsub import Exit, Message, Node, SyncNode
-from tests.api.helpers import data_of
+from tests.contract.helpers import data_of
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, nodes, until, wait_until
 

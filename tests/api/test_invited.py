@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from crdtpubsub import Address, ClosedError, ConfigError, Exit, Member, NodeId, UnreachableError
-from tests.api.helpers import ann_of
+from tests.contract.helpers import ann_of
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, exits, message, nodes, until
 

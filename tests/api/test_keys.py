@@ -18,9 +18,9 @@ from crdtpubsub import (
     UnreachableError,
 )
 from crdtpubsub.coordination import owner
-from tests.api.adapters import KINDS, create_node, scope_of, scopes
-from tests.api.workers import hire, key_of, owner_id, read
 from tests.conftest import NIGHTLY
+from tests.contract.workers import hire, key_of, owner_id, read
+from tests.support.adapters import KINDS, create_node, scope_of, scopes
 from tests.support.coroutines import async_test
 from tests.support.nodes import PATIENT, WAIT_S, joined, message, nodes, nothing_before, until
 

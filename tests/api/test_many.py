@@ -18,7 +18,7 @@ from crdtpubsub import (
     PayloadError,
     Snapshot,
 )
-from tests.api.helpers import BITE, MANY, SMALL
+from tests.contract.helpers import BITE, MANY, SMALL
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, exits, nodes
 

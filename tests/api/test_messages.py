@@ -22,7 +22,7 @@ from crdtpubsub import (
     PayloadError,
     PayloadTooLargeError,
 )
-from tests.api.helpers import SENDER
+from tests.contract.helpers import SENDER
 from tests.support.coroutines import async_test
 from tests.support.nodes import PATIENT, WAIT_S, message, nodes, until
 

@@ -3,7 +3,7 @@
 import pytest
 
 from crdtpubsub import ClosedError, ConfigError, Exit, SyncNode
-from tests.api.helpers import only
+from tests.contract.helpers import only
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, exits, message, nodes
 

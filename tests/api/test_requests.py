@@ -19,7 +19,7 @@ from crdtpubsub import (
     PayloadTooLargeError,
     UnreachableError,
 )
-from tests.api.helpers import answering
+from tests.contract.helpers import answering
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, at_once, in_a_child, message, nodes, until
 

@@ -8,7 +8,7 @@ import pytest
 import zmq
 
 from crdtpubsub import ConfigError, Node, Unanswered
-from tests.api.helpers import OTHER, SECRET
+from tests.contract.helpers import OTHER, SECRET
 from tests.support.coroutines import async_test
 from tests.support.nodes import nodes, until
 

@@ -15,7 +15,7 @@ from crdtpubsub import (
     NoMembersError,
     Outcome,
 )
-from tests.api.helpers import CHAT, same, sharded
+from tests.contract.helpers import CHAT, same, sharded
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, message, nodes, until
 

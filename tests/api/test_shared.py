@@ -10,9 +10,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from crdtpubsub import BindError, Node, SyncNode
-from tests.cluster.cluster import ROOT
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, forked
+from tests.support.processes.cluster import ROOT
 
 pytestmark = pytest.mark.net
 

@@ -24,7 +24,7 @@ from crdtpubsub import (
     SyncNode,
     SyncWatch,
 )
-from tests.api.helpers import data, of, pair, python
+from tests.contract.helpers import data, of, pair, python
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, forked, in_a_child, wait_until
 from tests.support.systems import WINDOWS

@@ -18,7 +18,7 @@ from crdtpubsub import (
     SyncNode,
     Watch,
 )
-from tests.api.watching import change, ids, read
+from tests.contract.watching import change, ids, read
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, joined, nodes, until
 

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from itertools import count
 
 from tests.chaos.schedule import Rules, Shape, Way
-from tests.cluster.cluster import STRICT, Cluster, Process
+from tests.support.processes.cluster import STRICT, Cluster, Process
 
 
 class Arena(Cluster):

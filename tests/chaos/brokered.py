@@ -11,8 +11,8 @@ from contextlib import ExitStack
 
 from crdtpubsub.cli.demo.proxy import Proxy
 from tests.chaos.mesh import Mesh
-from tests.cluster.cluster import Process
 from tests.support.brokers import KINDS, Broker
+from tests.support.processes.cluster import Process
 
 _PORT_IN_ANSWER = re.compile(rb"(?<=127\.0\.0\.1\r\n)(\$5\r\n|:)(\d{5})(?=\r\n)")
 

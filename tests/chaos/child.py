@@ -9,7 +9,7 @@ from typing import Any
 
 from crdtpubsub import Client, DrainError, Member, NodeId, QueueFullError
 from tests.chaos.planted import PLANTED
-from tests.cluster.child import Child, main
+from tests.support.processes.child import Child, main
 
 Seen = tuple[str, str, str, object]
 """`(channel, owner, client, serial)`; the serial of a membership travels as its metadata."""

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from tests.chaos.netns import PORT, Namespaces
 from tests.chaos.schedule import Rules, Shape, between
-from tests.cluster.cluster import ROOT
+from tests.support.processes.cluster import ROOT
 
 WAIT_S: Final = 60.0
 JITTER_S: Final = 0.003

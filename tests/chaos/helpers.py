@@ -8,7 +8,7 @@ from tests.chaos.arena import Arena
 from tests.chaos.mesh import Mesh
 from tests.chaos.netns import Namespaces, missing
 from tests.chaos.streaming import MODULE
-from tests.cluster.cluster import Process, equals
+from tests.support.processes.cluster import Process, equals
 
 QUICK: Final = {"suspicion_mult": 1.0, "suspicion_max_mult": 1.0}
 """A silent peer is hidden after about a second, and `close` gives it up sooner."""

@@ -15,8 +15,8 @@ from typing import Final
 from crdtpubsub.cli.demo.proxy import ProxiedConnection, Proxy
 from tests.chaos.arena import Arena
 from tests.chaos.schedule import Way
-from tests.cluster.cluster import Process
 from tests.support.ports import free_port
+from tests.support.processes.cluster import Process
 
 RESETS: Final = struct.pack("ii", 1, 0)
 """SO_LINGER: closing sends a reset at once."""

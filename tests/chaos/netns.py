@@ -20,8 +20,8 @@ from typing import Any, Final, Literal, Self
 
 from tests.chaos.arena import Arena
 from tests.chaos.schedule import CALM
-from tests.cluster.cluster import ROOT, WAIT_S, Cluster, Process
 from tests.support import tools
+from tests.support.processes.cluster import ROOT, WAIT_S, Cluster, Process
 
 PREFIX: Final = "cps"
 PORT: Final = 7400

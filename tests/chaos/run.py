@@ -27,7 +27,7 @@ from tests.chaos.history import (
 from tests.chaos.mesh import Mesh
 from tests.chaos.schedule import PROCESS_KINDS, Step, schedule
 from tests.chaos.starving import CpuLimit, missing
-from tests.cluster.cluster import Gone, Process, until
+from tests.support.processes.cluster import Gone, Process, until
 
 CHANNELS: Final = tuple(f"room-{n}" for n in range(4))
 CLIENTS: Final = tuple(f"c{n}" for n in range(8))

@@ -8,7 +8,7 @@ from itertools import cycle
 from typing import Any
 
 from crdtpubsub import Client, Config, Message, Node
-from tests.cluster.child import Child, main
+from tests.support.processes.child import Child, main
 
 MODULE = "tests.chaos.streaming"
 TICK_S = 0.01

@@ -9,9 +9,9 @@ import pytest
 from tests.chaos import queue
 from tests.chaos.history import Entry, Publication, Received
 from tests.chaos.netns import Namespaces, missing
-from tests.cluster.cluster import Process, equals, until
 from tests.conftest import NIGHTLY, scaled
 from tests.support.coroutines import async_test
+from tests.support.processes.cluster import Process, equals, until
 
 WHY_NOT = missing()
 SECONDS = max(7, scaled(20)) if NIGHTLY else 7.0

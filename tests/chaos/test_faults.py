@@ -14,10 +14,10 @@ import pytest
 from tests.chaos.helpers import listed, visibility_changes
 from tests.chaos.netns import Namespaces, missing
 from tests.chaos.schedule import Rules, Shape, between
-from tests.cluster.cluster import Process, equals, until
 from tests.conftest import NIGHTLY, scaled
 from tests.support import tools
 from tests.support.coroutines import async_test
+from tests.support.processes.cluster import Process, equals, until
 
 WHY_NOT = missing()
 

@@ -11,8 +11,8 @@ from crdtpubsub._transport.options import HANDSHAKE_S
 from tests.chaos.helpers import QUICK, streaming_arena
 from tests.chaos.netns import missing
 from tests.chaos.schedule import Rules, between
-from tests.cluster.cluster import equals, suspend, without_slowness
 from tests.support.coroutines import async_test
+from tests.support.processes.cluster import equals, suspend, without_slowness
 
 pytestmark = [
     pytest.mark.net,

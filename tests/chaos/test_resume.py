@@ -13,8 +13,8 @@ import pytest
 from tests.chaos.arena import Arena
 from tests.chaos.helpers import QUICK, assert_read_all, heard, streaming_arena, subscribed
 from tests.chaos.schedule import Rules, between
-from tests.cluster.cluster import Process, suspend, until, until_down
 from tests.support.coroutines import async_test
+from tests.support.processes.cluster import Process, suspend, until, until_down
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(240), pytest.mark.slow]
 

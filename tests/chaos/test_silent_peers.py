@@ -11,8 +11,16 @@ from crdtpubsub._protocol.delivery.buffers.window import WINDOW_MIN_BYTES
 from tests.chaos.helpers import QUICK, assert_read_all, heard, streaming_arena, subscribed
 from tests.chaos.schedule import Rules, between
 from tests.chaos.streaming import MODULE
-from tests.cluster.cluster import Cluster, Process, equals, rss_bytes, suspend, until, until_down
 from tests.support.coroutines import async_test
+from tests.support.processes.cluster import (
+    Cluster,
+    Process,
+    equals,
+    rss_bytes,
+    suspend,
+    until,
+    until_down,
+)
 from tests.support.systems import FREE_THREADED
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(400), pytest.mark.slow]

@@ -9,9 +9,9 @@ import pytest
 from tests.chaos.helpers import listed, visibility_changes
 from tests.chaos.mesh import Mesh
 from tests.chaos.starving import CpuLimit, missing
-from tests.cluster.cluster import Process, equals, until
 from tests.conftest import NIGHTLY, scaled
 from tests.support.coroutines import async_test
+from tests.support.processes.cluster import Process, equals, until
 
 WHY_NOT = missing()
 SHARE = 0.1

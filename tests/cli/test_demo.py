@@ -22,9 +22,9 @@ from crdtpubsub.cli.__main__ import main
 from crdtpubsub.cli.demo import narrator as demo_narrator
 from crdtpubsub.cli.demo import process
 from tests.cli.helpers import GONE_WITHIN_S, UNUSABLE_SETTINGS, wait_gone
-from tests.cluster.cluster import ROOT, assert_fast
 from tests.support.coroutines import async_test
 from tests.support.ports import free_port
+from tests.support.processes.cluster import ROOT, assert_fast
 from tests.support.systems import WINDOWS, needs_unix, runs
 
 DEMO: Final = ("-W", "error", "-m", "crdtpubsub.cli", "demo")

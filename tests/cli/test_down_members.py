@@ -14,7 +14,8 @@ from crdtpubsub._runtime.operations.member_copies import PAGE_BYTES
 from crdtpubsub._util import system
 from tests.cli.helpers import WITHIN_S, records, run
 from tests.support.brokers import KINDS, Broker
-from tests.support.internals import core_of, paused_and_hidden
+from tests.support.faults import paused_and_hidden
+from tests.support.internals import core_of
 from tests.support.systems import short_directory
 
 pytestmark = pytest.mark.net

@@ -12,8 +12,8 @@ from crdtpubsub._protocol.wire.messages import LinkReport, StatsReply
 from crdtpubsub._runtime.operations.surveys import NodeReport
 from crdtpubsub.cli.partitions import broken_pairs, group, without_starting
 from tests.chaos import netns
-from tests.cluster.cluster import ROOT
 from tests.support.coroutines import async_test
+from tests.support.processes.cluster import ROOT
 
 
 def report(name, working, unanswered="", **gauges):

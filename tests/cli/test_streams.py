@@ -9,7 +9,7 @@ import pytest
 from crdtpubsub import SyncNode
 from crdtpubsub._util import system
 from tests.cli.helpers import COMMAND, ROOT, WITHIN_S, running
-from tests.support.internals import io_thread_busy
+from tests.support.faults import io_thread_busy
 from tests.support.nodes import WAIT_S, wait_until
 from tests.support.systems import WINDOWS, needs_linux, short_directory
 

@@ -11,10 +11,10 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
-from tests.cluster.cluster import ROOT
-from tests.cluster.remote import network
-from tests.cluster.workers import Worker
 from tests.support.nodes import wait_until
+from tests.support.processes.cluster import ROOT
+from tests.support.processes.remote import network
+from tests.support.processes.workers import Worker
 
 PROGRAM: Final = Path(__file__).with_name("ending_program.py").read_text("utf-8")
 ROUNDS_MAX: Final = 20

@@ -4,8 +4,8 @@ import asyncio
 import os
 
 from crdtpubsub import Client, Message
-from tests.cluster.child import Child, main
-from tests.cluster.cluster import Process
+from tests.support.processes.child import Child, main
+from tests.support.processes.cluster import Process
 
 
 class JournallingChild(Child):

@@ -9,7 +9,7 @@ from collections import defaultdict
 from contextlib import suppress
 
 from crdtpubsub import ClosedError, Member, Message, NoMembersError, UnreachableError
-from tests.cluster.child import Child, main
+from tests.support.processes.child import Child, main
 
 TIMEOUT_S = 40
 GAP = "gap"

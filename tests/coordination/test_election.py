@@ -15,7 +15,8 @@ import pytest
 from crdtpubsub import ClosedError, Codec, Config, ConfigError, InvalidNameError, Node, SyncNode
 from crdtpubsub.coordination import Election, SyncElection, election_job, election_thread
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, stalled
+from tests.support.faults import stalled
+from tests.support.internals import core_of
 from tests.support.nodes import PATIENT, WAIT_S, in_a_child, local_nodes, nodes, until, wait_until
 
 pytestmark = pytest.mark.net

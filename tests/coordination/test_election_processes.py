@@ -16,12 +16,12 @@ import pytest
 
 from benchmarks.harness.processes import Child
 from crdtpubsub import Config
-from tests.cluster.cluster import Cluster, suspend
 from tests.conftest import NIGHTLY, scaled
 from tests.coordination.election_worker import record, work
 from tests.support.coroutines import async_test
 from tests.support.nodes import until
 from tests.support.ports import free_port
+from tests.support.processes.cluster import Cluster, suspend
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 

@@ -27,11 +27,12 @@ from crdtpubsub import (
 )
 from crdtpubsub._api.for_integrations import scatter
 from crdtpubsub.coordination import request_all, request_each
-from tests.api.adapters import KINDS, Awaited, create_node, scope_of, scopes
 from tests.conftest import NIGHTLY
+from tests.support.adapters import KINDS, Awaited, create_node, scope_of, scopes
 from tests.support.cancelling import cancelled_everywhere
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, open_questions, stalled
+from tests.support.faults import stalled
+from tests.support.internals import core_of, open_questions
 from tests.support.interrupts import interrupted
 from tests.support.nodes import PATIENT, WAIT_S, joined, message, nodes, until
 from tests.support.systems import FREE_THREADED

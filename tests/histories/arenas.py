@@ -11,12 +11,12 @@ from typing import Final
 from crdtpubsub.cli.demo.proxy import HOST, ProxiedConnection
 from tests.chaos import brokered, mesh
 from tests.chaos.arena import Arena
-from tests.cluster.cluster import Process
 from tests.histories.local import LocalCluster
 from tests.histories.plan import Plan
 from tests.histories.settings import BROKERS, HOSTS, SCRIPTS, UPLINK
 from tests.support.lines import DistantProxy
 from tests.support.network import isolate
+from tests.support.processes.cluster import Process
 
 if sys.platform == "linux":
     import fcntl

@@ -17,7 +17,6 @@ from typing import Final
 
 from tests.chaos.arena import Arena
 from tests.chaos.schedule import Step
-from tests.cluster.cluster import Gone, Process, cpu_s, until
 from tests.histories import records
 from tests.histories.arenas import create_arena
 from tests.histories.local import LocalCluster
@@ -33,6 +32,7 @@ from tests.histories.settings import (
     THROTTLED_SHARE,
     UPLINK,
 )
+from tests.support.processes.cluster import Gone, Process, cpu_s, until
 
 PATIENCE_S: Final = 60.0
 """For the answer to a command, which may have to outlast a pause."""

@@ -3,7 +3,7 @@
 import shutil
 from pathlib import Path
 
-from tests.cluster.cluster import Cluster, Process
+from tests.support.processes.cluster import Cluster, Process
 from tests.support.systems import short_directory
 
 

@@ -8,8 +8,8 @@ from contextlib import contextmanager, suppress
 from subprocess import PIPE
 from typing import Final
 
-from tests.cluster.cluster import ROOT, suspend
 from tests.support.forking import python
+from tests.support.processes.cluster import ROOT, suspend
 
 PAUSE_S: Final = 1.5
 """Too short for the other nodes to declare the process down."""

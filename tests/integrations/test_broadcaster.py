@@ -20,7 +20,7 @@ from crdtpubsub.broadcaster import Backend
 from tests.integrations.gaps import signal_gap
 from tests.project.pages import programs
 from tests.support.coroutines import async_test
-from tests.support.internals import stalled
+from tests.support.faults import stalled
 from tests.support.nodes import WAIT_S, until
 from tests.support.private_parts import renamed
 

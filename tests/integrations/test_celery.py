@@ -12,7 +12,7 @@ from typing import Final
 import pytest
 
 from crdtpubsub import SyncNode
-from tests.cluster.cluster import ROOT, WAIT_S
+from tests.support.processes.cluster import ROOT, WAIT_S
 from tests.support.systems import needs_unix
 from tests.support.waiting import wait_until
 

@@ -17,13 +17,13 @@ for needed in ("channels", "socketio", "uvicorn"):
 from crdtpubsub import Node  # noqa: E402
 from crdtpubsub.django import ChannelLayer  # noqa: E402
 from crdtpubsub.socketio import AsyncManager  # noqa: E402
-from tests.cluster.cluster import ROOT  # noqa: E402
 from tests.integrations.asgi.workers import WAIT_S, answers  # noqa: E402
 from tests.integrations.django import running, settings  # noqa: E402
 from tests.integrations.socketio.servers import visits  # noqa: E402
 from tests.support.coroutines import async_test  # noqa: E402
 from tests.support.nodes import until  # noqa: E402
 from tests.support.ports import free_port  # noqa: E402
+from tests.support.processes.cluster import ROOT  # noqa: E402
 from tests.support.systems import needs_linux  # noqa: E402
 
 pytestmark = [

@@ -18,7 +18,7 @@ from crdtpubsub.django import ChannelLayer
 from crdtpubsub.django.addressing import GROUP_OF_DIRECT
 from crdtpubsub.django.peers import Peers
 from crdtpubsub.streams import Streams
-from tests.api.workers import key_of
+from tests.contract.workers import key_of
 from tests.integrations.asgi.direct import Raw, by_token
 from tests.support.coroutines import async_test
 from tests.support.forking import python

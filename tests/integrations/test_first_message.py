@@ -10,8 +10,8 @@ for needed in ("broadcaster", "channels", "socketio"):
     pytest.importorskip(needed, reason=f"{needed} is not installed: pip install -e '.[dev]'")
 
 from benchmarks.first_message import SCRIPTS  # noqa: E402
-from tests.cluster.cluster import ROOT  # noqa: E402
 from tests.conftest import scaled  # noqa: E402
+from tests.support.processes.cluster import ROOT  # noqa: E402
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 

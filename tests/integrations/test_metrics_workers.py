@@ -22,7 +22,8 @@ from tests.integrations.asgi.direct import by_token
 from tests.integrations.scraping import Samples, collectors, scraped
 from tests.support import tools
 from tests.support.coroutines import async_test
-from tests.support.internals import engine_of, silence
+from tests.support.faults import silence
+from tests.support.internals import engine_of
 from tests.support.nodes import WAIT_S, nodes, until, wait_until
 from tests.support.workers import STUCK, worker
 

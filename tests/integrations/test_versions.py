@@ -11,9 +11,9 @@ from typing import Final
 
 import pytest
 
-from tests.cluster.cluster import ROOT
 from tests.support.coroutines import EAGER
 from tests.support.network import in_machine_network
+from tests.support.processes.cluster import ROOT
 
 HERE: Final = Path(__file__).parent
 EXTRAS: Final = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"][

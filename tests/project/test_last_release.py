@@ -14,7 +14,7 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
-from tests.api.helpers import ENV_SECRET
+from tests.contract.helpers import ENV_SECRET
 from tests.project.pages import BLOCK, output_of
 from tests.project.public_tests import keep_public_tests
 from tests.support.releases import ROOT, extract, unpack_release

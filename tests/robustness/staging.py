@@ -5,8 +5,8 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 
 from tests.robustness.interrupting import check
-from tests.runtime.gaps import Log
 from tests.runtime.helpers import hold
+from tests.support.gaps import Log
 from tests.support.internals import core_of, open_questions
 from tests.support.nodes import PATIENT, WAIT_S, message, nodes, until, wait_until
 

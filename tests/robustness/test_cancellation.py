@@ -11,6 +11,7 @@ import pytest
 from crdtpubsub import Change, Client, ClosedError, Config, Member, Message, Node, PeerLeft, PeerUp
 from tests.support.cancelling import Outcome, cancelled_everywhere
 from tests.support.coroutines import async_test
+from tests.support.faults import stalled
 from tests.support.internals import (
     core_of,
     engine_of,
@@ -20,7 +21,6 @@ from tests.support.internals import (
     open_questions,
     reader_of,
     runtime_of,
-    stalled,
 )
 from tests.support.nodes import WAIT_S, held, message, nodes, until
 

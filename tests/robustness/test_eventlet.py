@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from crdtpubsub import ConfigError, Node, SyncNode
-from tests.cluster.cluster import ROOT
+from tests.support.processes.cluster import ROOT
 
 pytestmark = pytest.mark.net
 

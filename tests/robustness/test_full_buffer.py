@@ -12,10 +12,10 @@ from crdtpubsub.coordination import request_all
 from crdtpubsub.streams import Streams
 from tests.robustness.interrupting import SPARED, breaks, check, everywhere, started
 from tests.robustness.staging import BUFFER_BYTES, SMALL, staged
-from tests.runtime.gaps import GAP
 from tests.runtime.helpers import hold
 from tests.support.cancelling import cancelled_everywhere
 from tests.support.coroutines import async_test
+from tests.support.gaps import GAP
 from tests.support.internals import core_of, runtime_of
 from tests.support.interrupts import interrupted
 from tests.support.nodes import PATIENT, WAIT_S, message, nodes, until

@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from tests.cluster.cluster import ROOT
 from tests.robustness.patching import PATCHED_FIRST, PATCHED_LATE
+from tests.support.processes.cluster import ROOT
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 

@@ -9,11 +9,11 @@ import pytest
 from crdtpubsub import Client, Node
 from crdtpubsub._protocol.engine.effects import GapCause
 from tests.robustness.interrupting import breaks, check, everywhere
-from tests.runtime.gaps import GAP, Log
-from tests.runtime.pairs import existing, newcomer, pair_of
 from tests.support.coroutines import async_test
+from tests.support.gaps import GAP, Log
 from tests.support.internals import core_of, mailbox_of
 from tests.support.nodes import PATIENT, WAIT_S, joined, nodes
+from tests.support.pairs import existing, newcomer, pair_of
 
 pytestmark = pytest.mark.net
 

@@ -12,10 +12,10 @@ import pytest
 
 from crdtpubsub import SyncNode, WouldBlockError
 from crdtpubsub._runtime.reports import logs
-from tests.cluster.cluster import ROOT
 from tests.robustness.logged import BIND, cause_warning
 from tests.support.internals import runtime_of
 from tests.support.nodes import WAIT_S, wait_until
+from tests.support.processes.cluster import ROOT
 
 pytestmark = pytest.mark.net
 

@@ -12,7 +12,7 @@ from crdtpubsub._api.for_integrations import open_client
 from crdtpubsub._runtime.clients import message
 from crdtpubsub._runtime.unread_jobs import log_deferred_warnings
 from tests.support.coroutines import async_test
-from tests.support.internals import io_thread_busy
+from tests.support.faults import io_thread_busy
 from tests.support.nodes import WAIT_S, nodes, until
 
 pytestmark = pytest.mark.net

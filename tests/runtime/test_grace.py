@@ -16,11 +16,12 @@ from crdtpubsub._api import grace
 from crdtpubsub._api.watch import SLICE
 from crdtpubsub._runtime.clients.watchers import CHANGES_MAX
 from crdtpubsub.testing import private_cluster
-from tests.api.watching import change, ids, read
 from tests.conftest import NIGHTLY, scaled
+from tests.contract.watching import change, ids, read
 from tests.support.cancelling import cancelled_everywhere
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, hide, node_of, reader_of, runtime_of
+from tests.support.faults import hide
+from tests.support.internals import core_of, node_of, reader_of, runtime_of
 from tests.support.interrupts import interrupted
 from tests.support.nodes import PATIENT, WAIT_S, nodes, until, wait_until
 

@@ -9,7 +9,8 @@ import pytest
 from crdtpubsub import ClosedError, Lost, Node, SyncNode
 from crdtpubsub._runtime.runtime import Runtime
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, mailbox_of, runtime_of, stalled
+from tests.support.faults import stalled
+from tests.support.internals import core_of, mailbox_of, runtime_of
 from tests.support.nodes import PATIENT, WAIT_S, in_a_child, message, nodes, until, wait_until
 
 pytestmark = pytest.mark.net

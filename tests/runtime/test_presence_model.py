@@ -14,7 +14,8 @@ from crdtpubsub import Change, Client, Config, ConfigError, Exit, Member, Node, 
 from crdtpubsub._api.scope_base import ScopeBase
 from crdtpubsub._runtime.operations import views
 from tests.support.coroutines import async_test
-from tests.support.internals import hide, mailbox_of, reader_of
+from tests.support.faults import hide
+from tests.support.internals import mailbox_of, reader_of
 from tests.support.nodes import WAIT_S, nodes, until
 
 pytestmark = pytest.mark.net

@@ -16,7 +16,8 @@ import pytest
 from crdtpubsub import SyncNode
 from crdtpubsub._api.for_integrations import open_client
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, io_thread_busy
+from tests.support.faults import io_thread_busy
+from tests.support.internals import core_of
 from tests.support.nodes import WAIT_S, in_a_child, nodes, until
 
 pytestmark = pytest.mark.net

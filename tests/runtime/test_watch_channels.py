@@ -16,9 +16,10 @@ from crdtpubsub._api.watch import WatchReader
 from crdtpubsub._protocol.engine.replication import silent_peers
 from crdtpubsub._runtime.clients import channel_lists, watchers
 from crdtpubsub._runtime.storage.stored_scope import StoredScope
-from tests.api.adapters import create_node
+from tests.support.adapters import create_node
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, io_thread_busy, paused_and_hidden, reader_of
+from tests.support.faults import io_thread_busy, paused_and_hidden
+from tests.support.internals import core_of, reader_of
 from tests.support.interrupts import interrupted
 from tests.support.nodes import PATIENT, WAIT_S, at_once, local_nodes, nodes, until, until_piped
 from tests.support.steps import steps

@@ -3,7 +3,8 @@
 import pytest
 
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, io_thread_busy
+from tests.support.faults import io_thread_busy
+from tests.support.internals import core_of
 from tests.support.nodes import PATIENT, WAIT_S, nodes, until
 
 pytestmark = pytest.mark.net

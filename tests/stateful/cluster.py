@@ -19,8 +19,8 @@ from crdtpubsub import (
     Token,
 )
 from crdtpubsub.cli.demo.proxy import Proxy, ProxyNetwork
-from tests.api.adapters import create_node
 from tests.stateful.model import Client, Ended, Listing, Model, Place, Sent
+from tests.support.adapters import create_node
 from tests.support.internals import runtime_of
 from tests.support.nodes import WAIT_S, until
 from tests.support.ports import free_port

@@ -18,7 +18,8 @@ from crdtpubsub import SyncNode
 from crdtpubsub._protocol.engine.membership.departures import purge
 from crdtpubsub._runtime.clients import channel_lists
 from tests.conftest import NIGHTLY, scaled
-from tests.support.internals import core_of, paused_and_hidden
+from tests.support.faults import paused_and_hidden
+from tests.support.internals import core_of
 from tests.support.nodes import PATIENT, WAIT_S, wait_until
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]

@@ -13,7 +13,6 @@ from uuid import uuid4
 
 import pytest
 
-from tests.cluster.cluster import ROOT
 from tests.integrations.asgi.workers import answers
 from tests.project.examples.browser import browser
 from tests.project.examples.page import evaluates, needs_chromium, reload
@@ -24,6 +23,7 @@ from tests.support import tools
 from tests.support.coroutines import async_test
 from tests.support.nodes import until
 from tests.support.ports import free_port
+from tests.support.processes.cluster import ROOT
 
 pytestmark = [pytest.mark.net, pytest.mark.nightly, pytest.mark.outside, pytest.mark.timeout(300)]
 

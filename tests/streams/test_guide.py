@@ -14,7 +14,6 @@ pytest.importorskip("aiohttp", reason="aiohttp is not installed: pip install -e 
 
 import aiohttp
 
-from tests.cluster.cluster import ROOT, until
 from tests.integrations.asgi.workers import answers, workers
 from tests.project.examples.browser import browser
 from tests.project.examples.page import evaluates, needs_chromium, reload
@@ -22,6 +21,7 @@ from tests.project.pages import save_programs
 from tests.streams.guide import PAGE, PROJECT, SETTINGS
 from tests.streams.helpers import WAIT_S, cluster, meet, write
 from tests.support.coroutines import async_test
+from tests.support.processes.cluster import ROOT, until
 
 pytestmark = pytest.mark.net
 

@@ -10,7 +10,7 @@ from crdtpubsub import ClosedError, SyncNode
 from crdtpubsub.streams import SyncStreams, pacing
 from tests.streams.helpers import WAIT_S, cluster, new_node, outcome, until, write
 from tests.support.coroutines import async_test
-from tests.support.internals import stalled
+from tests.support.faults import stalled
 from tests.support.nodes import PATIENT
 
 pytestmark = pytest.mark.net

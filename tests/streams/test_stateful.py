@@ -14,13 +14,13 @@ from itertools import cycle
 
 import pytest
 
-from tests.cluster.cluster import suspend
 from tests.conftest import NIGHTLY, scaled
 from tests.streams.child import Child
 from tests.streams.helpers import WAIT_S
 from tests.streams.network import Proxies
 from tests.streams.planted import BUGS
 from tests.support import waiting
+from tests.support.processes.cluster import suspend
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(600)]
 

@@ -5,7 +5,7 @@ from importlib import import_module
 from typing import Final
 
 VARIABLE: Final = "CRDTPUBSUB_TEST_FIXED_TIMEOUTS"
-"""Passes the fixture on to the processes of `tests/cluster/child.py`."""
+"""Passes the fixture on to the processes of `tests/support/processes/child.py`."""
 
 
 def turn_off(assign: Callable[[object, str, int], None] = setattr) -> None:

@@ -1,6 +1,7 @@
 """What tests need to run on every system, and marks for those that cannot."""
 
 import ctypes
+import os
 import subprocess
 import sys
 import tempfile
@@ -13,6 +14,7 @@ import pytest
 from crdtpubsub._util import system
 
 WINDOWS: Final = sys.platform == "win32"
+IS_ROOT: Final = not WINDOWS and os.geteuid() == 0
 FREE_THREADED: Final = "free-threading" in sys.version
 
 

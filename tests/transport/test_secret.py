@@ -15,7 +15,7 @@ from crdtpubsub import ConfigError, Node
 from crdtpubsub._transport import CurveSecurity
 from crdtpubsub._transport.security import SECRET_CHARS_MIN
 from crdtpubsub.cli.__main__ import main
-from tests.api.helpers import OTHER, SECRET
+from tests.contract.helpers import OTHER, SECRET
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of, runtime_of
 from tests.support.nodes import until

@@ -30,10 +30,10 @@ from crdtpubsub._transport import (
 )
 from crdtpubsub._transport.options import OUTBOUND_OPTIONS
 from crdtpubsub.errors import BindError, ClosedError, ConfigError, ForkedError, PayloadTooLargeError
-from tests.cluster.cluster import assert_fast
 from tests.conftest import scaled
 from tests.support.nodes import WAIT_S, wait_until
 from tests.support.ports import free_port
+from tests.support.processes.cluster import assert_fast
 from tests.transport.helpers import ANY, STRANGE, Make, fill, poll_until, port_of, pump, quiet
 
 pytestmark = pytest.mark.net

@@ -13,7 +13,7 @@ from crdtpubsub import ConfigError, Node
 from crdtpubsub._api.environment import make_from_environment, read_environment
 from crdtpubsub._runtime.io.addresses import cover_first_port
 from crdtpubsub._transport.zmq import ZmqTransport
-from tests.api.helpers import ENV_SECRET
+from tests.contract.helpers import ENV_SECRET
 from tests.support.ports import free_port
 from tests.support.systems import needs_unix
 

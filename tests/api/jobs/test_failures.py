@@ -7,7 +7,6 @@ from contextlib import suppress
 import pytest
 
 from crdtpubsub import Lost
-from tests.api.adapters import scopes
 from tests.api.jobs.helpers import (
     JobError,
     counter,
@@ -24,6 +23,7 @@ from tests.api.jobs.helpers import (
     until_queued,
     worker,
 )
+from tests.support.adapters import scopes
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, until
 

@@ -12,8 +12,6 @@ from typing import Any
 import pytest
 
 from crdtpubsub import ConfigError, Message
-from tests.api.adapters import scopes
-from tests.api.helpers import pair
 from tests.api.jobs.helpers import (
     JobError,
     both_apis,
@@ -28,6 +26,8 @@ from tests.api.jobs.helpers import (
     until_queued,
     worker,
 )
+from tests.contract.helpers import pair
+from tests.support.adapters import scopes
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, until, wait_until
 

@@ -5,7 +5,6 @@ import logging
 import pytest
 
 from crdtpubsub import Config, InvalidNameError, Lost, NoMembersError, Outcome
-from tests.api.adapters import create_node, scope_of, scopes
 from tests.api.jobs.helpers import (
     both_apis,
     counter,
@@ -21,6 +20,7 @@ from tests.api.jobs.helpers import (
     until_counted,
     worker,
 )
+from tests.support.adapters import create_node, scope_of, scopes
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, until
 

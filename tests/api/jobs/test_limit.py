@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from crdtpubsub import ClosedError, Config, QueueFullError
-from tests.api.adapters import scopes
 from tests.api.jobs.helpers import (
     both_apis,
     counter,
@@ -24,6 +23,7 @@ from tests.api.jobs.helpers import (
     until_counted,
     worker,
 )
+from tests.support.adapters import scopes
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S
 

@@ -4,7 +4,6 @@ from typing import Any
 
 import pytest
 
-from tests.api.adapters import scopes
 from tests.api.jobs.helpers import (
     dismiss,
     each_kind,
@@ -15,7 +14,8 @@ from tests.api.jobs.helpers import (
     until_queued,
     worker,
 )
-from tests.api.workers import key_of
+from tests.contract.workers import key_of
+from tests.support.adapters import scopes
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S
 

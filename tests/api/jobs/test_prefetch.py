@@ -6,7 +6,6 @@ from contextlib import suppress
 import pytest
 
 from crdtpubsub import Outcome, UnreachableError
-from tests.api.adapters import scopes
 from tests.api.jobs.helpers import (
     both_apis,
     counter,
@@ -20,6 +19,7 @@ from tests.api.jobs.helpers import (
     until_queued,
     worker,
 )
+from tests.support.adapters import scopes
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, until
 

@@ -7,7 +7,6 @@ import pytest
 
 from crdtpubsub import NoMembersError, UnreachableError
 from crdtpubsub.coordination import request_all
-from tests.api.adapters import scopes
 from tests.api.jobs.helpers import (
     JobError,
     dismiss,
@@ -18,6 +17,7 @@ from tests.api.jobs.helpers import (
     take,
     worker,
 )
+from tests.support.adapters import scopes
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S
 

@@ -6,8 +6,8 @@ from functools import partial
 
 import pytest
 
-from tests.cluster.cluster import Cluster, equals, until
 from tests.support.coroutines import async_test
+from tests.support.processes.cluster import Cluster, equals, until
 
 RESETS = 8
 BURST = 400

@@ -13,7 +13,8 @@ import pytest
 
 from crdtpubsub import Node, Outcome, QueueFullError, SyncNode, UnreachableError
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, shorten_absent_wait, silence
+from tests.support.faults import shorten_absent_wait, silence
+from tests.support.internals import core_of
 from tests.support.lines import Line
 from tests.support.nodes import PATIENT, WAIT_S, joined, message, nothing_before, until
 from tests.support.ports import free_port

@@ -10,15 +10,15 @@ from crdtpubsub import Address, Config, Lost, Node, Outcome
 from crdtpubsub._protocol.engine.membership import discovery
 from crdtpubsub._protocol.engine.membership.doubts import Doubts
 from crdtpubsub.names import DEFAULT_SCOPE
-from tests.cluster.cluster import NO_SUSPICION
-from tests.cluster.remote import NETWORKS, Remote, network, networks
-from tests.cluster.workers import QUICK
 from tests.support.brokers import KINDS
 from tests.support.coroutines import async_test
 from tests.support.internals import engine_of, is_learning, runtime_of
 from tests.support.lines import Line
 from tests.support.nodes import WAIT_S, nodes, until
 from tests.support.ports import free_port
+from tests.support.processes.cluster import NO_SUSPICION
+from tests.support.processes.remote import NETWORKS, Remote, network, networks
+from tests.support.processes.workers import QUICK
 
 pytestmark = pytest.mark.net
 

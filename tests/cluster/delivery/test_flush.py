@@ -12,11 +12,11 @@ from typing import Final
 import pytest
 
 from crdtpubsub import SyncNode
-from tests.cluster.cluster import ROOT, WAIT_S, suspend
-from tests.cluster.scripts import script
 from tests.support.forking import python
 from tests.support.nodes import wait_until
 from tests.support.ports import free_port
+from tests.support.processes.cluster import ROOT, WAIT_S, suspend
+from tests.support.processes.scripts import script
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(120)]
 

@@ -6,7 +6,7 @@ import pytest
 
 from crdtpubsub import NotSeenError
 from tests.support.coroutines import async_test
-from tests.support.internals import io_thread_busy, never_skip_peers
+from tests.support.faults import io_thread_busy, never_skip_peers
 from tests.support.nodes import PATIENT, WAIT_S, at_once, message, nodes, until
 
 pytestmark = pytest.mark.net

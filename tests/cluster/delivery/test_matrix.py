@@ -18,11 +18,11 @@ from tests.chaos.brokered import Brokered
 from tests.chaos.mesh import Mesh
 from tests.chaos.netns import Namespaces, missing
 from tests.chaos.schedule import Rules, between
-from tests.cluster.cluster import equals, suspend, until, until_down
 from tests.cluster.traffic import GAP, KINDS, TIMEOUT_S
-from tests.cluster.workers import QUICK
 from tests.conftest import NIGHTLY
 from tests.support.coroutines import async_test
+from tests.support.processes.cluster import equals, suspend, until, until_down
+from tests.support.processes.workers import QUICK
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(150)]
 

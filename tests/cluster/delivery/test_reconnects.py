@@ -5,13 +5,13 @@ import asyncio
 import pytest
 
 from crdtpubsub import Config, Lost, Node, Outcome
-from tests.cluster.remote import Remote, network, networks
-from tests.cluster.workers import QUICK
 from tests.support.brokers import linked
 from tests.support.coroutines import async_test
 from tests.support.lines import Line
 from tests.support.nodes import PATIENT, WAIT_S, until
 from tests.support.ports import free_port
+from tests.support.processes.remote import Remote, network, networks
+from tests.support.processes.workers import QUICK
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 

@@ -6,9 +6,9 @@ import contextlib
 import pytest
 
 from crdtpubsub import Config
-from tests.cluster.cluster import Cluster, Process, until
 from tests.support.coroutines import async_test
 from tests.support.lines import Line
+from tests.support.processes.cluster import Cluster, Process, until
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 

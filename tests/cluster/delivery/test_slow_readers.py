@@ -12,10 +12,10 @@ from typing import Final
 
 import pytest
 
-from tests.cluster.cluster import rss_bytes, suspend
-from tests.cluster.team import Team, running_team
-from tests.cluster.workers import Worker
 from tests.support import waiting
+from tests.support.processes.cluster import rss_bytes, suspend
+from tests.support.processes.team import Team, running_team
+from tests.support.processes.workers import Worker
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(180)]
 

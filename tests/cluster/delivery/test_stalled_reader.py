@@ -8,8 +8,8 @@ from statistics import median
 import pytest
 
 from crdtpubsub import Config
-from tests.cluster.cluster import Cluster, Process, rss_bytes, until
 from tests.support.coroutines import async_test
+from tests.support.processes.cluster import Cluster, Process, rss_bytes, until
 
 pytestmark = pytest.mark.net
 

@@ -12,11 +12,12 @@ from crdtpubsub import ConfigError, Node, SyncNode
 from crdtpubsub._protocol.engine.replication import silent_peers
 from crdtpubsub._runtime.runtime import Runtime
 from crdtpubsub.testing import private_cluster
-from tests.cluster.cluster import ROOT
-from tests.cluster.workers import Worker
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, io_thread_busy, never_skip_peers
+from tests.support.faults import io_thread_busy, never_skip_peers
+from tests.support.internals import core_of
 from tests.support.nodes import PATIENT, WAIT_S, at_once, nodes, until
+from tests.support.processes.cluster import ROOT
+from tests.support.processes.workers import Worker
 from tests.support.systems import WINDOWS
 from tests.support.waiting import wait_until
 

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from crdtpubsub import Address, Message, Node
-from tests.cluster.cluster import ROOT
 from tests.support.coroutines import async_test
 from tests.support.forking import python
 from tests.support.nodes import WAIT_S
+from tests.support.processes.cluster import ROOT
 
 pytestmark = pytest.mark.net
 

@@ -12,11 +12,11 @@ from typing import Final
 import pytest
 
 from crdtpubsub import SyncNode
-from tests.cluster.cluster import ROOT, WAIT_S, Cluster, equals
-from tests.cluster.scripts import start_with_few_files
 from tests.support.coroutines import async_test
 from tests.support.forking import python
 from tests.support.internals import core_of
+from tests.support.processes.cluster import ROOT, WAIT_S, Cluster, equals
+from tests.support.processes.scripts import start_with_few_files
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90), pytest.mark.slow]
 

@@ -3,8 +3,8 @@
 import asyncio
 
 from crdtpubsub import Node, NodeId, Notice, PeerDown, PeerUp
-from tests.cluster.cluster import WAIT_S, Cluster
 from tests.support.coroutines import async_test
+from tests.support.processes.cluster import WAIT_S, Cluster
 
 
 @async_test

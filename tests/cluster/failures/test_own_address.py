@@ -7,8 +7,8 @@ from typing import Final
 
 import pytest
 
-from tests.cluster.cluster import ROOT
 from tests.support import tools
+from tests.support.processes.cluster import ROOT
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
 

@@ -6,8 +6,8 @@ from typing import Any, Final
 
 import pytest
 
-from tests.cluster.cluster import Cluster, Process, Refused, equals, until, until_down
 from tests.support.coroutines import async_test
+from tests.support.processes.cluster import Cluster, Process, Refused, equals, until, until_down
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
 

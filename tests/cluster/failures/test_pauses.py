@@ -9,9 +9,9 @@ from random import Random
 import pytest
 
 from crdtpubsub._protocol.delivery.buffers.queues import ABSENT_WAIT_S
-from tests.cluster.cluster import Cluster, Process, Refused, equals, until, until_down
 from tests.conftest import NIGHTLY, scaled
 from tests.support.coroutines import async_test
+from tests.support.processes.cluster import Cluster, Process, Refused, equals, until, until_down
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90), pytest.mark.slow]
 

@@ -5,8 +5,8 @@ from functools import partial
 
 import pytest
 
-from tests.cluster.cluster import NO_SUSPICION, Cluster, equals, until_down
 from tests.support.coroutines import async_test
+from tests.support.processes.cluster import NO_SUSPICION, Cluster, equals, until_down
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
 

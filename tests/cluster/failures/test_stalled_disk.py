@@ -15,13 +15,13 @@ from crdtpubsub._runtime.io.addresses import Addresses
 from crdtpubsub._transport import accept
 from crdtpubsub._transport.discovery.local import RUNTIME_DIR, LocalEntry
 from crdtpubsub._util.system import monotonic
-from tests.cluster.cluster import ROOT
 from tests.support.brokers import KINDS
 from tests.support.coroutines import async_test
 from tests.support.disks import disk  # noqa: F401
 from tests.support.forking import python
 from tests.support.internals import core_of, runtime_of
 from tests.support.nodes import PATIENT, local_nodes, until_piped
+from tests.support.processes.cluster import ROOT
 from tests.support.waiting import WAIT_S, until
 from tests.transport.broker.helpers import with_mutual_tls
 

@@ -11,10 +11,10 @@ from typing import Any, Final
 import pytest
 
 from crdtpubsub import SyncNode
-from tests.cluster.cluster import suspend
-from tests.cluster.scripts import ended, script
 from tests.support.nodes import wait_until
 from tests.support.ports import free_port
+from tests.support.processes.cluster import suspend
+from tests.support.processes.scripts import ended, script
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(120)]
 

@@ -11,9 +11,17 @@ from typing import Final
 
 import pytest
 
-from tests.cluster.cluster import NO_SUSPICION, ROOT, WAIT_S, Cluster, assert_fast, cpu_s, equals
-from tests.cluster.scripts import ended, script, without_interrupt
 from tests.support.coroutines import async_test
+from tests.support.processes.cluster import (
+    NO_SUSPICION,
+    ROOT,
+    WAIT_S,
+    Cluster,
+    assert_fast,
+    cpu_s,
+    equals,
+)
+from tests.support.processes.scripts import ended, script, without_interrupt
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90), pytest.mark.slow]
 
@@ -155,7 +163,7 @@ def test_a_child_ends_with_its_parent() -> None:
     """A parent that was killed cannot clean up: its children see their stdin end."""
     text = """
 import asyncio, sys
-from tests.cluster.cluster import Cluster
+from tests.support.processes.cluster import Cluster
 
 async def main():
     async with Cluster() as cluster:

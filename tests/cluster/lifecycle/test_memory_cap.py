@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from crdtpubsub import Node, Notice, PeerDown, PeerLeft
-from tests.cluster.cluster import ROOT, WAIT_S
 from tests.support.coroutines import async_test
+from tests.support.processes.cluster import ROOT, WAIT_S
 
 pytestmark = [
     pytest.mark.net,

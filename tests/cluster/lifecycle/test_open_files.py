@@ -21,9 +21,9 @@ from crdtpubsub._runtime.runtime import Runtime
 from crdtpubsub._runtime.storage.directory import StateDirectory
 from crdtpubsub._transport import Connected, FrameIn, ZmqTransport, accept, options
 from crdtpubsub._transport.discovery.local import LocalEntry
-from tests.cluster.cluster import Cluster, Process, cpu_s, until
-from tests.cluster.scripts import FILES, start_with_few_files
 from tests.support.coroutines import async_test
+from tests.support.processes.cluster import Cluster, Process, cpu_s, until
+from tests.support.processes.scripts import FILES, start_with_few_files
 from tests.support.waiting import wait_until
 from tests.transport.helpers import poll_until
 

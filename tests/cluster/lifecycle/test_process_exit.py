@@ -15,7 +15,9 @@ from typing import Final
 import pytest
 
 from crdtpubsub._runtime.status import CLOSE_MAX_S
-from tests.cluster.cluster import (
+from tests.conftest import scaled
+from tests.support.coroutines import async_test
+from tests.support.processes.cluster import (
     NO_SUSPICION,
     ROOT,
     WAIT_S,
@@ -24,9 +26,7 @@ from tests.cluster.cluster import (
     equals,
     without_slowness,
 )
-from tests.cluster.scripts import ended, script, without_interrupt
-from tests.conftest import scaled
-from tests.support.coroutines import async_test
+from tests.support.processes.scripts import ended, script, without_interrupt
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
 

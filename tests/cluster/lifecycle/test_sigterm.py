@@ -13,8 +13,8 @@ import pytest
 
 from crdtpubsub import SyncNode
 from crdtpubsub._runtime.storage.job_store import existing_stores
-from tests.cluster.cluster import ROOT, WAIT_S, suspend, without_slowness
 from tests.support.ports import free_port
+from tests.support.processes.cluster import ROOT, WAIT_S, suspend, without_slowness
 from tests.support.systems import needs_linux
 from tests.support.waiting import wait_until
 

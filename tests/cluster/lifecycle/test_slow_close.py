@@ -8,10 +8,10 @@ import pytest
 
 from crdtpubsub import Node
 from crdtpubsub.cli.demo.proxy import ProxiedConnection
-from tests.cluster.cluster import ROOT, WAIT_S
 from tests.support.coroutines import async_test
 from tests.support.lines import Line
 from tests.support.ports import free_port
+from tests.support.processes.cluster import ROOT, WAIT_S
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(120)]
 

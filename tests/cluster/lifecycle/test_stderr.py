@@ -11,11 +11,11 @@ from typing import Final
 import pytest
 
 from crdtpubsub._runtime.io.isolation import SPARE_SEED_PATIENCE_S
-from tests.cluster.cluster import ROOT
 from tests.conftest import NIGHTLY
 from tests.support.forking import python
 from tests.support.nodes import WAIT_S, wait_until
 from tests.support.ports import free_port
+from tests.support.processes.cluster import ROOT
 from tests.support.systems import needs_unix
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(300)]

@@ -9,7 +9,7 @@ from typing import Final
 import pytest
 
 from crdtpubsub import SyncNode
-from tests.cluster.cluster import ROOT, WAIT_S
+from tests.support.processes.cluster import ROOT, WAIT_S
 from tests.support.systems import WINDOWS
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]

@@ -9,9 +9,9 @@ from typing import Final
 import pytest
 
 from crdtpubsub import Node
-from tests.cluster.cluster import ROOT
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, until
+from tests.support.processes.cluster import ROOT
 
 pytest.importorskip("uvicorn", reason="uvicorn is not installed: pip install -e '.[dev]'")
 

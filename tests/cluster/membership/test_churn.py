@@ -7,10 +7,10 @@ from itertools import count
 import pytest
 
 from crdtpubsub import Node
-from tests.cluster.remote import network, networks
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of
 from tests.support.nodes import WAIT_S, until
+from tests.support.processes.remote import network, networks
 
 pytestmark = pytest.mark.net
 

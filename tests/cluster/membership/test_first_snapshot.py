@@ -11,7 +11,7 @@ from crdtpubsub import Node, SyncNode
 from crdtpubsub._protocol.engine.membership import discovery
 from tests.support.brokers import KINDS, Broker, brokered
 from tests.support.coroutines import async_test
-from tests.support.internals import io_thread_busy
+from tests.support.faults import io_thread_busy
 from tests.support.nodes import PATIENT, WAIT_S, joined, nodes
 
 pytestmark = pytest.mark.net

@@ -6,8 +6,8 @@ from functools import partial
 import pytest
 
 from crdtpubsub import NameShared, Node
-from tests.cluster.cluster import WAIT_S, Cluster, equals
 from tests.support.coroutines import async_test
+from tests.support.processes.cluster import WAIT_S, Cluster, equals
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
 

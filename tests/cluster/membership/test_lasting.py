@@ -4,9 +4,9 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.cluster.scripts import ended, script
 from tests.support.brokers import Broker
 from tests.support.nodes import WAIT_S
+from tests.support.processes.scripts import ended, script
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 import pytest
 
 from crdtpubsub import ConfigError, SyncNode
-from tests.cluster.cluster import ROOT, WAIT_S, suspend
 from tests.support.forking import python
+from tests.support.processes.cluster import ROOT, WAIT_S, suspend
 
 pytestmark = pytest.mark.net
 

@@ -11,7 +11,7 @@ from crdtpubsub import ClosedError, Config, ConfigError, Node, SyncNode, WouldBl
 from crdtpubsub._api.node import other_shared_nodes
 from crdtpubsub.coordination import owner
 from tests.support.coroutines import async_test
-from tests.support.internals import io_thread_busy
+from tests.support.faults import io_thread_busy
 from tests.support.nodes import Resources
 from tests.support.waiting import WAIT_S, until
 

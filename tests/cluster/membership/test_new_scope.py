@@ -9,7 +9,8 @@ from crdtpubsub import ClosedError, NotSeenError, WouldBlockError
 from crdtpubsub.asgi import Channels
 from crdtpubsub.coordination import Election, owner
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, io_thread_busy
+from tests.support.faults import io_thread_busy
+from tests.support.internals import core_of
 from tests.support.nodes import PATIENT, nodes
 from tests.support.waiting import WAIT_S, until
 

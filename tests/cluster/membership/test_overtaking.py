@@ -6,10 +6,10 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 
 from crdtpubsub import Node, NotSeenError
-from tests.cluster.remote import network, networks
 from tests.support.backlogs import flood, unacknowledging
 from tests.support.coroutines import async_test
 from tests.support.nodes import PATIENT, WAIT_S, until
+from tests.support.processes.remote import network, networks
 
 pytestmark = pytest.mark.net
 

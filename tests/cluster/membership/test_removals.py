@@ -7,12 +7,13 @@ from contextlib import ExitStack, asynccontextmanager, suppress
 import pytest
 
 from crdtpubsub import Address, Config, Exit, Node, UnreachableError
-from tests.cluster.remote import Remote, network, networks
-from tests.cluster.workers import QUICK
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, stalled
+from tests.support.faults import stalled
+from tests.support.internals import core_of
 from tests.support.nodes import WAIT_S, at_once, joined, nodes, until
 from tests.support.ports import free_port
+from tests.support.processes.remote import Remote, network, networks
+from tests.support.processes.workers import QUICK
 
 pytestmark = pytest.mark.net
 

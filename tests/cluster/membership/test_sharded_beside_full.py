@@ -4,9 +4,9 @@ from typing import Final
 
 import pytest
 
-from tests.cluster.cluster import ROOT
-from tests.cluster.workers import Worker
 from tests.support.ports import free_port
+from tests.support.processes.cluster import ROOT
+from tests.support.processes.workers import Worker
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(180)]
 

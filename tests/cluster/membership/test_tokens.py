@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.cluster.cluster import WAIT_S, Cluster, equals, until
 from tests.support.coroutines import async_test
+from tests.support.processes.cluster import WAIT_S, Cluster, equals, until
 
 pytestmark = pytest.mark.net
 

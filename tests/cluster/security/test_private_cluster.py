@@ -15,7 +15,7 @@ import pytest
 import pytest_crdtpubsub
 from crdtpubsub import ConfigError, Node, SyncNode
 from crdtpubsub.testing import private_cluster
-from tests.cluster.cluster import ROOT
+from tests.support.processes.cluster import ROOT
 from tests.support.systems import needs_unix
 
 pytestmark = pytest.mark.net

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from crdtpubsub import Node, Rejected
-from tests.cluster.cluster import WAIT_S
 from tests.support.coroutines import async_test
+from tests.support.processes.cluster import WAIT_S
 
 pytestmark = pytest.mark.net
 

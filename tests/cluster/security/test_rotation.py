@@ -7,9 +7,9 @@ from typing import Any, Final
 
 import pytest
 
-from tests.cluster.cluster import WAIT_S, Cluster, Process, until
 from tests.conftest import NIGHTLY
 from tests.support.coroutines import async_test
+from tests.support.processes.cluster import WAIT_S, Cluster, Process, until
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(180), pytest.mark.slow]
 

@@ -9,10 +9,10 @@ from unittest.mock import ANY
 import pytest
 
 from crdtpubsub._protocol.delivery.jobs.table import RETRY_DELAY_S
-from tests.cluster.cluster import Cluster, Process, until
 from tests.cluster.journalling import Journalling
 from tests.conftest import scaled
 from tests.support.coroutines import async_test
+from tests.support.processes.cluster import Cluster, Process, until
 
 JOBS = 1200
 SOME = 600

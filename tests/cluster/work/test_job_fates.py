@@ -18,9 +18,9 @@ from typing import Final, NamedTuple
 import pytest
 
 from crdtpubsub import Config
-from tests.cluster.cluster import WAIT_S, suspend
-from tests.cluster.team import Team, running_team
-from tests.cluster.workers import QUICK, Worker
+from tests.support.processes.cluster import WAIT_S, suspend
+from tests.support.processes.team import Team, running_team
+from tests.support.processes.workers import QUICK, Worker
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(240)]

@@ -9,9 +9,9 @@ import pytest
 from crdtpubsub import Outcome, SyncNode
 from crdtpubsub.coordination import owner
 from tests.cli.helpers import run, run_process
-from tests.cluster.workers import Worker
 from tests.support.nodes import WAIT_S
 from tests.support.ports import free_port
+from tests.support.processes.workers import Worker
 from tests.support.releases import ROOT
 
 pytestmark = pytest.mark.net

@@ -11,10 +11,10 @@ import pytest
 from crdtpubsub import Config, Node, Outcome, UnreachableError
 from crdtpubsub.coordination import request_all
 from crdtpubsub.testing import private_cluster
-from tests.cluster.cluster import WAIT_S, suspend
-from tests.cluster.workers import QUICK
 from tests.support.coroutines import async_test
 from tests.support.nodes import message, until
+from tests.support.processes.cluster import WAIT_S, suspend
+from tests.support.processes.workers import QUICK
 from tests.support.workers import worker
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90), pytest.mark.slow]

@@ -5,8 +5,8 @@ from typing import Final
 
 import pytest
 
-from tests.cluster.cluster import assert_fast
-from tests.cluster.team import (
+from tests.support.processes.cluster import assert_fast
+from tests.support.processes.team import (
     LONG,
     Team,
     running_team,

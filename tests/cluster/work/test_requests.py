@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from tests.cluster.cluster import Cluster, Refused, equals, until
 from tests.support.coroutines import async_test
+from tests.support.processes.cluster import Cluster, Refused, equals, until
 
 pytestmark = pytest.mark.net
 

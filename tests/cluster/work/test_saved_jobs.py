@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from crdtpubsub._runtime.storage.job_store import JobStore, existing_stores
-from tests.cluster.cluster import WAIT_S
 from tests.support.forking import python
+from tests.support.processes.cluster import WAIT_S
 from tests.support.systems import short_directory
 from tests.support.waiting import wait_until
 

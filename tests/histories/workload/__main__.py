@@ -1,4 +1,4 @@
-"""One process of a run. It speaks the line protocol of `tests.cluster.cluster.Process`."""
+"""One process of a run. It speaks the line protocol of `Process` in `tests.support.processes`."""
 
 import json
 import os

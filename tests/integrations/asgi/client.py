@@ -15,7 +15,7 @@ import uvicorn  # noqa: E402
 from websockets.asyncio.client import ClientConnection, connect  # noqa: E402
 from websockets.exceptions import ConnectionClosed  # noqa: E402
 
-from tests.cluster.cluster import WAIT_S  # noqa: E402
+from tests.support.processes.cluster import WAIT_S  # noqa: E402
 
 
 @asynccontextmanager

@@ -21,7 +21,6 @@ for needed in ("starlette", "uvicorn", "websockets"):
 
 from crdtpubsub import Node  # noqa: E402
 from crdtpubsub.asgi import Channels  # noqa: E402
-from tests.cluster.cluster import suspend  # noqa: E402
 from tests.integrations.asgi.app import PHOENIX, ROOT  # noqa: E402
 from tests.integrations.asgi.direct import by_token  # noqa: E402
 from tests.integrations.asgi.helpers import SERVERS, rss_bytes  # noqa: E402
@@ -31,6 +30,7 @@ from tests.project.examples.page import evaluates  # noqa: E402
 from tests.project.pages import save_programs, snippets  # noqa: E402
 from tests.support.coroutines import async_test  # noqa: E402
 from tests.support.nodes import until  # noqa: E402
+from tests.support.processes.cluster import suspend  # noqa: E402
 
 pytestmark = [
     pytest.mark.outside,

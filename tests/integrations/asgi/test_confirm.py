@@ -10,7 +10,7 @@ from tests.integrations.asgi.direct import by_token, site
 from tests.integrations.asgi.logouts import CALLS, each_call, ended, three_workers
 from tests.support.brokers import Broker, linked
 from tests.support.coroutines import async_test
-from tests.support.internals import io_thread_busy
+from tests.support.faults import io_thread_busy
 from tests.support.lines import Line
 from tests.support.nodes import PATIENT, WAIT_S, nodes, until
 

@@ -14,7 +14,8 @@ from tests.integrations.asgi.direct import Raw, await_in_thread, by_token, site
 from tests.integrations.gaps import signal_gap
 from tests.project.pages import ROOT
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, paused_and_hidden
+from tests.support.faults import paused_and_hidden
+from tests.support.internals import core_of
 from tests.support.nodes import PATIENT, WAIT_S, nodes, until
 
 pytestmark = pytest.mark.net

@@ -16,7 +16,8 @@ from tests.integrations.asgi.direct import by_token, site
 from tests.integrations.asgi.workers import WAIT_S, workers
 from tests.integrations.gaps import signal_gap
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, stalled
+from tests.support.faults import stalled
+from tests.support.internals import core_of
 from tests.support.nodes import PATIENT, nodes, until
 
 pytestmark = pytest.mark.net

@@ -13,12 +13,12 @@ import pytest
 from crdtpubsub import Node
 from crdtpubsub._runtime.reports.throttle import Throttle
 from crdtpubsub.asgi import Leave, Presence, PushError, TestClient, shutdown
-from tests.cluster.cluster import ROOT
 from tests.integrations.asgi.client import browser
 from tests.integrations.asgi.direct import Raw, site
 from tests.integrations.asgi.workers import WAIT_S, workers
 from tests.support.coroutines import async_test
 from tests.support.nodes import until
+from tests.support.processes.cluster import ROOT
 
 pytestmark = pytest.mark.net
 

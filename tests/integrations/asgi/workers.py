@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Final
 
 from crdtpubsub.testing import private_cluster
-from tests.cluster.cluster import ROOT
 from tests.support.forking import python
 from tests.support.nodes import serving, until
 from tests.support.ports import free_port
+from tests.support.processes.cluster import ROOT
 
 WAIT_S: Final = 60.0
 UVICORN: Final = (

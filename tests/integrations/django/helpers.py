@@ -7,8 +7,8 @@ from django.conf import settings
 from django.utils.module_loading import import_string
 
 from crdtpubsub.django import ChannelLayer
-from tests.cluster.cluster import until
 from tests.support.nodes import WAIT_S
+from tests.support.processes.cluster import until
 
 HELLO: Final = {"type": "chat.message", "text": "hello"}
 

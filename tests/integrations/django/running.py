@@ -15,8 +15,8 @@ from urllib.request import Request, urlopen
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import InvalidMessage
 
-from tests.cluster.cluster import ROOT, STRICT, without_losses, without_slowness
 from tests.support.forking import python
+from tests.support.processes.cluster import ROOT, STRICT, without_losses, without_slowness
 from tests.support.systems import WINDOWS
 
 WAIT_S: Final = 60.0

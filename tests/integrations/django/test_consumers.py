@@ -21,7 +21,6 @@ from crdtpubsub import Client, ClosedError
 from crdtpubsub._runtime.reports.throttle import SUBJECTS_MAX
 from crdtpubsub.django import ChannelLayer, inbox, inboxes, local
 from crdtpubsub.django.limits import Capacity
-from tests.cluster.cluster import until
 from tests.integrations.django.helpers import (
     DAY_S,
     HELLO,
@@ -35,6 +34,7 @@ from tests.integrations.django.helpers import (
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S
 from tests.support.private_parts import renamed, task_without
+from tests.support.processes.cluster import until
 
 pytestmark = [pytest.mark.net, pytest.mark.usefixtures("backend")]
 

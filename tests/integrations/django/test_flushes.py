@@ -16,7 +16,7 @@ from tests.integrations.django.helpers import (
 )
 from tests.integrations.django.processes import remote
 from tests.support.coroutines import async_test
-from tests.support.internals import io_thread_busy
+from tests.support.faults import io_thread_busy
 from tests.support.nodes import PATIENT, WAIT_S, nodes
 
 pytestmark = pytest.mark.net

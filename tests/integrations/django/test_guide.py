@@ -18,10 +18,10 @@ from django.test import override_settings
 
 from crdtpubsub import Node
 from crdtpubsub._transport.discovery.local import RUNTIME_DIR
-from tests.cluster.cluster import STRICT, without_slowness
 from tests.project.pages import ROOT, programs
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S
+from tests.support.processes.cluster import STRICT, without_slowness
 
 pytestmark = pytest.mark.net
 

@@ -21,7 +21,7 @@ from tests.integrations.django.helpers import (
     swept,
 )
 from tests.support.coroutines import async_test
-from tests.support.internals import io_thread_busy
+from tests.support.faults import io_thread_busy
 from tests.support.nodes import PATIENT, WAIT_S, nodes, until
 
 pytestmark = [pytest.mark.net, pytest.mark.usefixtures("backend")]

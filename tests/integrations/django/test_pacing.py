@@ -14,7 +14,7 @@ from crdtpubsub._runtime.io.thread import IOThread
 from tests.integrations.django.helpers import HELLO, got, joined, new_layer, server
 from tests.support.backlogs import flood, unacknowledging
 from tests.support.coroutines import async_test
-from tests.support.internals import io_thread_busy
+from tests.support.faults import io_thread_busy
 from tests.support.nodes import PATIENT, WAIT_S, nodes, until
 
 pytestmark = [pytest.mark.net, pytest.mark.usefixtures("backend")]

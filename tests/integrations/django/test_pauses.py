@@ -16,7 +16,6 @@ from crdtpubsub._protocol.engine.replication.silent_peers import SILENT_S
 from crdtpubsub._protocol.waits import remote_join
 from crdtpubsub.django import ChannelLayer, local
 from crdtpubsub.django.addressing import GROUP, READERS
-from tests.cluster.cluster import suspend
 from tests.integrations.asgi.direct import await_in_thread
 from tests.integrations.django.helpers import (
     HELLO,
@@ -34,6 +33,7 @@ from tests.support.coroutines import async_test
 from tests.support.internals import core_of
 from tests.support.nodes import until, wait_until
 from tests.support.ports import free_port
+from tests.support.processes.cluster import suspend
 from tests.support.systems import suspends
 
 pytestmark = [pytest.mark.net, pytest.mark.usefixtures("backend")]

@@ -8,11 +8,11 @@ from crdtpubsub._api.for_integrations.joining import silent_peers, skip_peers
 from crdtpubsub._protocol.engine.replication.silent_peers import SILENT_S
 from crdtpubsub.django.peers import Peers
 from tests.robustness.staging import staged
-from tests.runtime.gaps import GAP
-from tests.runtime.pairs import pair_of
 from tests.support.coroutines import async_test
-from tests.support.internals import io_thread_busy, silence
+from tests.support.faults import io_thread_busy, silence
+from tests.support.gaps import GAP
 from tests.support.nodes import WAIT_S, nodes, until
+from tests.support.pairs import pair_of
 
 pytestmark = [pytest.mark.net, pytest.mark.usefixtures("fixed_timeouts")]
 

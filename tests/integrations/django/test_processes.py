@@ -14,7 +14,6 @@ from websockets.asyncio.client import ClientConnection
 
 from crdtpubsub._protocol.engine.replication.silent_peers import SILENT_S
 from crdtpubsub.django import peers
-from tests.cluster.cluster import ROOT, suspend
 from tests.integrations.asgi.workers import answers
 from tests.integrations.django.helpers import HELLO, joined, new_layer, server
 from tests.integrations.django.processes import APPLICATION, SETUP, receive_until_text, uvicorn
@@ -22,6 +21,7 @@ from tests.integrations.django.running import WAIT_S, browser, fetched, next_tex
 from tests.support.coroutines import async_test
 from tests.support.nodes import until
 from tests.support.ports import free_port
+from tests.support.processes.cluster import ROOT, suspend
 from tests.support.systems import WINDOWS, needs_unix, suspends
 
 pytestmark = [pytest.mark.net, pytest.mark.usefixtures("backend")]

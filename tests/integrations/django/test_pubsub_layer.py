@@ -17,7 +17,7 @@ from tests.integrations.django.processes import remote, uvicorn
 from tests.integrations.django.running import browser, next_text, running
 from tests.support.backlogs import unacknowledging
 from tests.support.coroutines import async_test
-from tests.support.internals import io_thread_busy
+from tests.support.faults import io_thread_busy
 from tests.support.nodes import PATIENT, WAIT_S, nodes, until
 from tests.support.ports import free_port
 from tests.support.systems import needs_unix

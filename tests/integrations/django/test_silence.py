@@ -14,10 +14,10 @@ from crdtpubsub import Lost, QueueFullError
 from crdtpubsub.django import ChannelLayer, inbox, peers
 from tests.integrations.django.helpers import HELLO, got, joined, new_layer, swept
 from tests.integrations.silence import silent_nodes
-from tests.runtime.pairs import pair_of
 from tests.support.coroutines import async_test
-from tests.support.internals import silence
+from tests.support.faults import silence
 from tests.support.nodes import WAIT_S, until
+from tests.support.pairs import pair_of
 
 pytestmark = [pytest.mark.net, pytest.mark.usefixtures("backend")]
 

@@ -10,8 +10,8 @@ from typing import Any, Final, Protocol
 
 import pytest
 
-from tests.cluster.cluster import ROOT
 from tests.support.forking import python
+from tests.support.processes.cluster import ROOT
 
 for needed in ("socketio", "aiohttp", "uvicorn", "werkzeug", "gevent"):
     pytest.importorskip(needed, reason=f"{needed} is not installed: pip install -e '.[dev]'")

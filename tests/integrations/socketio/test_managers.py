@@ -15,7 +15,8 @@ from crdtpubsub import ConfigError, Node, PayloadTooLargeError, SyncNode
 from crdtpubsub._api.for_integrations import runtime_of
 from tests.integrations.gaps import signal_gap
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, is_learning, paused_and_hidden, silence
+from tests.support.faults import paused_and_hidden, silence
+from tests.support.internals import core_of, is_learning
 from tests.support.nodes import (
     PATIENT,
     WAIT_S,

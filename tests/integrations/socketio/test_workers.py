@@ -17,7 +17,6 @@ from socketio.exceptions import ConnectionError as RefusedError
 
 from crdtpubsub import Node
 from crdtpubsub.socketio import AsyncManager
-from tests.cluster.cluster import ROOT, suspend, without_slowness
 from tests.integrations.asgi.workers import workers as web_servers
 from tests.integrations.pauses import run_during_pause
 from tests.integrations.socketio.servers import (
@@ -30,6 +29,7 @@ from tests.integrations.socketio.servers import (
     visits,
 )
 from tests.support.coroutines import async_test
+from tests.support.processes.cluster import ROOT, suspend, without_slowness
 from tests.support.systems import suspends
 
 pytestmark = pytest.mark.net

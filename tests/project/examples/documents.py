@@ -15,13 +15,13 @@ from typing import IO, Any, Final, NamedTuple
 import pytest
 
 from crdtpubsub.testing import private_cluster
-from tests.cluster.cluster import ROOT
 from tests.integrations.asgi.workers import answers
 from tests.project.examples.browser import WAIT_S, Tab
 from tests.project.examples.page import evaluates, shows
 from tests.support.forking import python
 from tests.support.nodes import until
 from tests.support.ports import free_port
+from tests.support.processes.cluster import ROOT
 
 BACKLOG_S: Final = 180.0
 POLL_S: Final = 0.5  # each poll starts a process

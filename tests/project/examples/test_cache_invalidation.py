@@ -17,10 +17,10 @@ from examples import cache_invalidation
 from examples.cache_invalidation import Cache
 from tests.chaos.netns import Namespaces, missing
 from tests.chaos.schedule import Rules, between
-from tests.cluster.cluster import ROOT, STRICT, WAIT_S, equals, suspend
 from tests.project.pages import save_programs, several_hosts
 from tests.support import tools
 from tests.support.coroutines import async_test
+from tests.support.processes.cluster import ROOT, STRICT, WAIT_S, equals, suspend
 
 WORKERS: Final = ("one", "two")
 WHY_NOT: Final = missing() or tools.missing("curl")

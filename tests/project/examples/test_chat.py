@@ -15,7 +15,6 @@ import pytest
 for needed in ("starlette", "uvicorn", "websockets"):
     pytest.importorskip(needed, reason=f"{needed} is not installed: pip install -e '.[examples]'")
 
-from tests.cluster.cluster import suspend  # noqa: E402
 from tests.integrations.asgi.client import Browser  # noqa: E402
 from tests.integrations.asgi.client import browser as connected  # noqa: E402
 from tests.integrations.asgi.workers import workers  # noqa: E402
@@ -29,6 +28,7 @@ from tests.project.examples.page import (  # noqa: E402
     web_process_of,
 )
 from tests.support.coroutines import async_test  # noqa: E402
+from tests.support.processes.cluster import suspend  # noqa: E402
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 

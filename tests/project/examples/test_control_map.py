@@ -7,9 +7,9 @@ from collections import Counter
 import pytest
 
 from examples.control_map import ControlMap
-from tests.cluster.cluster import ROOT, STRICT, without_slowness
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, exits, message, nodes
+from tests.support.processes.cluster import ROOT, STRICT, without_slowness
 
 pytestmark = pytest.mark.net
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.cluster import ROOT, STRICT, without_losses
 from tests.support.forking import python
 from tests.support.nodes import wait_until
+from tests.support.processes.cluster import ROOT, STRICT, without_losses
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 

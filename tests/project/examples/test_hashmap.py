@@ -12,8 +12,8 @@ from typing import Final
 
 import pytest
 
-from tests.cluster.cluster import STRICT
 from tests.project.pages import ROOT, programs, save_programs
+from tests.support.processes.cluster import STRICT
 from tests.support.systems import needs_unix, short_directory
 
 pytestmark = [pytest.mark.slow, pytest.mark.net, needs_unix("ipc transport")]

@@ -21,7 +21,6 @@ for needed in ("prometheus_client", "starlette", "uvicorn", "websockets"):
 from crdtpubsub import Node, UnreachableError  # noqa: E402
 from crdtpubsub.asgi import PushError, TestClient  # noqa: E402
 from examples.notifications import app, send, store  # noqa: E402
-from tests.cluster.cluster import suspend  # noqa: E402
 from tests.integrations.asgi.workers import Balancer, workers  # noqa: E402
 from tests.project.examples.browser import browser  # noqa: E402
 from tests.project.examples.page import (  # noqa: E402
@@ -34,6 +33,7 @@ from tests.project.examples.page import (  # noqa: E402
 from tests.project.pages import ROOT, save_programs, snippets  # noqa: E402
 from tests.support.coroutines import async_test  # noqa: E402
 from tests.support.nodes import serving, until  # noqa: E402
+from tests.support.processes.cluster import suspend  # noqa: E402
 
 pytestmark = pytest.mark.net
 

@@ -22,8 +22,8 @@ from examples.registry import store
 from examples.registry.admin import announce
 from examples.registry.discovery import UnavailableError, call, instances
 from examples.registry.settings import LiveSettings
-from tests.cluster.cluster import suspend
 from tests.project.pages import ROOT, programs, snippets
+from tests.support.processes.cluster import suspend
 from tests.support.waiting import wait_until
 
 PAGE: Final = "examples/registry/README.md"

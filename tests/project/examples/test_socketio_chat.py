@@ -14,7 +14,6 @@ pytest.importorskip("aiohttp", reason="aiohttp is not installed: pip install -e 
 import aiohttp
 import socketio
 
-from tests.cluster.cluster import suspend
 from tests.integrations.asgi.workers import workers
 from tests.project.examples.browser import WAIT_S, browser
 from tests.project.examples.page import (
@@ -27,6 +26,7 @@ from tests.project.examples.page import (
 )
 from tests.support.coroutines import async_test
 from tests.support.nodes import until
+from tests.support.processes.cluster import suspend
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 

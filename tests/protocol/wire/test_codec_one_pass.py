@@ -33,7 +33,7 @@ from pydantic import (
 
 from crdtpubsub import Codec, PayloadError, PayloadTooLargeError
 from crdtpubsub._protocol.wire.payload import pack, unpack
-from tests.api.samples import AT, ID, ORDER, Color, Order, Right
+from tests.support.samples import AT, ID, ORDER, Color, Order, Right
 from tests.support.strategies import plain_data
 
 

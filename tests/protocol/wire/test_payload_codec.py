@@ -22,7 +22,7 @@ from crdtpubsub._codec import dataclass_fields
 from crdtpubsub._protocol.wire import sizes
 from crdtpubsub._protocol.wire.payload import pack, unpack
 from crdtpubsub._util.type_tags import has_no_effect
-from tests.api.samples import AT, ID, ORDER, STANDARD, Color, Order
+from tests.support.samples import AT, ID, ORDER, STANDARD, Color, Order
 from tests.support.strategies import plain_data
 
 

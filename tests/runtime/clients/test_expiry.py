@@ -12,7 +12,8 @@ from crdtpubsub._runtime.clients import message as message_module
 from tests.integrations.gaps import signal_gap
 from tests.runtime.helpers import hold
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, engine_of, io_thread_busy, mailbox_of
+from tests.support.faults import io_thread_busy
+from tests.support.internals import core_of, engine_of, mailbox_of
 from tests.support.nodes import WAIT_S, message, nodes, until
 
 pytestmark = pytest.mark.net

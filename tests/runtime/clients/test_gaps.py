@@ -12,10 +12,11 @@ import pytest
 
 from crdtpubsub import ClosedError, ConfigError, Exit, Outcome, SyncNode, WouldBlockError
 from crdtpubsub._runtime.clients.mailbox import GAPS_MAX
-from tests.api.adapters import KINDS, scopes
-from tests.runtime.gaps import GAP, RELINKING, Log
+from tests.support.adapters import KINDS, scopes
 from tests.support.coroutines import async_test
-from tests.support.internals import hide, mailbox_of
+from tests.support.faults import hide
+from tests.support.gaps import GAP, RELINKING, Log
+from tests.support.internals import mailbox_of
 from tests.support.interrupts import everywhere
 from tests.support.nodes import PATIENT, WAIT_S, in_a_child, message, nodes, until
 

@@ -13,7 +13,8 @@ from crdtpubsub._runtime.clients import member_cache as member_caches
 from crdtpubsub._runtime.operations import views
 from crdtpubsub.names import DEFAULT_SCOPE
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, hide, stalled, views_of
+from tests.support.faults import hide, stalled
+from tests.support.internals import core_of, views_of
 from tests.support.nodes import WAIT_S, at_once, nodes, until
 
 pytestmark = pytest.mark.net

@@ -12,7 +12,7 @@ import pytest
 from crdtpubsub import ClosedError, Exit, Message, Node, Subscription, SyncNode, SyncSubscription
 from crdtpubsub._runtime.clients.message import Run
 from crdtpubsub._util.concurrency.bell import Bell
-from tests.api.helpers import SENDER, data_of
+from tests.contract.helpers import SENDER, data_of
 from tests.support.coroutines import async_test
 from tests.support.internals import mailbox_of, runtime_of
 from tests.support.nodes import WAIT_S, message, until, wait_until

@@ -7,9 +7,10 @@ import pytest
 
 from crdtpubsub import Change, ConfigError, SlowWatcher, Snapshot
 from crdtpubsub._runtime.clients.watchers import CHANGES_MAX
-from tests.api.watching import change, ids, read
+from tests.contract.watching import change, ids, read
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, hide, reader_of
+from tests.support.faults import hide
+from tests.support.internals import core_of, reader_of
 from tests.support.nodes import WAIT_S, nodes, until
 
 pytestmark = pytest.mark.net

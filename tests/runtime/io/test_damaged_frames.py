@@ -5,8 +5,8 @@ import pytest
 from crdtpubsub._protocol.delivery.buffers import sender
 from crdtpubsub._protocol.wire.header import pack_ends
 from crdtpubsub._protocol.wire.messages import GAP_STEP, RESENT, RETAINED
-from tests.runtime.gaps import GAP, Log
 from tests.support.coroutines import async_test
+from tests.support.gaps import GAP, Log
 from tests.support.internals import core_of
 from tests.support.nodes import PATIENT, WAIT_S, nodes
 

@@ -12,7 +12,8 @@ from crdtpubsub._runtime.reports import throttle
 from crdtpubsub._transport.discovery import names
 from tests.runtime.helpers import loop_of, ours
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, stalled
+from tests.support.faults import stalled
+from tests.support.internals import core_of
 from tests.support.nodes import PATIENT, WAIT_S, nodes, until
 from tests.support.ports import free_port
 

@@ -9,7 +9,8 @@ from crdtpubsub import Lost
 from crdtpubsub._protocol.engine.replication.replication import Replication
 from crdtpubsub._runtime.io.thread import IOThread
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, io_thread_busy
+from tests.support.faults import io_thread_busy
+from tests.support.internals import core_of
 from tests.support.nodes import PATIENT, WAIT_S, joined, nodes, until
 
 pytestmark = [pytest.mark.net, pytest.mark.tcp("the publisher must miss a leave")]

@@ -9,7 +9,7 @@ import pytest
 from crdtpubsub import ClosedError, Exit, Node
 from crdtpubsub._protocol.engine.replication.replication import Replication
 from crdtpubsub._protocol.wire.messages import Deltas
-from tests.api.helpers import BITE, MANY, SMALL
+from tests.contract.helpers import BITE, MANY, SMALL
 from tests.robustness.interrupting import check
 from tests.support.cancelling import Outcome, cancelled_everywhere
 from tests.support.coroutines import async_test

@@ -12,15 +12,10 @@ from crdtpubsub import (
     Receipt,
     UnreachableError,
 )
-from tests.api.workers import jobs_of
+from tests.contract.workers import jobs_of
 from tests.support.coroutines import async_test
-from tests.support.internals import (
-    core_of,
-    hide,
-    open_questions,
-    runtime_of,
-    stalled,
-)
+from tests.support.faults import hide, stalled
+from tests.support.internals import core_of, open_questions, runtime_of
 from tests.support.nodes import PATIENT, WAIT_S, message, nodes, until
 
 pytestmark = pytest.mark.net

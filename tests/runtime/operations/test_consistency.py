@@ -9,10 +9,11 @@ from crdtpubsub import ConfigError, Message, NotSeenError, Token
 from crdtpubsub._crdt.token import TOKEN_NUMBERS_MAX, Writes, numbers
 from crdtpubsub._protocol.engine.membership.peers import PeerEvent
 from crdtpubsub.names import DEFAULT_SCOPE
-from tests.runtime.pairs import pair_of
 from tests.support.coroutines import async_test
-from tests.support.internals import cluster_of, core_of, engine_of, stalled
+from tests.support.faults import stalled
+from tests.support.internals import cluster_of, core_of, engine_of
 from tests.support.nodes import WAIT_S, nodes, until
+from tests.support.pairs import pair_of
 from tests.support.strategies import tokens
 
 

@@ -23,7 +23,8 @@ from crdtpubsub._runtime.operations.drain import Drain
 from crdtpubsub._runtime.operations.flush import FinalFlush
 from tests.support.cancelling import Outcome, cancelled_everywhere
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, open_questions, runtime_of, stalled
+from tests.support.faults import stalled
+from tests.support.internals import core_of, open_questions, runtime_of
 from tests.support.nodes import PATIENT, WAIT_S, Resources, joined, message, nodes, until
 
 pytestmark = pytest.mark.net

@@ -21,7 +21,7 @@ from crdtpubsub import (
 )
 from crdtpubsub.coordination import Election, owner, request_all, request_each
 from crdtpubsub.streams import Streams
-from tests.api.adapters import KINDS, scopes
+from tests.support.adapters import KINDS, scopes
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, joined, message, until
 

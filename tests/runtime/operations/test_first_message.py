@@ -14,11 +14,11 @@ from typing import Any, Final
 import pytest
 
 from crdtpubsub import Config, DrainError, Exit, Node, NoMembersError, UnreachableError
-from tests.api.adapters import KINDS, create_node, scope_of
-from tests.runtime.gaps import GAP, Log
-from tests.runtime.pairs import existing, newcomer
+from tests.support.adapters import KINDS, create_node, scope_of
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, mailbox_of, shorten_absent_wait, stalled
+from tests.support.faults import shorten_absent_wait, stalled
+from tests.support.gaps import GAP, Log
+from tests.support.internals import core_of, mailbox_of
 from tests.support.nodes import (
     PATIENT,
     WAIT_S,
@@ -29,6 +29,7 @@ from tests.support.nodes import (
     nothing_before,
     until,
 )
+from tests.support.pairs import existing, newcomer
 from tests.support.ports import free_port
 
 pytestmark = pytest.mark.net

@@ -6,7 +6,8 @@ from crdtpubsub import Config, Node
 from crdtpubsub._protocol.delivery.buffers import sender
 from crdtpubsub._protocol.engine.messaging import accounting
 from tests.support.coroutines import async_test
-from tests.support.internals import open_questions, runtime_of, stalled
+from tests.support.faults import stalled
+from tests.support.internals import open_questions, runtime_of
 from tests.support.nodes import WAIT_S, joined, nodes, until
 
 

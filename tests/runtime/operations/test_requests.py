@@ -23,20 +23,15 @@ from crdtpubsub._protocol.engine.messaging.queue_groups import Grade
 from crdtpubsub._runtime.clients.request import RequestMessage
 from crdtpubsub._runtime.operations.publisher import wait_until_ready
 from crdtpubsub.names import DEFAULT_SCOPE
-from tests.api.helpers import ann_of, answering
+from tests.contract.helpers import ann_of, answering
 from tests.robustness.interrupting import PLACES_MIN, SPARED
-from tests.runtime.pairs import pair_of
 from tests.support.cancelling import cancelled_everywhere
 from tests.support.coroutines import async_test
-from tests.support.internals import (
-    core_of,
-    engine_of,
-    open_questions,
-    runtime_of,
-    stalled,
-)
+from tests.support.faults import stalled
+from tests.support.internals import core_of, engine_of, open_questions, runtime_of
 from tests.support.interrupts import interrupted
 from tests.support.nodes import PATIENT, WAIT_S, at_once, joined, message, nodes, until
+from tests.support.pairs import pair_of
 
 pytestmark = pytest.mark.net
 

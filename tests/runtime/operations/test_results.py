@@ -8,7 +8,7 @@ import pytest
 
 from crdtpubsub import ConfigError, NoMembersError, Outcome, UnreachableError
 from tests.support.coroutines import async_test
-from tests.support.internals import io_thread_busy
+from tests.support.faults import io_thread_busy
 from tests.support.nodes import PATIENT, WAIT_S, nodes
 
 pytestmark = pytest.mark.net

@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 from crdtpubsub import Config, ConfigError, Outcome, UnreachableError
-from tests.api.adapters import KINDS
-from tests.runtime.gaps import GAP, RELINKING
-from tests.runtime.pairs import pair_of
+from tests.support.adapters import KINDS
 from tests.support.coroutines import async_test
-from tests.support.internals import end_holds, io_thread_busy, silence
+from tests.support.faults import end_holds, io_thread_busy, silence
+from tests.support.gaps import GAP, RELINKING
 from tests.support.nodes import WAIT_S, until
+from tests.support.pairs import pair_of
 
 pytestmark = pytest.mark.net
 

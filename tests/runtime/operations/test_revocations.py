@@ -7,7 +7,7 @@ import pytest
 
 from crdtpubsub import Exit, UnreachableError
 from tests.support.coroutines import async_test
-from tests.support.internals import stalled
+from tests.support.faults import stalled
 from tests.support.nodes import WAIT_S, exits, nodes
 
 pytestmark = pytest.mark.net

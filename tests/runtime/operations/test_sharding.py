@@ -6,7 +6,7 @@ import pytest
 
 from crdtpubsub import Config, NoMembersError, Outcome, QueueFullError, Scope, UnreachableError
 from crdtpubsub._protocol.engine.sharding.state import ShardedState
-from tests.api.helpers import CHAT, same, sharded
+from tests.contract.helpers import CHAT, same, sharded
 from tests.support.coroutines import async_test
 from tests.support.internals import cluster_of, core_of
 from tests.support.nodes import WAIT_S, at_once, message, nodes, until, until_raises

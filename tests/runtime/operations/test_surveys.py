@@ -29,7 +29,8 @@ from tests.protocol.engine.helpers import (
 )
 from tests.protocol.wire.samples import HEADER, PROCESS, encode, refused
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, hide, runtime_of, stalled
+from tests.support.faults import hide, stalled
+from tests.support.internals import core_of, runtime_of
 from tests.support.nodes import PATIENT, WAIT_S, joined, message, nodes, until
 
 

@@ -15,7 +15,8 @@ from crdtpubsub._protocol.wire.messages import MESSAGE
 from crdtpubsub._runtime.clients.mailbox import Mailbox
 from crdtpubsub.names import DEFAULT_SCOPE
 from tests.support.coroutines import async_test
-from tests.support.internals import cluster_of, core_of, io_thread_busy
+from tests.support.faults import io_thread_busy
+from tests.support.internals import cluster_of, core_of
 from tests.support.nodes import WAIT_S, nodes, until
 
 pytestmark = pytest.mark.net

@@ -25,13 +25,9 @@ from crdtpubsub._transport.zmq import ZmqTransport
 from crdtpubsub.names import DEFAULT_SCOPE
 from tests.protocol.engine.helpers import frame_from
 from tests.support.coroutines import async_test
+from tests.support.faults import stalled
 from tests.support.frames import header_bytes
-from tests.support.internals import (
-    cluster_of,
-    core_of,
-    engine_of,
-    stalled,
-)
+from tests.support.internals import cluster_of, core_of, engine_of
 from tests.support.nodes import WAIT_S, nodes, until
 
 SMALL: Final = Config(

@@ -12,7 +12,7 @@ from crdtpubsub import Node
 from crdtpubsub._runtime.reports.logs import child_log, log
 from tests.runtime.helpers import ours
 from tests.support.coroutines import async_test
-from tests.support.internals import end_holds, silence, stalled
+from tests.support.faults import end_holds, silence, stalled
 from tests.support.nodes import PATIENT, WAIT_S, joined, message, nodes, until
 
 

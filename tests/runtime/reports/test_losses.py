@@ -13,7 +13,8 @@ from crdtpubsub._runtime.reports.notices import TALLIED
 from crdtpubsub._runtime.reports.throttle import REPEAT_S, SUBJECTS_MAX
 from tests.runtime.helpers import Subjects
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, io_thread_busy
+from tests.support.faults import io_thread_busy
+from tests.support.internals import core_of
 from tests.support.nodes import PATIENT, WAIT_S, nodes, until
 
 

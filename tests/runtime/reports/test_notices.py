@@ -28,7 +28,7 @@ from crdtpubsub._protocol.engine import effects as ef
 from crdtpubsub._protocol.engine import events as ev
 from crdtpubsub._runtime.reports.notices import FEED_MAX, NoticeBoard, Tallies
 from crdtpubsub._util.system import monotonic
-from tests.api.helpers import next_notice
+from tests.contract.helpers import next_notice
 from tests.support.coroutines import async_test
 from tests.support.internals import cluster_of, core_of, feed_of, runtime_of
 from tests.support.nodes import WAIT_S, nodes, until

@@ -12,11 +12,11 @@ from contextlib import asynccontextmanager, contextmanager
 import pytest
 
 from crdtpubsub import ConfigError, Node
-from tests.cluster.cluster import ROOT
 from tests.support import tools
 from tests.support.brokers import KINDS, Broker, brokered
 from tests.support.lines import Line
 from tests.support.nodes import WAIT_S, Resources, until
+from tests.support.processes.cluster import ROOT
 
 ROUND_TRIP_S = 0.3
 """The longest distance from a broker that the manual promises."""

@@ -17,11 +17,11 @@ from crdtpubsub._transport.broker.roster import CONFIRM_S, HEARTBEAT_S
 from crdtpubsub._transport.broker.tls import tls_context
 from crdtpubsub._transport.broker.urls import read_broker
 from crdtpubsub._util.system import SHORT_TMP
-from tests.cluster.cluster import ROOT
 from tests.support.brokers import KINDS, Broker
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of
 from tests.support.nodes import WAIT_S, serving, until, wait_until
+from tests.support.processes.cluster import ROOT
 from tests.support.redis_setups import command
 from tests.support.systems import needs_linux, needs_unix
 from tests.transport.broker.helpers import (

@@ -11,10 +11,10 @@ import pytest
 from crdtpubsub import SyncNode
 from crdtpubsub._transport.broker.connection import BrokerConnection
 from tests.robustness.interrupting import SPARED
-from tests.runtime.gaps import GAP, Log
 from tests.runtime.helpers import lend_to_loop
 from tests.support.brokers import KINDS, brokered, linked
 from tests.support.coroutines import async_test
+from tests.support.gaps import GAP, Log
 from tests.support.internals import core_of, engine_of, runtime_of
 from tests.support.interrupts import interrupted
 from tests.support.nodes import WAIT_S, until, wait_until

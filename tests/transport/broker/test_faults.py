@@ -15,13 +15,14 @@ from crdtpubsub._runtime.io import isolation
 from crdtpubsub._transport.broker.roster import address_of
 from crdtpubsub.coordination import Election
 from tests.chaos.brokered import Brokered
-from tests.cluster.cluster import until_down
 from tests.support.brokers import KINDS, Broker, brokered, linked
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, stalled
+from tests.support.faults import stalled
+from tests.support.internals import core_of
 from tests.support.lines import Line
 from tests.support.nodes import PATIENT, WAIT_S, joined, message, until
 from tests.support.ports import free_port
+from tests.support.processes.cluster import until_down
 
 pytestmark = pytest.mark.net
 

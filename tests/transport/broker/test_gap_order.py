@@ -5,9 +5,9 @@ import threading
 
 import pytest
 
-from tests.runtime.gaps import GAP, Log
 from tests.support.brokers import brokered
 from tests.support.coroutines import async_test
+from tests.support.gaps import GAP, Log
 from tests.support.internals import core_of
 from tests.support.nodes import PATIENT, WAIT_S, until
 

@@ -22,12 +22,12 @@ from crdtpubsub.django import ChannelLayer  # noqa: E402
 from crdtpubsub.metrics import NodeCollector  # noqa: E402
 from crdtpubsub.socketio import AsyncManager  # noqa: E402
 from crdtpubsub.testing import private_cluster  # noqa: E402
-from tests.cluster.cluster import ROOT  # noqa: E402
 from tests.integrations.django import settings  # noqa: E402
 from tests.integrations.socketio.servers import cluster, visits  # noqa: E402
 from tests.support.brokers import linked  # noqa: E402
 from tests.support.coroutines import async_test  # noqa: E402
 from tests.support.nodes import WAIT_S, until  # noqa: E402
+from tests.support.processes.cluster import ROOT  # noqa: E402
 from tests.transport.broker.helpers import daily  # noqa: E402
 
 pytestmark = pytest.mark.net

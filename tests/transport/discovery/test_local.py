@@ -22,11 +22,11 @@ from crdtpubsub._transport.discovery import local
 from crdtpubsub._transport.discovery.local import RUNTIME_DIR, LocalEntry
 from crdtpubsub._transport.ipc import PathLock
 from crdtpubsub._util.system import IPC_PATH_BYTES_MAX as PATH_BYTES_MAX
-from tests.cluster.cluster import ROOT, STRICT, WAIT_S, equals, suspend, until
 from tests.support.coroutines import async_test
 from tests.support.forking import python
 from tests.support.internals import core_of
 from tests.support.nodes import forked
+from tests.support.processes.cluster import ROOT, STRICT, WAIT_S, equals, suspend, until
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
 

@@ -20,13 +20,13 @@ from crdtpubsub._protocol.engine.membership import redialer
 from crdtpubsub._runtime.io import addresses as place
 from crdtpubsub._transport.discovery import names
 from crdtpubsub._transport.discovery.names import Names
-from tests.cluster.cluster import ROOT
 from tests.support import tools
 from tests.support.coroutines import async_test
 from tests.support.internals import runtime_of
 from tests.support.lines import Line
 from tests.support.nodes import nodes, serving, until
 from tests.support.ports import free_port
+from tests.support.processes.cluster import ROOT
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(60), pytest.mark.usefixtures("private_network")]
 

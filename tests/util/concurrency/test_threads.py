@@ -12,7 +12,7 @@ import pytest
 
 from crdtpubsub import ClosedError, Exit, ForkedError, Message, Node, Snapshot, SyncClient, SyncNode
 from crdtpubsub._util.concurrency.threads import run
-from tests.api.helpers import data, of, pair
+from tests.contract.helpers import data, of, pair
 from tests.support.internals import expecting, mailbox_of, node_of, reader_of
 from tests.support.interrupts import interrupted
 from tests.support.nodes import WAIT_S, in_a_child, wait_until

@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from tests.cluster.cluster import ROOT, STRICT, WAIT_S, Cluster, Process, without_slowness
+from tests.support.processes.cluster import ROOT, STRICT, WAIT_S, Cluster, Process, without_slowness
 
 FILES = 160
 

@@ -5,11 +5,11 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from tests.cluster.cluster import ROOT, WAIT_S
-from tests.cluster.remote import network
-from tests.cluster.workers import Worker
 from tests.support.brokers import KINDS
 from tests.support.ports import free_port
+from tests.support.processes.cluster import ROOT, WAIT_S
+from tests.support.processes.remote import network
+from tests.support.processes.workers import Worker
 from tests.support.waiting import wait_until
 
 PROGRAM: Final = Path(__file__).with_name("team_program.py").read_text("utf-8")

@@ -6,9 +6,9 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
 from crdtpubsub import Config
-from tests.api.adapters import create_node, scope_of, scopes
-from tests.runtime.gaps import RELINKING, Log
-from tests.support.internals import stalled
+from tests.support.adapters import create_node, scope_of, scopes
+from tests.support.faults import stalled
+from tests.support.gaps import RELINKING, Log
 from tests.support.lines import Line
 from tests.support.nodes import PATIENT, WAIT_S, until
 from tests.support.ports import free_port

@@ -30,7 +30,7 @@ from tests.support import waiting
 from tests.support.forking import python
 from tests.support.ports import free_port
 
-ROOT: Final = Path(__file__).resolve().parents[2]
+ROOT: Final = Path(__file__).resolve().parents[3]
 STRICT: Final = ("-X", "dev", "-W", "error")
 WAIT_S: Final = 20.0
 """Longer than that of `tests.support.nodes`: it covers the start of a process."""
@@ -100,9 +100,9 @@ class Gone(AssertionError):
 
 
 class Process:
-    """The parent's handle on a child node. Each command of `tests.cluster.child` is a method."""
+    """The parent's handle on a child node. Each command of `child.py` is a method."""
 
-    module = "tests.cluster.child"
+    module = "tests.support.processes.child"
     proxy_class = Proxy
     wrapper: tuple[str, ...] = ()
     """A command prefix for the interpreter, such as one that sets a namespace or limits."""

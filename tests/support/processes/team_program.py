@@ -1,4 +1,4 @@
-"""A publisher or a worker: see `tests.cluster.team`.
+"""A publisher or a worker: see `tests.support.processes.team`.
 
 It calls the function that each line of stdin names, and exits as a plain script does.
 """

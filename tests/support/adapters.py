@@ -43,7 +43,7 @@ class Awaited:
             return _wrap(value)
 
         def call(*args: Any, **kwargs: Any) -> Any:
-            return _wrap(value(*map(_unwrap, args), **{k: _unwrap(v) for k, v in kwargs.items()}))
+            return _wrap(value(*map(unwrap, args), **{k: unwrap(v) for k, v in kwargs.items()}))
 
         twin = getattr(_TWINS[type(self.blocking)], name)
         if inspect.iscoroutinefunction(twin) or name == "subscribe":
@@ -51,7 +51,7 @@ class Awaited:
         return call
 
     def __eq__(self, other: object) -> bool:
-        return self.blocking is _unwrap(other)
+        return self.blocking is unwrap(other)
 
     def __hash__(self) -> int:
         return id(self.blocking)
@@ -76,9 +76,9 @@ def _wrap(value: Any) -> Any:
     return Awaited(value) if type(value) in _TWINS else value
 
 
-def _unwrap(value: Any) -> Any:
+def unwrap(value: Any) -> Any:
     if isinstance(value, Iterator):  # the pairs of `join_many` and `leave_many`
-        return (tuple(map(_unwrap, pair)) for pair in value)
+        return (tuple(map(unwrap, pair)) for pair in value)
     return value.blocking if isinstance(value, Awaited) else value
 
 
@@ -109,7 +109,7 @@ async def scopes(kind: str, count: int, **options: Any) -> AsyncIterator[list[An
         await until(lambda: all(sum(p.linked for p in n.peers()) == count - 1 for n in nodes))
         if is_local and "sharded" not in kind:
             for node in nodes:
-                await until_piped(_unwrap(node), "default" if "node" in kind else "games")
+                await until_piped(unwrap(node), "default" if "node" in kind else "games")
         for node in nodes:
             await node.converged(timeout=WAIT_S)
         yield opened

@@ -8,10 +8,10 @@ from typing import Any, Final, Self
 
 import pytest
 
-from tests.cluster.cluster import ROOT, suspend
-from tests.cluster.workers import Worker
 from tests.support.brokers import KINDS, Broker
 from tests.support.ports import free_port
+from tests.support.processes.cluster import ROOT, suspend
+from tests.support.processes.workers import Worker
 
 NETWORKS: Final = ("local", "seeds", *KINDS)
 

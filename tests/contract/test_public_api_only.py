@@ -1,4 +1,4 @@
-"""The tests of this directory use the public API only. The others are in `tests/runtime`."""
+"""The contract uses the public API only, and the faults of `tests.support.faults`."""
 
 import ast
 import re
@@ -30,10 +30,9 @@ def internals_used(source: str) -> list[str]:
     return found
 
 
-def test_api_tests_use_no_internals() -> None:
-    used = {
-        path.name: internals_used(path.read_text()) for path in Path(__file__).parent.glob("*.py")
-    }
+def test_contract_uses_no_internals() -> None:
+    paths = [path for path in Path(__file__).parent.rglob("*.py") if path.name != "setups.py"]
+    used = {str(path): internals_used(path.read_text("utf-8")) for path in paths}
     assert len(used) > 1
     assert {name: found for name, found in used.items() if found} == {}
 

@@ -1,4 +1,4 @@
-"""A node in a child process, driven by JSON lines: see `tests.cluster.cluster`.
+"""A node in a child process, driven by JSON lines: see `tests.support.processes.cluster`.
 
 The child reports its identity and waits for `start`. It exits on `close` or at the end of stdin,
 so that no child outlives its parent.
@@ -31,8 +31,8 @@ from crdtpubsub import (
     Snapshot,
     Token,
 )
-from tests.cluster.churn import Step, steps
 from tests.support import stretching
+from tests.support.processes.churn import Step, steps
 
 BATCH = 25
 

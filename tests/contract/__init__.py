@@ -1,0 +1,1 @@
+"""What the manual guarantees, tested on the public API. Each folder is a group of guarantees."""
