@@ -3,17 +3,9 @@
 from collections.abc import Iterable
 from typing import Any
 
-from crdtpubsub import Client, Message, Node, NodeId
+from crdtpubsub import Client, Message, NodeId
 from crdtpubsub.coordination import owner
 from tests.support.nodes import WAIT_S, at_once, until
-
-
-async def workers(*homes: Node, each: int = 1, group: str = "workers") -> list[Client]:
-    """Create `each` members of a queue group on each of these nodes."""
-    made = [home.client(f"{group}-{n}") for home in homes for n in range(each)]
-    for client in made:
-        await client.join("jobs", queue=group)
-    return made
 
 
 def jobs_of(clients: list[Client]) -> dict[tuple[NodeId, str], list[object]]:

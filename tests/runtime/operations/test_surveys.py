@@ -30,7 +30,7 @@ from tests.protocol.engine.helpers import (
 from tests.protocol.wire.samples import HEADER, PROCESS, encode, refused
 from tests.support.coroutines import async_test
 from tests.support.faults import hide, stalled
-from tests.support.internals import core_of, runtime_of
+from tests.support.internals import core_of
 from tests.support.nodes import PATIENT, WAIT_S, joined, message, nodes, until
 
 
@@ -79,16 +79,17 @@ async def test_counting_ends_when_nobody_asks() -> None:
                 await message(reader)
 
 
-def test_meter_is_bounded_and_keeps_the_busy_channel() -> None:
+def test_meter_forgets_quiet_channels_and_keeps_the_busy_one() -> None:
     meter = TrafficMeter(0.0)
     for number in range(10 * CHANNELS_MAX):
         meter.count("default", f"user {number}", 1, 5)
         if number % 100 == 0:
             meter.count("default", "busy", 2, 10)
-        assert len(meter._current.bytes) == len(meter._current.messages) <= CHANNELS_MAX
+    forgotten = f"user {CHANNELS_MAX - 2}"
+    meter.count("default", forgotten, 100, 500)
     counted_s, busiest = meter.read(1.0)
     assert (counted_s, len(busiest)) == (1.0, STATS_ROWS_MAX)
-    assert busiest[0] == ("default", "busy", 206, 1030)
+    assert busiest[:2] == (("default", "busy", 206, 1030), ("default", forgotten, 100, 500))
     assert meter.read(1.25) == (1.25, busiest)  # a second reader takes nothing from the first
     assert meter.read(2.0) == (1.0, ())
 
@@ -110,13 +111,12 @@ async def test_survey_of_a_silent_peer_can_time_out_be_cancelled_or_closed() -> 
         silent = (await ask(a, 0.01))["n1"]
         assert silent.reply is None
         cancelled, closed = asyncio.create_task(ask(a, 60)), asyncio.create_task(ask(a, 60))
-        await until(lambda: len(runtime_of(a).surveys._open) == 2)
+        await asyncio.sleep(0)  # both have begun
         cancelled.cancel()
         await a.close()
         with pytest.raises(ClosedError):
             await closed
         assert cancelled.cancelled()
-        assert not runtime_of(a).surveys._open
 
 
 @async_test

@@ -15,9 +15,9 @@ import pytest
 from crdtpubsub import StorageError
 from crdtpubsub._runtime.storage import causes, database
 from crdtpubsub._runtime.storage.database import FILE_NAME
-from tests.runtime.storage.helpers import added, checked_channels, stored_scope
 from tests.support import tools
 from tests.support.nodes import WAIT_S, forked
+from tests.support.storage import added, checked_channels, stored_scope
 from tests.support.systems import needs_linux, needs_unix
 
 pytestmark = needs_unix("POSIX permissions, limits and links")
@@ -67,13 +67,12 @@ def become_service():
         os.setuid(SERVICE)
 
 
+@pytest.mark.root
 @pytest.mark.parametrize(
     ("name", "mode"),
     [(FILE_NAME, 0o600), (FILE_NAME, 0o644), (JOURNAL, 0o600), (".", 0o700), (".", 0o755)],
 )
 def test_path_of_another_owner(name, mode, state):
-    if os.geteuid() != 0:
-        pytest.skip("only root can give a file to another user")
     give_to_service(state)
     path = state / name
     path.touch()
@@ -178,6 +177,7 @@ def test_file_system_without_locks_is_named_without_the_long_wait(code, state, m
 
 
 @pytest.mark.slow
+@pytest.mark.root
 @needs_linux("mount namespaces")
 @pytest.mark.parametrize(
     ("command", "expected"),

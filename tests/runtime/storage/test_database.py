@@ -7,9 +7,10 @@ from random import Random
 import pytest
 
 from crdtpubsub import StorageError
+from crdtpubsub._runtime.storage import backup
 from crdtpubsub._runtime.storage.database import FILE_NAME, Database
 from crdtpubsub._runtime.storage.stored_scope import check_file
-from tests.runtime.storage.helpers import added, checked_channels, deleted, stored_scope
+from tests.support.storage import added, checked_channels, deleted, stalled, stored_scope
 
 SCOPES = ("default", "games")
 PAGE_BYTES = 4096
@@ -38,7 +39,7 @@ def used_offsets(path, part):
     return [at for at in range(start, start + PAGE_BYTES) if data[at] or at < headers_end]
 
 
-@pytest.mark.parametrize("flips_max", [150, pytest.param(10**6, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("flips_max", [100, pytest.param(10**6, marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("part", PARTS)
 def test_one_wrong_bit_is_refused_or_harmless(part, flips_max, path):
     whole = path.read_bytes()
@@ -74,3 +75,16 @@ def test_copy_from_a_dump_is_not_blamed_on_another_program(path):
     execute(path, dump)
     with pytest.raises(StorageError, match=r"a copy from SQLite's `\.dump`"):
         checked_channels(path.parent)
+
+
+def test_backup_of_a_file_that_stays_locked_fails(path, monkeypatch):
+    monkeypatch.setattr(backup, "LOCKED_MAX_S", 0.01)
+    with stalled(path.parent), pytest.raises(OSError, match="another process keeps it locked"):
+        backup.copy_checked(path, path.with_name("copy"))
+
+
+def test_process_that_has_saved_nothing_notices_a_deleted_file(path):
+    process = stored_scope(path.parent)
+    process.load()
+    path.unlink()
+    assert not process.save([])

@@ -177,18 +177,19 @@ def test_write_has_one_small_row_however_many_channels_exist(site):
 
 
 def test_compaction_keeps_what_another_process_does_meanwhile(site, monkeypatch):
-    def merge_and_change(*arguments):
+    def read_and_change(read):
+        monkeypatch.undo()
+        rows = site.database.run(read)
         other.delete("chess")
         other.add("new")
         if other_compacts:
             other.stored.compact()
-        return merge(*arguments)
+        return rows
 
     for other_compacts in (False, True):  # noqa: B007
         Process(site).add("chess", "go")
         first, other = Process(site), Process(site)
-        merge = first.stored._merge
-        monkeypatch.setattr(first.stored, "_merge", merge_and_change)
+        monkeypatch.setattr(site.database, "run", read_and_change)
         first.stored.compact()
         assert sorted(Process(site).channels) == ["go", "new"]
 

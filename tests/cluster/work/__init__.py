@@ -1,1 +1,0 @@
-"""Each job and request reaches one worker, or its caller learns otherwise."""

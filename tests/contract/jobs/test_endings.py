@@ -1,0 +1,186 @@
+"""A worker ends in a stream of messages: no job is lost, and a direct message is read or reported.
+
+The simulator has the whole matrix. Here, each ending and each network has a case.
+"""
+
+from dataclasses import replace
+
+import pytest
+
+from tests.support.processes.endings import RETURNED, UNREAD, Crew, count_in
+
+pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(240)]
+
+
+def cases(*daily, nightly=()):
+    """Each case names a network, a kind of message and an ending: see `Crew.run`."""
+    params = [
+        pytest.param(
+            *name.rsplit(maxsplit=2), id=name, marks=[] if name in daily else pytest.mark.nightly
+        )
+        for name in (*daily, *nightly)
+    ]
+    return pytest.mark.parametrize(("network", "kind", "ending"), params)
+
+
+@pytest.fixture
+def crew(network, tmp_path):
+    return Crew(tmp_path, network.removeprefix("sharded "), is_sharded="sharded" in network)
+
+
+def assert_silent_and_complete(account, stopped_max=0):
+    """`stopped_max` is the number of jobs that may have been running when their node closed."""
+    assert account.missing == 0
+    assert account.interrupted <= account.repeated
+    assert len(account.repeated - account.interrupted) <= stopped_max
+    assert account.lost == {}
+    assert account.publisher_log == account.worker_log == account.flush_errors == []
+
+
+def has_moves(account):
+    return account.counters["jobs_refused"] + account.counters["jobs_recalled"] > 0
+
+
+@cases(
+    "seeds job close",
+    "redis job node",
+    "local job exit",
+    "sharded redis keyed scope",
+    nightly=[
+        "seeds job leave",
+        "seeds job scope",
+        "seeds keyed close",
+        "seeds keyed node",
+        "redis job close",
+        "redis keyed exit",
+        "local keyed leave",
+        "nats job exit",
+        "sharded seeds job close",
+        "sharded seeds keyed exit",
+    ],
+)
+def test_jobs_on_their_way_move_to_the_other_worker(crew, kind, ending):
+    account = crew.run(kind, ending, until=has_moves)
+    assert_silent_and_complete(account, stopped_max=account.rounds if ending == "node" else 0)
+
+
+@cases(
+    "redis job collected",
+    "seeds keyed raise",
+    "seeds keyed drain",
+    nightly=[
+        "seeds job block",
+        "local keyed collected",
+        "sharded redis job raise",
+        "redis job drain",
+        "local job drain",
+    ],
+)
+def test_unread_and_failed_jobs_move_to_the_other_worker(crew, kind, ending):
+    assert_silent_and_complete(crew.run(kind, ending))
+
+
+@cases(
+    "seeds job kill",
+    nightly=[
+        "seeds confirmed kill",
+        "local keyed kill",
+        "sharded seeds job kill",
+        "redis job kill",
+    ],
+)
+def test_jobs_of_a_killed_worker_move_to_the_other_one(crew, kind, ending):
+    account = crew.run(kind, ending)
+    assert account.missing == 0
+    assert account.interrupted <= account.repeated
+    assert account.lost == {}
+
+
+@pytest.mark.parametrize("publisher_ending", ["exit", "drain"])
+@cases("sharded redis keyed block", nightly=["seeds job raise", "local keyed raise"])
+def test_jobs_outlive_their_publisher_and_their_only_worker(crew, kind, ending, publisher_ending):
+    assert_silent_and_complete(crew.run_without_publisher(kind, publisher_ending, ending))
+
+
+@cases(
+    "seeds keyed block",
+    "seeds job kill",
+    nightly=["local job block", "sharded seeds keyed kill", "redis job block"],
+)
+def test_one_kill_loses_no_job_that_had_left_its_publisher(crew, kind, ending):
+    """The publisher is killed, unless the worker is."""
+    publisher_ending = "exit" if ending == "kill" else "kill"
+    assert crew.run_without_publisher(kind, publisher_ending, ending).missing == 0
+
+
+@pytest.mark.parametrize(("leaver", "stayer"), [(3, 3), (0, None), (None, 0)])
+@cases(
+    "seeds job removed",
+    nightly=[
+        "seeds job close",
+        "redis job exit",
+        "local job node",
+        "sharded seeds job drain",
+        "seeds keyed raise",
+        "local job block",
+    ],
+)
+def test_jobs_for_workers_with_a_prefetch_are_all_read(crew, kind, ending, leaver, stayer):
+    account = replace(crew, leaver_prefetch=leaver, stayer_prefetch=stayer).run(kind, ending)
+    assert_silent_and_complete(account, stopped_max=1 if ending == "node" else 0)
+    assert account.counters["jobs_waiting"] == 0
+
+
+# ---------------------------------------------------------------- direct messages
+
+
+def has_returns(account):
+    return account.counters["publications_returned"] > 0
+
+
+def assert_reported_exactly(account):
+    refused = account.counters["publications_refused"]  # each a `send` to a node that had closed
+    assert not account.repeated
+    assert account.lost == {"returned": account.missing + refused}
+    assert account.counters["publications_returned"] == account.missing
+    assert count_in(account.publisher_log, RETURNED) == account.missing + refused
+    assert account.worker_log == []
+
+
+@cases(
+    "seeds address close",
+    "seeds member node",
+    "redis member leave",
+    nightly=[
+        "redis address scope",
+        "local member exit",
+        "local address node",
+        "seeds member drain",
+        "sharded seeds address drain",
+        "sharded redis member close",
+    ],
+)
+def test_message_that_cannot_move_is_reported_with_the_exact_count(crew, kind, ending):
+    assert_reported_exactly(crew.run(kind, ending, until=has_returns))
+
+
+@cases(nightly=["seeds member close", "redis address node"])
+def test_prefetch_does_not_hold_a_message_that_cannot_move(crew, kind, ending):
+    crew = replace(crew, leaver_prefetch=0, stayer_prefetch=0)
+    assert_reported_exactly(crew.run(kind, ending, until=has_returns))
+
+
+@cases(nightly=["seeds address leave", "sharded redis address leave"])
+def test_client_that_has_left_its_channel_still_gets_direct_messages(crew, kind, ending):
+    assert_silent_and_complete(crew.run(kind, ending))
+
+
+@cases("seeds address collected", nightly=["redis member block", "local address block"])
+def test_block_that_ends_logs_the_number_of_its_unread_messages(crew, kind, ending):
+    account = crew.run(kind, ending)
+    unread = count_in(account.worker_log, UNREAD)
+    returned = count_in(account.publisher_log, RETURNED)
+    assert unread > 0
+    assert unread + returned == account.missing
+    assert account.lost == ({"returned": returned} if returned else {})
+    assert not account.repeated

@@ -1,0 +1,1 @@
+from tests.support.storage import home  # noqa: F401
