@@ -1,1 +1,1 @@
-"""Chaos: real processes, faults by a seeded schedule, and checkers that judge what was seen."""
+"""Networks with injected faults for real processes, and drills of what real kernels add."""

@@ -1,66 +1,131 @@
-"""A node under test. Each command reports what it did and saw, for the checkers."""
+"""The node of a drill. It publishes numbered messages, and checks the sequences that it reads."""
 
 import asyncio
-import contextlib
-import inspect
+import ctypes
 import time
-from functools import partial
+from collections import Counter
+from itertools import cycle
 from typing import Any
 
-from crdtpubsub import Client, DrainError, Member, NodeId, QueueFullError
-from tests.chaos.planted import PLANTED
+from crdtpubsub import Client, Config, CrdtPubSubError, Message, Node, PeerDown
 from tests.support.processes.child import Child, main
 
-Seen = tuple[str, str, str, object]
-"""`(channel, owner, client, serial)`; the serial of a membership travels as its metadata."""
+TICK_S = 0.01
+SHOWN_MAX = 10
 
 
-LOOK_EVERY_S = 0.02
-
-
-class Watched(Child):
+class DrillChild(Child):
     def __init__(self, options: dict[str, Any]) -> None:
         super().__init__(options)
-        self.moved: list[tuple[float, str, str]] = []
-        self.watching: asyncio.Task[None] | None = None
-        self.receipts: list[tuple[int, dict[str, str] | None]] = []
-        self.confirming: set[asyncio.Task[None]] = set()
-        self.gaps: list[tuple[str, int, float]] = []
+        self.next: Counter[str] = Counter()  # by the node id of the publisher
+        self.jumps: list[str] = []
+        self.gaps = 0
+        self.hidden: list[str] = []
+        self.request: asyncio.Task[Message] | None = None
+        self.responder: Client | None = None
+        self.held_request: Message | None = None
+        self.published = 0
+        self.waits = 0
+        self.publishing: asyncio.Task[None] | None = None
+        self.stopping = False
+        self.queued_bytes_peak = 0
+        self.others: list[Node] = []
 
-    def client(self, id: str) -> Client:
-        if id not in self.clients:
-            client = self.clients[id] = self.node.client(id, on_gap=partial(self.note_gap, id))
-            self.readers.append(asyncio.create_task(self.read(client)))
-        return self.clients[id]
+    # ---------------------------------------------------------------- messages
 
-    def note_gap(self, client: str) -> None:
-        self.gaps.append((client, len(self.messages.get(client, ())), time.monotonic()))
+    async def listen(self, channels: list[str]) -> None:
+        client = self.node.client("reader", on_gap=self.note_gap, max_pending=10**7)
+        self.readers.append(asyncio.create_task(self.check(client)))
+        for channel in channels:
+            await client.join(channel)
 
-    async def plant(self, bug: str) -> None:
-        PLANTED[bug]()
+    def note_gap(self) -> None:
+        self.gaps += 1
 
-    async def watch(self) -> None:
-        """Note from now on, 50 times a second, whose members are shown and whose are hidden."""
-        self.watching = asyncio.create_task(self.watches())
+    async def check(self, client: Client) -> None:
+        async for item in client:
+            assert isinstance(item, Message)
+            publisher, number, _padding = item.data
+            if number != self.next[publisher] and len(self.jumps) < SHOWN_MAX:
+                self.jumps.append(f"{publisher}: {number} instead of {self.next[publisher]}")
+            self.next[publisher] = number + 1
 
-    async def watches(self) -> None:
-        before: dict[NodeId, bool] = {}
-        while True:
-            shown = {p.node: p.state != "down" for p in self.node.peers()}
-            for node_id, up in shown.items():
-                if before.get(node_id, up) != up:
-                    self.moved.append((time.monotonic(), node_id, "shown" if up else "hidden"))
-            before = shown
-            await asyncio.sleep(LOOK_EVERY_S)
+    async def heard(self) -> dict[str, Any]:
+        """Return the next number of each publisher, and the messages that were not the next."""
+        return {"next": self.next, "jumps": self.jumps, "gaps": self.gaps}
 
-    async def moves(self) -> list[tuple[float, str, str]]:
-        """Return `(when, node_id, shown or hidden)` for each change since the last call."""
-        moved, self.moved = self.moved, []
-        return moved
+    async def publish_next(self, channel: str, size_bytes: int = 0) -> None:
+        began_s = time.monotonic()
+        await self.node.publish(channel, [self.node.id, self.published, b"x" * size_bytes])
+        self.waits += time.monotonic() - began_s >= Config().publish_stall_s
+        self.published += 1
 
-    async def wall_clock(self) -> float:
-        """What `time.time` says."""
-        return time.time()
+    async def stream(self, channel: str, rate_hz: int, size_bytes: int = 100) -> None:
+        """Publish at about this rate until `stop_stream`."""
+
+        async def run() -> None:
+            while not self.stopping:
+                for _ in range(round(rate_hz * TICK_S)):
+                    await self.publish_next(channel, size_bytes)
+                await asyncio.sleep(TICK_S)
+
+        self.publishing = asyncio.create_task(run())
+
+    async def stop_stream(self) -> int:
+        assert self.publishing is not None
+        self.stopping = True
+        await self.publishing
+        return self.published
+
+    async def burst(self, channels: list[str], count: int, size_bytes: int) -> dict[str, int]:
+        """Publish to the channels in turn at full speed, and count the calls that waited."""
+        self.waits = 0
+        for number, channel in zip(range(count), cycle(channels)):
+            await self.publish_next(channel, size_bytes)
+            if number % (count // 200 + 1) == 0:
+                queued = self.node.stats().counters["outboxes_bytes"]
+                self.queued_bytes_peak = max(self.queued_bytes_peak, queued)
+        return {"published": self.published, "waits": self.waits, "peak": self.queued_bytes_peak}
+
+    # ---------------------------------------------------------------- one request
+
+    async def join_as_responder(self) -> None:
+        self.responder = self.node.client("responder")
+        await self.responder.join("rpc")
+
+    async def begin_request(self) -> None:
+        await self.node.wait_for("rpc", 1)
+        self.request = asyncio.create_task(self.node.request("rpc", "question", timeout=100))
+
+    async def receive_request(self) -> None:
+        self.held_request = await self.responder.get()
+
+    async def answer_request(self) -> None:
+        await self.held_request.reply("answer")
+
+    async def request_outcome(self) -> str:
+        """Return `open`, the reply, or the name of the error."""
+        if not self.request.done():
+            return "open"
+        try:
+            return self.request.result().data
+        except CrdtPubSubError as error:
+            return type(error).__name__
+
+    # ---------------------------------------------------------------- members
+
+    async def record_hidden_peers(self) -> None:
+        events = self.node.events()
+
+        async def record() -> None:
+            async for event in events:
+                if isinstance(event, PeerDown):
+                    self.hidden.append(event.name)
+
+        self.readers.append(asyncio.create_task(record()))
+
+    async def hidden_peers(self) -> list[str]:
+        return self.hidden
 
     async def crowd(self, channel: str, count: int) -> None:
         """Join `count` clients."""
@@ -85,108 +150,27 @@ class Watched(Child):
         await client.close()
         return longest_s
 
+    # ---------------------------------------------------------------- the process
+
+    async def wall_clock(self) -> float:
+        return time.time()
+
+    async def sleep_in_c(self, seconds: int) -> None:
+        ctypes.PyDLL(None).sleep(seconds)  # holds the GIL
+
+    async def add_nodes(self, channels: list[str]) -> None:
+        """Start one more node in this process for each channel, with a member of it."""
+        for channel in channels:
+            node = Node("tcp://127.0.0.1:*", seeds=[self.node.endpoint])
+            self.others.append(await node.start())
+            await node.client("reader").join(channel)
+
     async def close(self) -> None:
-        if self.watching is not None:
-            self.watching.cancel()
-        for task in list(self.confirming):
-            task.cancel()
+        if self.publishing is not None:
+            await self.stop_stream()
+        await asyncio.gather(*(node.close() for node in self.others))
         await super().close()
-
-    async def enter(self, channel: str, client: str, number: int) -> bool:
-        """Join, unless it is a member: a join here always makes a new membership."""
-        if any(m.id == client for m in self.node.local_members(channel)):
-            return False
-        await self.client(client).join(channel, meta=number)
-        return True
-
-    async def quit(self, channel: str, client: str) -> dict[str, Any]:
-        """Leave through the client's own handle; report the serial seen before."""
-        seen = [m.meta for m in self.node.local_members(channel) if m.id == client]
-        return {"seen": seen, "done": await self.leave(channel, client)}
-
-    async def expel(self, channel: str, pick: int) -> dict[str, Any] | None:
-        """Remove the pick-th member of all that are held, whoever owns it."""
-        members = self.node.members(channel, include_down=True)
-        if not members:
-            return None
-        member = members[pick % len(members)]
-        done = await self.node.leave(channel, Member(channel, member.id, member.node))
-        return {"owner": member.node, "client": member.id, "seen": [member.meta], "done": done}
-
-    async def wipe(self, channel: str) -> dict[str, Any]:
-        """Delete a channel; report the serials seen before, and the number removed."""
-        seen = [m.meta for m in self.node.members(channel, include_down=True)]
-        return {"seen": seen, "count": await self.node.del_channel(channel)}
-
-    async def say(self, channel: str, number: int) -> dict[str, str]:
-        """Publish, and return the receipt's outcome for each owner."""
-        receipt = await self.node.publish(channel, number)
-        return {node: str(outcome) for node, outcome in receipt.owners.items()}
-
-    async def announce(self, channel: str, number: int) -> dict[str, Any]:
-        """Publish; return the members that were known before, and the outcome for each owner."""
-        known = [(m.node, m.id) for m in self.node.members(channel, include_down=True)]
-        return {"subscribers": known, "owners": await self.say(channel, number)}
-
-    async def flush(self, timeout: float) -> None:
-        """Wait until no publication is on its way. The checkers judge what was lost."""
-        with contextlib.suppress(DrainError):
-            await self.node.flush(timeout=timeout)
-
-    async def can_confirm(self) -> bool:
-        """Whether this version of the library has confirmed publications."""
-        return "confirm" in inspect.signature(self.node.publish).parameters
-
-    async def confirm(self, channel: str, number: int, seconds: float) -> None:
-        """Publish until every owner has answered; the next `look` has the receipt."""
-        task = asyncio.create_task(self.confirms(channel, number, seconds))
-        self.confirming.add(task)
-        task.add_done_callback(self.confirming.discard)
-
-    async def confirms(self, channel: str, number: int, seconds: float) -> None:
-        publish: Any = self.node.publish  # `confirm` is asked for by name only
-        try:
-            receipt = await publish(channel, number, confirm=seconds)
-        except QueueFullError:
-            self.receipts.append((number, {}))  # nothing was sent to anybody
-            return
-        clients = receipt.clients
-        self.receipts.append(
-            (
-                number,
-                {
-                    node: f"delivered {clients[node]}" if node in clients else str(outcome)
-                    for node, outcome in receipt.owners.items()
-                },
-            )
-        )
-
-    async def unconfirmed(self) -> int:
-        """How many publications wait for their answers."""
-        return len(self.confirming)
-
-    async def look(self, channels: list[str]) -> dict[str, Any]:
-        """Everything held in these channels and all others that are listed, and what the clients
-        read since the last look."""
-        listed: list[Seen] = []
-        hidden: list[Seen] = []
-        for channel in sorted({*channels, *self.node.channels()}):
-            up = set(self.node.members(channel))
-            for m in self.node.members(channel, include_down=True):
-                (listed if m in up else hidden).append((m.channel, m.node, m.id, m.meta))
-        messages, self.messages = self.messages, {}
-        exits, self.exits = self.exits, {}
-        receipts, self.receipts = self.receipts, []
-        gaps, self.gaps = self.gaps, []
-        return {
-            "gaps": gaps,
-            "listed": listed,
-            "hidden": hidden,
-            "messages": messages,
-            "exits": exits,
-            "receipts": receipts,
-        }
 
 
 if __name__ == "__main__":
-    asyncio.run(main(Watched))
+    asyncio.run(main(DrillChild))

@@ -4,38 +4,39 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
+import pytest
+
 from tests.chaos.arena import Arena
 from tests.chaos.mesh import Mesh
 from tests.chaos.netns import Namespaces, missing
-from tests.chaos.streaming import MODULE
 from tests.support.processes.cluster import Process, equals
 
 QUICK: Final = {"suspicion_mult": 1.0, "suspicion_max_mult": 1.0}
 """A silent peer is hidden after about a second, and `close` gives it up sooner."""
+NEEDS_NAMESPACES: Final = [
+    pytest.mark.root,
+    pytest.mark.skipif(bool(missing()), reason=f"no network namespaces: {missing()}"),
+]
 
 
-async def visibility_changes(processes: Sequence[Process]) -> list[str]:
-    """Who was shown or hidden at whom since the last time."""
-    cluster = processes[0].cluster
-    names = {process.id: process.name for process in cluster.processes.values()}
-    return [
-        f"{process.name} has {names.get(node_id, node_id)} {what}"
-        for process in processes
-        for _, node_id, what in await process.ask("moves")
-    ]
+async def record_hidden_peers(processes: Sequence[Process]) -> None:
+    for process in processes:
+        await process.ask("record_hidden_peers")
 
 
-async def listed(process: Process) -> set[int]:
-    """The numbers of the memberships that it lists."""
-    said = await process.ask("look", channels=["room"])
-    return {number for _, _, _, number in said["listed"]}
+async def assert_nobody_was_hidden(processes: Sequence[Process]) -> None:
+    for process in processes:
+        assert await process.ask("hidden_peers") == [], process.name
 
 
-def streaming_arena(names: Sequence[str]) -> Arena:
-    """Return an arena of these children: in network namespaces, or else behind proxies."""
-    arena = Mesh(names) if missing() else Namespaces(names, wiring="veth")
-    arena.module = MODULE
-    return arena
+async def assert_all_list(processes: Sequence[Process], clients: set[str]) -> None:
+    for process in processes:
+        await equals(partial(process.clients, "room"), clients, timeout=60)
+
+
+def best_arena(names: Sequence[str]) -> Arena:
+    """Return an arena in network namespaces, or without root one behind proxies."""
+    return Mesh(names) if missing() else Namespaces(names, wiring="veth")
 
 
 async def subscribed(processes: Sequence[Process]) -> None:

@@ -12,26 +12,26 @@ import pytest
 
 from tests.chaos.distant_child import ENTRIES, HOSTS
 from tests.chaos.distant_hosts import Hosts, Program, distant_hosts
-from tests.chaos.netns import missing
+from tests.chaos.helpers import NEEDS_NAMESPACES
+from tests.conftest import scaled
 from tests.support import tools
 from tests.support.coroutines import async_test
 
-WHY_NOT = missing()
+pytestmark = [pytest.mark.net, pytest.mark.nightly, pytest.mark.timeout(240), *NEEDS_NAMESPACES]
 
 
-def over(kind: str) -> object:
-    reason = tools.missing(f"{kind}-server")
+def over(transport: str) -> pytest.MarkDecorator:
+    """Run a test over one transport, or over all three in a nightly run of twice the scale."""
+    transports = ("mesh", "redis", "nats") if scaled(1) > 1 else (transport,)
+    return pytest.mark.parametrize("transport", [*map(_with_marks, transports)])
+
+
+def _with_marks(transport: str) -> object:
+    if transport == "mesh":
+        return transport
+    reason = tools.missing(f"{transport}-server")
     skip = pytest.mark.skipif(bool(reason), reason=f"{reason}")
-    return pytest.param(kind, marks=[pytest.mark.outside, skip])
-
-
-pytestmark = [
-    pytest.mark.net,
-    pytest.mark.nightly,
-    pytest.mark.timeout(240),
-    pytest.mark.skipif(WHY_NOT is not None, reason=f"no network namespaces: {WHY_NOT}"),
-    pytest.mark.parametrize("transport", ["mesh", over("redis"), over("nats")]),
-]
+    return pytest.param(transport, marks=[pytest.mark.outside, skip])
 
 
 async def on_a_and_b(hosts: Hosts, program: str, *, named: bool = False) -> list[Program]:
@@ -44,6 +44,7 @@ async def on_a_and_b(hosts: Hosts, program: str, *, named: bool = False) -> list
     return services
 
 
+@over("mesh")
 @async_test
 async def test_start_and_rolling_restart_lose_nothing(transport: str) -> None:
     async with distant_hosts(transport) as hosts:
@@ -75,6 +76,7 @@ async def test_start_and_rolling_restart_lose_nothing(transport: str) -> None:
             assert numbers == sorted({*numbers}), worker.name
 
 
+@over("redis")
 @async_test
 async def test_election_never_has_two_leaders(transport: str) -> None:
     async with distant_hosts(transport) as hosts:
@@ -102,6 +104,7 @@ async def test_election_never_has_two_leaders(transport: str) -> None:
         last_ended_at = ended_at
 
 
+@over("mesh")
 @async_test
 async def test_django_group_spans_the_hosts(transport: str) -> None:
     pytest.importorskip("channels")
@@ -112,6 +115,7 @@ async def test_django_group_spans_the_hosts(transport: str) -> None:
         assert (a.received(), b.received()) == (["first", "second", "third"], ["first", "third"])
 
 
+@over("nats")
 @async_test
 async def test_browser_sees_who_is_online_and_is_removed(transport: str) -> None:
     pytest.importorskip("uvicorn")
@@ -127,6 +131,7 @@ async def test_browser_sees_who_is_online_and_is_removed(transport: str) -> None
         await c.until("frame", online=["a", "c"])
 
 
+@over("redis")
 @async_test
 async def test_stream_outlives_its_distant_writer(transport: str) -> None:
     async with distant_hosts(transport) as hosts:
@@ -140,6 +145,7 @@ async def test_stream_outlives_its_distant_writer(transport: str) -> None:
         hosts.programs.remove(keepers[0])
 
 
+@over("mesh")
 @async_test
 async def test_commands_work_with_their_defaults(transport: str) -> None:
     async with distant_hosts(transport) as hosts:
@@ -159,6 +165,7 @@ async def test_commands_work_with_their_defaults(transport: str) -> None:
         assert all(finding["ok"] for finding in await hosts.command("c", "doctor"))
 
 
+@over("nats")
 @async_test
 async def test_message_of_an_rq_job_arrives(transport: str) -> None:
     async with distant_hosts(transport) as hosts:
@@ -167,6 +174,7 @@ async def test_message_of_an_rq_job_arrives(transport: str) -> None:
         await asyncio.gather(*[x.until("got", what="from a job") for x in responders])
 
 
+@over("redis")
 @async_test
 async def test_socketio_script_reaches_all_servers(transport: str) -> None:
     pytest.importorskip("socketio")

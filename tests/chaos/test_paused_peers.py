@@ -1,4 +1,6 @@
-"""`Cluster.is_paused` between real processes, each on a host of its own."""
+"""The kernel of a paused process still accepts connections. A node thus tells it from a lost one,
+and keeps a request to it open.
+"""
 
 import asyncio
 import signal
@@ -8,69 +10,68 @@ from functools import partial
 import pytest
 
 from crdtpubsub._transport.options import HANDSHAKE_S
-from tests.chaos.helpers import QUICK, streaming_arena
-from tests.chaos.netns import missing
+from tests.chaos.helpers import NEEDS_NAMESPACES, QUICK
+from tests.chaos.netns import Namespaces
 from tests.chaos.schedule import Rules, between
 from tests.support.coroutines import async_test
-from tests.support.processes.cluster import equals, suspend, without_slowness
+from tests.support.processes.cluster import equals, suspend, until_down
 
 pytestmark = [
     pytest.mark.net,
-    pytest.mark.timeout(120),
-    pytest.mark.skipif(bool(missing()), reason=str(missing())),
     pytest.mark.slow,
+    pytest.mark.timeout(120),
+    pytest.mark.usefixtures("fixed_timeouts"),
+    *NEEDS_NAMESPACES,
 ]
 
 
 @asynccontextmanager
-async def observed(**options):
-    async with streaming_arena("ab") as arena:
-        a, b = await arena.start_all("a", "b", config=QUICK, **options)
-        await a.ask("record_pauses", node=b.id)
-        yield arena, b, partial(a.ask, "recorded_pauses")
-
-
-async def lose(arena, process, how):
-    await (process.kill() if how == "killed" else arena.impose(Rules(drop=between("a", "b"))))
-
-
-@pytest.mark.parametrize("how", ["killed", "cut off"])
-@pytest.mark.parametrize("paused_first", [False, True])
-@pytest.mark.usefixtures("fixed_timeouts")
-@async_test
-async def test_lost_peer_is_not_paused(how, paused_first):
-    async with observed() as (arena, b, states):
-        before = ["visible"]
-        if paused_first:
-            suspend(b.pid)
-            await equals(states, before := ["visible", "paused"])
-        await lose(arena, b, how)
-        await equals(states, [*before, "lost"], timeout=8)
-        if b.running:
-            await b.kill()
+async def open_request(**options):
+    """Yield the arena, the caller and the responder, which has received the request."""
+    async with Namespaces("ab", wiring="veth") as arena:
+        caller, responder = await arena.start_all("a", "b", config=QUICK, **options)
+        await responder.ask("join_as_responder")
+        await caller.ask("begin_request")
+        await responder.ask("receive_request")
+        yield arena, caller, responder
 
 
 @pytest.mark.parametrize(
-    ("how", "secret"),
-    [
-        ("C call", "k" * 40),
-        pytest.param("C call", None, marks=pytest.mark.nightly),
-        pytest.param("stopped", "k" * 40, marks=pytest.mark.nightly),
-        pytest.param("stopped", None, marks=pytest.mark.nightly),
-    ],
+    ("loss", "paused_first"), [("cut off", False), ("cut off", True), ("killed", True)]
 )
-@pytest.mark.usefixtures("fixed_timeouts")
 @async_test
-async def test_pause_outlasts_the_handshake_timeout_and_causes_no_warning(how, secret):
-    seconds = round(HANDSHAKE_S) + 3
-    async with observed(secret=secret) as (_, b, states):
-        if how == "stopped":
-            suspend(b.pid)
-            await asyncio.sleep(seconds)
-            b.signal(signal.SIGCONT)
+async def test_request_to_a_lost_peer_fails(loss, paused_first):
+    async with open_request() as (arena, caller, responder):
+        if paused_first:
+            suspend(responder.pid)
+            await until_down(caller, responder.id)
+            assert await caller.ask("request_outcome") == "open"
+        if loss == "killed":
+            await responder.kill()
         else:
-            await b.ask("sleep_in_c", seconds=seconds)
-        await equals(states, ["visible", "paused", "visible"])
-        assert not (await b.ask("stats")).get("transport_strangers_refused")
-        await b.close()
-        assert not without_slowness(b.complaints())
+            await arena.impose(Rules(drop=between("a", "b")))
+        await equals(partial(caller.ask, "request_outcome"), "UnreachableError")
+        if responder.running:
+            await responder.kill()
+
+
+@pytest.mark.parametrize(
+    ("pause", "secret"),
+    [("C call", "k" * 40), pytest.param("stopped", None, marks=pytest.mark.nightly)],
+    ids=["C call", "stopped"],
+)
+@async_test
+async def test_pause_outlasts_the_handshake_timeout_and_causes_no_warning(pause, secret):
+    seconds = round(HANDSHAKE_S) + 3
+    async with open_request(secret=secret) as (_, caller, responder):
+        await caller.ask("record_hidden_peers")
+        if pause == "stopped":
+            suspend(responder.pid)
+            await asyncio.sleep(seconds)
+            responder.signal(signal.SIGCONT)
+        else:
+            await responder.ask("sleep_in_c", seconds=seconds, patience_s=60)
+        await responder.ask("answer_request")
+        await equals(partial(caller.ask, "request_outcome"), "answer")
+        assert await caller.ask("hidden_peers") == ["b"]
+        assert not (await responder.ask("stats")).get("transport_strangers_refused")

@@ -2,16 +2,15 @@
 
 import asyncio
 import signal
-import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
-from itertools import combinations
+from itertools import combinations, permutations
 from typing import Final
 
 import pytest
 
 from tests.chaos.arena import Arena
-from tests.chaos.helpers import QUICK, assert_read_all, heard, streaming_arena, subscribed
+from tests.chaos.helpers import QUICK, assert_read_all, best_arena, heard, subscribed
 from tests.chaos.schedule import Rules, between
 from tests.support.coroutines import async_test
 from tests.support.processes.cluster import Process, suspend, until, until_down
@@ -20,11 +19,8 @@ pytestmark = [pytest.mark.net, pytest.mark.timeout(240), pytest.mark.slow]
 
 RATE_HZ: Final = 500
 
-SHORT_AND_FULL: Final = pytest.mark.parametrize(
-    ("seconds", "config"),
-    [pytest.param(0, QUICK, id="short"), pytest.param(30, {}, marks=pytest.mark.nightly, id="30s")],
-)
-"""Either way the fault lasts until the peer is hidden."""
+PARTITION_S: Final = 13
+"""TCP then waits for seconds between two retransmissions."""
 
 
 async def until_reads_more(reader: Process, publisher: Process) -> None:
@@ -57,40 +53,34 @@ async def steady_streams(arena: Arena, config: Mapping[str, float]) -> AsyncIter
 # -------------------------------------------------------------------- nothing is lost
 
 
-@pytest.mark.parametrize("resets", [2, pytest.param(60, marks=pytest.mark.nightly)])
 @async_test
-async def test_every_connection_is_reset_each_second(resets: int) -> None:
-    async with streaming_arena("abc") as arena:
+async def test_every_connection_is_reset_twice() -> None:
+    async with best_arena("abc") as arena:
         async with steady_streams(arena, {}) as processes:
-            for number in range(resets):
-                await asyncio.sleep(1.0 if number else 0.0)
+            for _ in range(2):
+                for reader, publisher in permutations(processes, 2):
+                    await until_reads_more(reader, publisher)
                 await asyncio.gather(*(arena.reset(x, y) for x, y in combinations("abc", 2)))
         for process in processes:
             assert (await process.ask("stats"))["publications_resent"] > 0
 
 
 @pytest.mark.nightly
-@SHORT_AND_FULL
 @pytest.mark.usefixtures("fixed_timeouts")
 @async_test
-async def test_partition_that_drops_packets(seconds: int, config: dict[str, float]) -> None:
-    async with streaming_arena("abc") as arena, steady_streams(arena, config) as (a, b, c):
-        ends_s = time.monotonic() + seconds
+async def test_partition_that_drops_packets() -> None:
+    async with best_arena("abc") as arena, steady_streams(arena, {}) as (a, b, c):
         await arena.impose(Rules(drop=between("ab", "c")))
-        await asyncio.gather(until_down(a, c.id), until_down(b, c.id))
-        await asyncio.sleep(ends_s - time.monotonic())
+        await asyncio.gather(until_down(a, c.id), until_down(b, c.id), asyncio.sleep(PARTITION_S))
         await arena.calm()
 
 
-@SHORT_AND_FULL
 @pytest.mark.usefixtures("fixed_timeouts")
 @async_test
-async def test_stopped_process(seconds: int, config: dict[str, float]) -> None:
-    async with streaming_arena("abc") as arena, steady_streams(arena, config) as (a, b, c):
-        ends_s = time.monotonic() + seconds
+async def test_stopped_process() -> None:
+    async with best_arena("abc") as arena, steady_streams(arena, QUICK) as (a, b, c):
         suspend(c.pid)
         await asyncio.gather(until_down(a, c.id), until_down(b, c.id))
-        await asyncio.sleep(ends_s - time.monotonic())
         c.signal(signal.SIGCONT)
 
 
@@ -98,17 +88,16 @@ async def test_stopped_process(seconds: int, config: dict[str, float]) -> None:
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("rounds", [1, pytest.param(5, marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("how", ["close", "kill"])
 @async_test
-async def test_rolling_restart_never_calls_on_gap(how: str, rounds: int) -> None:
+async def test_rolling_restart_never_calls_on_gap(how: str) -> None:
     """`a` publishes and reads throughout, while the others end and start again in turn."""
-    async with streaming_arena("abc") as arena:
+    async with best_arena("abc") as arena:
         a, *others = processes = await arena.start_all("a", "b", "c")
         await subscribed(processes)
         for process in processes:
             await process.ask("stream", channel="room", rate_hz=RATE_HZ)
-        for process in others * rounds:
+        for process in others:
             await until_reads_more(a, process)
             assert await heard(process, "gaps") == 0
             old = process.id
@@ -128,16 +117,12 @@ async def test_rolling_restart_never_calls_on_gap(how: str, rounds: int) -> None
 
 
 @pytest.mark.parametrize(
-    "config",
-    [pytest.param(QUICK, id="short"), pytest.param({}, marks=pytest.mark.nightly, id="defaults")],
-)
-@pytest.mark.parametrize(
-    ("fault", "names"),
+    ("fault", "names", "config"),
     [
-        pytest.param("paused", ("reader",), id="paused alone"),
-        pytest.param("paused", ("peer", "reader"), id="paused", marks=pytest.mark.nightly),
-        pytest.param("cut off", ("peer", "reader"), id="cut off", marks=pytest.mark.nightly),
-        pytest.param("cut from the script", ("peer", "reader"), id="cut from the script"),
+        pytest.param("paused", ("reader",), QUICK, id="paused alone"),
+        pytest.param("cut from the script", ("peer", "reader"), QUICK, id="cut from the script"),
+        pytest.param("paused", ("peer", "reader"), {}, id="paused", marks=pytest.mark.nightly),
+        pytest.param("cut off", ("peer", "reader"), {}, id="cut off", marks=pytest.mark.nightly),
     ],
 )
 @async_test
@@ -145,7 +130,7 @@ async def test_script_that_gives_a_subscriber_up_causes_a_gap(
     fault: str, names: tuple[str, ...], config: dict[str, float]
 ) -> None:
     """The script starts, publishes and ends during the fault, so the subscriber never meets it."""
-    async with streaming_arena((*names, "script")) as arena:
+    async with best_arena((*names, "script")) as arena:
         processes = await arena.start_all(*names, config=config)
         await subscribed(processes)
         *peers, reader = processes

@@ -1,35 +1,9 @@
-"""The schedule is deterministic, and the router applies the scheduled faults."""
-
-from collections import Counter
+"""Rules add up, and the router applies them to packets."""
 
 import pytest
 
 from tests.chaos.router import BACKLOG_S, HELD_BACK_S, Direction
-from tests.chaos.schedule import KINDS, PROCESS_KINDS, UP_MIN, Rules, Shape, between, schedule
-
-NODES = ("a", "b", "c", "d", "e")
-
-
-@pytest.mark.parametrize("transport", sorted(KINDS))
-def test_schedule_depends_on_its_seed_only_and_keeps_its_bounds(transport: str) -> None:
-    kinds = KINDS[transport]
-    drawn: Counter[str] = Counter()
-    for seed in range(60):
-        steps = schedule(seed, seconds=40.0, nodes=NODES, kinds=kinds)
-        assert steps == schedule(seed, seconds=40.0, nodes=NODES, kinds=kinds)
-        assert len(steps) > 5
-        drawn.update(step.kind for step in steps)
-        for step in steps:
-            assert 0 < step.at_s <= step.at_s + step.lasting_s < 40.0
-            meddled = {
-                name
-                for other in steps
-                if other.kind in PROCESS_KINDS
-                and other.at_s <= step.at_s <= other.at_s + other.lasting_s
-                for name in other.who
-            }
-            assert len(meddled) <= len(NODES) - UP_MIN + 1
-    assert set(drawn) == set(kinds)
+from tests.chaos.schedule import Rules, Shape, between
 
 
 def test_rules_that_hold_at_once_add_up() -> None:

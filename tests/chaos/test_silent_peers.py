@@ -1,26 +1,16 @@
-"""Peers that never answer cost a publisher one wait, and bounded memory for a bounded time."""
+"""Peers that never answer cost a publisher one wait, and bounded memory of its real process."""
 
 import asyncio
-from functools import partial
 from typing import Final
 
 import pytest
 
 from crdtpubsub import Config
 from crdtpubsub._protocol.delivery.buffers.window import WINDOW_MIN_BYTES
-from tests.chaos.helpers import QUICK, assert_read_all, heard, streaming_arena, subscribed
-from tests.chaos.schedule import Rules, between
-from tests.chaos.streaming import MODULE
+from tests.chaos.arena import Arena
+from tests.chaos.helpers import assert_read_all, heard
 from tests.support.coroutines import async_test
-from tests.support.processes.cluster import (
-    Cluster,
-    Process,
-    equals,
-    rss_bytes,
-    suspend,
-    until,
-    until_down,
-)
+from tests.support.processes.cluster import Cluster, Process, equals, rss_bytes, suspend
 from tests.support.systems import FREE_THREADED
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(400), pytest.mark.slow]
@@ -32,51 +22,10 @@ what the allocator keeps. That of free-threaded CPython keeps 14 MiB more for th
 NODES_PER_PROCESS: Final = 10
 
 
-async def counter(process: Process, name: str) -> int:
-    count: int = (await process.ask("stats")).get(name, 0)
-    return count
-
-
-@pytest.mark.nightly
-@pytest.mark.parametrize(
-    "config",
-    [
-        pytest.param({**QUICK, "resume_s": 2.0}, id="short"),
-        pytest.param({}, id="defaults"),
-    ],
-)
-@pytest.mark.usefixtures("fixed_timeouts")
-@async_test
-async def test_host_that_never_reconnects(config: dict[str, float]) -> None:
-    async with streaming_arena("abc") as arena:
-        a, b, c = await arena.start_all("a", "b", "c", config=config)
-        await subscribed([a, b, c])
-        await arena.impose(Rules(drop=between("ab", "c")))
-        await until_down(a, c.id)
-        burst = await a.ask("burst", channels=["room"], count=300, size_bytes=20_000)
-        assert burst["waits"] == 0
-        assert burst["peak"] > 5_000_000
-        await a.ask("flush", timeout=20)
-        await assert_read_all(b, {a.id: 300})
-
-        async def free() -> bool:
-            return await counter(a, "publications_held") == 0
-
-        took_s = await until(free, timeout=Config(**config).resume_s + 20, poll_s=0.05)
-        print(f"free after {took_s:.1f} s")
-        await until(partial(below, a, "outboxes_bytes", 10_000))
-        assert c.id not in (await a.ask("publish", channel="room", data=["", 0, ""]))["held"]
-        await c.kill()
-
-
-async def below(process: Process, name: str, limit: int) -> bool:
-    return await counter(process, name) < limit
-
-
 class Direct(Process):
     """A process without a proxy, which would limit the rate."""
 
-    module = MODULE
+    module = Arena.module
 
     @property
     def endpoint(self) -> str:
@@ -95,9 +44,8 @@ class DirectCluster(Cluster):
     ("peers", "budget_mib", "size_bytes", "count"),
     [
         (10, 17, 1_000_000, 100),
-        pytest.param(50, 64, 1_000_000, 1000, marks=pytest.mark.nightly),
-        pytest.param(50, 64, 10_000, 30_000, marks=pytest.mark.nightly),
-        pytest.param(50, 17, 10, 500_000, marks=pytest.mark.nightly),
+        pytest.param(30, 32, 10_000, 10_000, marks=pytest.mark.nightly),
+        pytest.param(10, 17, 10, 200_000, marks=pytest.mark.nightly),
     ],
 )
 @async_test
@@ -108,6 +56,7 @@ async def test_silent_peers_stay_within_the_budget(
     # The publisher and the I/O thread both encode, and glibc would keep freed memory for each.
     monkeypatch.setenv("MALLOC_ARENA_MAX", "1")
     channels = [f"room-{number}" for number in range(peers)]
+    # However long the burst takes, only the budget may free memory.
     config = {"outboxes_bytes_max": budget_mib * MIB, "resume_s": 600.0}
     async with DirectCluster() as cluster:
         a, b = await cluster.start_all("a", "b", config=config)

@@ -1,48 +1,39 @@
-"""Carries out a plan on real processes. Over TCP, they use the proxies of `tests.chaos`."""
+"""Carries out a plan on real processes, round by round.
+
+A round ends when the judge misses nothing, so a slow machine prolongs a run, but does not fail it.
+"""
 
 import asyncio
 import os
 import signal
-import sys
 import time
-from collections import Counter
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, closing, contextmanager, suppress
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import replace
+from functools import partial
 from itertools import count
 from pathlib import Path
 from random import Random
-from statistics import median
 from typing import Final
 
 from tests.chaos.arena import Arena
-from tests.chaos.schedule import Step
 from tests.histories import records
-from tests.histories.arenas import create_arena
-from tests.histories.local import LocalCluster
-from tests.histories.plan import FAILOVERS, RESTART_MIN_S, Plan
-from tests.histories.settings import (
-    BROKERS,
-    HOSTS,
-    RECONNECT_S,
-    RESUME_S,
-    SCRIPTS,
-    SETTLE_S,
-    THROTTLED_CORES,
-    THROTTLED_SHARE,
-    UPLINK,
-)
-from tests.support.processes.cluster import Gone, Process, cpu_s, until
+from tests.histories.arenas import LocalCluster, create_arena
+from tests.histories.judge import judge
+from tests.histories.plan import ENDINGS, RESTART_MIN_S, SHAPES, Plan, Step
+from tests.histories.settings import BROKERS, FAILOVERS, HOSTS, SCRIPT_HOSTS
+from tests.support.processes.cluster import Gone, Process
 
-PATIENCE_S: Final = 60.0
-"""For the answer to a command, which may have to outlast a pause."""
-CATCH_UP_S: Final = 120.0
-AGREEMENT_S: Final = 20.0
-"""Counted from the end of all backlogs."""
-THROTTLE_PERIOD_S: Final = 0.1
-SCRIPT_LOADING_S: Final = 4.0
-SIGTERM_SHARE: Final = 0.4
-"""Of the plain drains: those that `SIGTERM` replaces. Their `Fault` is still named `drain`."""
+AGREEMENT: Final = ("divergence", "stale_watch", "wrong_leader_count")
+ARRIVAL: Final = ("silent_loss", "lost_job", "delivered_but_missing")
+"""These rules and those of `AGREEMENT` ask for something that may still happen."""
+PATIENCE_S: Final = 120.0
+"""A process that needs longer to answer or to exit counts as hung."""
+POLL_S: Final = 0.5
+SCRIPT_LOADING_S: Final = 2.0
+STUTTER_S: Final = 0.1
+STUTTER_CORES: Final = 0.1
 SECRET: Final = "a secret for this test only"
 
 
@@ -51,33 +42,15 @@ def run_plan(plan: Plan, directory: Path) -> None:
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # or each process would compile the package
 
     async def run() -> None:
-        arena = create_arena(plan)
+        arena = create_arena(plan.transport, plan.seed)
         arena.module = "tests.histories.workload"
         async with arena:
             await _Driver(plan, arena, directory, journal).run()
             if plan.transport in BROKERS:
                 (directory / "broker.log").write_text(arena.broker.log())
 
-    with closing(records.Journal(directory, records.DRIVER)) as journal, _note_other_load(journal):
+    with closing(records.Journal(directory, records.DRIVER)) as journal:
         asyncio.run(run())
-
-
-@contextmanager
-def _note_other_load(journal: records.Journal) -> Iterator[None]:
-    """A process that lacks CPU still wakes up in time, so `Stalled` does not show such load."""
-    began_at, before_s = time.monotonic(), _cpu_of_others_s()
-    yield
-    journal.add(records.OtherLoad((_cpu_of_others_s() - before_s) / (time.monotonic() - began_at)))
-
-
-def _cpu_of_others_s() -> float:
-    """Return the CPU time of all but this process and its ended children; 0 except on Linux."""
-    if sys.platform != "linux":
-        return 0.0
-    _label, user, nice, system, *_ = Path("/proc/stat").read_text().split()
-    machine_s = (int(user) + int(nice) + int(system)) / os.sysconf("SC_CLK_TCK")
-    own = os.times()
-    return machine_s - (own.user + own.system + own.children_user + own.children_system)
 
 
 class _Driver:
@@ -87,103 +60,144 @@ class _Driver:
         self._plan, self._arena, self._directory = plan, arena, directory
         self._record = journal.add
         self._hosts = arena.processes
-        self._hosts.update({host: arena.make(host) for host in HOSTS + SCRIPTS})
-        self._serials = {host: count() for host in HOSTS}
+        self._hosts.update({host: arena.make(host) for host in HOSTS + SCRIPT_HOSTS})
+        self._serials = defaultdict(count)
         self._names: dict[str, str] = {}
         """The name of the last process of each host."""
         self._serving: set[str] = set()
         """The hosts whose service has started, and is not about to end."""
         self._pauses: Counter[int] = Counter()
-        self._throttled_name = ""
-        """The last service of the throttled host. The next one loads at full speed."""
-        self._throttled_cores = THROTTLED_CORES
         self._broker_lock = asyncio.Lock()
-        self._outage_locks = {host: asyncio.Lock() for host in HOSTS}
-        self._began_at = 0.0
+        self._host_locks = defaultdict(asyncio.Lock)
+        self._round_began_at = 0.0
 
     async def run(self) -> None:
-        async with asyncio.TaskGroup() as tasks:
-            throttle = tasks.create_task(self._throttle())
-            measuring = tasks.create_task(self._measure_other_services())
-            await self._run_steps()
-            await self._end_run()
-            throttle.cancel()
-            measuring.cancel()
-
-    async def _run_steps(self) -> None:
         plan = self._plan
         await asyncio.gather(*map(self._load, HOSTS))
-        self._began_at = time.monotonic() + RESTART_MIN_S
-        began = records.RunBegan(
-            plan.transport, plan.seed, [*plan.seed_hosts], plan.round_trip_s, at=self._began_at
-        )
-        self._record(began)
-        async with asyncio.TaskGroup() as tasks:
-            for step in plan.steps:
-                tasks.create_task(self._perform(step))
-        # The workload continues without faults: later messages reveal the loss of earlier ones.
-        await asyncio.sleep(SETTLE_S)
-
-    async def _end_run(self) -> None:
-        await self._ask_all("stop_working")
-        with suppress(AssertionError):  # the judge reports what has not arrived
-            await until(self._has_no_backlog, timeout=CATCH_UP_S, poll_s=1)
-        with suppress(AssertionError):  # the judge reports how the views differ
-            await until(self._views_agree, timeout=AGREEMENT_S, poll_s=1)
-        await self._ask_all("report")
-        self._record(records.RunEnded())
-        # The jobs of a node that has ended without a goodbye move only after `resume_s`.
-        await asyncio.sleep(RESUME_S + 2 * RECONNECT_S - SETTLE_S)
+        self._record(records.RunBegan(plan.transport, plan.seed, [*plan.seed_hosts]))
+        for steps in plan.rounds:
+            self._round_began_at = time.monotonic()
+            await self._ask_all("work")
+            async with asyncio.TaskGroup() as tasks:
+                for step in steps:
+                    tasks.create_task(self._perform(step))
+            if not await self._end_round():
+                break
         await asyncio.gather(*[self._finish(host, "drain") for host in HOSTS])
-        await self._recover_jobs((*self._plan.seed_hosts, *HOSTS)[0])
 
-    async def _recover_jobs(self, host: str) -> None:
+    # ---------------------------------------------------------------- the end of a round
+
+    async def _end_round(self) -> bool:
+        """Return whether the services agree, and have all the messages that are due."""
+        await self._ask_all("rest")
+        if self._plan.transport in ("sentinel", "cluster"):
+            await asyncio.to_thread(self._arena.broker.settle)
+        is_complete = await self._wait_for(AGREEMENT)
+        await self._ask_all("publish_everywhere")
+        is_complete = is_complete and await self._wait_for(AGREEMENT + ARRIVAL)
+        self._record(records.RoundEnded())
+        return is_complete
+
+    async def _wait_for(self, rules: tuple[str, ...]) -> bool:
+        deadline = time.monotonic() + self._plan.patience_s
+        while all(self._hosts[host].running for host in HOSTS) and time.monotonic() < deadline:
+            await self._ask_all("record_view")
+            if await asyncio.to_thread(self._hold_so_far, rules):
+                return True
+            await asyncio.sleep(POLL_S)
+        return False
+
+    def _hold_so_far(self, rules: tuple[str, ...]) -> bool:
+        ended = records.RoundEnded()
+        so_far = {
+            name: [record for record in own if record.at < ended.at]
+            for name, own in records.load(self._directory).items()
+        }
+        so_far[records.DRIVER].append(ended)
+        return not judge(so_far, rules).violations
+
+    # ---------------------------------------------------------------- steps
+
+    async def _perform(self, step: Step) -> None:
+        host, kind = step.who[0], step.kind
+        if kind == "script":
+            await self._run_script(host, step)
+            return
+        await self._wait_until(step.at_s)
+        if kind == "start":
+            await self._serve(host)
+        elif kind == "delete_directory":
+            self._arena.delete_directory()
+            self._record(records.Fault(kind, time.monotonic()))
+        elif kind in ("cut", "one_way", "reject", "reset", "half_close", *SHAPES):
+            await self._break_network(step)
+        elif kind in ("broker_pause", "broker_restart"):
+            async with self._broker_lock:
+                await self._break_broker(step)
+        elif kind in FAILOVERS:
+            if not self._broker_lock.locked():
+                async with self._broker_lock:
+                    await self._fail_over(step)
+        elif host in self._serving:
+            await self._perform_on_service(host, step)
+
+    async def _perform_on_service(self, host: str, step: Step) -> None:
+        match step.kind:
+            case "flood":
+                await self._ask(host, "flood")
+            case "send_work":
+                await self._ask(host, "send_work", to=step.who[1], lasting_s=step.lasting_s)
+            case "outage" | "outage_and_drain":
+                await self._disconnect_briefly(host, step)
+            case "pause":
+                await self._pause(host, step.lasting_s)
+            case "stutter":
+                await self._stutter(host, step.lasting_s)
+            case kind:
+                assert kind in ENDINGS, kind
+                await self._restart(host, step)
+
+    async def _wait_until(self, at_s: float) -> None:
+        await asyncio.sleep(self._round_began_at + at_s - time.monotonic())
+
+    async def _run_script(self, host: str, step: Step) -> None:
+        await self._wait_until(step.at_s - SCRIPT_LOADING_S)
+        async with self._host_locks[host]:
+            if self._plan.seed_hosts:
+                self._arena.move(self._hosts[host])
+            await self._load(host)
+            await self._wait_until(step.at_s)
+            await self._hosts[host].proxy.listen()
+            await self._finish(host, "run_script")
+
+    async def _restart(self, host: str, step: Step, drain_command: str = "drain") -> None:
+        self._serving.remove(host)
+        since, process = time.monotonic(), self._hosts[host]
+        if step.kind == "kill":
+            await process.stop()
+        else:
+            await self._finish(host, drain_command if step.kind == "drain" else "terminate")
+        self._record(records.Fault(step.kind, since, self._names[host]))
+        if step.new_port:
+            self._arena.move(process)
         await self._load(host)
-        await self._hosts[host].proxy.listen()
-        await self._finish(host, "recover_jobs")
+        await self._wait_until(step.at_s + step.lasting_s)
+        await self._serve(host)
 
-    async def _has_no_backlog(self) -> bool:
-        return False not in await self._ask_all("catch_up")
+    async def _pause(self, host: str, lasting_s: float) -> None:
+        since, name = time.monotonic(), self._names[host]
+        async with self._stopped(self._hosts[host]):
+            await asyncio.sleep(lasting_s)
+        self._record(records.Fault("pause", since, name))
 
-    async def _views_agree(self) -> bool:
-        views = await self._ask_all("report")
-        if None in views:
-            return True  # a service has crashed, so waiting would not help
-        lists = [(view["online"], view["sharded_members"]) for view in views]
-        return lists.count(lists[0]) == len(lists) and sum(view["leads"] for view in views) == 1
-
-    async def _measure_other_services(self) -> None:
-        """Raise the limit of the throttled service to its share of what they use."""
-        while self._plan.throttled_host and sys.platform == "linux":
-            before_s = self._cpu_s_of_other_services()
-            began_at = time.monotonic()
-            await asyncio.sleep(2)
-            after_s = self._cpu_s_of_other_services()
-            if used_s := [after_s[pid] - before_s[pid] for pid in after_s.keys() & before_s]:
-                cores = median(used_s) / (time.monotonic() - began_at)
-                self._throttled_cores = max(THROTTLED_CORES, THROTTLED_SHARE * cores)
-
-    def _cpu_s_of_other_services(self) -> dict[int, float]:
-        by_pid = {}
-        for host in self._serving - {self._plan.throttled_host}:
-            with suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
-                by_pid[self._hosts[host].pid] = cpu_s(self._hosts[host].pid)
-        return by_pid
-
-    async def _throttle(self) -> None:
-        """Stop and continue the service of the throttled host. A cgroup would need root."""
-        host = self._plan.throttled_host
-        while host:
-            process = self._hosts[host]
-            cores = self._throttled_cores
-            continued_at = time.monotonic()
-            await asyncio.sleep(THROTTLE_PERIOD_S * cores)
-            if self._names.get(host) != self._throttled_name or not process.running:
-                continue
-            # The proxies share this loop, so the process may have run for longer than planned.
-            period_s = (time.monotonic() - continued_at) / cores
-            async with self._stopped(process):
-                await asyncio.sleep(min(period_s, 2 * THROTTLE_PERIOD_S) * (1 - cores))
+    async def _stutter(self, host: str, lasting_s: float) -> None:
+        """Leave a service only a share of a core. A control group would need root."""
+        since, name = time.monotonic(), self._names[host]
+        while host in self._serving and time.monotonic() < since + lasting_s:
+            async with self._stopped(self._hosts[host]):
+                await asyncio.sleep(STUTTER_S * (1 - STUTTER_CORES))
+            await asyncio.sleep(STUTTER_S * STUTTER_CORES)
+        self._record(records.Fault("stutter", since, name))
 
     @asynccontextmanager
     async def _stopped(self, process: Process) -> AsyncIterator[None]:
@@ -200,88 +214,25 @@ class _Driver:
                 with suppress(ProcessLookupError):
                     process.signal(signal.SIGCONT)
 
-    # ---------------------------------------------------------------- steps
-
-    async def _perform(self, step: Step) -> None:
-        host = step.who[0]
-        if step.kind == "script":
-            await self._wait_until(step.at_s - SCRIPT_LOADING_S)
-            await self._load(host)
-        await self._wait_until(step.at_s)
-        match step.kind:
-            case "start":
-                await self._serve(host)
-            case "script":
-                await self._hosts[host].proxy.listen()
-                node_ids = [self._hosts[each].id for each in sorted(self._serving)]
-                await self._finish(host, "run_script", node_ids=node_ids)
-            case "flood" | "end_meetings" if host in self._serving:
-                await self._ask(host, step.kind)
-            case "send_work" if host in self._serving:
-                await self._ask(host, step.kind, to=step.who[1], lasting_s=step.lasting_s)
-            case "short_outage" | "short_outage_and_drain" if host in self._serving:
-                await self._disconnect_briefly(host, step)
-            case "kill" | "drain" if host in self._serving:
-                await self._restart(host, step)
-            case "pause" if host in self._serving:
-                await self._pause_service(host, step.lasting_s)
-            case "delete_directory":
-                self._record(records.DirectoryDeleted())
-                self._arena.delete_directory()
-            case "cut" | "reset":
-                await self._break_network(step)
-            case "broker_pause" | "broker_restart":
-                async with self._broker_lock:
-                    await self._break_broker(step)
-            case kind if kind in FAILOVERS and not self._broker_lock.locked():
-                async with self._broker_lock:
-                    await self._fail_over(step)
-
-    async def _wait_until(self, at_s: float) -> None:
-        await asyncio.sleep(self._began_at + at_s - time.monotonic())
-
-    async def _restart(self, host: str, step: Step, drain_command: str = "drain") -> None:
-        self._serving.remove(host)
-        since, process = time.monotonic(), self._hosts[host]
-        is_by_signal = Random(f"{self._plan.seed} {self._names[host]} end").random() < SIGTERM_SHARE
-        if step.kind == "drain" and drain_command == "drain" and is_by_signal:
-            await self._terminate(host)
-        elif step.kind == "drain":
-            await self._finish(host, drain_command)
-        else:
-            await process.stop()
-        self._record(records.Fault(step.kind, since, self._names[host]))
-        if step.new_port:
-            self._arena.move(process)
-        await self._load(host)
-        await self._wait_until(step.at_s + step.lasting_s)
-        await self._serve(host)
-
-    async def _pause_service(self, host: str, lasting_s: float) -> None:
-        since, name = time.monotonic(), self._names[host]
-        async with self._stopped(self._hosts[host]):
-            await asyncio.sleep(lasting_s)
-        self._record(records.Fault("pause", since, name))
-
     async def _break_network(self, step: Step) -> None:
-        since, ways = time.monotonic(), sorted(step.rules.drop)
+        since = time.monotonic()
         if step.kind == "reset":
             await self._arena.reset(*step.who)
-            ways = [step.who] if self._plan.seed_hosts else [(host, UPLINK) for host in step.who]
+        elif step.kind == "half_close":
+            self._arena.half_close(*step.who)
         else:
             handle = await self._arena.impose(step.rules)
             await asyncio.sleep(step.lasting_s)
             await self._arena.lift(handle)
-        self._record(records.Fault(step.kind, since, ways=[list(way) for way in ways]))
+        self._record(records.Fault(step.kind, since, ways=_blocked_ways(step)))
 
     async def _disconnect_briefly(self, host: str, step: Step) -> None:
         since = time.monotonic()
         outage = self._without_peers(step) if self._plan.seed_hosts else self._without_broker(host)
         async with outage:
             await asyncio.sleep(since + step.lasting_s - time.monotonic())
-        ways = [list(way) for way in sorted(step.rules.drop)]
-        self._record(records.Fault("short_outage", since, ways=ways, host=host))
-        if step.kind == "short_outage_and_drain" and host in self._serving:
+        self._record(records.Fault("outage", since, ways=_blocked_ways(step)))
+        if step.kind == "outage_and_drain" and host in self._serving:
             drain = replace(step, kind="drain", lasting_s=step.lasting_s + RESTART_MIN_S)
             await self._restart(host, drain, "drain_after_reconnect")
 
@@ -290,7 +241,7 @@ class _Driver:
         """Break the connections of a host to all servers, and refuse new ones."""
         first = self._hosts[host].proxy
         proxies = (first, *first.others)
-        async with self._outage_locks[host]:
+        async with self._host_locks[host]:
             for proxy in proxies:
                 await proxy.refuse()
             await first.reset()
@@ -345,7 +296,7 @@ class _Driver:
     async def _load(self, host: str) -> None:
         """Start the next process of a host. It creates its node, but does not start it yet."""
         plan, process = self._plan, self._hosts[host]
-        name = self._names[host] = f"{host}-{next(self._serials[host])}" if host in HOSTS else host
+        name = self._names[host] = f"{host}-{next(self._serials[host])}"
         process.errors.close()
         process.errors = (self._directory / f"{name}.stderr").open("a+b")
         await process.start(
@@ -354,8 +305,7 @@ class _Driver:
             process=name,
             host=host,
             seed=plan.seed,
-            bug=plan.bug,
-            round_trip_s=plan.round_trip_s,
+            bugs=plan.bugs,
             is_asyncio=Random(f"{plan.seed} {name}").random() < 0.5,
             secret=SECRET if plan.has_secret else None,
         )
@@ -363,43 +313,54 @@ class _Driver:
     async def _serve(self, host: str) -> None:
         await self._hosts[host].proxy.listen()
         self._serving.add(host)
-        if host == self._plan.throttled_host:
-            self._throttled_name = self._names[host]
-            self._record(records.Throttled(self._throttled_name))
         await self._ask(host, "serve")
 
-    async def _finish(self, host: str, last_command: str, **arguments: object) -> None:
-        """Send the last command, and record a process that does not then exit cleanly."""
+    async def _finish(self, host: str, last_command: str) -> None:
+        """Send the last command, and record a process that does not then end as it should."""
         process = self._hosts[host]
+        by_signal = last_command == "terminate"
         try:
-            await process.ask(last_command, patience_s=PATIENCE_S, **arguments)
+            with suppress(Gone):  # its exit code shows whether that was expected
+                await process.ask(last_command, patience_s=PATIENCE_S)
             await process.proxy.refuse()  # as the closed node does, while its process still runs
-            await process.close()
-        except (AssertionError, TimeoutError) as error:
-            self._record(records.Crashed(self._names[host], str(error) or "it does not exit"))
+            ended = partial(process.expect_end_by, signal.SIGTERM) if by_signal else process.close
+            await _wait_patiently(ended)
+        except AssertionError as error:
+            self._record(records.Crashed(self._names[host], f"{last_command}: {error}"))
+        except TimeoutError:
+            await self._record_hang(host, last_command)
         await process.stop()
 
-    async def _terminate(self, host: str) -> None:
-        """Have the process get an unhandled `SIGTERM`, and record it if it then ends otherwise."""
-        process = self._hosts[host]
-        try:
-            with suppress(Gone):
-                await process.ask("terminate", patience_s=PATIENCE_S)
-            await process.proxy.refuse()
-            await process.expect_end_by(signal.SIGTERM)
-        except (AssertionError, TimeoutError) as error:
-            self._record(records.Crashed(self._names[host], f"SIGTERM: {error!r}"))
-        await process.stop()
-
-    async def _ask(self, host: str, command: str, **arguments: object) -> dict | None:
-        """Return the answer, or None if the process has ended or hangs."""
+    async def _ask(self, host: str, command: str, **arguments: object) -> None:
+        """Send a command, and record a service that has crashed or hangs."""
         name = self._names[host]
         try:
-            return await self._hosts[host].ask(command, patience_s=PATIENCE_S, **arguments)
-        except (Gone, TimeoutError, ValueError) as error:  # the last: `stop` has closed stderr
+            await self._hosts[host].ask(command, patience_s=PATIENCE_S, **arguments)
+        except (Gone, ValueError) as error:  # the latter: `stop` has closed stderr
             if host in self._serving and name == self._names[host]:
                 self._record(records.Crashed(name, f"{command}: {error!r}"))
-            return None
+        except TimeoutError:
+            await self._record_hang(host, command)
 
-    async def _ask_all(self, command: str) -> list[dict | None]:
-        return await asyncio.gather(*[self._ask(host, command) for host in HOSTS])
+    async def _ask_all(self, command: str) -> None:
+        await asyncio.gather(*[self._ask(host, command) for host in sorted(self._serving)])
+
+    async def _record_hang(self, host: str, command: str) -> None:
+        """End the process by a signal on which it prints the stacks of its threads."""
+        process = self._hosts[host]
+        process.signal(signal.SIGABRT)
+        with suppress(AssertionError, TimeoutError):
+            await process.expect_end_by(signal.SIGABRT)
+        self._record(records.Crashed(self._names[host], f"hangs in {command}; see its .stderr"))
+
+
+def _blocked_ways(step: Step) -> list[list[str]]:
+    return [list(way) for way in sorted(step.rules.drop | step.rules.reject)]
+
+
+async def _wait_patiently(ended: Callable[[], Awaitable[None]]) -> None:
+    """Repeat a wait of `Process`, whose own timeout is too short for an overloaded machine."""
+    async with asyncio.timeout(PATIENCE_S):
+        while True:
+            with suppress(TimeoutError):
+                return await ended()

@@ -1,206 +1,198 @@
 """The starts, faults and scripts of a run: a pure function of the transport and the seed."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import cycle
 from random import Random
 from typing import Final
 
-from tests.chaos.schedule import Rules, Step, between
+from tests.chaos.schedule import Rules, Shape, between
 from tests.histories.settings import (
     BROKERS,
-    CONNECTION_ROUND_TRIPS,
-    DISTANT_ROUND_TRIP_S,
-    FORMING_ROUND_TRIPS,
+    FAILOVERS,
     HOSTS,
-    OUTAGES_APART_S,
-    RECOVERY_S,
+    MESHES,
     RESUME_S,
-    SCRIPTS,
-    SHORT_OUTAGE_S,
+    SCRIPT_HOSTS,
     UPLINK,
 )
 
-SECONDS: Final = 55.0
-SHORT_OUTAGES: Final = ("short_outage", "short_outage_and_drain")
-COMMON_FAULTS: Final = (
-    *("pause", "kill", "drain", "reset", "cut", "split"),
-    *("full_buffer", "cut_off_start", "cold_start"),
-    *SHORT_OUTAGES,
-)
-MESH_FAULTS: Final = (*COMMON_FAULTS, "one_way", "seed_restart")
-BROKER_FAULTS: Final = (*COMMON_FAULTS, "broker_restart", "broker_pause")
-LOCAL_FAULTS: Final = ("pause", "kill", "drain", "full_buffer", "cold_start", "delete_directory")
-"""Local discovery has no proxies, so no connection can be cut."""
-FAILOVERS: Final = ("failover", "primary_kill", "primary_pause")
-FAULTS: Final = {
-    "mesh": MESH_FAULTS,
-    "local": LOCAL_FAULTS,
-    "redis": BROKER_FAULTS,
-    "nats": BROKER_FAULTS,
-    "sentinel": (*COMMON_FAULTS, *FAILOVERS),
-    "cluster": (*COMMON_FAULTS, *FAILOVERS),
-}
-TRANSPORTS: Final = tuple(FAULTS)
+ROUNDS: Final = 2
+ROUND_S: Final = RESUME_S + 5
 RESTART_MIN_S: Final = 1.5
-"""Enough to load the next process, so that it starts on time."""
+"""Enough to load the next process on an idle machine, so that it starts on time."""
 WORK_LEAD_S: Final = 0.3
-"""Work begins this long before a short outage, so that the outage interrupts open requests."""
-MARGIN_S: Final = 0.3
-"""Keeps two faults apart even if the driver is late."""
+"""Work begins this long before an outage, so that the outage interrupts open calls."""
+
+STREAM_SHAPES: Final = {
+    "far": Shape(delay_s=0.1, jitter_s=0.05),
+    "narrow": Shape(delay_s=0.01, rate_bps=2e6),
+}
+PACKET_SHAPES: Final = {
+    "lossy": Shape(loss=0.1, delay_s=0.02, jitter_s=0.01),
+    "shuffled": Shape(duplicate=0.1, reorder=0.1, delay_s=0.005),
+}
+SHAPES: Final = STREAM_SHAPES | PACKET_SHAPES
+ENDINGS: Final = ("kill", "drain", "terminate")
+PROCESS_FAULTS: Final = (*ENDINGS, "pause", "stutter", "full_buffer", "cold_start")
+NETWORK_FAULTS: Final = ("reset", "cut", "split", "cut_off_start", "outage", "outage_and_drain")
+MESH_FAULTS: Final = (*PROCESS_FAULTS, *NETWORK_FAULTS, "one_way", "reject", "seed_restart")
+BROKER_FAULTS: Final = (*PROCESS_FAULTS, *NETWORK_FAULTS)
+OWN_FAULTS: Final = {
+    "mesh": ("half_close", *STREAM_SHAPES),
+    "netns": (*SHAPES,),
+    "local": ("delete_directory",),
+    "redis": ("broker_restart", "broker_pause"),
+    "nats": ("broker_restart", "broker_pause"),
+    "sentinel": FAILOVERS,
+    "cluster": FAILOVERS,
+}
+"""The faults that are typical of each transport. The last round of each run has one."""
+TRANSPORTS: Final = (*OWN_FAULTS,)
+
+
+@dataclass(frozen=True)
+class Step:
+    """It begins `at_s` after its round, affects the hosts `who`, and lasts for `lasting_s`."""
+
+    at_s: float
+    kind: str
+    who: tuple[str, ...]
+    lasting_s: float = 0.0
+    rules: Rules = field(default_factory=Rules)
+    new_port: bool = False
 
 
 @dataclass(frozen=True)
 class Plan:
     transport: str
     seed: int
-    seconds: float
     seed_hosts: tuple[str, ...]
-    steps: tuple[Step, ...]
-    round_trip_s: float
-    throttled_host: str | None
-    bug: str = ""
-    """The name of one of `PLANTED`, which all processes then have."""
+    rounds: tuple[tuple[Step, ...], ...]
+    """The first one is the start of the cluster."""
+    bugs: tuple[str, ...] = ()
+    """Names of `PLANTED` bugs, which all processes then have."""
+    patience_s: float = 120.0
+    """How long the driver waits at the end of a round for what is still missing."""
 
     @property
     def has_secret(self) -> bool:
-        """Distant runs have one, and so do the odd seeds over a broker."""
-        return self.round_trip_s > 0 or (self.transport in BROKERS and self.seed % 2 == 1)
+        """The proxies of `mesh` read the node ids, and pipes need a cluster without a secret."""
+        return self.transport in ("netns", *BROKERS) and self.seed % 2 == 1
 
 
-def make_plan(
-    transport: str,
-    seed: int,
-    seconds: float = SECONDS,
-    faults: Sequence[str] = (),
-    *,
-    is_distant: bool = False,
-    is_throttled: bool = False,
-) -> Plan:
-    """Without `faults`, the seed chooses a few kinds, because faults can mask each other. For the
-    same reason, a plan with proxies then begins with short outages that no other fault overlaps.
-    """
+def faults_of(transport: str) -> tuple[str, ...]:
+    if transport in MESHES:
+        return MESH_FAULTS + OWN_FAULTS[transport]
+    return (BROKER_FAULTS if transport in BROKERS else PROCESS_FAULTS) + OWN_FAULTS[transport]
+
+
+def make_plan(transport: str, seed: int, rounds: int = ROUNDS, faults: Sequence[str] = ()) -> Plan:
+    """Without `faults`, the seed chooses a few for each round, as faults can mask each other."""
     rng = Random(f"{transport} {seed}")
-    round_trip_s = DISTANT_ROUND_TRIP_S if is_distant else 0.0
-    is_mesh = transport == "mesh"
-    kinds = rng.sample(FAULTS[transport], rng.randint(2, 6))
-    planner = _Planner(rng, seed_hosts=HOSTS[: rng.choice([1, 1, 2, 3])] if is_mesh else ())
-    spread_s = rng.choice([0, 0, 0.3, 2])
-    planner.steps += [Step(rng.uniform(0, spread_s), "start", (host,), 0) for host in HOSTS]
-    for at_s in (rng.uniform(0, 3), *[rng.uniform(0, seconds) for _ in range(4)]):
-        planner.add_script(at_s)
-    first_at_s = 4.0 + FORMING_ROUND_TRIPS * round_trip_s
-    if not faults and transport != "local":
-        first_at_s = planner.add_opening(first_at_s, CONNECTION_ROUND_TRIPS * round_trip_s)
-    at_s = first_at_s
-    long_share = rng.choice([0, 0.2, 0.4])
-    while at_s < seconds - 3:
-        is_long = rng.random() < long_share
-        lasting_s = rng.uniform(RESUME_S - 2, RESUME_S + 12) if is_long else rng.uniform(0.2, 9)
-        planner.add_fault(rng.choice(faults or kinds), at_s, min(lasting_s, seconds - at_s))
-        at_s += rng.choice([0.3, 2, 5, 10, 15])
-    if not faults and "failover" in FAULTS[transport]:  # each of their runs has one or two
-        for share in (rng.uniform(0, 0.25), rng.uniform(0.55, 0.85)):
-            at_s = first_at_s + share * (seconds - first_at_s)
-            planner.add_fault(rng.choice(FAILOVERS), at_s, rng.uniform(3, 8))
-    steps = sorted(planner.steps, key=lambda step: step.at_s)
-    throttled_host = rng.choice(HOSTS) if is_throttled else None
-    return Plan(
-        transport, seed, seconds, planner.seed_hosts, tuple(steps), round_trip_s, throttled_host
-    )
+    seed_hosts = HOSTS[: rng.choice([1, 1, 2, 3])] if transport in MESHES else ()
+    planner = _Planner(rng, seed_hosts)
+    planned = [planner.plan_start()]
+    for number in range(1, rounds + 1):
+        kinds = rng.sample(faults_of(transport), rng.randint(2, 4))
+        if number == rounds:
+            kinds.insert(0, rng.choice(OWN_FAULTS[transport]))
+        planned.append(planner.plan_round(faults or kinds))
+    return Plan(transport, seed, seed_hosts, tuple(planned))
 
 
 class _Planner:
     def __init__(self, rng: Random, seed_hosts: tuple[str, ...]) -> None:
-        self.steps: list[Step] = []
-        self.seed_hosts = seed_hosts
         self._rng = rng
-        self._unused_scripts = list(SCRIPTS)
+        self._seed_hosts = seed_hosts
+        self._script_hosts = cycle(SCRIPT_HOSTS)
+        self._steps: list[Step] = []
 
-    def add_script(self, at_s: float) -> None:
-        if self._unused_scripts:
-            self.steps.append(Step(at_s, "script", (self._unused_scripts.pop(0),), 0))
+    def plan_start(self) -> tuple[Step, ...]:
+        spread_s = self._rng.choice([0, 0, 0.3, 2])
+        self._steps = [Step(self._rng.uniform(0, spread_s), "start", (host,)) for host in HOSTS]
+        self._add_script(self._rng.uniform(0, 2))
+        return tuple(self._steps)
 
-    def add_opening(self, at_s: float, reconnect_s: float) -> float:
-        """Add three short outages, and return the time at which other faults may begin."""
-        kinds = ("short_outage", self._rng.choice(SHORT_OUTAGES), "short_outage_and_drain")
-        for kind, host in zip(kinds, self._rng.sample(HOSTS, len(kinds)), strict=True):
-            ends_at_s = self._short_outage(kind, host, at_s) + reconnect_s
-            at_s = ends_at_s + OUTAGES_APART_S + MARGIN_S
-        return ends_at_s + RECOVERY_S + MARGIN_S
+    def plan_round(self, kinds: Sequence[str]) -> tuple[Step, ...]:
+        rng = self._rng
+        self._steps = []
+        for _ in range(2):
+            self._add_script(rng.uniform(0, ROUND_S - 2))
+        at_s = 1.0
+        for kind in cycle(kinds):
+            lasting_s = ROUND_S if rng.random() < 0.2 else rng.uniform(0.2, 8)
+            self._add_fault(kind, at_s, min(lasting_s, ROUND_S - at_s))
+            at_s += rng.choice([0.3, 2, 3, 5])
+            if at_s > ROUND_S - 3:
+                break
+        return tuple(sorted(self._steps, key=lambda step: step.at_s))
 
-    def add_fault(self, kind: str, at_s: float, lasting_s: float) -> None:
+    def _add_script(self, at_s: float) -> None:
+        self._steps.append(Step(at_s, "script", (next(self._script_hosts),)))
+
+    def _add_fault(self, kind: str, at_s: float, lasting_s: float) -> None:
         rng = self._rng
         host, other = rng.sample(HOSTS, 2)
-        script_at_s = at_s + rng.uniform(0, min(lasting_s, 3))
+        meanwhile_s = at_s + rng.uniform(0, min(lasting_s, 3))
         match kind:
-            case _ if kind in ("pause", "broker_pause", "broker_restart", *FAILOVERS):
-                self.steps.append(Step(at_s, kind, (host,), lasting_s))
-            case "reset" | "delete_directory":
-                self.steps.append(Step(at_s, kind, (host, other), 0))
-            case _ if kind in SHORT_OUTAGES:
-                self._short_outage(kind, host, at_s)
-            case "kill" | "drain":
-                self._restart([host], at_s, kind)
+            case "reset" | "half_close" | "delete_directory":
+                self._steps.append(Step(at_s, kind, (host, other)))
+            case "outage" | "outage_and_drain":
+                self._add_outage(kind, host, other, at_s)
+            case "kill" | "drain" | "terminate":
+                self._add_restart(kind, [host], at_s)
             case "seed_restart" | "cold_start":
-                hosts = HOSTS if kind == "cold_start" else self.seed_hosts
-                back_at_s = self._restart(hosts, at_s, rng.choice(["kill", "drain"]))
-                self.add_script(back_at_s + rng.choice([0.05, 0.3]))
-            case "cut" | "one_way" | "split":
-                side = [host, other] if kind == "split" else [host]
-                only = other if kind != "split" and rng.random() < 0.5 else None
-                self._cut(kind, side, at_s, lasting_s, only)
+                hosts = HOSTS if kind == "cold_start" else self._seed_hosts
+                back_at_s = self._add_restart(rng.choice(ENDINGS), hosts, at_s)
+                self._add_script(back_at_s + rng.choice([0.05, 0.3]))
+            case "cut" | "one_way" | "reject":
+                only = other if rng.random() < 0.5 else None
+                self._add_cut(kind, [host], at_s, lasting_s, only)
+            case "split":
+                self._add_cut("cut", [host, other], at_s, lasting_s)
             case "cut_off_start":
-                back_at_s = self._restart([host], at_s, "kill")
-                self._cut("cut", [host], back_at_s - 0.2, lasting_s)
+                back_at_s = self._add_restart("kill", [host], at_s)
+                self._add_cut("cut", [host], back_at_s - 0.2, min(lasting_s, ROUND_S - back_at_s))
             case "full_buffer":
-                self.steps.append(Step(at_s, "pause", (host,), lasting_s))
-                self.steps.append(Step(script_at_s, "flood", (other,), 0))
+                self._steps.append(Step(at_s, "pause", (host,), lasting_s))
+                self._steps.append(Step(meanwhile_s, "flood", (other,)))
+            case _ if kind in SHAPES:
+                rules = Rules(shape=SHAPES[kind], ways=between([host], self._peers_of([host])))
+                self._steps.append(Step(at_s, kind, (host,), lasting_s, rules))
             case _:
-                raise ValueError(f"unknown fault {kind!r}")
-        if kind in (
-            "pause",
-            "cut",
-            "one_way",
-            "split",
-            "broker_pause",
-            "broker_restart",
-            *FAILOVERS,
-        ):
-            self.steps.append(Step(at_s + 0.1, "end_meetings", (other,), 0))
-            self.steps.append(Step(at_s + lasting_s * 0.8, "end_meetings", (host,), 0))
-        if rng.random() < 0.6:
-            self.add_script(script_at_s)
+                self._steps.append(Step(at_s, kind, (host,), lasting_s))
+        if rng.random() < 0.5:
+            self._add_script(meanwhile_s)
 
-    def _short_outage(self, kind: str, host: str, at_s: float) -> float:
-        """Disconnect a host while it and a peer send each other work. Return when that ends."""
-        lasting_s = self._rng.uniform(0.1, SHORT_OUTAGE_S)
-        peer = self._rng.choice([each for each in HOSTS if each != host])
+    def _add_outage(self, kind: str, host: str, peer: str, at_s: float) -> None:
+        """Break the connections of a host briefly, while it and a peer send each other work."""
+        lasting_s = self._rng.uniform(0.1, 1.5)
         for pair in ((peer, host), (host, peer)):
-            self.steps.append(Step(at_s - WORK_LEAD_S, "send_work", pair, WORK_LEAD_S + lasting_s))
-        ways = between([host], self._reachable_from([host]))
-        self.steps.append(Step(at_s, kind, (host,), lasting_s, Rules(drop=ways)))
-        return at_s + lasting_s
+            self._steps.append(Step(at_s - WORK_LEAD_S, "send_work", pair, WORK_LEAD_S + lasting_s))
+        rules = Rules(drop=between([host], self._peers_of([host])))
+        self._steps.append(Step(at_s, kind, (host,), lasting_s, rules))
 
-    def _reachable_from(self, side: list[str]) -> list[str]:
-        if not self.seed_hosts:
-            return [UPLINK]
-        return [host for host in HOSTS + SCRIPTS if host not in side]
-
-    def _restart(self, hosts: Sequence[str], at_s: float, kind: str) -> float:
+    def _add_restart(self, kind: str, hosts: Sequence[str], at_s: float) -> float:
         """End these services, and return the time at which they start again together."""
-        absent_s = RESTART_MIN_S + self._rng.uniform(0, 2)
+        absent_s = RESTART_MIN_S + self._rng.uniform(0, 1.5)
         for host in hosts:
-            moves = host not in self.seed_hosts and self._rng.random() < 0.5
-            self.steps.append(Step(at_s, kind, (host,), absent_s, new_port=moves))
+            moves = host not in self._seed_hosts and self._rng.random() < 0.5
+            self._steps.append(Step(at_s, kind, (host,), absent_s, new_port=moves))
         return at_s + absent_s
 
-    def _cut(
+    def _add_cut(
         self, kind: str, side: list[str], at_s: float, lasting_s: float, only: str | None = None
     ) -> None:
         """Cut `side` off from the broker, from the host `only`, or from all other hosts."""
-        others = [only] if only and self.seed_hosts else self._reachable_from(side)
-        ways = between(side, others)
+        ways = between(side, [only] if only and self._seed_hosts else self._peers_of(side))
         if kind == "one_way":
             end = self._rng.randrange(2)
             ways = frozenset(way for way in ways if way[end] in side)
-        self.steps.append(Step(at_s, "cut", tuple(side), lasting_s, Rules(drop=ways)))
+        rules = Rules(reject=ways) if kind == "reject" else Rules(drop=ways)
+        self._steps.append(Step(at_s, kind, tuple(side), lasting_s, rules))
+
+    def _peers_of(self, side: list[str]) -> list[str]:
+        if not self._seed_hosts:
+            return [UPLINK]
+        return [host for host in HOSTS + SCRIPT_HOSTS if host not in side]

@@ -1,25 +1,14 @@
-"""Bugs in jobs and in pacing, which the processes of a run can plant in themselves."""
+"""Bugs in the runtime, which the processes of a run can plant in themselves."""
 
 from collections.abc import Callable
 from typing import Final
 from unittest.mock import patch
 
+from crdtpubsub import Exit, Message
 from crdtpubsub._protocol.delivery.jobs.job import Ending
-from crdtpubsub._protocol.delivery.jobs.keeper import Keeper
-from crdtpubsub._protocol.delivery.jobs.lender import Lender
-from crdtpubsub._protocol.delivery.jobs.table import JobTable
-from crdtpubsub._protocol.delivery.pacing.granter import Granter
-from crdtpubsub._protocol.delivery.pacing.grants import Grants
 from crdtpubsub._runtime.clients.desk import Desk
-from crdtpubsub._runtime.clients.prefetch_mailbox import PrefetchMailbox
+from crdtpubsub._runtime.clients.mailbox import Mailbox
 from crdtpubsub._runtime.io.mailbox_desk import MailboxDesk
-
-
-def _drop_refused_jobs() -> None:
-    def faulty(self, queue, job, refusal):
-        self._table.remove([job])
-
-    patch.object(Lender, "_wait_or_refuse", faulty).start()
 
 
 def _finish_failed_jobs() -> None:
@@ -27,44 +16,38 @@ def _finish_failed_jobs() -> None:
     patch.object(Desk, "end", lambda self, ids, _: end(self, ids, Ending.FINISHED)).start()
 
 
-def _drop_adopted_backups() -> None:
-    patch.object(Keeper, "own", lambda *_: None).start()
-
-
 def _leave_recalled_jobs_queued() -> None:
     patch.object(MailboxDesk, "take_back", lambda _, ids: [*ids]).start()
 
 
-def _hide_repeats() -> None:
-    retry = JobTable.retry
-
-    def faulty(self, job):
-        job.redelivered = False
-        retry(self, job)
-
-    patch.object(JobTable, "retry", faulty).start()
+def _never_mark_gaps() -> None:
+    patch.object(Mailbox, "put_gap", lambda _self, _gap=None: None).start()
 
 
-def _ignore_prefetch() -> None:
-    patch.object(PrefetchMailbox, "jobs_wanted", lambda _: 100).start()
+def _mark_gaps_late() -> None:
+    put_gap, take = Mailbox.put_gap, Mailbox.take
+    postponed: dict[int, int] = {}  # id of a mailbox -> messages to read before its mark
 
+    def postpone(self: Mailbox, _gap: object = None) -> None:
+        postponed[id(self)] = 20
 
-def _overlook_reads() -> None:
-    patch.object(Granter, "_is_read", lambda *_: False).start()
+    def take_and_mark(self: Mailbox, loop=None) -> Message | Exit | None:
+        item = take(self, loop)
+        if item is not None and id(self) in postponed:
+            postponed[id(self)] -= 1
+            if postponed[id(self)] <= 0:
+                del postponed[id(self)]
+                with self._fan_out.lock:
+                    put_gap(self)
+        return item
 
-
-def _ignore_credit() -> None:
-    patch.object(Grants, "on_credit", lambda *_: None).start()
+    patch.multiple(Mailbox, put_gap=postpone, take=take_and_mark).start()
 
 
 PLANTED: Final[dict[str, tuple[Callable[[], None], str]]] = {
-    "the owner drops a refused job": (_drop_refused_jobs, "silent_job_loss"),
-    "a failed job counts as finished": (_finish_failed_jobs, "silent_job_loss"),
-    "the keeper drops what it adopts": (_drop_adopted_backups, "silent_job_loss"),
-    "a recalled job stays in its queue": (_leave_recalled_jobs_queued, "needless_repeat"),
-    "a repeat is not marked": (_hide_repeats, "unmarked_repeat"),
-    "a busy worker asks for more jobs": (_ignore_prefetch, "exceeded_prefetch"),
-    "a slow reader counts as stalled": (_overlook_reads, "needless_loss"),
-    "a publisher ignores its credit": (_ignore_credit, "unpaced_publishers"),
+    "a failed job counts as finished": (_finish_failed_jobs, "lost_job"),
+    "a recalled job stays in its queue": (_leave_recalled_jobs_queued, "unmarked_repeat"),
+    "a gap is never marked": (_never_mark_gaps, "silent_loss"),
+    "a gap is marked behind later messages": (_mark_gaps_late, "late_gap"),
 }
 """By name: the function that plants the bug, and the rule that must notice it."""

@@ -1,23 +1,18 @@
 """The records of a run. Each process appends its own to a file of JSON lines.
 
-All times are the monotonic clock of the machine. A process has a name such as `h2-7`, or `script3`.
+All processes share one monotonic clock. The judge uses only the order of its times.
+A process has a name such as `h2-7`, or `script3-0`.
 """
 
 import json
 import os
-import threading
 import time
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from tests.chaos.history import as_line
-from tests.histories.settings import BROKERS
-
 DRIVER: Final = "driver"
 """The process that injects the faults, and runs the proxies."""
-TICK_S: Final = 0.1
-STALL_MIN_S: Final = 0.4
 
 
 @dataclass(kw_only=True)
@@ -36,36 +31,17 @@ class RunBegan(Record):
     transport: str
     seed: int
     seed_hosts: list[str]
-    round_trip_s: float = 0.0
-
-    @property
-    def has_broker(self) -> bool:
-        return self.transport in BROKERS
 
 
 @dataclass
 class Fault(Record):
-    """It lasted from `since` to `at`. A fault without `process` or `ways` affects all nodes."""
+    """It lasted from `since` to `at`."""
 
     name: str
     since: float
-    process: str | None = None
+    process: str = ""
     ways: list[list[str]] = field(default_factory=list)
     """The directions that it blocked, as pairs of hosts."""
-    host: str = ""
-    """Of a short outage: the host that lost its connections."""
-
-
-@dataclass
-class Throttled(Record):
-    """From now on, the process lacks CPU time. That is no `Fault`, and excuses no loss."""
-
-    process: str
-
-
-@dataclass
-class DirectoryDeleted(Record):
-    """The driver is about to delete the files of local discovery. That excuses no loss."""
 
 
 @dataclass
@@ -77,15 +53,8 @@ class Crashed(Record):
 
 
 @dataclass
-class OtherLoad(Record):
-    """How many cores other programs used during the run, on average. That excuses nothing."""
-
-    cores: float
-
-
-@dataclass
-class RunEnded(Record):
-    """The services have recorded their final views, and will drain after the last jobs."""
+class RoundEnded(Record):
+    """No fault is active, the services send nothing, and all messages have had time to arrive."""
 
 
 # ---------------------------------------------------------------- the life of a process
@@ -96,7 +65,7 @@ class Started(Record):
     since: float
     node_id: str
     host: str
-    is_asyncio: bool
+    is_asyncio: bool = True
 
 
 @dataclass
@@ -106,15 +75,6 @@ class Closing(Record):
     by_signal: bool = False
     pipe_writes: int = 0
     jobs_adopted: int = 0
-    credits_lapsed: int = 0
-    waited_for_reader: int = 0
-
-
-@dataclass
-class Stalled(Record):
-    """The process did not run: it was paused, or starved of CPU."""
-
-    since: float
 
 
 @dataclass
@@ -127,12 +87,13 @@ class Logged(Record):
 
 @dataclass
 class Event(Record):
-    """An item of `node.events()`. `node_id` is the peer that it is about, if any."""
+    """An item of `node.events()`. `node_id` is the peer that it is about, if any.
+
+    The record is written when the item is read, so the event itself may be older.
+    """
 
     name: str
     node_id: str
-    count: int = 1
-    """The number of messages that a `Lost`, `Refused` or `Gap` reports."""
 
 
 # ---------------------------------------------------------------- calls and messages
@@ -144,20 +105,11 @@ class Called(Record):
 
     number: int
     operation: str
-    """`broadcast`, `job`, `send`, `request`, `list`, `subscribe`, `flush`, `drain` or `close`;
-    or `invite`, which is the `join` of a remote client; or one of `REMOVALS`; or `met`,
-    `synced` or `token`; or `members`, which follows a `met`."""
-    limit_s: float
-    """The documented maximum duration."""
+    """`broadcast`, `job`, `send`, `request`, `flush`, `drain` or `close`."""
     target: str = ""
     """A channel, or the node id of one receiver."""
     wait_s: float | None = None
     """`confirm`, or the `timeout` of a request."""
-    size_bytes: int = 0
-    node_ids: list[str] = field(default_factory=list)
-    """The nodes whose guests it adds or removes. `del_channel` names none."""
-    token: str = ""
-    """The name of the token in `after`."""
     key: int | None = None
     names_group: bool = False
     """Whether a job was published with `queue=`."""
@@ -177,30 +129,27 @@ class Returned(Record):
     """Whether the receipt says that the queue group has a job, with or without a worker."""
     reply: list[Any] | None = None
     """The process and the number of the request that the reply answers."""
-    members: list[str] | None = None
-    count: int | None = None
-    """The number of memberships that a removal has ended."""
 
 
 @dataclass
 class Subscribed(Record):
-    """`subscribe` has returned. The number of that call identifies the subscription."""
+    """`subscribe` has returned."""
 
     subscription: int
-    since: float
     channels: list[str]
-    is_slow: bool = False
-    """Whether its queue is meant to overflow."""
-    is_guest: bool = False
-    """Whether it is a plain client, which other nodes add to channels and remove from them."""
-    is_temporary: bool = False
-    """Whether it is a worker that unsubscribes without a drain, and reads its queue to the end."""
-    prefetch: int | None = None
+
+
+@dataclass
+class JoiningGroup(Record):
+    """The client of a subscription is about to join a queue group. Jobs may arrive from now on."""
+
+    subscription: int
+    channel: str
 
 
 @dataclass
 class JoinedGroup(Record):
-    """The client of a subscription joins a queue group, without waiting for the peers."""
+    """That `join` has returned."""
 
     subscription: int
     channel: str
@@ -217,10 +166,6 @@ class Received(Record):
     origin: str
     number: int
     is_intact: bool = True
-    listed: dict[str, bool] | None = None
-    """With a token: the addresses of the members of its channel, and whether each is up."""
-    queued: int = 0
-    """At a worker of `POOLS`: the length of its queue just before it began this read."""
     redelivered: bool = False
     takes_time: bool = False
     """Whether this run of a job is interrupted unless a `Finished` follows."""
@@ -234,32 +179,8 @@ class Finished(Record):
 
 
 @dataclass
-class Recovered(Record):
-    """After the run, a new worker has taken up this job from the disk."""
-
-    origin: str
-    number: int
-
-
-@dataclass
-class Exited(Record):
-    """A guest has read an `Exit`."""
-
-    subscription: int
-    channel: str
-    reason: str = "removed"
-
-
-@dataclass
 class GapSignalled(Record):
     subscription: int
-
-
-@dataclass
-class Replying(Record):
-    origin: str
-    number: int
-    size_bytes: int = 0
 
 
 # ---------------------------------------------------------------- membership
@@ -284,30 +205,9 @@ class Watched(Record):
 
 
 @dataclass
-class TokenCreated(Record):
-    """The token covers these changes of the channel, which began at `since`."""
+class View(Record):
+    """What a service lists while the driver waits for the end of a round."""
 
-    token: str
-    channel: str
-    since: float
-    joined: list[str]
-    left: list[str]
-
-
-@dataclass
-class Following(Record):
-    """From now on, the node follows this channel of the sharded scope."""
-
-    channel: str
-
-
-@dataclass
-class LeadChanged(Record):
-    leads: bool
-
-
-@dataclass
-class FinalView(Record):
     online: dict[str, int]
     sharded_members: list[str]
     leads: bool
@@ -317,15 +217,11 @@ class FinalView(Record):
 
 
 @dataclass
-class StreamOpened(Record):
-    """The writer has entered its block. The data of each entry is the name and its index."""
-
-    stream: str
-
-
-@dataclass
 class StreamEnding(Record):
-    """The writer is about to leave its block: normally, or with an exception if it `fails`."""
+    """The writer is about to leave its block: normally, or with an exception if it `fails`.
+
+    The data of each entry is the name of its stream and its index.
+    """
 
     stream: str
     entries: int
@@ -356,39 +252,28 @@ class ReadEnded(Record):
 
 # ---------------------------------------------------------------- files
 
-_TYPES: Final = {kind.__name__.lower(): kind for kind in Record.__subclasses__()}
+_TYPES: Final = {kind.__name__: kind for kind in Record.__subclasses__()}
 
 
 class Journal:
     """Writes each record at once, from any thread, so that a killed process loses none."""
 
     def __init__(self, directory: Path, process: str) -> None:
-        self._path = directory / f"{process}.jsonl"
-        self._file = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-        self._closed = threading.Event()
-        self._stall_detector = threading.Thread(target=self._record_stalls, daemon=True)
-        self._stall_detector.start()
+        path = directory / f"{process}.jsonl"
+        self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 
     def add(self, record: Record) -> None:
-        os.write(self._file, f"{as_line(record)}\n".encode())
+        line = json.dumps({"kind": type(record).__name__, **asdict(record)})
+        os.write(self._file, f"{line}\n".encode())
 
     def close(self) -> None:
-        self._closed.set()
-        self._stall_detector.join()
         os.close(self._file)
-
-    def _record_stalls(self) -> None:
-        before = time.monotonic()
-        while not self._closed.wait(TICK_S):
-            now = time.monotonic()
-            if now - before > STALL_MIN_S:
-                self.add(Stalled(before, at=now))
-            before = now
 
 
 def load(directory: Path) -> Records:
+    """Read all journals. The last line of a running process may be incomplete, and is skipped."""
     return {
-        path.stem: [_parse(line) for line in path.read_text().splitlines()]
+        path.stem: [_parse(line) for line in path.read_text().split("\n")[:-1]]
         for path in sorted(directory.glob("*.jsonl"))
     }
 

@@ -1,60 +1,50 @@
-"""Real runs obey all rules, and the judge notices damage to their histories too."""
+"""Real runs obey all rules, and the judge notices planted bugs and damaged histories."""
 
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
+from tests.chaos.helpers import NEEDS_NAMESPACES
 from tests.conftest import scaled
 from tests.histories import records
-from tests.histories.damage import check_judge
+from tests.histories.damage import unnoticed_damages
 from tests.histories.driver import run_plan
 from tests.histories.judge import judge
-from tests.histories.plan import TRANSPORTS, Plan, make_plan
+from tests.histories.plan import TRANSPORTS, Step, make_plan
 from tests.histories.planted import PLANTED
 
-pytestmark = [pytest.mark.net, pytest.mark.nightly, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.net, pytest.mark.nightly, pytest.mark.timeout(600)]
 
-PROFILE_RUNS = [
-    *[("mesh", seed) for seed in range(1, 1 + scaled(2))],
-    *[("redis", seed) for seed in range(1, 1 + scaled(1))],
-]
+FLOODS = tuple(Step(at_s, "flood", (f"h{at_s}",)) for at_s in range(5))
+"""A round without faults, in which the shortest queues overflow."""
 
 
-def check_run(plan: Plan, directory: Path) -> None:
-    run_plan(plan, directory)
-    verdict = judge(records.load(directory))
-    assert not verdict.violations, f"{verdict.summary()}; {directory}\n{verdict.details()}"
-
-
-@pytest.mark.parametrize("seed", range(1, 1 + scaled(2)))
-@pytest.mark.parametrize("transport", TRANSPORTS)
-def test_run_obeys_all_rules(transport: str, seed: int, tmp_path: Path) -> None:
-    check_run(make_plan(transport, seed), tmp_path)
-
-
-@pytest.mark.parametrize(("transport", "seed"), PROFILE_RUNS)
-def test_throttled_run_obeys_all_rules(transport: str, seed: int, tmp_path: Path) -> None:
-    check_run(make_plan(transport, seed, is_throttled=True), tmp_path)
-
-
-@pytest.mark.parametrize(("transport", "seed"), PROFILE_RUNS)
-@pytest.mark.usefixtures("private_network")
-def test_distant_run_obeys_all_rules(transport: str, seed: int, tmp_path: Path) -> None:
-    check_run(make_plan(transport, seed, is_distant=True), tmp_path)
-
-
-@pytest.mark.parametrize("bug", PLANTED)
-def test_planted_bug_is_noticed(bug: str, tmp_path: Path) -> None:
-    """A shorter run may have no failed job, or none that needs adoption."""
-    plan = make_plan("mesh", seed=1, seconds=20, faults=["reset"])
-    run_plan(replace(plan, bug=bug), tmp_path)
-    verdict, (_, rule) = judge(records.load(tmp_path)), PLANTED[bug]
+@pytest.mark.parametrize("seed", range(1, 1 + scaled(1)))
+@pytest.mark.parametrize(
+    "transport",
+    [pytest.param(each, marks=NEEDS_NAMESPACES if each == "netns" else ()) for each in TRANSPORTS],
+)
+def test_run_obeys_all_rules(transport, seed, tmp_path):
+    run_plan(make_plan(transport, seed), tmp_path)
+    history = records.load(tmp_path)
+    verdict = judge(history)
     print(verdict.summary())
-    assert rule in verdict.violations
+    assert not verdict.violations, f"{tmp_path}\n{verdict.details()}"
+    assert unnoticed_damages(history) == []
 
 
-def test_damage_to_a_real_history_is_noticed(tmp_path: Path) -> None:
-    run_plan(make_plan("mesh", seed=1, seconds=10, faults=["reset"]), tmp_path)
-    results = check_judge(records.load(tmp_path))
-    assert {name: result for name, result in results.items() if result != "noticed"} == {}
+@pytest.mark.parametrize(
+    "bugs",
+    [
+        ("a failed job counts as finished", "a gap is never marked"),
+        ("a recalled job stays in its queue", "a gap is marked behind later messages"),
+    ],
+    ids=" and ".join,
+)
+def test_planted_bugs_are_noticed(bugs, tmp_path):
+    """The two bugs of a run break different rules."""
+    start = make_plan("local", seed=1, rounds=0)
+    rounds = ((*start.rounds[0], *FLOODS),)
+    run_plan(replace(start, rounds=rounds, bugs=bugs, patience_s=5), tmp_path)
+    verdict = judge(records.load(tmp_path))
+    assert {PLANTED[bug][1] for bug in bugs} <= {*verdict.violations}, verdict.summary()

@@ -1,7 +1,7 @@
-"""The rules. Each quotes the sentence that it enforces.
+"""The rules. Each quotes the sentence of the manual that it enforces.
 
-A quote is from guarantees.md or detailed-guarantees.md, or from the page under docs/ that it names.
-A rule takes a `History`, and yields a time and a description for each violation.
+A rule takes a `History`, and yields a time and a description for each violation. It may ask which
+of two records came first, but never how far apart they are: timing is judged in the simulator.
 """
 
 from collections.abc import Iterator

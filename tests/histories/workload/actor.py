@@ -10,53 +10,49 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from crdtpubsub import ClosedError, Config, CrdtPubSubError, Member, Message, Outcome, Receipt
+from crdtpubsub import ClosedError, Config, CrdtPubSubError, Message, Outcome, Receipt
 from tests.histories import records, settings
-from tests.histories.workload.pace import Pace
 
-FAILED: Final = object()
+DRAIN_TIMEOUT_S: Final = 5.0
+WAKE_INTERVAL_S: Final = 0.2
 
 
 class Actor:
     """The state that the parts of the workload share."""
 
-    def __init__(self, style, *, directory, process, host, seed, round_trip_s, **node_options):
+    def __init__(self, style, *, directory, process, host, seed, **node_options):
         self.style, self.name, self.host = style, process, host
-        self.distance_s = settings.FORMING_ROUND_TRIPS * round_trip_s
-        """What a call that must succeed adds to its timeout."""
         self.record = records.Journal(Path(directory), process).add
         self.numbers = count()
-        self.pace = Pace(style, round_trip_s)
         self.is_working = True
-        """False once the process should begin no more work."""
+        """False between two rounds, and once the node closes."""
         self.is_closing = False
-        self.hurried_at = 0.0
-        """When the driver last asked for the end of all meetings."""
-        self.readers = []
-        """The tasks that read the clients' queues."""
-        self.followed = set()
+        self._activities = []
+        self._readers = []
         self._seed = seed
-        self._scopes = {}
+        self._rngs = {}
+        self._sharded_scope = None
         self._capture_logs(Path(directory, f"{process}.log"))
         options = {**node_options, "name": process, "config": Config(**settings.CONFIG)}
         self.node = style.node_class(**options, state_dir=Path(directory, "state"))
 
     def rng(self, purpose):
-        """Return a generator for one activity, whose choices the other threads do not change."""
-        return Random(f"{self._seed} {self.name} {purpose}")
+        """Return the generator of one activity, whose choices the other threads do not change."""
+        return self._rngs.setdefault(purpose, Random(f"{self._seed} {self.name} {purpose}"))
 
     def scope_of(self, channel):
-        """Return the scope of a channel. A named scope opens at its first use."""
-        name = settings.scope_name(channel)
-        if name == "default":
+        """Return the scope of a channel. The sharded one opens at its first use."""
+        if not settings.is_sharded(channel):
             return self.node
-        if name not in self._scopes:
-            self._scopes[name] = self.node.scope(name, sharded=name == "sharded")
-        return self._scopes[name]
+        if self._sharded_scope is None:
+            self._sharded_scope = self.node.scope("sharded", sharded=True)
+        return self._sharded_scope
+
+    # ---------------------------------------------------------------- the node
 
     async def start(self):
         since = time.monotonic()
-        self.spawn(self._record_events(self.node.events()))
+        self.spawn_reader(self._record_events(self.node.events()))
         await self.style.result(self.node.start())
         self.record(records.Started(since, self.node.id, self.host, self.style.is_asyncio))
 
@@ -69,18 +65,15 @@ class Actor:
                 return
 
     async def flush(self, timeout_s):
-        """Return whether the call has succeeded."""
-        flushed = await self.call("flush", timeout_s, lambda _: self.node.flush(timeout=timeout_s))
-        return flushed is not FAILED
+        await self.call("flush", lambda _: self.node.flush(timeout=timeout_s))
 
     async def drain(self):
         self._begin_closing()
-        timeout_s = 5 + 2 * self.distance_s  # it asks the peers before and after it leaves
-        await self.call("drain", timeout_s, lambda _: self.node.drain(timeout=timeout_s))
+        await self.call("drain", lambda _: self.node.drain(timeout=DRAIN_TIMEOUT_S))
 
     async def close(self):
         self._begin_closing()
-        await self.call("close", 13, lambda _: self.node.close())
+        await self.call("close", lambda _: self.node.close())
 
     def terminate(self):
         """The workload does not handle the signal, so the process ends amid its work."""
@@ -88,10 +81,12 @@ class Actor:
         signal.raise_signal(signal.SIGTERM)
 
     def _begin_closing(self, by_signal=False):
-        self.is_working, self.is_closing = False, True
+        self.is_working = False
+        self.is_closing = True
         counters = self.node.stats().counters
-        names = ("pipe_writes", "jobs_adopted", "credits_lapsed", "waited_for_reader")
-        self.record(records.Closing(by_signal, **{name: counters[name] for name in names}))
+        self.record(records.Closing(by_signal, counters["pipe_writes"], counters["jobs_adopted"]))
+
+    # ---------------------------------------------------------------- concurrency
 
     def spawn(self, coroutine):
         """Run a coroutine concurrently. An unexpected exception is recorded as an error."""
@@ -104,13 +99,39 @@ class Actor:
             if not (isinstance(error, ClosedError) and self.is_closing):
                 self.record(records.Logged(logging.ERROR, traceback.format_exc()))
 
-    async def call(self, operation, limit_s, function, *, cancel_after_s=None, **details):
-        """Call `function(number)`, and record the call and its result or documented error.
+    def begin(self, activity):
+        """Spawn a coroutine for which `end_work` waits."""
+        self._activities.append(self.spawn(activity))
 
-        Return the result, or `FAILED` after an error.
-        """
+    async def rest(self, seconds):
+        """Sleep, but only until the work of the round ends. Return whether it goes on."""
+        until = time.monotonic() + seconds
+        while self.is_working and (left_s := until - time.monotonic()) > 0:
+            await self.style.sleep(min(left_s, WAKE_INTERVAL_S))
+        return self.is_working
+
+    async def end_work(self):
+        self.is_working = False
+        while self._activities:
+            await self.style.join(self._activities.pop())
+
+    def spawn_reader(self, coroutine):
+        """Spawn a coroutine for which `finish_reading` waits."""
+        reader = self.spawn(coroutine)
+        self._readers.append(reader)
+        return reader
+
+    async def finish_reading(self):
+        """Wait until the queues of the closed node are empty."""
+        while self._readers:
+            await self.style.join(self._readers.pop())
+
+    # ---------------------------------------------------------------- records
+
+    async def call(self, operation, function, *, cancel_after_s=None, **details):
+        """Call `function(number)`, and record the call and its result or documented error."""
         number = next(self.numbers)
-        self.record(records.Called(number, operation, limit_s, **details))
+        self.record(records.Called(number, operation, **details))
         try:
             if cancel_after_s is None:
                 result = await self.style.result(function(number))
@@ -120,15 +141,12 @@ class Actor:
         except (CrdtPubSubError, TimeoutError) as error:
             name = type(error).__name__ if str(error) else "cancelled"
             self.record(records.Returned(number, error=name, text=str(error)))
-            return FAILED
-        self.record(records.Returned(number, **_describe(result)))
-        return result
+        else:
+            self.record(records.Returned(number, **_describe(result)))
 
     async def _record_events(self, events):
         async for event in self.style.iterate(events):
-            node_id = getattr(event, "node", "")
-            messages = getattr(event, "publications", 1)
-            self.record(records.Event(type(event).__name__, node_id, messages))
+            self.record(records.Event(type(event).__name__, getattr(event, "node", "")))
             logging.getLogger("crdtpubsub.histories").info("%r", event)
 
     def _capture_logs(self, path):
@@ -150,8 +168,4 @@ def _describe(result):
             return {**nodes, "has_members": result.members > 0, "is_kept": is_kept}
         case Message():
             return {"reply": result.data[:2]}
-        case tuple() if all(isinstance(member, Member) for member in result):
-            return {"members": sorted(member.id for member in result)}
-        case int():
-            return {"count": int(result)}
     return {}

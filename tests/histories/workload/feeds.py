@@ -1,7 +1,6 @@
 """Slow readers that pace their publishers, and sometimes pause for longer than `resume_s`.
 
-Their queues are short and have `overflow="wait"`. A default queue paces only above 8 MiB, and that
-much data would fill the send buffers all the time, which excuses losses.
+Their queues are short and have `overflow="wait"`. A default queue paces only above 8 MiB.
 """
 
 import time
@@ -15,18 +14,15 @@ QUEUE: Final = {"overflow": "wait", "max_pending": 16, "max_pending_bytes": 2**1
 MESSAGES_PER_BURST: Final = 32
 SEND_INTERVAL_S: Final = 0.005
 READ_LENGTHS_S: Final = (0.02, 0.04)
-PAUSES_S: Final = (1, 5, 12, RESUME_S + 6)
-WAKE_INTERVAL_S: Final = 0.2
+PAUSES_S: Final = (1, 5, RESUME_S + 2)
 
 
 async def keep_sending(actor, sender, channel):
     rng = actor.rng(f"bursts {channel}")
-    while actor.is_working:
+    while await actor.rest(rng.uniform(1, 12)):
         for _ in range(MESSAGES_PER_BURST):
-            if actor.is_working:
+            if await actor.rest(SEND_INTERVAL_S):
                 await sender.send("broadcast", channel)
-                await actor.style.sleep(SEND_INTERVAL_S)
-        await actor.pace.rest(rng.uniform(5, 15))
 
 
 async def open_reader(actor, receiver):
@@ -37,17 +33,11 @@ async def open_reader(actor, receiver):
 async def _read(actor, number, feed):
     rng = actor.rng("feed reader")
     read_s = rng.choice(READ_LENGTHS_S)
-    pause_at = time.monotonic() + rng.uniform(3, 40)
+    pause_at = time.monotonic() + rng.uniform(3, 20)
     async for message in actor.style.iterate(feed):
         actor.record(describe_message(number, message))
         if time.monotonic() < pause_at:
-            await _sleep_while_working(actor, read_s)
+            await actor.rest(read_s)
         else:
-            await _sleep_while_working(actor, rng.choice(PAUSES_S))
-            pause_at = time.monotonic() + rng.uniform(10, 40)
-
-
-async def _sleep_while_working(actor, seconds):
-    until = time.monotonic() + seconds
-    while actor.is_working and (left_s := until - time.monotonic()) > 0:
-        await actor.style.sleep(min(left_s, WAKE_INTERVAL_S))
+            await actor.rest(rng.choice(PAUSES_S))
+            pause_at = time.monotonic() + rng.uniform(5, 20)

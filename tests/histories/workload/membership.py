@@ -1,4 +1,4 @@
-"""Changes, watches and lists members, and follows an election."""
+"""Changes, watches and lists members."""
 
 from contextlib import suppress
 from typing import Final
@@ -7,13 +7,16 @@ from crdtpubsub import Snapshot
 from tests.histories import records
 from tests.histories.settings import NEWS, ONLINE
 
-LIST_TIMEOUT_S: Final = 3.0
+LIST_TIMEOUT_S: Final = 10.0
 
 
-async def change_users(actor):
+def create_users(actor):
+    return [actor.node.client(f"{actor.name}.{number}", max_pending=0) for number in range(4)]
+
+
+async def change_users(actor, users):
     rng, result = actor.rng("users"), actor.style.result
-    users = [actor.node.client(f"{actor.name}.{number}", max_pending=0) for number in range(4)]
-    while actor.is_working:
+    while await actor.rest(rng.expovariate(2)):
         user, meta = rng.choice(users), next(actor.numbers)
         if not user.channels:
             await result(user.join(ONLINE, meta=meta, wait=False))
@@ -23,7 +26,6 @@ async def change_users(actor):
             meta = None
             await result(user.leave(ONLINE))
         actor.record(records.UserChanged(user.address.client, meta))
-        await actor.style.sleep(rng.expovariate(0.4))
 
 
 async def watch_users(actor):
@@ -35,32 +37,13 @@ async def watch_users(actor):
             actor.record(records.Watched(False, _metas(item.joined), _metas(item.updated), left))
 
 
-async def follow_election(actor, election):
-    leads = False
-    while not actor.is_closing:
-        if election.is_leader != leads:
-            leads = not leads
-            actor.record(records.LeadChanged(leads))
-        await actor.style.sleep(0.2)
-
-
-async def list_sharded_members(actor):
-    await actor.call("list", LIST_TIMEOUT_S, lambda _: _fetch_list(actor), target=NEWS)
-
-
-async def record_final_view(actor, election):
-    """Record what this node lists. Return it, so that the driver sees whether all agree."""
+async def record_view(actor, election):
     members = ()
-    with suppress(TimeoutError):
-        members = await actor.style.result(_fetch_list(actor))
+    with suppress(TimeoutError):  # the driver asks again
+        fetching = actor.scope_of(NEWS).wait_for(NEWS, 0, timeout=LIST_TIMEOUT_S)
+        members = await actor.style.result(fetching)
     ids = sorted(member.id for member in members)
-    view = records.FinalView(_metas(actor.node.members(ONLINE)), ids, election.is_leader)
-    actor.record(view)
-    return vars(view)
-
-
-def _fetch_list(actor):
-    return actor.scope_of(NEWS).wait_for(NEWS, 0, timeout=LIST_TIMEOUT_S)
+    actor.record(records.View(_metas(actor.node.members(ONLINE)), ids, election.is_leader))
 
 
 def _metas(members):

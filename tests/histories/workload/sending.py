@@ -1,4 +1,4 @@
-"""Sends every kind of message. The payload is `[process, number, time, size, padding]`."""
+"""Sends every kind of message. The payload is `[process, number, size, padding]`."""
 
 import time
 from typing import Final
@@ -6,17 +6,17 @@ from typing import Final
 from tests.histories import settings
 from tests.histories.settings import ALL, JOBS, KEYS, NEWS, RPC
 
-MESSAGES_PER_S: Final = 2.5
+MESSAGES_PER_S: Final = 5
 BURSTS: Final = (1, 1, 1, 4)
 LONG_SHARE: Final = 0.008
 LONG_BYTES: Final = (70_000, 300_000, 1_200_000)
 FLOOD_MESSAGE_BYTES: Final = 50_000
 KEY_COUNT: Final = 20
-NAMED_SHARE: Final = 0.3
+NAMED_SHARE: Final = 0.4
 """Of the jobs: those that name their queue group."""
 WORK_INTERVAL_S: Final = 0.1
-UNCONFIRMED_LIMIT_S: Final = 10.0
-"""`publish` waits this long for the members of a key, unless a send buffer is full."""
+WAITS_S: Final = (0.05, 1, 3, 6)
+"""For `confirm=`, and the timeouts of requests."""
 
 
 def padding(rng):
@@ -36,13 +36,13 @@ class Sender:
         actor, rng = self._actor, self._rng
         while actor.is_working:
             for _ in range(rng.choice(BURSTS)):
-                await self.send_random(waits_s=(0.05, 1, 5, 12, 20), concurrently=True)
+                await self.send_random(concurrently=True)
             pause_s = rng.expovariate(MESSAGES_PER_S * len(BURSTS) / sum(BURSTS))
             due_at = time.monotonic() + pause_s
-            await actor.style.sleep(pause_s)
+            await actor.rest(pause_s)
             if time.monotonic() > due_at + 3:  # the process was paused, and may have been hidden
                 for member in self._members.values():
-                    actor.spawn(self.send("request", member, wait_s=12))
+                    actor.begin(self.send("request", member, wait_s=max(WAITS_S)))
 
     async def flood(self):
         """Publish twice as much as a send buffer holds."""
@@ -54,27 +54,28 @@ class Sender:
         actor = self._actor
         until = time.monotonic() + lasting_s
         while actor.is_working and time.monotonic() < until:
-            actor.spawn(self.send("request", self._members.get(host, RPC), wait_s=12))
-            actor.spawn(self.send("job", settings.TASKS[host]))
+            actor.begin(self.send("request", self._members.get(host, RPC), wait_s=max(WAITS_S)))
+            actor.begin(self.send("job", settings.TASKS[host]))
             await self.send("job", JOBS)
             for key in self._rng.sample(range(KEY_COUNT), 3):
                 await self.send("job", KEYS, key=key)
             await actor.style.sleep(WORK_INTERVAL_S)
 
-    async def send_random(self, *, waits_s, concurrently=False):
+    async def send_random(self, *, concurrently=False):
         actor, rng = self._actor, self._rng
         operation, target = self._choose_target()
-        options = {"pad": padding(rng)}
-        if target == KEYS:
-            options["key"] = rng.randrange(KEY_COUNT)
+        options = {"pad": padding(rng), **self.key_for(target)}
         if operation == "request" or rng.random() < 0.25:
-            options["wait_s"] = rng.choice(waits_s)
+            options["wait_s"] = rng.choice(WAITS_S)
             if actor.style.is_asyncio and rng.random() < 0.15:
                 options["cancel_after_s"] = rng.choice([0, 0.002, 0.5])
         if concurrently and "wait_s" in options:
-            actor.spawn(self.send(operation, target, **options))
+            actor.begin(self.send(operation, target, **options))
         else:
             await self.send(operation, target, **options)
+
+    def key_for(self, target):
+        return {"key": self._rng.randrange(KEY_COUNT)} if target == KEYS else {}
 
     def _choose_target(self):
         rng = self._rng
@@ -84,7 +85,7 @@ class Sender:
         choices = [
             *[("broadcast", channel) for channel in (ALL, ALL, NEWS)],
             ("broadcast", rng.choice(settings.ROOMS)),
-            ("broadcast", rng.choice(settings.ROOMS + settings.SHARDED_ROOMS)),
+            ("broadcast", rng.choice(settings.ROOMS)),
             ("job", JOBS),
             ("job", KEYS),
             ("job", settings.TASKS[rng.choice(settings.HOSTS)]),
@@ -96,7 +97,7 @@ class Sender:
         return ("broadcast" if target == ALL else operation), target
 
     async def send(
-        self, operation, target, *, wait_s=None, pad=b"", cancel_after_s=None, token="", **options
+        self, operation, target, *, wait_s=None, pad=b"", cancel_after_s=None, **options
     ):
         """Send one message to a channel or a `Member`."""
         actor = self._actor
@@ -108,15 +109,10 @@ class Sender:
             options["queue"] = settings.GROUP
         await actor.call(
             operation,
-            wait_s or UNCONFIRMED_LIMIT_S,
-            lambda number: method(
-                target, [actor.name, number, time.monotonic(), len(pad), pad], **options
-            ),
+            lambda number: method(target, [actor.name, number, len(pad), pad], **options),
             cancel_after_s=cancel_after_s,
             target=target if is_channel else target.node,
             wait_s=wait_s,
-            size_bytes=len(pad),
-            token=token,
             key=options.get("key"),
             names_group="queue" in options,
         )

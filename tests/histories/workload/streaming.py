@@ -6,10 +6,11 @@ from typing import Final
 
 from crdtpubsub.streams import StreamError
 from tests.histories import records
-from tests.histories.settings import ALL, HOSTS, STREAM_TIMEOUT_S
+from tests.histories.settings import ALL, HOSTS
 
 PERIOD_S: Final = 6.0
 """A service begins one stream in each period of the clock, so readers can compute its name."""
+READ_TIMEOUT_S: Final = 5.0
 
 
 class JobFailed(Exception):
@@ -22,7 +23,7 @@ def _stream_name(process, periods_ago=0):
 
 async def write_streams(actor, streams):
     rng, style = actor.rng("writer"), actor.style
-    while actor.is_working:
+    while not actor.is_closing:
         name, entries, fails = _stream_name(actor.name), rng.randint(1, 12), rng.random() < 0.15
         try:
             with suppress(JobFailed):
@@ -36,7 +37,6 @@ async def write_streams(actor, streams):
 async def _write(actor, unopened_writer, name, entries, fails):
     style = actor.style
     async with style.enter(unopened_writer) as writer:
-        actor.record(records.StreamOpened(name))
         for index in range(entries):
             await style.result(writer.append([name, index]))
             await style.sleep(0.3)
@@ -48,7 +48,7 @@ async def _write(actor, unopened_writer, name, entries, fails):
 async def read_streams(actor, streams):
     """Read a stream in up to three parts. Each part resumes after an error or a reader's break."""
     rng = actor.rng("reader")
-    while actor.is_working:
+    while not actor.is_closing:
         await actor.style.sleep(rng.uniform(0.5, 3))
         inboxes = [member for member in actor.node.members(ALL) if member.meta in HOSTS]
         if not inboxes:
@@ -57,7 +57,7 @@ async def read_streams(actor, streams):
         name, last = _stream_name(writer, periods_ago=rng.choice([0, 0, 1, 2])), None
         for entries_max in (rng.randint(1, 8), None, None):
             reason, last = await _read(actor, streams, name, last, entries_max)
-            if reason not in ("abandoned", "lost") or not actor.is_working:
+            if reason not in ("abandoned", "lost") or actor.is_closing:
                 break
 
 
@@ -67,7 +67,7 @@ async def _read(actor, streams, name, last, entries_max):
     cursor, first_index = (None, 0) if last is None else (last.id, last.data[1] + 1)
     actor.record(records.ReadBegan(number, name, first_index))
     try:
-        entries = streams.read(name, after=cursor, timeout=STREAM_TIMEOUT_S)
+        entries = streams.read(name, after=cursor, timeout=READ_TIMEOUT_S)
         async for entry in actor.style.iterate(entries):
             last = entry
             actor.record(records.EntryRead(number, *last.data))

@@ -26,8 +26,8 @@ class AsyncioStyle:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def join(self, task, timeout_s):
-        await asyncio.wait([task], timeout=timeout_s)
+    async def join(self, task):
+        await asyncio.wait([task])
 
     async def result(self, returned):
         """Return the result of an API call, as in `await style.result(node.flush())`."""
@@ -62,8 +62,8 @@ class BlockingStyle:
         thread.start()
         return thread
 
-    async def join(self, thread, timeout_s):
-        thread.join(timeout_s)
+    async def join(self, thread):
+        thread.join()
 
     async def result(self, returned):
         return returned
