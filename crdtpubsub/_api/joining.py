@@ -165,6 +165,7 @@ class Joining:
 
     def meta_of(self, channel: str, mailbox: Inbox) -> bytes:
         """Return a member's packed metadata; raise `ConfigError` if the client is no member."""
+        self.runtime.status.check_process()
         check_open(mailbox)
         meta = self.runtime.lookups.meta_of(self.scope, check_channel(channel), mailbox.client)
         if meta is None:

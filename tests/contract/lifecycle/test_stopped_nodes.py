@@ -1,8 +1,9 @@
-"""The whole API after `close`: each public name behaves as listed here."""
+"""After `close`, each public name behaves as listed here. Calls also raise before the start, and
+in a forked child.
+"""
 
 import inspect
-from collections.abc import Callable
-from typing import Any, Final
+from functools import partial
 
 import pytest
 
@@ -18,12 +19,14 @@ from crdtpubsub import (
     SyncScope,
     SyncSubscription,
 )
+from tests.support.adapters import create_node, unwrap
 from tests.support.coroutines import async_test
+from tests.support.nodes import at_once, in_a_child, message
 
-CLOSED: Final = "raises ClosedError"
-Call = Callable[[Any, Any], object]
+pytestmark = pytest.mark.net
 
-SCOPE: Final[dict[str, tuple[Call, object]]] = {
+CLOSED = "raises ClosedError"
+SCOPE = {
     "add_channel": (lambda o, _: o.add_channel("room"), CLOSED),
     "channels": (lambda o, _: o.channels(), CLOSED),
     "client": (lambda o, _: o.client("new"), CLOSED),
@@ -54,7 +57,8 @@ SCOPE: Final[dict[str, tuple[Call, object]]] = {
     "close": (lambda o, _: o.close(), None),
     "name": (lambda o, _: bool(o.name), True),
 }
-NODE: Final = {
+
+NODE = {
     **SCOPE,
     "codec": (lambda o, _: o.codec, None),
     "config": (lambda o, _: o.config.resume_s, 60.0),
@@ -74,7 +78,8 @@ NODE: Final = {
     "stop": (lambda o, _: o.stop(), None),
     "start": (lambda o, _: o.start(), "raises ConfigError"),  # a node runs once
 }
-CLIENT: Final[dict[str, tuple[Call, object]]] = {
+
+CLIENT = {
     "address": (lambda o, _: str(o.address)[:4], "ann@"),
     "channels": (lambda o, _: o.channels, ()),
     "close": (lambda o, _: o.close(), None),
@@ -92,7 +97,8 @@ CLIENT: Final[dict[str, tuple[Call, object]]] = {
     "pending_bytes": (lambda o, _: o.pending_bytes, 0),
     "update": (lambda o, _: o.update("room", meta=1), CLOSED),
 }
-SUBSCRIPTION: Final[dict[str, tuple[Call, object]]] = {
+
+SUBSCRIPTION = {
     "close": (lambda o, _: o.close(), None),
     "get": (lambda o, _: o.get(timeout=5), CLOSED),
     "get_many": (lambda o, _: o.get_many(timeout=5), CLOSED),
@@ -100,7 +106,7 @@ SUBSCRIPTION: Final[dict[str, tuple[Call, object]]] = {
 }
 
 
-async def outcome(call: Call, of: object, client: object) -> object:
+async def outcome(call, of, client):
     try:
         result = call(of, client)
         return await result if inspect.isawaitable(result) else result
@@ -109,13 +115,13 @@ async def outcome(call: Call, of: object, client: object) -> object:
         return f"raises {type(error).__name__}"
 
 
-async def outcomes(table: dict[str, tuple[Call, object]], of: object, client: object) -> None:
+async def outcomes(table, of, client):
     actual = {name: await outcome(call, of, client) for name, (call, _) in table.items()}
     assert actual == {name: expected for name, (_, expected) in table.items()}
 
 
 @async_test
-async def test_asyncio() -> None:
+async def test_closed_node():
     node = Node("tcp://127.0.0.1:*", name="n")
     async with node:
         ann, other = node.client("ann"), node.scope("other")
@@ -131,7 +137,7 @@ async def test_asyncio() -> None:
 
 
 @async_test
-async def test_blocking() -> None:
+async def test_closed_blocking_node():
     with SyncNode("tcp://127.0.0.1:*", name="n") as node:
         ann, other = node.client("ann"), node.scope("other")
         ben = other.client("ben")
@@ -143,6 +149,48 @@ async def test_blocking() -> None:
     assert (list(node.events()), list(ann), list(messages)) == ([], [], [])
 
 
+NEED_A_CLIENT = ("join", "join_many", "leave", "leave_many")
+
+
+def rejected_calls(table, of, client, skipped=()):
+    """Return the calls that raise after `close`. A watch may be opened before the start."""
+
+    def make(call):
+        result = call(of, client)
+        return at_once(result) if inspect.iscoroutine(result) else result
+
+    names = [
+        name
+        for name in table
+        if table[name][1] == CLOSED and name not in ("watch_channels", *skipped)
+    ]
+    return [partial(make, table[name][0]) for name in names]
+
+
+@pytest.mark.parametrize("kind", [Node, SyncNode])
+def test_node_that_has_not_started(kind):
+    with SyncNode() as other:
+        for call in rejected_calls(NODE, kind(), other.client(), skipped=NEED_A_CLIENT):
+            with pytest.raises(
+                ClosedError, match=r"not started; use `async with Node.* `with Sync"
+            ):
+                call()
+
+
+@pytest.mark.parametrize("kind", ["asyncio", "blocking"])
+@async_test
+async def test_node_of_the_parent_process(kind):
+    async with create_node(kind) as node, Node(seeds=[node.endpoint]) as other:
+        client = node.client()
+        await client.join("room")
+        await node.publish("room", "before")
+        ann = unwrap(client)
+        calls = rejected_calls(NODE, unwrap(node), ann) + rejected_calls(CLIENT, ann, ann)
+        assert in_a_child(calls) == ["ForkedError"] * len(calls)
+        await other.publish("room", "after")
+        assert [(await message(client)).data for _ in range(2)] == ["before", "after"]
+
+
 @pytest.mark.parametrize(
     ("kinds", "table"),
     [
@@ -152,9 +200,7 @@ async def test_blocking() -> None:
         ((Subscription, SyncSubscription), SUBSCRIPTION),
     ],
 )
-def test_tables_name_every_public_method(
-    kinds: tuple[type, ...], table: dict[str, tuple[Call, object]]
-) -> None:
+def test_tables_name_every_public_method(kinds, table):
     for kind in kinds:
         public = {name for name in dir(kind) if not name.startswith("_")}
         assert public - table.keys() == set(), kind
