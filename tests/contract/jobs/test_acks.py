@@ -56,7 +56,7 @@ async def test_unacknowledged_job_is_repeated_after_its_node_closes(setup):
         jobs = await worker(home, auto_ack=False)
         await publish(publisher, *"abc")
         job = await jobs.get(timeout=WAIT_S)
-        await home.close()
+        await home.node.close()
         job.ack()  # too late
         await check_successor(publisher, publisher, STOPPED)
 

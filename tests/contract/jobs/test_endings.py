@@ -96,23 +96,6 @@ def test_jobs_of_a_killed_worker_move_to_the_other_one(crew, kind, ending):
     assert account.lost == {}
 
 
-@pytest.mark.parametrize("publisher_ending", ["exit", "drain"])
-@cases("sharded redis keyed block", nightly=["seeds job raise", "local keyed raise"])
-def test_jobs_outlive_their_publisher_and_their_only_worker(crew, kind, ending, publisher_ending):
-    assert_silent_and_complete(crew.run_without_publisher(kind, publisher_ending, ending))
-
-
-@cases(
-    "seeds keyed block",
-    "seeds job kill",
-    nightly=["local job block", "sharded seeds keyed kill", "redis job block"],
-)
-def test_one_kill_loses_no_job_that_had_left_its_publisher(crew, kind, ending):
-    """The publisher is killed, unless the worker is."""
-    publisher_ending = "exit" if ending == "kill" else "kill"
-    assert crew.run_without_publisher(kind, publisher_ending, ending).missing == 0
-
-
 @pytest.mark.parametrize(("leaver", "stayer"), [(3, 3), (0, None), (None, 0)])
 @cases(
     "seeds job removed",

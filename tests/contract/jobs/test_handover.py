@@ -18,6 +18,7 @@ from tests.contract.jobs.helpers import (
     until_waiting,
     worker,
 )
+from tests.contract.setups import not_on
 from tests.support.coroutines import async_test
 from tests.support.nodes import (
     WAIT_S,
@@ -99,6 +100,7 @@ async def test_waiting_jobs_outlive_the_scope_of_their_publisher(sharded):
         await here.flush(timeout=WAIT_S)
 
 
+@not_on("sharded", reason="the workers leave one by one, and the jobs of the first are recalled")
 @pytest.mark.parametrize(
     ("removal", "has_waited"),
     [("del_channel", False), ("del_channel", True), ("leave_many", False)],

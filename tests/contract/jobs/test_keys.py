@@ -257,16 +257,25 @@ async def test_new_jobs_of_a_key_follow_those_that_have_waited(setup):
             assert await take(jobs, 100) == fresh(*range(100))
 
 
-@pytest.mark.parametrize("closed", ["subscription", "node"])
 @async_test
-async def test_jobs_of_a_key_keep_their_order_when_the_only_worker_restarts(setup, closed):
+async def test_jobs_of_a_key_keep_their_order_when_the_only_worker_restarts(setup):
     async with setup.scopes(3) as [publisher, home, other_home]:
         first = await worker(home)
         await publish(publisher, *range(10), key="order-17")
         await until_queued(first, 10)
-        await (home.node.close() if closed == "node" else dismiss(home, first))
+        await home.node.close()
         await publish(publisher, *range(10, 20), key="order-17")
         assert await take(await worker(other_home), 20) == fresh(*range(20))
+
+
+@async_test
+async def test_unread_jobs_of_a_key_move_in_order_to_its_next_owner(setup):
+    async with setup.scopes(2) as [publisher, home]:
+        first = await worker(home)
+        await publish(publisher, *range(10), key="order-17")
+        await until_queued(first, 10)
+        await dismiss(home, first)
+        assert await take(await worker(publisher), 10) == fresh(*range(10))
 
 
 # ---------------------------------------------------------------- an owner that ends

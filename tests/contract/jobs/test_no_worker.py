@@ -12,7 +12,6 @@ from crdtpubsub import (
     Outcome,
 )
 from tests.contract.jobs.helpers import (
-    anywhere,
     counter,
     dismiss,
     fresh,
@@ -22,19 +21,18 @@ from tests.contract.jobs.helpers import (
     publish,
     take,
     until_counted,
+    until_queued,
     worker,
 )
 from tests.support.coroutines import async_test
 from tests.support.nodes import (
     WAIT_S,
     nodes,
-    until,
 )
 
 pytestmark = pytest.mark.net
 
 QUEUED = {"workers": Outcome.QUEUED}
-FORGETFUL = Config(forget_after_s=0.5, suspicion_mult=0.05, suspicion_max_mult=1)
 
 
 @pytest.mark.parametrize("key", [None, "order-17"])
@@ -106,38 +104,28 @@ async def test_job_whose_only_worker_is_excluded_is_dropped():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("at", "were_lent"), [(0, False), (0, True), (1, True)])
 @async_test
-async def test_only_named_jobs_outlast_forget_after_s(caplog):
-    async with nodes(1, config=FORGETFUL) as [node]:
-        events = node.events()
-        await dismiss(node, await worker(node))
-        await publish(node, "given up")
-        await publish(node, "named", queue="workers")
-        assert await next_lost(events) == Lost(node.id, 1, "given up")
-        assert (await node.publish("jobs", "dropped")).groups == {}
-        async with await worker(node) as jobs:
-            assert await take(jobs) == fresh("named")
-            await nothing_else(node, jobs)
-    (error,) = [x.getMessage() for x in caplog.records if x.levelno >= logging.ERROR]
-    assert "has had no worker for Config.forget_after_s" in error
-
-
-@pytest.mark.slow
-@anywhere
-@async_test
-async def test_forget_after_s_covers_the_unread_jobs_of_a_closed_worker(at):
-    async with nodes(2, config=FORGETFUL) as homes:
+async def test_only_named_jobs_outlast_forget_after_s(at, were_lent, caplog):
+    config = Config(forget_after_s=0.5, suspicion_mult=0.05, suspicion_max_mult=1)
+    async with nodes(1 + at, config=config) as homes:
         publisher = homes[0]
         events = publisher.events()
-        closed = await worker(homes[at])
+        last = await worker(homes[at])
+        if not were_lent:
+            await last.close()
         await publish(publisher, "given up")
         await publish(publisher, "named", queue="workers")
-        await until(lambda: closed.client.pending == 2)
-        await closed.close()
+        if were_lent:
+            await until_queued(last, 2)
+            await last.close()
         assert await next_lost(events) == Lost(publisher.id, 1, "given up")
+        assert (await publisher.publish("jobs", "dropped")).groups == {}
         async with await worker(publisher) as jobs:
             assert await take(jobs) == fresh("named")
             await nothing_else(publisher, jobs)
+    (error,) = [x.getMessage() for x in caplog.records if x.levelno >= logging.ERROR]
+    assert "has had no worker for Config.forget_after_s" in error
 
 
 # ---------------------------------------------------------------- publish(queue=)

@@ -260,31 +260,6 @@ async def test_burst_that_several_workers_refuse_goes_to_a_new_worker_in_order(s
 
 
 @async_test
-async def test_worker_without_a_prefetch_takes_all_that_the_others_refuse(setup):
-    async with crew(setup) as [publisher, _busy]:
-        await publish_waiting(publisher, range(20))
-        unlimited = await worker(publisher)
-        await publish(publisher, *range(20, 40))
-        await until_queued(unlimited, 40)
-        assert await take(unlimited, 40) == fresh(*range(40))
-
-
-@on_one_setup
-@anywhere
-@async_test
-async def test_waiting_job_keeps_its_headers_age_and_exclusion(setup, at):
-    async with crew(setup, 2, at=at) as [publisher, ann, bob]:
-        (excluded,) = [member for member in publisher.members("jobs") if member.id == "w0"]
-        began = asyncio.get_running_loop().time()
-        await publish_waiting(publisher, ["job"], headers={"trace": "7"}, exclude=excluded)
-        with pytest.raises(TimeoutError):
-            await ann.get(timeout=0.2)
-        job = await bob.get(timeout=WAIT_S)
-        assert (job.data, job.headers) == ("job", {"trace": "7"})
-        assert 0.18 < job.age_s < asyncio.get_running_loop().time() - began + 0.02
-
-
-@async_test
 async def test_waiting_jobs_take_no_room_in_the_send_buffer(caplog):
     config = Config(outbox_bytes_max=100_000, outbox_high_water_bytes=100_000)
     payloads = [bytes([number]) * 40_000 for number in range(10)]

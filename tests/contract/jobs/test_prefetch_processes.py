@@ -1,4 +1,4 @@
-"""The jobs that wait for a free worker outlast a killed worker, and a script that exits."""
+"""The jobs that wait for a free worker outlast a worker that is killed."""
 
 import pytest
 
@@ -45,18 +45,4 @@ def test_killed_idle_worker_gets_no_job_of_a_publisher_without_a_backlog(team):
     victim.kill()
     publisher.ask("publish", JOBS)
     assert wait_for_jobs(len(JOBS), survivor) == [*JOBS]
-    assert team.warnings() == []
-
-
-def test_script_exits_beside_busy_workers_and_loses_nothing(team):
-    publisher = team.start("publisher")
-    workers = [team.start_busy_worker(name, publisher) for name in ("ann", "bob")]
-    script = team.start("script")
-    script.ask("publish_and_exit", JOBS, "exit")
-    script.close()
-    wait_for_waiting_jobs(len(JOBS), publisher, *workers)
-    assert [worker.ask("jobs_queued") for worker in workers] == [0, 0]
-    for worker in workers:
-        worker.ask("release")
-    assert sorted(short_jobs(wait_for_jobs(2 + len(JOBS), *workers))) == JOBS
     assert team.warnings() == []

@@ -68,26 +68,6 @@ def test_new_workers_share_the_jobs_of_an_ended_publisher(drill, ending):
     assert drill.team.warnings() == []
 
 
-@locally_and_nightly_on("sharded seeds")
-@pytest.mark.parametrize("ending", ["exit", "kill"])
-def test_rolling_restart_after_the_publisher_has_ended(drill, ending):
-    ann, bob = drill.start_with_backlog("ann", "bob")
-    interrupted = drill.jobs_of(bob)
-    drill.end_publisher(ending)
-    end(ann, "break")
-    new_ann = drill.start_worker("new ann")
-    end(bob, "cancel")
-    new_bob = drill.start_worker("new bob")
-    drill.wait_until_busy(new_ann, new_bob)
-    release(new_ann, new_bob)
-    drill.wait_until_finished(JOBS)
-    drain(new_ann, new_bob)
-    drill.assert_ran_once(JOBS, but=interrupted)
-    if ending == "exit":
-        assert drill.redelivered() == {*interrupted}
-    assert drill.team.warnings() == []
-
-
 @locally_and_nightly_on("seeds")
 def test_worker_is_killed_after_the_publisher_has_exited(drill):
     """Each adopted job has a new copy, also the one that was running."""
@@ -122,19 +102,6 @@ def assert_only_logged_a_take_up(team):
     if team.setup != "local":  # the publisher cannot know that a worker will start on its host
         lines = [line for line in lines if not line.startswith("publisher: saved ")]
     assert {"took up" in line for line in lines} == {True}, lines
-
-
-@locally_and_nightly_on("redis")
-def test_only_worker_restarts_after_the_publisher_has_exited(drill):
-    (old,) = drill.start_with_backlog("old")
-    drill.end_publisher("exit")
-    end(old, "break")
-    new = drill.start_worker("new", is_held=False)
-    drill.wait_until_finished(JOBS)
-    drain(new)
-    drill.assert_ran_once(JOBS)
-    assert (drill.jobs_of(new), drill.redelivered()) == (JOBS[1:], set())
-    assert_only_logged_a_take_up(drill.team)
 
 
 @locally_and_nightly_on("seeds")

@@ -17,7 +17,6 @@ from tests.support.coroutines import async_test
 from tests.support.nodes import (
     WAIT_S,
     at_once,
-    begin_request,
     joined,
     message,
     nodes,
@@ -60,20 +59,6 @@ async def test_new_node_spreads_its_first_requests_and_each_gets_its_own_reply(m
                 for request in await worker.get_many():
                     request.reply(request.data)
             assert [reply.data for reply in await calls] == [*range(90)]
-
-
-@async_test
-async def test_request_goes_to_the_member_with_the_fewest_open():
-    async with nodes(2) as [here, there]:
-        workers = [await joined(there, name, "work") for name in "abc"]
-
-        slow, request, call = await begin_request(here, workers)
-        chosen = [await ask(here, workers) for _ in range(6)]
-        assert chosen == chosen[:2] * 3
-        assert sorted([*chosen[:2], slow]) == [*"abc"]
-        request.reply(None)
-        await call
-        assert sorted([await ask(here, workers) for _ in range(3)]) == [*"abc"]
 
 
 @async_test

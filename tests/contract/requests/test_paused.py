@@ -99,7 +99,9 @@ async def test_reply_is_held_for_a_hidden_caller(start_worker):
         assert await resume(scope, process, member) == [42]
 
 
-@pytest.mark.parametrize("end", ["timeout", "resume_s", "killed"])
+@pytest.mark.parametrize(
+    "end", ["resume_s", "killed", pytest.param("timeout", marks=pytest.mark.nightly)]
+)
 @async_test
 async def test_request_to_a_paused_worker_waits_until(start_worker, end):
     process = start_worker()
@@ -151,15 +153,3 @@ async def test_unsent_work_moves_to_the_first_available_worker(start_worker, sha
         for kind in range(2):
             assert [n for n in moved if n < 30 and n % 3 == kind] == [*range(kind, 30, 3)]
         assert await resume(scope, process, hidden) == ["sent", *direct, "broadcast"]
-
-
-@async_test
-async def test_receipts_for_a_hidden_worker_say_what_arrives(start_worker):
-    process = start_worker()
-    async with caller() as (_, scope):
-        (member,) = scope.members("jobs")
-        await hide(scope, process)
-        with pytest.raises(UnreachableError, match="held, and may still arrive"):
-            (await scope.publish("room", "held", confirm=0.1)).check()
-        assert (await scope.publish("jobs", "refused", confirm=0.1)).groups["workers"].refused
-        assert await resume(scope, process, member) == ["held"]

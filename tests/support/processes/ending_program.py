@@ -71,18 +71,6 @@ class Program:
         self.stops_sending.clear()
         self.sending = self.pool.submit(self._keep_sending, kind, members[worker])
 
-    def send(self, kind, count):
-        """Return the numbers, once another node has them."""
-        with self.scope.watch(CHANNEL) as changes:
-            next(x for x in changes if self.scope.members(CHANNEL))
-        for number in range(count):
-            self._send(kind, None, number)
-        self.node.flush(timeout=WAIT_S)
-        return [*range(count)]
-
-    def drain(self):
-        self.node.drain()
-
     def _keep_sending(self, kind, member):
         while not self.stops_sending.wait(0.001):
             for _ in range(BURST):

@@ -20,7 +20,6 @@ PROGRAM: Final = Path(__file__).with_name("ending_program.py").read_text("utf-8"
 ROUNDS_MAX: Final = 20
 LEAVE_UNREAD: Final = ("block", "collected", "raise", "kill")
 JOB_KINDS: Final = ("job", "keyed", "confirmed")
-BACKLOG: Final = 300
 TAKEOVER_S: Final = 90
 """Over a broker, the jobs of a killed node move after `resume_s`."""
 
@@ -130,31 +129,6 @@ class Crew:
             account.add_reads(*stayer.ask("finish_reading"))
             stayer.close()
             publisher.close()
-        return self._checked(account, publisher, stayer)
-
-    def run_without_publisher(self, kind: str, publisher_ending: str, ending: str) -> Account:
-        """Let a publisher end with a backlog. Then add a worker, and end the one that has it."""
-        account = Account()
-        with network(self.network_kind) as (first, others), ExitStack() as stack:
-            stayer = self._start(stack, "stayer", first)
-            leaver = self._start(stack, "leaver", others)
-            publisher = self._start(stack, "publisher", others)
-            leaver.ask("subscribe", False, self.leaver_prefetch)
-            account.accepted = publisher.ask("send", kind, BACKLOG)
-            if publisher_ending == "kill":
-                publisher.kill()
-            else:
-                if publisher_ending != "exit":
-                    publisher.ask(publisher_ending)
-                publisher.close()
-            self._end(leaver, ending, publisher, account)
-            if ending != "kill":
-                self._exit(leaver, ending, account)
-            stayer.ask("subscribe", True, self.stayer_prefetch)
-            _wait_for_jobs(stayer, account)
-            account.add_reads(*stayer.ask("finish_reading"))
-            stayer.close()
-        account.worker_log = self._log_of(leaver)
         return self._checked(account, publisher, stayer)
 
     def _checked(self, account: Account, publisher: Worker, stayer: Worker) -> Account:
