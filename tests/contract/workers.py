@@ -1,24 +1,10 @@
-"""Members that share jobs: in queue groups, and by key."""
+"""Members of the channel `jobs`, and the keys that they own."""
 
 from collections.abc import Iterable
 from typing import Any
 
-from crdtpubsub import Client, Message, NodeId
 from crdtpubsub.coordination import owner
-from tests.support.nodes import WAIT_S, at_once, until
-
-
-def jobs_of(clients: list[Client]) -> dict[tuple[NodeId, str], list[object]]:
-    """Return the jobs that each worker has queued, without waiting.
-
-    Each worker reads only once. A second read would finish jobs, and attract those of the others.
-    """
-    found: dict[tuple[NodeId, str], list[object]] = {}
-    for client in clients:
-        items = at_once(client.get_many(client.pending)) if client.pending else []
-        assert all(isinstance(item, Message) for item in items)
-        found[client.node.id, client.id] = [item.data for item in items]
-    return found
+from tests.support.nodes import WAIT_S, until
 
 
 async def hire(homes: Iterable[Any], queue: str | None, **options: Any) -> dict[str, Any]:

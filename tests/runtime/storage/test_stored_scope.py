@@ -253,19 +253,25 @@ def restart_beside(holder, *channels):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "restarts", [200, pytest.param(rows_module.REMEMBERED_MAX, marks=pytest.mark.nightly)]
+)
 @pytest.mark.timeout(600)
-def test_deletion_outlasts_10_000_restarts_and_then_the_state_stops_growing(site):
+def test_deletion_outlasts_many_restarts_and_then_the_state_stops_growing(
+    site, restarts, monkeypatch
+):
     def restart(times):
         for _ in range(times // 100):
             for _ in range(100):
                 restart_beside(holder, "chess", "go")
             holder.run_for(3600)
 
+    monkeypatch.setattr(rows_module, "REMEMBERED_MAX", restarts)
     Process(site).add("closed")
     away = Process(site)
     holder = Process(site)
     holder.delete("closed")
-    restart(10_000)
+    restart(restarts)
     for process in (holder, Process(site)):
         process.learn_from(away)
         assert process.channels == ["chess", "go"]
