@@ -1,17 +1,10 @@
-"""Ways into a running node: its I/O loop, its buffers and its log."""
+"""Ways into a running node: its buffers and its log."""
 
-import asyncio
-from typing import Any
-
-import pytest
-
-from crdtpubsub import Node, Subscription
-from crdtpubsub._runtime.io.loop_receiver import LoopReceiver, _Loan
-from tests.support.internals import core_of, runtime_of
-from tests.support.nodes import WAIT_S
+from tests.support.internals import core_of
+from tests.support.staged_nodes import lend_to_loop as lend_to_loop  # noqa: PLC0414
 
 
-def hold(node: Node, to: Node, *, held: bool) -> None:
+def hold(node, to, *, held):
     """Hold or release the publications in the outbox from `node` to `to`."""
     core = core_of(node)
     with core.lock:
@@ -24,12 +17,7 @@ def hold(node: Node, to: Node, *, held: bool) -> None:
     core.wakeups.run_deferred(wake=True)
 
 
-def loop_of(node: Node) -> Any:
-    """Return the loop that runs in the node's I/O thread."""
-    return runtime_of(node).loop_receiver._take.__self__  # type: ignore[attr-defined]
-
-
-def ours(caplog: pytest.LogCaptureFixture, level: int) -> list[str]:
+def ours(caplog, level):
     return [
         record.getMessage()
         for record in caplog.records
@@ -37,19 +25,9 @@ def ours(caplog: pytest.LogCaptureFixture, level: int) -> list[str]:
     ]
 
 
-async def lend_to_loop(here: Node, messages: Subscription, receiver: LoopReceiver) -> _Loan:
-    """Send and await single messages until the event loop takes over receiving."""
-    served = receiver._served
-    while receiver._loan is None or receiver._declined or receiver._served in (0, served):
-        await here.publish("room", "alone")
-        assert (await messages.get(timeout=WAIT_S)).data == "alone"
-        await asyncio.sleep(0)  # the loop has yet to send after the tasks that it resumed
-    return receiver._loan
-
-
 class Subjects:
     describe_client = describe_peer = staticmethod(str)
     left = False
 
-    def has_left(self, _node_id: str) -> bool:
+    def has_left(self, _node_id):
         return self.left

@@ -1,29 +1,39 @@
-"""Start, close and fork, with races and stalled peers."""
+"""Races in the start, the drain and the close of a node, and what `healthy` means."""
 
 import asyncio
-import logging
 import threading
 
 import pytest
 
-from crdtpubsub import ClosedError, Lost, Node, SyncNode
-from crdtpubsub._runtime.runtime import Runtime
+from crdtpubsub import (
+    Address,
+    ClosedError,
+    Config,
+    DrainError,
+    Exit,
+    Node,
+    SyncNode,
+    WouldBlockError,
+)
+from crdtpubsub._protocol.delivery.buffers import sender
+from crdtpubsub._protocol.engine.messaging import accounting
+from crdtpubsub._runtime.operations.drain import Drain
+from crdtpubsub._runtime.operations.flush import FinalFlush
+from crdtpubsub._runtime.status import Status
 from tests.support.coroutines import async_test
 from tests.support.faults import stalled
-from tests.support.internals import core_of, mailbox_of, runtime_of
-from tests.support.nodes import PATIENT, WAIT_S, in_a_child, message, nodes, until, wait_until
+from tests.support.internals import core_of, runtime_of
+from tests.support.nodes import PATIENT, WAIT_S, joined, message, nodes, until, wait_until
 
 pytestmark = pytest.mark.net
 
 
-def test_close_just_before_the_thread_runs_returns(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_close_just_before_the_thread_runs_returns(monkeypatch):
     """The start gives up and must wake the waiting `close`."""
     node = SyncNode()
     closer = threading.Thread(target=node.close, daemon=True)
 
-    def close_meanwhile(runtime: Runtime) -> None:
+    def close_meanwhile(runtime):
         closer.start()
         wait_until(lambda: runtime.status.closing and runtime.end_bell)
 
@@ -34,105 +44,150 @@ def test_close_just_before_the_thread_runs_returns(
     assert not closer.is_alive()
 
 
+@pytest.mark.parametrize("is_removed", [True, False])
 @async_test
-async def test_close_sends_goodbyes_and_then_waits_for_a_slow_peer() -> None:
-    async with nodes(3, config=PATIENT) as (node, slow, reads):
-        clients = [other.client("c", max_pending_bytes=2**30) for other in (slow, reads)]
+async def test_membership_that_ends_between_the_steps_of_a_drain_gets_no_messages(*, is_removed):
+    async with nodes(3, config=PATIENT) as (node, other, _):
+        await joined(node, "first", "lobby")
+        scope, theirs = node.scope("last"), other.scope("last")
+        guest = await joined(scope, "guest", "room")
+        witness = await scope.subscribe("room", outlives_drain=True)
+        await theirs.wait_for("room", 2, timeout=WAIT_S)
+        steps = runtime_of(node).drain.leave_channels()
+        next(steps)  # has listed all scopes, and left the default one
+        assert len(scope.local_members("room")) == 2
+        if is_removed:
+            await theirs.leave("room", Address(node.id, "guest"))
+            assert await guest.get(timeout=WAIT_S) == Exit("room", "removed")
+        else:
+            await guest.leave("room")
+        for _ in steps:
+            pass
+        await theirs.publish("room", "secret")
+        assert (await message(witness)).data == "secret"
+        assert not guest.pending
+
+
+@async_test
+async def test_drain_timeout_names_the_stalled_peer(monkeypatch):
+    should_wait, waits = FinalFlush.should_wait, []
+
+    def record(flush, now):
+        waits.append(should_wait(flush, now))
+        return waits[-1]
+
+    monkeypatch.setattr(FinalFlush, "should_wait", record)
+    async with nodes(3, config=PATIENT) as (node, stalls, reads):
+        clients = [other.client(other.name, max_pending_bytes=2**30) for other in (stalls, reads)]
         for client in clients:
             await client.join("room")
         await node.wait_for("room", 2, timeout=WAIT_S)
-        async with stalled(slow):
+        async with stalled(stalls):
             for number in range(100):
-                node.publish_nowait("room", [number, b"x" * 5000])
-            closing = asyncio.create_task(node.close())
-            await until(lambda: [peer.name for peer in reads.peers()] == ["n1"])
-            assert not closing.done()
-        await closing
-        await until(lambda: [peer.name for peer in slow.peers()] == ["n2"])
-        for client in clients:
-            got = [(await message(client)).data[0] for _ in range(100)]  # type: ignore[index]
-            assert got == list(range(100))
-
-
-@pytest.mark.slow
-@async_test
-async def test_changes_made_before_close_reach_a_slow_peer() -> None:
-    async with nodes(2, config=PATIENT) as (node, slow):
-        clients = [slow.client(f"c{number}") for number in range(10_000)]
-        for client in clients:  # two channels, so the removed sequence numbers are not one range
-            await client.join("stays")
-            await client.join("ends")
-        await node.wait_for("ends", len(clients), timeout=WAIT_S)
-        async with stalled(slow):
-            await node.del_channel("ends")
-            assert node.stats().counters["outbox_bytes"] > 0
-            closing = asyncio.create_task(node.close())
-            await until(lambda: runtime_of(node).status.closing)
-        await closing
-        await until(lambda: not slow.count("ends"))
-        assert slow.count("stays") == len(clients)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("state", ["alive", "suspect", "down"])
-def test_messages_that_a_hung_peer_did_not_take_are_reported(
-    caplog: pytest.LogCaptureFixture, state: str
-) -> None:
-    @async_test
-    async def scenario() -> None:
-        async with nodes(2) as (node, hangs):
-            await hangs.client("c").join("room")
-            await node.wait_for("room", timeout=WAIT_S)
-            notices = node.events()
-            async with stalled(hangs):
-                for number in range(100):
-                    node.publish_nowait("room", [number, b"x" * 5000])
-                await until(lambda: state == "alive" or node.peers()[0].state in (state, "down"))
-                await asyncio.wait_for(node.close(), WAIT_S)
-            lost = [notice async for notice in notices if isinstance(notice, Lost)]
-            assert sum(notice.publications for notice in lost) == 100
-            counters = core_of(node).snapshot()
-            unsure = counters["publications_unacknowledged"]
-            assert counters["publications_unsent"] + unsure == 100
-            await until(lambda: not hangs.peers())  # it hears the goodbye when it goes on
-
-    scenario()
-    (warning,) = [r.getMessage() for r in caplog.records if r.levelno == logging.WARNING]
-    assert warning.startswith("n0: closed, and dropped")
-    assert ": 100 for n1" in warning
+                node.publish_nowait("room", [number, b"x" * 10_000])
+            await until(lambda: node.stats().counters["publications_acknowledged"] == 100)
+            with pytest.raises(DrainError, match="100 by n1; the node is closed") as caught:
+                await node.drain(timeout=0.3)
+            assert waits == [False], "the close after it does not wait for that peer again"
+            assert caught.value.publications == {stalls.id: ("n1", 100)}
+        assert runtime_of(node).stopped()
+        assert clients[1].pending == 100
 
 
 @async_test
-async def test_close_does_not_report_a_slow_peer_as_down(caplog):
-    async with nodes(2) as (node, slow), slow.subscribe("room"):
-        await node.wait_for("room", timeout=WAIT_S)
-        core_of(node).status.limit_close(0.001)
-        async with stalled(slow):
-            node.publish_nowait("room", None)
-            await node.close()
-    await until(lambda: "closed, and dropped" in caplog.text)
-    assert ": 1 for n1\n" in caplog.text
+async def test_drain_asks_to_acknowledge_a_reply_that_is_sent_during_its_flush(monkeypatch):
+    # No timer produces the acknowledgement, so the node has to ask for it.
+    monkeypatch.setattr(accounting, "ACK_LATEST_S", 3600)
+    monkeypatch.setattr(sender, "OVERDUE_S", 3600)
+    # The flush gets the whole timeout, so the drain does not wait for the reply before it.
+    monkeypatch.setattr("crdtpubsub._api.draining.FLUSH_SHARE", 1.0)
+    monkeypatch.setattr("crdtpubsub._api.draining.FLUSH_MAX_S", WAIT_S)
+    is_flushed, flushing = Drain.is_flushed, asyncio.Event()
+
+    def signal_flush(drain):
+        flushing.set()
+        return is_flushed(drain)
+
+    monkeypatch.setattr(Drain, "is_flushed", signal_flush)
+    config = Config(probe_interval_s=3600, forget_after_s=1e7)  # nor does a probe
+    async with nodes(2, config=config) as (node, caller):
+        worker = await joined(node, "worker", "work")
+        asking = asyncio.create_task(caller.request("work", "?", timeout=2 * WAIT_S))
+        question = await message(worker)
+        drained = asyncio.create_task(node.drain(timeout=WAIT_S))
+        await flushing.wait()
+        assert question.reply("!")
+        assert (await asking).data == "!"
+        await drained
 
 
 @async_test
-async def test_forked_worker_may_start_a_node_while_a_message_waits() -> None:
-    """The child must not take the event loop of its parent for its own."""
-
-    def start_node() -> None:
-        async def starts() -> None:
-            async with Node():
-                pass
-
-        asyncio.run(starts())
-
+async def test_node_is_healthy_while_its_own_thread_keeps_up(monkeypatch):
     async with Node() as node:
-        jobs = await node.subscribe("jobs")
+        assert node.healthy
+        core = core_of(node)
+        monkeypatch.setattr("crdtpubsub._runtime.runtime.LATE_MAX_S", -1e9)
+        assert not node.healthy
+        monkeypatch.undo()
+        await until(lambda: core.wakeups.sleeping)
+        assert node.healthy
 
-        async def work() -> list[str]:
-            await jobs.get()
-            return in_a_child([start_node])
 
-        working = asyncio.create_task(work())
-        await until(lambda: len(mailbox_of(jobs.client).bell))
-        await node.publish("jobs", 1)
-        assert await working == ["None"]
+@async_test
+async def test_work_that_is_due_at_once_is_not_overdue(monkeypatch):
+    """The engine's deadline is minus infinity after a peer has left, for example."""
+    async with Node() as node:
+        seen = []
+
+        def at_once(_):
+            seen.append(node.healthy)
+            return float("-inf")
+
+        with monkeypatch.context() as patch:
+            patch.setattr(type(core_of(node).engine), "next_deadline", at_once)
+            await until(lambda: len(seen) > 2)
+        assert all(seen)
+
+
+@async_test
+async def test_last_frames_of_a_closing_peer_precede_the_break_of_its_link():
+    async with nodes(2, config=PATIENT) as (node, peer):
+        client = peer.client()
+        await client.join("room")
+        await node.wait_for("room", timeout=WAIT_S)
+        async with stalled(peer):
+            for number in range(3):
+                await node.publish("room", number)
+        # As when the event loop has borrowed the socket, and is busy.
+        transport, lent = core_of(node).transport, []
+        receiver = runtime_of(node).loop_receiver
+
+        def lend():
+            receiver.take_back()
+            receiver.take_back = transport.take_back
+            lent.append(transport.lend())
+
+        runtime_of(node).call_soon("lead", lend)
+        await until(lambda: lent and client.pending == 3)
+        await peer.close()
+        await until(lambda: not node.peers())
+        counters = node.stats().counters
+        assert counters["publications_acknowledged"] == 3
+        assert counters["publications_unacknowledged"] == 0
+
+
+def test_thread_may_wait_once_it_is_not_the_io_thread():
+    status = Status("web")
+    status.on_thread_started()
+    with pytest.raises(WouldBlockError, match="I/O thread"):
+        status.check_can_wait()
+    status.on_thread_finished()
+    status.check_can_wait()
+
+
+@pytest.mark.parametrize(("waited_in_vain", "close_max_s"), [(False, 1.0), (True, 0.0)])
+def test_shortest_limit_of_close_applies(waited_in_vain, close_max_s):
+    status = Status("web")
+    status.on_drained(100.0, waited_in_vain=waited_in_vain)
+    status.limit_close(1.0)
+    assert (status.drain_deadline, status.close_max_s) == (100.0, close_max_s)

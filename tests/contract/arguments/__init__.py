@@ -1,0 +1,1 @@
+"""Arguments and environment variables are read as documented, and mistakes are named."""

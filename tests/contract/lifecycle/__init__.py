@@ -1,0 +1,1 @@
+"""A node starts, drains, closes, forks and exits cleanly, also when it lacks resources."""

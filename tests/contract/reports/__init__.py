@@ -1,0 +1,1 @@
+"""Events, the log and errors report what has happened, and nothing else."""

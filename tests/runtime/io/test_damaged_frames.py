@@ -21,17 +21,15 @@ pytestmark = pytest.mark.net
     ],
 )
 @async_test
-async def test_publications_go_on_after_a_damaged_header(
-    field: str, bit: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_publications_go_on_after_a_damaged_header(field, bit, monkeypatch):
     async with nodes(2, config=PATIENT) as (here, there):
-        log, encode, damaged = Log(), sender.pack_header, list[dict[str, int]]()
+        log, encode, damaged = Log(), sender.pack_header, []
         ann = there.client(on_gap=log.gap)
         await ann.join("room", wait="all", timeout=WAIT_S)
 
         ends = pack_ends(core_of(here).cluster_tag, here.id, there.id)
 
-        def damage(own_ends: bytes, *numbers: int) -> bytes:
+        def damage(own_ends, *numbers):
             header = dict(zip(("flags", "link", "seq", "published", "now"), numbers, strict=True))
             if own_ends == ends and header["published"] == 2 and not damaged:
                 damaged.append(header)

@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
-from crdtpubsub import Config, NodeId
+from crdtpubsub import NodeId
 from crdtpubsub._crdt.memberset import MemberSet
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.responses.requests import PendingRequest
@@ -20,24 +20,15 @@ from crdtpubsub._protocol.wire.encode import encode_record, frame
 from crdtpubsub._protocol.wire.header import cluster_tag
 from crdtpubsub._runtime.clients.mailbox import ClientOptions, Mailbox
 from crdtpubsub._runtime.io import thread as loop
-from crdtpubsub._runtime.runtime import Runtime
-from crdtpubsub._runtime.storage.directory import StateDirectory
-from crdtpubsub._transport.base import (
-    BrokerState,
-    Connected,
-    Disconnected,
-    FrameIn,
-    TransportEvent,
-    Writable,
-)
+from crdtpubsub._transport.base import BrokerState, Connected, Disconnected, FrameIn, Writable
 from crdtpubsub.names import DEFAULT_SCOPE
 from tests.protocol.engine.helpers import batch
 from tests.support.coroutines import async_test
 from tests.support.frames import header_bytes
 from tests.support.internals import core_of
 from tests.support.nodes import nodes, until
+from tests.support.staged_nodes import open_without_thread, send_from_event_loop
 
-SENDER = NodeId("0" * 32)
 PEER = NodeId("2" * 32)
 PEER_ENDPOINT = "tcp://127.0.0.1:2"
 TAG = cluster_tag("")
@@ -46,22 +37,13 @@ TAG = cluster_tag("")
 class SteppedNode:
     """A node whose I/O loop the test runs step by step, with a fake network and one peer."""
 
-    def __init__(self) -> None:
-        self.happened: list[TransportEvent] = []
-        self.sent: list[msg.Record] = []
+    def __init__(self):
+        self.happened = []
+        self.sent = []
         self.room = True
-        self.stats: dict[str, int] = {"bytes_in": 0}
-        self.runtime = Runtime(
-            bind="tcp://127.0.0.1:1",
-            seeds=(),
-            advertise=None,
-            name="me",
-            cluster="",
-            config=Config(),
-        )
-        self.runtime.state_directory = StateDirectory(None, "", None)
+        self.stats = {"bytes_in": 0}
         with patch("crdtpubsub._runtime.io.addresses.ZmqTransport", return_value=self):
-            self.loop = self.runtime._open()
+            self.runtime, self.loop = open_without_thread("tcp://127.0.0.1:1", cluster="")
         self._seq = self._published = 0
         self.info = msg.NodeInfo(PEER, "her", PEER_ENDPOINT, 0, (DEFAULT_SCOPE,))
         self.finish(self.frame_of(msg.Hello(self.info, 7), to=msg.ANYBODY))
@@ -75,7 +57,7 @@ class SteppedNode:
         runs = [(first, first + 400) for first in range(1, 2001, 400)]
         self.large_deltas = [msg.Deltas(DEFAULT_SCOPE, (members.delta(PEER, run),)) for run in runs]
 
-    def frame_of(self, *messages: msg.Record, to: NodeId | None = None) -> FrameIn:
+    def frame_of(self, *messages, to=None):
         """Build a frame from the peer."""
         published = 0 if to == msg.ANYBODY else self._published
         header = msg.Header(TAG, PEER, to or self.runtime.status.id, 1, self._seq, published)
@@ -83,63 +65,61 @@ class SteppedNode:
         self._published += sum(map(numbered, messages))
         return FrameIn(frame(header_bytes(header), list(map(encode_record, messages))))
 
-    def join(self, channel: str) -> Mailbox:
+    def join(self, channel):
         """Open a client in `channel`, and return its mailbox."""
         mailbox = Mailbox(DEFAULT_SCOPE, "ann", options=ClientOptions(max_pending=1))
         self.runtime.clients.open(mailbox)
         self.runtime.memberships.join(channel, mailbox)
         return mailbox
 
-    def turn(self, *happened: TransportEvent) -> None:
+    def turn(self, *happened):
         """Run one loop iteration with these transport events."""
         self.happened += happened
         self.loop.turn()
 
-    def finish(self, *happened: TransportEvent) -> None:
+    def finish(self, *happened):
         """Run iterations until these events are handled: a slow one leaves work for the next."""
         self.turn(*happened)
         while self.left() or self.happened:
             self.turn()
 
-    def left(self) -> bool:
+    def left(self):
         """Return whether the last iteration left work for the next."""
         return self.runtime.core.wakeups.mid_frame
 
-    def poll(self, _timeout_s: float) -> list[TransportEvent]:
+    def poll(self, _timeout_s):
         happened, self.happened = self.happened, []
         return happened
 
-    def try_send(self, _endpoint: str, data: bytes) -> bool:
+    def try_send(self, _endpoint, data):
         if self.room:
             self.sent += Decoder(TAG).decode(data).records
         return self.room
 
-    def bind(self, endpoint: str) -> str:
+    def bind(self, endpoint):
         return endpoint
 
-    def connect(self, _endpoint: str, _at: str | None, *, is_seed: bool) -> None: ...
-    def restore(self, _endpoint: str) -> None: ...
-    def take_back(self) -> None: ...
-    def wake(self) -> None: ...
+    def connect(self, _endpoint, _at, *, is_seed): ...
+    def restore(self, _endpoint): ...
+    def take_back(self): ...
+    def wake(self): ...
 
-    def check_hosts(self, endpoints: list[str]) -> None:
+    def check_hosts(self, endpoints):
         assert not endpoints
 
-    def listening(self) -> list[str]:
+    def listening(self):
         return []
 
-    def take_accepted(self) -> list[str]:
+    def take_accepted(self):
         return []
 
-    def waking_here(self) -> bool:
+    def waking_here(self):
         return False
 
     slept_s = 0.0
 
 
-def test_link_that_drains_while_the_node_closes_gets_the_goodbye(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_link_that_drains_while_the_node_closes_gets_the_goodbye(monkeypatch):
     """It drains in the last iteration of the I/O thread."""
     here = SteppedNode()
     here.room = False
@@ -153,14 +133,14 @@ def test_link_that_drains_while_the_node_closes_gets_the_goodbye(
     assert msg.Goodbye() in here.sent
 
 
-def test_frame_is_acknowledged_when_all_of_it_is_delivered(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_frame_is_acknowledged_when_all_of_it_is_delivered(monkeypatch):
     """An acknowledgement after the first slice would cover messages that are not delivered yet."""
     here = SteppedNode()
     mailbox = here.join("hall")
     monkeypatch.setattr(loop, "TURN_S", 0.0)
     here.turn(here.frame_of(*here.large_deltas, batch(b"", channel="hall")))
     while not len(mailbox):
-        here.loop.loop_receiver._send_after_tasks()  # nor does the event loop say so
+        send_from_event_loop(here.runtime)  # nor does the event loop say so
         here.turn()
         assert msg.FrameAck(1, 2) not in here.sent
     while here.left():
@@ -168,9 +148,7 @@ def test_frame_is_acknowledged_when_all_of_it_is_delivered(monkeypatch: pytest.M
     assert msg.FrameAck(1, 2) in here.sent
 
 
-def test_answer_received_during_a_stall_is_read_before_the_clock(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_answer_received_during_a_stall_is_read_before_the_clock(monkeypatch):
     """A late answer behind many other messages must not make its sender a suspect."""
     here, clock = SteppedNode(), [monotonic()]
     monkeypatch.setattr(loop, "monotonic", lambda: clock[0])
@@ -188,9 +166,7 @@ def test_answer_received_during_a_stall_is_read_before_the_clock(
 
 
 @pytest.mark.parametrize("kind", ["confirm", "wait_s", "request"])
-def test_timeout_of_a_caller_does_not_wait_for_a_long_backlog(
-    kind: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_timeout_of_a_caller_does_not_wait_for_a_long_backlog(kind, monkeypatch):
     here, clock = SteppedNode(), [monotonic()]
     core, message = here.runtime.core, Outgoing(DEFAULT_SCOPE, "room", b"")
     here.finish(here.frame_of(here.large_deltas[0], msg.Summary(DEFAULT_SCOPE, (1, 401), b"")))
@@ -227,15 +203,13 @@ def test_busy_node_reads_all_messages_in_one_iteration_but_slices_a_transfer(tur
     assert here.left()
 
 
-def test_forming_cluster_gets_long_iterations_unless_something_waits(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_forming_cluster_gets_long_iterations_unless_something_waits(monkeypatch):
     here = SteppedNode()
     mailbox, core = here.join("hall"), here.runtime.core
     monkeypatch.setattr(loop, "TURN_S", 0.0)
     monkeypatch.setattr(loop, "OVERRUN_S", 60.0)
 
-    def takes_one_iteration(*messages: msg.Record) -> bool:
+    def takes_one_iteration(*messages):
         here.turn(here.frame_of(*messages), here.frame_of(msg.Probe(1, ())))
         done = not here.left()
         while here.left():
@@ -251,12 +225,12 @@ def test_forming_cluster_gets_long_iterations_unless_something_waits(
     assert not takes_one_iteration(batch(b"", channel="hall"))
 
 
-def test_link_that_lags_and_drains_in_one_iteration_is_not_lagging() -> None:
-    here, handled = SteppedNode(), list[ev.Event]()
+def test_link_that_lags_and_drains_in_one_iteration_is_not_lagging():
+    here, handled = SteppedNode(), []
     core = here.runtime.core
     handle = core.engine.handle
 
-    def record(event: ev.Event, now: float) -> None:
+    def record(event, now):
         handled.append(event)
         handle(event, now)
 
@@ -270,20 +244,21 @@ def test_link_that_lags_and_drains_in_one_iteration_is_not_lagging() -> None:
 
 
 @pytest.mark.parametrize("breaks_at", range(4))
-def test_frames_overtake_a_broken_link_but_not_the_reconnect_to_the_broker(breaks_at: int) -> None:
+def test_frames_overtake_a_broken_link_but_not_the_reconnect_to_the_broker(breaks_at):
     """That return queues a gap, which must precede the messages that were held meanwhile."""
-    here = SteppedNode()
-    before = FrameIn(b"before")
-    is_back = BrokerState(connected=True)
-    after = FrameIn(b"after")
-    broken = Disconnected(PEER_ENDPOINT)
-    here.happened = [before, is_back, after]
-    here.happened.insert(breaks_at, broken)
-    here.loop._wait()
+    here, handled = SteppedNode(), []
+    core = here.runtime.core
+    core.engine.accept_in_order = lambda *_: handled.append("frame") or True
+    core.sender.disconnected = lambda _: handled.append("broken")
+    core.reporter.report_broker = lambda *_: handled.append("back")
+    before, after = (here.frame_of(batch(b"")) for _ in range(2))
+    happened = [before, BrokerState(connected=True), after]
+    happened.insert(breaks_at, Disconnected(PEER_ENDPOINT))
+    here.finish(*happened)
     if breaks_at <= 1:
-        assert [*here.loop._events] == [before, broken, is_back, after]
+        assert handled == ["frame", "broken", "back", "frame"]
     else:
-        assert [*here.loop._events] == [before, is_back, after, broken]
+        assert handled == ["frame", "back", "frame", "broken"]
 
 
 @pytest.mark.net

@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-from typing import Any
 
 import pytest
 
@@ -10,10 +9,10 @@ from crdtpubsub import Node
 from crdtpubsub._runtime.io import isolation
 from crdtpubsub._runtime.reports import throttle
 from crdtpubsub._transport.discovery import names
-from tests.runtime.helpers import loop_of, ours
+from tests.runtime.helpers import ours
 from tests.support.coroutines import async_test
 from tests.support.faults import stalled
-from tests.support.internals import core_of
+from tests.support.internals import core_of, runtime_of
 from tests.support.nodes import PATIENT, WAIT_S, nodes, until
 from tests.support.ports import free_port
 
@@ -24,13 +23,13 @@ SECRET = "the secret of this cluster"
 
 
 @pytest.fixture(autouse=True)
-def _only_when_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+def _only_when_asked(monkeypatch):
     """Make only `warnings_after` end the patience, however slowly the test runs."""
     monkeypatch.setattr(isolation, "PATIENCE_S", 1000)
     monkeypatch.setattr(isolation, "SPARE_SEED_PATIENCE_S", 4000)
     monkeypatch.setattr(throttle, "REPEAT_S", 0)
 
-    def resolve(host: str) -> tuple[str, ...]:
+    def resolve(host):
         if host == "nowhere":
             raise OSError("no such name")
         return {"twice": ("127.0.0.1", "127.0.0.2")}.get(host, (host,))
@@ -38,9 +37,9 @@ def _only_when_asked(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(names, "resolve", resolve)
 
 
-def warnings_after(node: Node, caplog: pytest.LogCaptureFixture, *times_s: float) -> list[str]:
+def warnings_after(node, caplog, *times_s):
     """Return the warnings if the node's present state lasts until each of these times."""
-    watch = isolation.Isolation(core_of(node), loop_of(node).addresses.seeds, 0)
+    watch = isolation.Isolation(core_of(node), runtime_of(node).addresses.seeds, 0)
     caplog.clear()
     for now in (0, *times_s):
         watch.check(now)
@@ -59,9 +58,9 @@ def warnings_after(node: Node, caplog: pytest.LogCaptureFixture, *times_s: float
     ],
 )
 @async_test
-async def test_seed_that_never_answers(fault: str, cause: str, caplog) -> None:
+async def test_seed_that_never_answers(fault, cause, caplog):
     async with Node(BIND, secret=SECRET) as seed:
-        wrong: dict[str, Any] = {
+        wrong = {
             "port": {"seeds": [f"tcp://127.0.0.1:{free_port()}"]},
             "name": {"seeds": ["tcp://nowhere:7400"]},
             "secret": {"secret": "another secret of a cluster"},
@@ -77,7 +76,7 @@ async def test_seed_that_never_answers(fault: str, cause: str, caplog) -> None:
 
 
 @async_test
-async def test_running_node_warns_by_itself(caplog, monkeypatch) -> None:
+async def test_running_node_warns_by_itself(caplog, monkeypatch):
     monkeypatch.setattr(isolation, "PATIENCE_S", 0)
     node = Node(BIND, seeds=[seed := f"tcp://127.0.0.1:{free_port()}"], wait_for_peers=False)
     events = node.events()
@@ -87,7 +86,7 @@ async def test_running_node_warns_by_itself(caplog, monkeypatch) -> None:
 
 
 @async_test
-async def test_listener_warns_of_a_wrong_secret_once_it_has_started(caplog, monkeypatch) -> None:
+async def test_listener_warns_of_a_wrong_secret_once_it_has_started(caplog, monkeypatch):
     async with (
         Node(BIND, secret=SECRET, name="seed") as seed,
         Node(
@@ -101,7 +100,7 @@ async def test_listener_warns_of_a_wrong_secret_once_it_has_started(caplog, monk
 
 
 @async_test
-async def test_unresolved_seed_is_no_warning_until_the_node_closes_without_it(caplog) -> None:
+async def test_unresolved_seed_is_no_warning_until_the_node_closes_without_it(caplog):
     async with Node(BIND, seeds=["tcp://nowhere:7400"], wait_for_peers=False) as node:
         await until(lambda: node.stats().counters["noted_unresolved"])
     (warning,) = caplog.messages
@@ -110,18 +109,18 @@ async def test_unresolved_seed_is_no_warning_until_the_node_closes_without_it(ca
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "twice"])
 @async_test
-async def test_only_seed_is_not_isolated(host: str, caplog) -> None:
+async def test_only_seed_is_not_isolated(host, caplog):
     port = free_port()
     async with Node(
         f"tcp://127.0.0.1:{port}", seeds=[f"tcp://{host}:{port}"], wait_for_peers=False
     ) as node:
-        await until(lambda: all(loop_of(node).addresses.seeds.by_seed().values()))
+        await until(lambda: all(runtime_of(node).addresses.seeds.by_seed().values()))
         assert warnings_after(node, caplog, 9000) == []
 
 
 @pytest.mark.parametrize("other", ["itself", "running"])
 @async_test
-async def test_spare_seed_is_reported_later(other: str, caplog) -> None:
+async def test_spare_seed_is_reported_later(other, caplog):
     own, dead = (f"tcp://127.0.0.1:{free_port()}" for _ in range(2))
     async with (
         Node(BIND) as seed,
@@ -136,7 +135,7 @@ async def test_spare_seed_is_reported_later(other: str, caplog) -> None:
 
 
 @async_test
-async def test_peer_that_is_listed_but_cannot_be_reached(caplog) -> None:
+async def test_peer_that_is_listed_but_cannot_be_reached(caplog):
     """A node with a routable address dials no loopback address except its seeds."""
     async with (
         nodes(2) as (hub, far),
@@ -151,7 +150,7 @@ async def test_peer_that_is_listed_but_cannot_be_reached(caplog) -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("fixed_timeouts")
 @async_test
-async def test_peer_that_hangs_is_reported_and_one_that_closed_is_not(caplog) -> None:
+async def test_peer_that_hangs_is_reported_and_one_that_closed_is_not(caplog):
     async with nodes(3) as (node, hangs, closes):
         await closes.close()
         async with stalled(hangs):
@@ -164,7 +163,7 @@ async def test_peer_that_hangs_is_reported_and_one_that_closed_is_not(caplog) ->
 
 
 @async_test
-async def test_closing_node_does_not_report_the_peers_that_have_its_goodbye(caplog) -> None:
+async def test_closing_node_does_not_report_the_peers_that_have_its_goodbye(caplog):
     async with nodes(4, config=PATIENT) as (node, slow, stays, ends):
         await slow.client("c").join("room")
         await node.wait_for("room", 1, timeout=WAIT_S)

@@ -7,11 +7,11 @@ import pytest
 
 from crdtpubsub import Lost
 from crdtpubsub._protocol.engine.replication.replication import Replication
-from crdtpubsub._runtime.io.thread import IOThread
 from tests.support.coroutines import async_test
 from tests.support.faults import io_thread_busy
 from tests.support.internals import core_of
 from tests.support.nodes import PATIENT, WAIT_S, joined, nodes, until
+from tests.support.staged_nodes import delay_close_until_a_job_arrives, set_close_limit
 
 pytestmark = [pytest.mark.net, pytest.mark.tcp("the publisher must miss a leave")]
 
@@ -21,21 +21,6 @@ def leaves_delayed():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Replication, "gossip_in", lambda *_, **__: None)
         yield
-
-
-@pytest.fixture
-def closing(monkeypatch):
-    """Keep a node with closed clients listed until a job arrives. The set has those nodes."""
-    waiting = set()
-
-    def wait_for_a_job(thread):
-        if thread.core.mailboxes:
-            waiting.add(thread.core.status.id)
-            while not thread.core.dispatcher.jobs.post.partners:
-                thread.turn()
-
-    monkeypatch.setattr(IOThread, "_stop_and_await_leader_jobs", wait_for_a_job)
-    return waiting
 
 
 async def next_loss(events):
@@ -53,7 +38,8 @@ async def data_of(subscription, count):
 @pytest.mark.parametrize("drains", [True, False])
 @pytest.mark.parametrize("key", [None, "ann"])
 @async_test
-async def test_job_for_a_closing_node_goes_to_the_next_worker(drains, key, closing, caplog):
+async def test_job_for_a_closing_node_goes_to_the_next_worker(drains, key, caplog, monkeypatch):
+    closing = delay_close_until_a_job_arrives(monkeypatch)
     async with nodes(2) as (publisher, worker), worker.subscribe("jobs", queue="workers"):
         await publisher.met(1, timeout=WAIT_S)
         with leaves_delayed():
@@ -71,7 +57,7 @@ async def test_two_closing_nodes_with_messages_for_each_other_do_not_wait(caplog
     async with nodes(2, config=PATIENT) as (one, two):
         clients = [await joined(one, "a", "one"), await joined(two, "b", "two")]
         for node in (one, two):
-            core_of(node).status.close_max_s = 10 * WAIT_S
+            set_close_limit(node, 10 * WAIT_S)
         with io_thread_busy(one), io_thread_busy(two):
             await one.publish("two", "job", key="k")
             await two.publish("one", "job", key="k")

@@ -1,4 +1,4 @@
-"""The cumulative counters of `Node.stats` never decrease."""
+"""The counters of `Node.stats` exist from the start, never decrease, and agree with each other."""
 
 import sys
 import threading
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.net
 
 
 @async_test
-async def test_dropped_counters_stay_when_a_peer_has_left() -> None:
+async def test_dropped_counters_stay_when_a_peer_has_left():
     """Prometheus takes a counter that falls for a restart, which spoils its rates."""
     async with nodes(2) as [here, there]:
         core = core_of(here)
@@ -44,13 +44,13 @@ async def test_dropped_counters_stay_when_a_peer_has_left() -> None:
 
 
 @async_test
-async def test_stats_can_be_read_while_a_new_counter_appears() -> None:
+async def test_stats_can_be_read_while_a_new_counter_appears():
     """The I/O thread adds counters without the lock."""
     switch_s = sys.getswitchinterval()
     async with nodes(2) as [node, _]:  # else the engine has counted nothing, and it went well
         counters, stop = core_of(node).counters, threading.Event()
 
-        def count() -> None:
+        def count():
             for number in range(5_000):
                 counters[f"noted_{number}"] += 1
                 if number % 50 == 0:
@@ -71,9 +71,7 @@ async def test_stats_can_be_read_while_a_new_counter_appears() -> None:
 
 @pytest.mark.parametrize("fails_after_release", [1, 2, 3])
 @async_test
-async def test_stats_are_an_atomic_snapshot(
-    monkeypatch: pytest.MonkeyPatch, fails_after_release: int
-) -> None:
+async def test_stats_are_an_atomic_snapshot(monkeypatch, fails_after_release):
     """A peer that fails during the call must not count as `down` while its members still count."""
     async with nodes(2) as [here, there]:
         await there.client("ann").join("room")
@@ -82,10 +80,10 @@ async def test_stats_are_an_atomic_snapshot(
         releases = count(1)
 
         class Overtaken:
-            def __enter__(self) -> None:
+            def __enter__(self):
                 lock.__enter__()
 
-            def __exit__(self, *raised: object) -> None:
+            def __exit__(self, *raised):
                 lock.__exit__(*raised)
                 if next(releases) == fails_after_release:
                     cluster_of(core.engine).peers[there.id].state = PeerState.DOWN
@@ -100,7 +98,7 @@ async def test_stats_are_an_atomic_snapshot(
 
 
 @async_test
-async def test_counters_of_events_that_never_happened_are_0() -> None:
+async def test_counters_of_events_that_never_happened_are_0():
     """An alarm on the growth of a missing counter would miss its first event."""
     async with Node() as node:
         counters = node.stats().counters
@@ -116,9 +114,7 @@ async def test_counters_of_events_that_never_happened_are_0() -> None:
 
 
 @async_test
-async def test_queues_of_all_clients_are_added_up_without_the_lock(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_queues_of_all_clients_are_added_up_without_the_lock(monkeypatch):
     """With 100,000 clients each scrape held up all other calls for 70 ms."""
     async with Node() as node:
         client, held_here = node.client(), core_of(node).lock.held_here
@@ -127,7 +123,7 @@ async def test_queues_of_all_clients_are_added_up_without_the_lock(
         assert client.pending == 1  # delivers the batch, which needs the lock
         queued_bytes = Mailbox.queued_bytes.__get__
 
-        def without_lock(mailbox: Mailbox) -> int:
+        def without_lock(mailbox):
             assert not held_here()
             return queued_bytes(mailbox)
 

@@ -18,18 +18,18 @@ from tests.support.internals import core_of
 from tests.support.nodes import PATIENT, WAIT_S, nodes, until
 
 
-def due_counts(due: list[tuple[str, str]]) -> list[int]:
+def due_counts(due):
     return counts([text for _, text in due])
 
 
-def counts(warnings: list[str]) -> list[int]:
+def counts(warnings):
     return [
         int(re.search(r"(\d+) (?:message|direct|job|oldest)", warning)[1]) for warning in warnings
     ]
 
 
 @pytest.mark.parametrize("kind", LOSSES)
-def test_steady_loss_is_one_line_a_minute(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_steady_loss_is_one_line_a_minute(kind, monkeypatch):
     assert kind in TALLIED or kind in (
         "lost_jobs",
         *BY_RECEIVER,
@@ -44,7 +44,7 @@ def test_steady_loss_is_one_line_a_minute(kind: str, monkeypatch: pytest.MonkeyP
     assert not losses
 
 
-def test_many_slow_clients_are_a_few_lines() -> None:
+def test_many_slow_clients_are_a_few_lines():
     losses = Losses(Subjects())
     for client in range(1000):
         losses.add("slow_consumer", f"c{client}", 2)
@@ -53,7 +53,7 @@ def test_many_slow_clients_are_a_few_lines() -> None:
 
 
 @pytest.mark.parametrize("kind", sorted(LOSSES.keys() - {"slow_consumer"}))
-def test_goodbye_that_arrives_after_the_loss_cancels_the_senders_warning(kind: str) -> None:
+def test_goodbye_that_arrives_after_the_loss_cancels_the_senders_warning(kind):
     losses = Losses(subjects := Subjects())
     losses.add(kind, "peer", 1)
     assert losses.due(0) == []

@@ -1,1 +1,0 @@
-"""Tests of how `_api/` reads arguments, the environment and secret files. They use internals."""

@@ -1,1 +1,0 @@
-"""A process with a node starts, forks and ends cleanly, also when it lacks resources."""

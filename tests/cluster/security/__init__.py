@@ -1,1 +1,0 @@
-"""Only nodes of the same cluster and secret are heard, and none can harm its peers."""
