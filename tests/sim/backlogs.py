@@ -12,12 +12,14 @@ ROUND_TRIP_S = 0.1
 BACKLOG_S = 4.0
 MODES = {"full": (), "sharded": (0, 1, 2), "sharded asker": (0,), "sharded peer": (1,)}
 """The sharded nodes of the scope `APP`."""
+NO_GOSSIP = Config(gossip_interval_s=600)
+"""With gossip, a third node carries the changes past a backlog."""
 
 
-def slow_world(mode="full", seed=1, world_type=World):
-    """Return three nodes whose links carry 32 KiB in a round trip. No third node repairs."""
+def slow_world(mode="full", seed=1, world_type=World, config=NO_GOSSIP):
+    """Return three nodes whose links carry 32 KiB in a round trip."""
     weather = Weather(delay_s=ROUND_TRIP_S / 2, jitter_s=0.0)
-    world = world_type(seed, 3, settle=True, weather=weather, config=Config(gossip_interval_s=600))
+    world = world_type(seed, 3, settle=True, weather=weather, config=config)
     for i, process in enumerate(world.slots):
         roomy(process)
         for link in process.sender.links.values():

@@ -1,9 +1,12 @@
 """Helpers for simulation tests: inspect a node's state, reports and received messages."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, Final
 
 import pytest
 
+from crdtpubsub._protocol.delivery.buffers.queues import Queues
 from crdtpubsub._protocol.wire import encode
 from crdtpubsub._protocol.wire.batch import PackedBatch, read_batch
 from crdtpubsub._protocol.wire.encode import encode_record, frame
@@ -12,10 +15,8 @@ from crdtpubsub.config import Config
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim import World
 from crdtpubsub.sim.process import CLUSTER, Process
+from tests.conftest import NIGHTLY, scaled
 from tests.support.frames import header_bytes
-
-SHORT: Final = Config(forget_after_s=300.0)
-"""Dead nodes are forgotten after minutes."""
 
 QUICK: Final = Config(suspicion_mult=1.0, suspicion_max_mult=2.0, forget_after_s=20.0)
 """Dead nodes are detected and forgotten within seconds."""
@@ -31,6 +32,24 @@ def slow(*values: object) -> list[Any]:
 def first_seeds(count: int, *, quick: int = 1) -> list[Any]:
     """Return `range(count)` as parameters, of which all but the first few are `slow`."""
     return [*range(min(quick, count)), *slow(*range(quick, count))]
+
+
+def seeds(count: int, *, nightly: int) -> range:
+    """Return the first seeds: `count` of them, or more in the nightly run."""
+    return range(max(count, scaled(nightly)) if NIGHTLY else count)
+
+
+def warnings(world: World, i: int) -> list[str]:
+    """Return the kinds of the warnings that node `i` has logged."""
+    return [note.kind for note in world.slots[i].notes]
+
+
+def step_until(world: World, holds, *, within: float = 20.0, step_s: float = 0.0001) -> None:
+    """Run in steps shorter than a frame's way, so as to act before the next one arrives."""
+    deadline = world.now + within
+    while not holds():
+        assert world.now < deadline
+        world.run_for(step_s)
 
 
 def changes(world: World, i: int, channel: str | None = None) -> Changes:
@@ -107,6 +126,20 @@ def sent_messages(monkeypatch: pytest.MonkeyPatch) -> list[Record]:
     return sent
 
 
+@contextmanager
+def dropping(kind: type[Record]) -> Iterator[None]:
+    """Drop the gossip of this kind on all nodes, as a full queue does."""
+    put_gossip = Queues.put_gossip
+
+    def put_or_drop(queues, endpoints, record):
+        is_dropped = record[1] == kind.__struct_config__.tag
+        return [] if is_dropped else put_gossip(queues, endpoints, record)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Queues, "put_gossip", put_or_drop)
+        yield
+
+
 def roomy(process: Process) -> None:
     """Give a new process the outboxes of a real node, in place of the simulator's tiny ones."""
     process.sender.outbox_bytes_max = process.config.outbox_bytes_max
@@ -116,3 +149,11 @@ def roomy(process: Process) -> None:
 
 def numbers(process: Process) -> list[int]:
     return [int(payload) for _, _, payload in process.delivered]
+
+
+def in_one_room(world: World) -> World:
+    """Let one client of each node join "room", and wait until all nodes list them."""
+    for process in world.slots:
+        world.join(process.index, "room")
+    world.run_until_quiet()
+    return world

@@ -11,16 +11,13 @@ from crdtpubsub._protocol.wire.messages import QueueName
 from crdtpubsub.sim import Weather, World
 from crdtpubsub.sim.jobs.worker import SimulatedWorker, job_payload
 from crdtpubsub.sim.process import Process
+from tests.sim.clusters import Mesh
 
 SCOPE: Final = "shop"
 CHANNEL: Final = "jobs"
 GROUP: Final = "workers"
 DELAY_S: Final = 0.005
 NEAR: Final = Weather(delay_s=DELAY_S, jitter_s=0.0)
-
-
-class Mesh(World):
-    outbox_bytes_max = 2**20
 
 
 def cluster(

@@ -13,10 +13,6 @@ class Verdict:
 
     Attributes:
         acknowledged: deliveries to clients that owners reported.
-        received: deliveries that clients saw.
-        refused: publications to an owner that it, or the publisher, refused.
-        unknown: publications to an owner whose outcome is unknown.
-        unknown_received: deliveries among those that clients saw nevertheless.
         lost: acknowledged and not received.
         duplicated: received more than once by one client.
         unexpected: received though never sent or refused, or by more clients than reported.
@@ -24,20 +20,10 @@ class Verdict:
     """
 
     acknowledged: int
-    received: int
-    refused: int
-    unknown: int
-    unknown_received: int
     lost: int
     duplicated: int
     unexpected: int
     open: int
-
-    @property
-    def valid(self) -> bool:
-        """Whether every receipt was correct and at least one delivery was acknowledged."""
-        wrong = self.lost + self.duplicated + self.unexpected + self.open
-        return self.acknowledged > 0 and not wrong
 
 
 class QueueCheck:
@@ -80,21 +66,13 @@ class QueueCheck:
                 totals["acknowledged"] += clients
                 totals["lost"] += max(clients - got, 0)
                 totals["unexpected"] += max(got - clients, 0)
-            elif outcome is Outcome.UNKNOWN:
-                totals["unknown"] += 1
-                totals["unknown_received"] += got
             elif outcome.refused:
-                totals["refused"] += 1
                 totals["unexpected"] += got
-            else:
+            elif outcome is not Outcome.UNKNOWN:
                 totals["open"] += 1
         totals["unexpected"] += sum(n for key, n in seen.items() if key not in self._asked)
         return Verdict(
             acknowledged=totals["acknowledged"],
-            received=sum(self._received.values()),
-            refused=totals["refused"],
-            unknown=totals["unknown"],
-            unknown_received=totals["unknown_received"],
             lost=totals["lost"],
             duplicated=sum(n - 1 for n in self._received.values()),
             unexpected=totals["unexpected"],

@@ -13,9 +13,11 @@ def state(process: Process) -> ShardedState:
     return found
 
 
-def sharded_world(seed: int, nodes: int, full: int = 0) -> World:
-    """Return a world whose last `full` nodes hold all members."""
+def sharded_world(seed: int, nodes: int, full: int = 0, watchers=()) -> World:
+    """Return a world whose last `full` nodes hold all members. No follow of a watcher expires."""
     world = World(seed, nodes=nodes, settle=True)
+    for i in watchers:
+        world.slots[i].is_observed = lambda _scope, _channel: True
     for i, process in enumerate(world.slots):
         process.feed(lambda writer, i=i: writer.open_scope(CHAT, sharded=i < nodes - full))
     world.run_for(2.0)

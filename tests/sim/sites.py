@@ -3,24 +3,14 @@
 import pytest
 
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
-from crdtpubsub.sim import World
-from tests.sim.worlds.broker import BrokerWorld
+from tests.sim.clusters import BehindBroker
 
 APP = "app"
 each_kind_of_scope = pytest.mark.parametrize("sharded", [False, True], ids=["full", "sharded"])
 
 
-class OneSeed(World):
-    def _seeds(self):
-        return (self._endpoint(0),)
-
-
-class Roomy(BrokerWorld):
-    outbox_bytes_max = 2**20
-
-
 def site(sharded, seed=1, nodes=5, **options):
-    world = Roomy(seed, nodes, **options)
+    world = BehindBroker(seed, nodes, **options)
     for process in world.slots:
         open_scope(process, sharded)
     world.run_for(15 + world.rng.random())
@@ -37,6 +27,15 @@ def join(process, channel, client="ann", group=""):
 
 def follow(process, channel):
     process.feed(lambda writer: writer.follow(APP, channel))
+
+
+def hire(world, *workers, follower=None):
+    """Start a worker for "jobs" on each of these nodes, and let the others learn of that."""
+    for process in workers:
+        join(process, "jobs", "worker", "workers")
+    if follower is not None:
+        follow(follower, "jobs")
+    world.run_for(1)
 
 
 def subscribe(process, channel):

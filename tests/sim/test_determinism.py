@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from crdtpubsub.sim import run_world
+from tests.sim.worlds.edges import run_edges
 
 CODE = """
 from crdtpubsub.sim import run_world
@@ -33,5 +33,5 @@ def test_one_seed_gives_one_history_under_three_hash_seeds() -> None:
 
 
 @pytest.mark.slow
-def test_other_seeds_are_other_histories() -> None:
-    assert run_world(1).digest != run_world(2).digest
+def test_seed_determines_its_history() -> None:
+    assert run_edges(2).digest == run_edges(2).digest != run_edges(4).digest

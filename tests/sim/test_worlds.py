@@ -1,40 +1,52 @@
-"""Random worlds: at least 4 nodes, 200 operations and 5 faults each, checked at every step.
+"""Random worlds of each kind keep the guarantees.
 
-More run nightly; `python -m tests --nightly --scale N tests/sim` multiplies them.
+`python -m tests --nightly --scale N tests/sim` multiplies the number of nightly seeds.
 """
-
-from typing import Final
 
 import pytest
 
 from crdtpubsub.sim import Fault, run_world
-from crdtpubsub.sim.summary import RARE, RareWalks, Summary
-from tests.conftest import NIGHTLY, scaled
-from tests.sim.helpers import slow
+from crdtpubsub.sim.summary import RARE, RareWalks
+from tests.sim.helpers import seeds
 from tests.sim.pinned import check_world
+from tests.sim.random_worlds import WORLDS
 
-CHUNK: Final = 5
-WORLDS: Final = 130
-NIGHTLY_WORLDS: Final = scaled(150)
+SEEDS = {
+    "members": seeds(5, nightly=40),
+    "sharded": seeds(1, nightly=25),
+    "work": seeds(2, nightly=15),
+    "defaults": seeds(2, nightly=15),
+    "pipes": seeds(3, nightly=30),
+    "broker": seeds(3, nightly=25),
+    "edges": seeds(10, nightly=120),
+    "removals": seeds(6, nightly=60),
+    "jobs": seeds(3, nightly=30),
+    "readers": seeds(3, nightly=30),
+    "lasting": seeds(4, nightly=60),
+    "churn": seeds(2, nightly=12),
+    "tokens": seeds(1, nightly=6),
+    "overload": seeds(1, nightly=25),
+    "restarts": seeds(3, nightly=30),
+    "subscriptions": seeds(6, nightly=24),
+    "piped-subscriptions": seeds(6, nightly=24),
+}
 
-COUNTED: Final = range(80, 130)
-"""The worlds among them whose paths are counted."""
+COUNTED = range(80, 130)
+"""The worlds whose paths are counted."""
 
-WORLDS_PER_PATH_MIN: Final = 3
+WORLDS_PER_PATH_MIN = 3
 """Minimum number of worlds that take each rare path; a single one is easily lost to a change."""
 
 
-def _hold(seeds: range) -> list[Summary]:
-    """Run these worlds; each must hold."""
-    return [_holds(seed) for seed in seeds]
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "seed"), [(x, seed) for x in WORLDS for seed in SEEDS[x]])
+def test_random_world_holds(kind, seed):
+    WORLDS[kind](seed)
 
 
-def _holds(seed: int) -> Summary:
-    summary = check_world(seed, work=seed in COUNTED and seed % 2 == 0)  # its paths are the rarest
-    assert summary.ops >= 200
-    assert summary.nodes >= 4
-    assert sum(summary.faults.values()) >= 5
-    return summary
+@pytest.mark.parametrize("seed", [1, 8, 16], ids=["members", "queue groups", "sharded scope"])
+def test_short_world_of_each_workload_holds(seed):
+    check_world(seed)
 
 
 @pytest.mark.nightly
@@ -44,7 +56,11 @@ def test_worlds_cover_every_rare_path_and_fault() -> None:
     walks = RareWalks()
     faults: dict[str, int] = dict.fromkeys(Fault, 0)
     topologies: set[str] = set()
-    for summary in _hold(COUNTED):
+    for seed in COUNTED:
+        summary = check_world(seed, work=seed % 2 == 0)  # the paths of work are the rarest
+        assert summary.ops >= 200
+        assert summary.nodes >= 4
+        assert sum(summary.faults.values()) >= 5
         walks.add(summary)
         for name, count in summary.faults.items():
             faults[name] += count
@@ -54,65 +70,6 @@ def test_worlds_cover_every_rare_path_and_fault() -> None:
     assert topologies == {"mesh", "bridge", "tree"}
 
 
-@pytest.mark.parametrize("seed", [*slow(0), 1, *slow(*range(2, COUNTED.start if NIGHTLY else 5))])
-def test_worlds_hold(seed: int) -> None:
-    _holds(seed)
-
-
-@pytest.mark.parametrize("seed", [8, 16], ids=["queue groups", "sharded scope"])
-def test_worlds_with_another_workload_hold(seed: int) -> None:
-    check_world(seed)
-
-
-@pytest.mark.nightly
-@pytest.mark.parametrize("first", range(WORLDS, WORLDS + NIGHTLY_WORLDS, CHUNK))
-def test_more_worlds_hold(first: int) -> None:
-    _hold(range(first, first + CHUNK))
-
-
-@pytest.mark.nightly
-@pytest.mark.parametrize("first", range(0, max(1, NIGHTLY_WORLDS // 2), CHUNK))
-def test_worlds_with_sharded_and_mixed_scopes_hold(first: int) -> None:
-    for seed in range(first, first + CHUNK):
-        check_world(seed, sharded=True)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", [3, 7, 13])
-def test_worlds_with_every_kind_of_message_hold(seed):
-    check_world(seed, work=True)
-
-
-@pytest.mark.slow
-def test_job_for_an_owner_that_forgot_the_publisher_is_unknown() -> None:
-    check_world(847, work=True)
-
-
-@pytest.mark.nightly
-def test_holes_in_both_directions_cause_no_storm():
-    check_world(112, work=True)
-
-
-@pytest.mark.slow
-def test_messages_for_a_purged_sharded_peer_do_not_wait_for_anti_entropy():
-    check_world(124, work=True)
-
-
-@pytest.mark.slow
-def test_messages_that_overtake_a_welcome_are_resent():
-    check_world(36, work=True)
-
-
-@pytest.mark.slow
-def test_late_frame_after_a_purge_repeats_no_message() -> None:
-    check_world(3144)
-
-
 @pytest.mark.slow
 def test_partition_option_forces_a_partition() -> None:
     assert run_world(0, partition=True).faults[Fault.PARTITION] >= 1
-
-
-@pytest.mark.slow
-def test_sharded_publication_for_an_owner_that_forgot_the_publisher_is_unknown() -> None:
-    check_world(1030, sharded=True)

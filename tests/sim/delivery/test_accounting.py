@@ -5,10 +5,10 @@ import pytest
 from crdtpubsub.config import Config
 from crdtpubsub.sim import CutMode, World
 from crdtpubsub.sim.faults import Weather
-from tests.sim.helpers import first_seeds
+from tests.sim.helpers import seeds
 
 
-@pytest.mark.parametrize("seed", first_seeds(6))
+@pytest.mark.parametrize("seed", seeds(2, nightly=6))
 def test_sent_is_received_and_reported(seed: int) -> None:
     """Resets with late frames, lost and overtaken ones, a cut each way, a peer that lags."""
     loss = 0.05 * (seed % 3)

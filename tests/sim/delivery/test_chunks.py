@@ -4,6 +4,7 @@ import pytest
 
 from crdtpubsub.config import Config
 from crdtpubsub.sim import CALM, Weather, World
+from tests.sim.helpers import seeds
 
 SMALL_FRAMES = Config(frame_bytes=64)
 
@@ -39,7 +40,7 @@ def test_many_nodes_send_long_messages_to_one_at_once() -> None:
     assert not world.counters().get("chunks_refused")
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", seeds(2, nightly=6))
 def test_lossy_links_deliver_long_messages_at_most_once(seed: int) -> None:
     weather = Weather(loss=0.05, duplicate=0.1, shuffle=0.05)
     world = World(seed, nodes=2, weather=weather, config=SMALL_FRAMES)

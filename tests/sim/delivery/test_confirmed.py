@@ -2,7 +2,6 @@
 
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -14,7 +13,6 @@ from crdtpubsub._protocol.wire.messages import Batch, Frame
 from crdtpubsub.config import Config
 from crdtpubsub.sim import CutMode, World
 from crdtpubsub.sim.process import CLUSTER, SimulatedLink
-from tests.conftest import NIGHTLY, scaled
 from tests.sim.confirmed import Confirmed, storm
 from tests.sim.confirmed_bugs import (
     answers_dropped_with_the_hold,
@@ -30,10 +28,11 @@ from tests.sim.confirmed_bugs import (
     sequence_reused_after_re_admission,
     unanswered_message_called_refused,
 )
+from tests.sim.helpers import seeds
 from tests.sim.pinned import Plant
 
 QUICK = Config(suspicion_mult=1.0, suspicion_max_mult=1.0, forget_after_s=6.0)
-
+"""A silent node is forgotten within seconds."""
 RARE = (
     "confirmed_delivered",
     "confirmed_refused",
@@ -46,35 +45,26 @@ RARE = (
 """The counters of the paths that the storms must reach."""
 
 
-def storms(seeds: range) -> None:
+@pytest.mark.slow
+def test_confirmations_are_true_during_random_faults() -> None:
+    storms = seeds(2, nightly=25)
     seen: Counter[str] = Counter()
     acknowledged = 0
-    for seed in seeds:
+    for seed in storms:
         confirmed = storm(seed)
         assert not confirmed.failure(), f"storm({seed})"
         # In total: an early partition can keep every message of one world from arriving.
         acknowledged += confirmed.verdict().acknowledged
         seen.update(confirmed.world.counters())
-    assert acknowledged > 100 * len(seeds)
+    assert acknowledged > 100 * len(storms)
     for path in RARE:
         assert seen[path], f"{path} never happened in these worlds: {seen}"
-
-
-@pytest.mark.parametrize(("first", "count"), [(0, 2), pytest.param(2, 4, marks=pytest.mark.slow)])
-def test_confirmations_are_true_during_random_faults(first: int, count: int) -> None:
-    storms(range(first, first + count * (5 if NIGHTLY else 1)))
-
-
-@pytest.mark.nightly
-@pytest.mark.parametrize("block", range(scaled(1)))
-def test_reports_are_true_in_many_worlds(block: int) -> None:
-    storms(range(1000 + 50 * block, 1050 + 50 * block))
 
 
 class TappedWorld(World):
     """Keeps the frames that node 0 sends."""
 
-    def __init__(self, nodes: int, config: Config) -> None:
+    def __init__(self, nodes: int, config: Config | None) -> None:
         self.frames: list[bytes] = []
         super().__init__(1, nodes, config=config)
 
@@ -84,7 +74,7 @@ class TappedWorld(World):
         super().send(link, data)
 
 
-def room(nodes: int = 2, config: Config = QUICK) -> Confirmed:
+def room(nodes: int = 2, config: Config | None = None) -> Confirmed:
     """Node 1 owns the one member of the room, and has confirmed one message of node 0."""
     confirmed = Confirmed(TappedWorld(nodes, config))
     confirmed.join(1)
@@ -133,7 +123,7 @@ def test_suspended_publisher_delivers_nothing_twice(
     *, clock_stands: bool, frames_first: bool
 ) -> None:
     """It sent a message and got no acknowledgement; the owner has forgotten it meanwhile."""
-    confirmed = room()
+    confirmed = room(config=QUICK)
     world = confirmed.world
     world.cut(1, 0, one_way=True)  # the owner's answers are lost
     confirmed.ask(0, confirm_s=40.0)
@@ -158,7 +148,7 @@ def test_suspended_publisher_delivers_nothing_twice(
 
 
 def test_owner_that_was_forgotten_receives_new_messages() -> None:
-    confirmed = room()
+    confirmed = room(config=QUICK)
     world = confirmed.world
     for _ in range(3):
         confirmed.ask(0, confirm_s=5.0)
@@ -207,7 +197,7 @@ def test_acknowledgement_lost_with_its_link_is_repeated() -> None:
 
 
 def test_acknowledgement_outlasts_the_hold_for_its_publisher() -> None:
-    confirmed = room(config=replace(QUICK, resume_s=2.0, forget_after_s=600.0))
+    confirmed = room(config=Config(resume_s=2.0))
     world = confirmed.world
     world.cut(1, 0, one_way=True)
     confirmed.ask(0, confirm_s=60.0)
@@ -287,7 +277,7 @@ def test_timed_out_message_is_still_repeated() -> None:
 
 def test_held_message_that_was_sent_meanwhile_is_not_refused() -> None:
     """At its deadline, the message is held for the second time."""
-    confirmed = room(config=Config())
+    confirmed = room()
     world = confirmed.world
     world.reset(0, 1)
     world.run_for(0.01)
@@ -408,7 +398,7 @@ def test_acknowledgement_just_before_a_goodbye_counts() -> None:
 
 
 def test_full_queue_is_refused_and_counted() -> None:
-    confirmed = Confirmed(World(3, 2, config=QUICK))
+    confirmed = Confirmed(World(3, 2))
     confirmed.join(1, clients=2)
     for full in ({"c1"}, {"c0", "c1"}):
         confirmed.world.slots[1].full = full

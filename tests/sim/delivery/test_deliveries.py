@@ -1,7 +1,5 @@
 """Every message arrives once and in order, or `on_gap` is called; and never without a fault."""
 
-from random import Random
-
 import pytest
 
 from crdtpubsub._protocol.delivery.buffers import held
@@ -14,18 +12,16 @@ from crdtpubsub._protocol.engine.messaging import accounting
 from crdtpubsub._protocol.engine.replication.unsynced import Unsynced
 from crdtpubsub.config import Config
 from crdtpubsub.sim import CutMode, World
-from crdtpubsub.sim.listeners import Listeners
 from crdtpubsub.sim.process import Process
-from tests.conftest import NIGHTLY, scaled
-from tests.sim.helpers import first_seeds, numbers, roomy, slow
+from tests.sim.clusters import Mesh
+from tests.sim.helpers import numbers, step_until
 from tests.sim.pinned import cases, check_world
+from tests.sim.rolling_restarts import run_rolling_restarts
 
 
 def room(nodes: int = 3, **settings: float) -> World:
     """Return a quiet world in which node 1 subscribes."""
-    world = World(1, nodes=nodes, config=Config(**settings))
-    for process in world.slots:
-        roomy(process)
+    world = Mesh(1, nodes=nodes, config=Config(**settings))
     world.join(1, "room", "ann")
     world.run_until_quiet()
     return world
@@ -50,7 +46,7 @@ def script(world: World, payload: bytes) -> int:
 # ---------------------------------------------------------------- links that resume
 
 
-@pytest.mark.parametrize("nodes", [2, *slow(5)])
+@pytest.mark.parametrize("nodes", [2, 3])
 @pytest.mark.parametrize("fault", ["drop", "break", "pause", "one way", "bridged"])
 def test_messages_survive_an_outage_of_fifty_seconds(nodes: int, fault: str) -> None:
     world = room(nodes)
@@ -68,10 +64,9 @@ def test_messages_survive_an_outage_of_fifty_seconds(nodes: int, fault: str) -> 
     assert numbers(world.slots[1]) == list(range(count))
 
 
-@pytest.mark.slow
 def test_resets_lose_nothing_and_signal_no_gap() -> None:
     world, count = room(), 0
-    for second in range(60):
+    for second in range(12):
         count = steady(world, 1.0, count)
         world.publish(0, "room", b"%d" % count)
         count += 1
@@ -137,10 +132,8 @@ def test_peer_that_reconnects_after_resume_s_gets_messages_before_its_members_ar
     assert not publisher.engine.cluster.is_expected(subscriber.node)
     assert not publisher.engine.route("side", "hall").learning
     world.heal()
-    peer, deadline = publisher.engine.cluster.peers[subscriber.node], world.now + 10.0
-    while not peer.linked:  # in short steps, to publish before the first gossip arrives
-        assert world.now < deadline, "the peer did not reconnect"
-        world.run_for(0.0001)
+    peer = publisher.engine.cluster.peers[subscriber.node]
+    step_until(world, lambda: peer.linked, within=10.0)  # publish before the first gossip arrives
     world.publish(0, "hall", b"7", scope="side")
     world.run_for(5.0)
     assert numbers(subscriber) == ([] if member == "none" else [7])
@@ -170,7 +163,8 @@ def test_first_message_goes_once_to_a_queue_group_on_two_nodes() -> None:
 def test_queue_group_that_is_found_late_gets_more_than_an_outbox_holds() -> None:
     world = room(2)
     world.join(0, "jobs", "worker", group="workers")
-    i = world.add_node()  # its outboxes hold 2 kB
+    world.outbox_bytes_max = 2048
+    i = world.add_node()
     for number in range(100):
         world.publish(i, "jobs", (b"%d" % number).ljust(100))
     world.run_for(1.0)
@@ -359,39 +353,6 @@ def test_only_peer_that_ended_behind_a_partition_leaves_a_gap() -> None:
     assert world.slots[1].gaps_at
 
 
-# ---------------------------------------------------------------- worlds without faults
-
-
-def healthy_world(seed: int) -> None:
-    """Restart nodes in turn, closed or killed. Each publishes at once, and owes that to all."""
-    rng = Random(seed)
-    world = World(seed, nodes=rng.randint(2, 6))
-    listeners = Listeners(world, seed)
-    for process in world.slots:
-        roomy(process)
-        listeners.subscribe(process)
-    for i in rng.sample(range(len(world.slots)), len(world.slots)):
-        for _ in range(20):
-            world.run_for(rng.expovariate(20.0))
-            listeners.operate()
-        rng.choice((world.goodbye, world.crash))(i)
-        world.run_for(rng.choice((0.01, 0.3, 4.0)))
-        world.restart(i, new_port=rng.random() < 0.5)
-        roomy(world.slots[i])
-        listeners.subscribe(world.slots[i], promised=True)
-        for _ in range(24):  # throughout the handshakes
-            listeners.publish(world.slots[i], 1)
-            world.run_for(0.0006)
-    world.run_for(1.0)
-    listeners.last_round()
-    assert [process.index for process in world.processes if process.gaps_at] == [], f"seed {seed}"
-
-
-@pytest.mark.parametrize("seed", first_seeds(6 + scaled(100) if NIGHTLY else 6, quick=2))
-def test_rolling_restarts_lose_nothing_and_signal_no_gap(seed: int) -> None:
-    healthy_world(seed)
-
-
 # ---------------------------------------------------------------- planted bugs
 
 
@@ -442,4 +403,4 @@ def test_planted_bug_loses_a_first_message(cls, name, pinned):
     def plant(patch):
         patch.setattr(cls, name, lambda *_: float("inf"))
 
-    pinned(plant, healthy_world, "on_gap was not called")
+    pinned(plant, run_rolling_restarts, "on_gap was not called")

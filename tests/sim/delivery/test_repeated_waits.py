@@ -3,7 +3,7 @@
 import pytest
 
 from crdtpubsub._protocol.waits.removal import LEARN_MAX_S, RemovalCall
-from tests.sim.sites import OneSeed
+from tests.sim.clusters import OneSeed
 from tests.sim.subscribers import begin
 
 

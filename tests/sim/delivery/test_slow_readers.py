@@ -1,22 +1,13 @@
-"""Slow readers slow their publishers, and random clusters detect the bugs planted in `pacing/`."""
-
-from math import inf
-from typing import Final
+"""Slow readers slow their publishers."""
 
 import pytest
 
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
-from crdtpubsub._protocol.delivery.pacing import grants, lines
-from crdtpubsub._protocol.delivery.pacing.granter import RENEW_S, Granter, Watched
-from crdtpubsub._protocol.delivery.pacing.lines import Lines
+from crdtpubsub._protocol.delivery.pacing.granter import RENEW_S
 from crdtpubsub._protocol.wire.limits import READER_CHANNELS_MAX
 from crdtpubsub.sim import Weather, World
 from crdtpubsub.sim.queue import Queue
-from tests.conftest import NIGHTLY, scaled
 from tests.sim import sites
-from tests.sim.helpers import first_seeds
-from tests.sim.pinned import Plant, cases
-from tests.sim.worlds.readers import run_readers
 
 PUBLISHER, READER = range(2)
 DELAY_S = 0.05
@@ -82,53 +73,6 @@ def test_publisher_fills_a_paused_queue_that_has_dipped_below_its_mark():
     world.run_for(2.0)
     (grant,) = world.slots[PUBLISHER].dispatcher.pacing.grants.by_queue.values()
     assert grant.credit > 0
-
-
-# ---------------------------------------------------------------- random worlds
-
-
-@pytest.mark.parametrize("seed", first_seeds(scaled(100) if NIGHTLY else 6))
-def test_random_worlds_lose_messages_only_in_the_documented_cases(seed):
-    run_readers(seed)
-
-
-def credit_is_not_charged(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(lines, "charge", lambda *_: None)
-
-
-def straggler_paces(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(grants, "CROWD_MIN", inf)
-
-
-def cycle_is_not_detected(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Lines, "blockers_of", lambda *_: ())
-
-
-def stalled_reader_keeps_pacing(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Watched, "idle_s", lambda *_: 0.0)
-
-
-def full_queue_drops_what_was_in_flight(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Granter, "may_exceed", lambda *_: False)
-
-
-def limit_is_never_lifted(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Granter, "_lift", lambda *_: None)
-
-
-PLANTS: Final[tuple[tuple[Plant, str], ...]] = (
-    (credit_is_not_charged, "overflows"),
-    (straggler_paces, "which is a straggler"),
-    (cycle_is_not_detected, "deadlock"),
-    (stalled_reader_keeps_pacing, "no queue that is read lags"),
-    (full_queue_drops_what_was_in_flight, "overflows"),
-    (limit_is_never_lifted, "no queue that is read lags"),
-)
-
-
-@pytest.mark.parametrize(("plant", "failure"), cases(PLANTS))
-def test_random_worlds_detect_a_planted_bug(plant, failure, pinned):
-    pinned(plant, run_readers, failure)
 
 
 def sharded_slow_reader(*channels):

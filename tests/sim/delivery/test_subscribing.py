@@ -1,73 +1,23 @@
 """What is published after a subscriber's wait arrives, or the subscriber is told."""
 
-from random import Random
-
 import pytest
 
-from crdtpubsub._crdt.delta import PATTERN, USUAL
+from crdtpubsub._crdt.delta import PATTERN
 from crdtpubsub._protocol.engine.membership.discovery import SEED_REDIAL_S, patience_s
 from crdtpubsub._protocol.engine.replication.join_acks import CHURN_LINGER_S, JoinAcks
 from crdtpubsub._protocol.engine.replication.silent_peers import SILENT_S
 from crdtpubsub._protocol.wire.messages import Ask, Deltas, Seen
 from crdtpubsub.sim import World
-from crdtpubsub.sim.pipes import MixedPipesWorld
-from tests.sim.helpers import first_seeds, sent_messages, slow
-from tests.sim.subscribers import begin, received, subscribe
-
-
-def subscribe_and_publish_at_random(seed, world_type=World):
-    """Return the messages that were lost without a gap."""
-    rng = Random(seed)
-    faulty = seed % 2
-    world = world_type(seed, 4, 0.05 * faulty, settle=True)
-    sharded_share, owed = rng.choice((0.0, 0.5, 1.0)), []
-    for i in range(4):
-        world.open_scope(i, "s", sharded=rng.random() < sharded_share)
-    for n in range(15):
-        reader, writer = rng.sample(range(len(world.slots)), 2)
-        if n == 8:
-            reader = world.add_node()
-            world.open_scope(reader, "s", sharded=rng.random() < sharded_share)
-        if paused := faulty and n and rng.random() < 0.2:
-            world.pause(writer)
-        name, traits = rng.choice([(f"job.{n}.x", USUAL), (f"job.{n}.*", PATTERN)])
-        waited_s = subscribe(world, reader, name, f"c{n}", scope="s", traits=traits, limit_s=10.0)
-        assert faulty or waited_s < SILENT_S  # lost frames look like load, which adds patience
-        if paused:
-            world.run_for(rng.choice((0.0, 1.0, 10.0)))
-        owed.append((reader, b"%d" % n, world.now))
-        if paused:
-            world.resume(writer, frames_first=False)
-        world.publish(writer, f"job.{n}.x", b"%d" % n, scope="s")
-        world.run_for(rng.choice((0.0, 0.001, 0.3)))
-    world.run_for(20.0)
-    return [
-        payload
-        for i, payload, at in owed
-        if payload not in received(world, i)
-        and not (faulty and any(gap_at >= at for gap_at in world.slots[i].gap_times))
-    ]
-
-
-@pytest.mark.parametrize("seed", [*first_seeds(24), *slow(55, 57)])  # these two lose a node info
-def test_later_messages_arrive_or_leave_a_gap(seed):
-    assert subscribe_and_publish_at_random(seed) == []
-
-
-@pytest.mark.parametrize("seed", first_seeds(24))
-def test_later_messages_arrive_or_leave_a_gap_with_pipes(seed):
-    assert subscribe_and_publish_at_random(seed, MixedPipesWorld) == []
+from tests.sim.helpers import sent_messages
+from tests.sim.subscribers import begin, subscribe
+from tests.sim.subscriptions import run_subscriptions
 
 
 def test_random_worlds_notice_a_subscriber_that_does_not_wait(pinned):
-    def run(seed):
-        assert not subscribe_and_publish_at_random(seed), "lost without a gap"
+    def plant(patch):
+        patch.setattr(JoinAcks, "request", lambda *_, **__: None)
 
-    pinned(
-        lambda patch: patch.setattr(JoinAcks, "request", lambda *_, **__: None),
-        run,
-        "without a gap",
-    )
+    pinned(plant, run_subscriptions, "without a gap")
 
 
 @pytest.mark.parametrize(

@@ -8,12 +8,12 @@ from crdtpubsub._protocol.engine.membership.doubts import dial_of
 from crdtpubsub._protocol.waits.members import KEY, MemberWait
 from crdtpubsub.sim import World
 from crdtpubsub.sim.faults import CALM
-from tests.sim.helpers import first_seeds, numbers
+from tests.sim.clusters import BehindBroker, OneSeed
+from tests.sim.helpers import numbers, seeds
 from tests.sim.sites import (
     APP,
-    OneSeed,
-    Roomy,
     each_kind_of_scope,
+    hire,
     join,
     message,
     never_two_leaders,
@@ -40,11 +40,10 @@ def seconds_of_discovery(world, newcomer):
 
 @each_kind_of_scope
 @each_moment
-@pytest.mark.parametrize("seed", first_seeds(8, quick=2))
+@pytest.mark.parametrize("seed", seeds(1, nightly=3))
 def test_first_jobs_reach_the_only_worker_after_its_short_outage(sharded, after_s, seed):
     world, worker, *_ = site(sharded, seed, 3)
-    join(worker, "jobs", "worker", "workers")
-    world.run_for(1)
+    hire(world, worker)
     world.evict(worker.index, 1.5)
     world.run_for(after_s)
     script = start(world, sharded)
@@ -61,9 +60,7 @@ def test_first_jobs_reach_the_only_worker_after_its_short_outage(sharded, after_
 @each_moment
 def test_newcomer_chooses_the_same_owners_of_keys(sharded, after_s):
     world, worker, other, _ = site(sharded, nodes=3)
-    for process in (worker, other):
-        join(process, "jobs", "worker", "workers")
-    world.run_for(1)
+    hire(world, worker, other)
 
     def owners_for_a_newcomer():
         script = start(world, sharded)
@@ -81,11 +78,10 @@ def test_newcomer_chooses_the_same_owners_of_keys(sharded, after_s):
 
 @each_kind_of_scope
 @each_moment
-@pytest.mark.parametrize("seed", first_seeds(8, quick=2))
+@pytest.mark.parametrize("seed", seeds(1, nightly=3))
 def test_first_messages_are_reported_if_the_absent_node_is_hidden(sharded, after_s, seed):
     world, worker, peer, _ = site(sharded, seed, 3)
-    join(worker, "jobs", "worker", "workers")
-    world.run_for(1)
+    hire(world, worker)
     world.evict(worker.index, 10)
     world.run_for(after_s)
     script = start(world, sharded)
@@ -187,7 +183,7 @@ def test_killed_process_without_members_had_a_scope_that_the_oldest_peer_lacks(
 
 
 def test_newcomer_waits_for_an_absent_node_in_a_scope_that_no_peer_has():
-    world = Roomy(1, 2)
+    world = BehindBroker(1, 2)
     worker = world.slots[1]
     open_scope(worker, sharded=False)
     join(worker, "jobs", "worker", "workers")
@@ -208,11 +204,10 @@ def test_absent_dial_ends_at_once_if_no_peer_can_be_asked():
     assert not newcomer.engine.may_miss_members(APP, "news")
 
 
-@pytest.mark.parametrize("seed", first_seeds(4, quick=2))
+@pytest.mark.parametrize("seed", seeds(2, nightly=4))
 def test_scripts_that_start_together_all_learn_of_the_absent_worker(seed):
     world, worker, _ = site(False, seed, 2, weather=replace(CALM, delay_s=0.01))
-    join(worker, "jobs", "worker", "workers")
-    world.run_for(1)
+    hire(world, worker)
     world.evict(worker.index, 1.5)
     for n in range(10):
         start(world, sharded=False).publish(message("jobs", n))
@@ -240,11 +235,10 @@ def test_scripts_that_overlap_do_not_wait_for_each_others_exits(running):
 
 @each_kind_of_scope
 @each_moment
-@pytest.mark.parametrize("seed", first_seeds(8, quick=2))
+@pytest.mark.parametrize("seed", seeds(1, nightly=3))
 def test_first_jobs_reach_a_lone_worker_after_its_short_outage(sharded, after_s, seed):
     world, worker = site(sharded, seed, 1)
-    join(worker, "jobs", "worker", "workers")
-    world.run_for(1)
+    hire(world, worker)
     world.evict(worker.index, 1.5)
     world.run_for(after_s)
     script = start(world, sharded)
@@ -271,7 +265,7 @@ def test_first_message_reaches_all_nodes_that_reconnect_one_by_one(sharded):
 
 
 def test_outage_of_the_first_node_does_not_prolong_its_doubt_of_an_empty_roll():
-    world = Roomy(1, 1)
+    world = BehindBroker(1, 1)
     engine = world.slots[0].engine
     seconds_until(world, lambda: engine.cluster.doubts.expects_reconnects)
     world.outage(20)
@@ -280,7 +274,7 @@ def test_outage_of_the_first_node_does_not_prolong_its_doubt_of_an_empty_roll():
 
 @pytest.mark.parametrize(("others", "limit_s"), [(0, 3), (1, 0.5)])
 def test_first_node_of_a_cluster_makes_no_caller_wait_and_soon_drops_its_log(others, limit_s):
-    world = Roomy(1, 1)
+    world = BehindBroker(1, 1)
     first = world.slots[0]
     open_scope(first, sharded=False)
     assert seconds_of_discovery(world, first) < 0.2

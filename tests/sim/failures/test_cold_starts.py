@@ -5,7 +5,8 @@ import pytest
 from crdtpubsub._protocol.engine.membership.links import PATIENCE_MIN_S
 from crdtpubsub.sim import Weather, World
 from crdtpubsub.sim.cpu import IDLE_CORES
-from tests.sim.sites import OneSeed, seconds_until
+from tests.sim.clusters import OneSeed
+from tests.sim.sites import seconds_until
 
 NODES = 10
 NEWCOMER = NODES

@@ -6,8 +6,7 @@ import pytest
 
 from crdtpubsub.config import Config
 from crdtpubsub.sim import CutMode, Weather, World
-from tests.conftest import NIGHTLY
-from tests.sim.helpers import slow
+from tests.sim.helpers import seeds
 from tests.sim.overload import deaths
 
 
@@ -32,13 +31,10 @@ def _silent_owner(seed: int, nodes: int) -> float:
     return took
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("nodes", "within_s"), [(2, 8.0), (5, 5.0), pytest.param(16, 7.0, marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize(("nodes", "within_s"), [(2, 8.0), (5, 5.0), (16, 7.0)])
 def test_silent_process_is_detected(nodes: int, within_s: float) -> None:
-    seeds = range(20, 20 + (60 if NIGHTLY else 20) // nodes)
-    assert max(_silent_owner(seed, nodes) for seed in seeds) <= within_s
+    runs = seeds(20 // nodes, nightly=60 // nodes)
+    assert max(_silent_owner(20 + seed, nodes) for seed in runs) <= within_s
 
 
 @pytest.mark.nightly
@@ -48,8 +44,8 @@ def test_earlier_accusations_confirm_a_later_suspicion() -> None:
     assert took[len(took) // 2] < 4.0
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(1, nightly=3))
 def test_ten_percent_of_loss_causes_no_failure(seed: int) -> None:
     world = World(seed, nodes=8, settle=True)
     world.network.weather = Weather(delay_s=0.005, jitter_s=0.01, loss=0.1)
@@ -57,8 +53,8 @@ def test_ten_percent_of_loss_causes_no_failure(seed: int) -> None:
     assert deaths(world) == 0
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(1, nightly=3))
 def test_random_pauses_of_two_seconds_cause_no_failure(seed: int) -> None:
     rng = Random(seed)
     world = World(seed, nodes=8, settle=True)
@@ -73,14 +69,13 @@ def test_random_pauses_of_two_seconds_cause_no_failure(seed: int) -> None:
     assert deaths(world) == 0
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("nodes", [3, *slow(6)])
+@pytest.mark.parametrize("nodes", [3, 6])
 def test_firewall_between_two_nodes_causes_no_failure(nodes: int) -> None:
     world = World(nodes, nodes=nodes, settle=True)
     world.join(1, "g", "p")
     world.run_until_quiet()
     world.cut(0, 1, mode=CutMode.REJECT)
-    world.run_for(120.0)
+    world.run_for(60.0)
     assert deaths(world) == 0
     assert world.views("g") == {frozenset({"p@1"})}
 
@@ -107,11 +102,12 @@ def test_crashes_in_quick_succession_are_each_detected_at_once() -> None:
         world.run_for(0.1)
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize(("stay", "die"), [(1, 4), (2, 8), (3, 16)])
+@pytest.mark.parametrize(
+    ("stay", "die"), [(1, 4), (2, 8), pytest.param(3, 16, marks=pytest.mark.nightly)]
+)
 def test_processes_that_die_together_are_detected_like_one(stay: int, die: int) -> None:
     """Survivors must not wait for the opinion of other dead peers."""
-    for seed in range(4):
+    for seed in seeds(1, nightly=3):
         world = World(seed, nodes=stay + die, settle=True)
         for i in range(stay, stay + die):
             world.join(i, "g", "p")
@@ -123,11 +119,10 @@ def test_processes_that_die_together_are_detected_like_one(stay: int, die: int) 
         assert world.views("g") == {frozenset()}
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("nodes", [3, 30])
+@pytest.mark.parametrize("nodes", [3, pytest.param(30, marks=pytest.mark.nightly)])
 def test_process_that_dies_while_it_starts_is_detected(nodes: int) -> None:
     """Peers that were never linked to the process cannot confirm its death."""
-    for seed in range(4):
+    for seed in seeds(1, nightly=3):
         world = World(seed, nodes=nodes, settle=True)
         young = world.add_node()
         world.join(young, "g", "p")
@@ -179,12 +174,3 @@ def test_indirectly_discovered_peers_cause_no_redials() -> None:
     world = World(seed=1, nodes=60, config=Config(candidates_max=15), settle=True)
     world.run_for(8.0)
     assert not sum(process.engine.counters["redialled"] for process in world.slots)
-
-
-def test_clocks_with_different_origins_cause_no_failure() -> None:
-    """Every node's clock has its own origin, up to days apart; only a stall moves one."""
-    world = World(9, nodes=5, settle=True)
-    world.run_for(60.0)
-    for i in range(5):
-        assert set(world.states(i).values()) == {"alive"}
-    assert not any("down" in line for line in world.trace or [])

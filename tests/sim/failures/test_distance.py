@@ -18,11 +18,12 @@ from crdtpubsub._protocol.engine.replication.ledger import SEAL_S
 from crdtpubsub._protocol.engine.replication.silent_peers import SILENT_S
 from crdtpubsub._protocol.waits.digests import CatchUp
 from crdtpubsub._protocol.waits.members import NODES, MemberWait
+from crdtpubsub.config import Config
 from crdtpubsub.sim import Weather, World
 from crdtpubsub.sim.faults import CALM, CutMode
 from tests.sim import sites
+from tests.sim.clusters import BehindBroker, OneSeed
 from tests.sim.helpers import slow
-from tests.sim.sites import OneSeed, Roomy
 from tests.sim.subscribers import begin, received
 
 ROUND_TRIP_S = 0.3
@@ -33,14 +34,14 @@ seconds_until = partial(sites.seconds_until, step_s=0.005)
 
 
 class Mesh(OneSeed):
-    outbox_bytes_max = 2**20
+    outbox_bytes_max = Config().outbox_bytes_max
 
     def dial_later(self, link, seconds):
         is_seed = link.endpoint in link.owner.engine.cluster.links.seeds
         super().dial_later(link, min(seconds, 0.2) if is_seed else seconds)  # as the transport
 
 
-each_transport = pytest.mark.parametrize("world_type", [Mesh, Roomy])
+each_transport = pytest.mark.parametrize("world_type", [Mesh, BehindBroker])
 
 
 def settled(world_type=Mesh, nodes=3, weather=FAR):
@@ -98,7 +99,7 @@ def test_first_met_lists_the_whole_cluster(world_type):
     assert_no_trouble(world)
 
 
-@pytest.mark.parametrize("world_type", [Mesh, World, Roomy])
+@pytest.mark.parametrize("world_type", [Mesh, World, BehindBroker])
 def test_nodes_that_start_together_need_no_relay_and_leave_no_gap(world_type):
     world = world_type(1, 5, weather=FAR)
     waiting = [begin(world, i, "news") for i in range(5)]
@@ -317,7 +318,7 @@ def test_idle_cluster_neither_suspects_nor_asks_helpers(world_type):
     assert [x.engine.cluster.clock.behind_s for x in world.slots] == pytest.approx(behind_s)
 
 
-@pytest.mark.parametrize(("world_type", "hops"), [(Mesh, 1), (Roomy, 2)])
+@pytest.mark.parametrize(("world_type", "hops"), [(Mesh, 1), (BehindBroker, 2)])
 @pytest.mark.parametrize("per_s", [20, *slow(100)])
 def test_subscribe_takes_one_round_trip_and_asks_once(world_type, hops, per_s):
     world, rng, waiting, waits_s = settled(world_type), Random(1), [], []
@@ -370,7 +371,7 @@ def test_request_waits_for_a_connection_that_takes_seconds_to_replace():
 
 
 def test_fetch_of_lasting_channels_outlasts_a_short_pause_of_a_distant_peer():
-    world = settled(Roomy, nodes=1)
+    world = settled(BehindBroker, nodes=1)
     world.add_channel(0, "lobby", outlives_node=True)
     world.run_for(5.0)
     new = world.slots[world.add_node()]
@@ -382,7 +383,7 @@ def test_fetch_of_lasting_channels_outlasts_a_short_pause_of_a_distant_peer():
 
 
 def test_receiver_behind_a_distant_broker_is_not_stalled():
-    world = settled(Roomy)
+    world = settled(BehindBroker)
     publisher, blockers = world.slots[0], []
     publisher.publish(*[Outgoing("default", "room", bytes(50_000))] * 60, blockers=blockers)
     assert blockers
@@ -391,7 +392,7 @@ def test_receiver_behind_a_distant_broker_is_not_stalled():
 
 
 def test_drain_waits_out_a_short_pause_of_a_distant_publisher():
-    world = settled(Roomy)
+    world = settled(BehindBroker)
     world.join(1, "jobs", "worker", group="g")
     world.run_for(3.0)
     for channel, client in (("room", "client-1"), ("jobs", "worker")):

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.sim.distant_broker import DistantBrokerWorld
-from tests.sim.helpers import first_seeds, numbers
+from tests.sim.helpers import numbers, seeds
 from tests.sim.sites import join, message, open_scope, seconds_until
 
 NEAR_S = 0.001
@@ -49,7 +49,7 @@ def test_idle_nodes_suspect_no_peer(round_trips_s):
 
 @each_site
 @pytest.mark.parametrize("outage_s", [0.0, 1.5])
-@pytest.mark.parametrize("seed", first_seeds(2))
+@pytest.mark.parametrize("seed", seeds(1, nightly=2))
 def test_members_outlast_a_short_outage_of_a_distant_node(round_trips_s, outage_s, seed):
     world, distant, other, *_ = site(seed, round_trips_s)
     world.evict(distant.index, outage_s)
@@ -58,7 +58,7 @@ def test_members_outlast_a_short_outage_of_a_distant_node(round_trips_s, outage_
 
 @each_site
 @pytest.mark.parametrize("outage_s", [0.0, 5.0])
-@pytest.mark.parametrize("seed", first_seeds(2))
+@pytest.mark.parametrize("seed", seeds(1, nightly=2))
 def test_members_outlast_a_restart_of_the_broker(round_trips_s, outage_s, seed):
     world, _distant, other, *_ = site(seed, round_trips_s)
     world.outage(outage_s)
@@ -75,7 +75,7 @@ def test_near_newcomer_learns_how_long_a_running_node_needs_to_reconnect():
     assert_nothing_is_lost_or_hidden(world, newcomer)
 
 
-@pytest.mark.parametrize("seed", first_seeds(2))
+@pytest.mark.parametrize("seed", seeds(1, nightly=2))
 @pytest.mark.parametrize(
     ("round_trips_s", "earliest_s", "latest_s"),
     [

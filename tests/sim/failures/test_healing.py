@@ -10,10 +10,12 @@ from crdtpubsub.config import Config
 from crdtpubsub.sim import CutMode, Weather, World
 from crdtpubsub.sim.cpu import IDLE_CORES
 from crdtpubsub.sim.process import Process
-from tests.sim.helpers import first_seeds, slow
-from tests.sim.sites import Roomy, seconds_until
+from tests.sim.clusters import BehindBroker
+from tests.sim.helpers import seeds, slow
+from tests.sim.sites import seconds_until
 
 NO_GOSSIP = Config(gossip_interval_s=3600.0)
+"""Leaves only the repairs and digests that a new link causes."""
 FAR = Weather(delay_s=0.15, jitter_s=0.002)
 """A round trip of 300 ms."""
 
@@ -118,7 +120,7 @@ def test_joins_that_a_node_refuses_cause_no_loop_of_digests():
 # ---------------------------------------------------------------- dialling after a heal
 
 
-@pytest.mark.parametrize("seed", first_seeds(4))
+@pytest.mark.parametrize("seed", seeds(2, nightly=4))
 @pytest.mark.parametrize("mode", [CutMode.BREAK, CutMode.DROP])
 def test_peer_is_dialled_when_its_host_accepts_connections_again(seed, mode):
     world = with_members(Mesh(seed, 2))
@@ -128,7 +130,7 @@ def test_peer_is_dialled_when_its_host_accepts_connections_again(seed, mode):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(1, nightly=3))
 def test_first_peer_that_reconnects_brings_back_the_others(seed):
     """After 100 s, a node neither tests the hosts of hidden peers, nor keeps their links."""
     world = with_members(Mesh(seed, 8))
@@ -138,7 +140,7 @@ def test_first_peer_that_reconnects_brings_back_the_others(seed):
     assert world.rare["handshakes"] == 2 * 4 * 4
 
 
-@pytest.mark.parametrize("seed", first_seeds(3))
+@pytest.mark.parametrize("seed", seeds(1, nightly=3))
 def test_peer_that_was_visible_only_through_others_is_dialled_when_it_greets(seed):
     world = with_members(Mesh(seed, 3))
     first, second, _ = world.slots
@@ -200,7 +202,7 @@ def test_heal_under_a_cpu_limit_needs_about_one_handshake_for_each_link(
 # ---------------------------------------------------------------- at a distance
 
 
-@pytest.mark.parametrize("seed", first_seeds(3))
+@pytest.mark.parametrize("seed", seeds(1, nightly=3))
 def test_distant_nodes_form_and_reconnect_without_a_redial(seed):
     world = with_members(Mesh(seed, 4, weather=FAR))
     split(world, 0.002)
@@ -212,7 +214,7 @@ def test_distant_nodes_form_and_reconnect_without_a_redial(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", seeds(1, nightly=2))
 @pytest.mark.parametrize(("seconds", "within_s"), [(30.0, 4.0), (100.0, 7.0)])
 def test_distant_nodes_heal_with_one_handshake_for_each_link(seed, seconds, within_s):
     world = with_members(Mesh(seed, 6, weather=FAR))
@@ -234,10 +236,10 @@ def test_pull_from_a_distant_peer_waits_three_round_trips_longer():
     assert 1.9 <= moved_s < 2.5  # a tick notices it
 
 
-@pytest.mark.parametrize("seed", first_seeds(3))
+@pytest.mark.parametrize("seed", seeds(1, nightly=3))
 def test_distant_node_reconnects_to_its_broker_without_a_redial(seed):
     """Each node is 300 ms from the broker, and so 600 ms from the others."""
-    world = with_members(Roomy(seed, 3, weather=FAR))
+    world = with_members(BehindBroker(seed, 3, weather=FAR))
     world.evict(0, 1.0)
     for i in range(3):
         replace_member(world, i)

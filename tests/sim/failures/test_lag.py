@@ -1,14 +1,20 @@
 """A peer that stays behind is named in one warning, and a busy one gets a large send window."""
 
+from functools import partial
+
 import pytest
 
 from crdtpubsub._protocol.delivery.buffers.lag import BEHIND_S, LASTING_S
 from crdtpubsub._protocol.delivery.buffers.window import WINDOW_MIN_BYTES
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.engine.messaging.accounting import ACK_LATEST_S
-from crdtpubsub.sim import Weather, World
-from tests.sim.backlogs import flood, slow_world
-from tests.sim.helpers import roomy
+from crdtpubsub.config import Config
+from crdtpubsub.sim import Weather
+from tests.sim import backlogs
+from tests.sim.backlogs import flood
+from tests.sim.clusters import Mesh
+
+slow_world = partial(backlogs.slow_world, config=Config())
 
 
 def warnings(world, i=0):
@@ -79,8 +85,7 @@ def test_outage_that_hides_no_peer_is_not_reported_as_lag(monkeypatch):
 
 @pytest.mark.parametrize("busy", [None, 0, 1])
 def test_long_turns_of_either_node_do_not_count_as_a_slow_line(busy):
-    world = World(1, 2, settle=True)
-    roomy(world.slots[0])
+    world = Mesh(1, 2, settle=True)
     world.join(1, "bulk1")
     world.run_for(1.0)
     flood(world, [(0, 1)], seconds=0.1)  # measures the round trip without load
@@ -96,8 +101,7 @@ def test_long_turns_of_either_node_do_not_count_as_a_slow_line(busy):
 
 @pytest.mark.parametrize(("turn_s", "is_collected"), [(0.1, False), (0.3, True)])
 def test_small_messages_are_collected_for_a_very_busy_peer(turn_s, is_collected):
-    world = World(1, 2, settle=True)
-    roomy(world.slots[0])
+    world = Mesh(1, 2, settle=True)
     world.join(1, "room")
     world.slots[1].sender.turn_s = turn_s
     world.run_for(1.0)

@@ -12,18 +12,12 @@ from crdtpubsub._protocol.engine.membership.rumours import opinion_of
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub.sim import Violation, Weather, World
 from crdtpubsub.sim.cpu import IDLE_CORES
-from tests.conftest import scaled
-from tests.sim.helpers import QUICK, member_changes, slow
-from tests.sim.overload import DELAYS_S, NEAR_DELAYS_S, deaths, overloaded_world, storm
-
-CHUNK = 20
+from tests.sim.helpers import QUICK, in_one_room, member_changes
+from tests.sim.overload import NEAR_DELAYS_S, deaths, overloaded_world, storm
 
 
 def _room(seed: int, nodes: int, **options: object) -> World:
-    world = World(seed, nodes=nodes, settle=True, **options)
-    for i in range(nodes):
-        world.join(i, "room")
-    world.run_until_quiet()
+    world = in_one_room(World(seed, nodes=nodes, settle=True, **options))
     world.run_for(2.0)
     return world
 
@@ -86,28 +80,11 @@ def test_old_detector_causes_a_probe_storm(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 @pytest.mark.nightly
-def test_overloaded_worlds_hide_no_node() -> None:
-    for seed in range(CHUNK):
-        overloaded_world(seed)
+def test_helpers_let_starved_nodes_of_a_large_cluster_catch_up():
+    """This seed draws a cluster that has formed. Forming one takes minutes of such a CPU limit."""
+    overloaded_world(3, nodes=80, idle_within_s=120.0, delays_s=NEAR_DELAYS_S)
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("first", range(CHUNK, max(scaled(100), 2 * CHUNK), CHUNK))
-def test_more_overloaded_worlds_hide_no_node(first: int) -> None:
-    for seed in range(first, first + CHUNK):
-        overloaded_world(seed)
-
-
-@pytest.mark.nightly
-@pytest.mark.parametrize(
-    ("seed", "delays_s"), [(3, NEAR_DELAYS_S), (5, NEAR_DELAYS_S), (3, DELAYS_S)]
-)
-def test_helpers_let_starved_nodes_of_a_large_cluster_catch_up(seed, delays_s):
-    """These draw a cluster that has formed. Forming one takes minutes of such a CPU limit."""
-    overloaded_world(seed, nodes=80, idle_within_s=120.0, delays_s=delays_s)
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("frames_first", [True, False])
 @pytest.mark.parametrize("pause_s", [3.0, 12.0, 60.0], ids=["hidden", "redialled", "purged"])
 def test_node_that_resumes_hides_no_peer_and_reaches_all(
@@ -141,7 +118,7 @@ def test_peer_that_died_during_a_pause_disappears_afterwards() -> None:
     assert world.states(0) == {1: "down", 2: "alive", 3: "alive"}
 
 
-@pytest.mark.parametrize("nodes", [2, 4, *slow(16)])
+@pytest.mark.parametrize("nodes", [2, 4, pytest.param(16, marks=pytest.mark.nightly)])
 def test_answers_that_are_always_late_cause_no_failure(nodes: int) -> None:
     world = _room(4, nodes)
     world.network.weather = Weather(delay_s=0.75)

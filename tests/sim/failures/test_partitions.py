@@ -5,35 +5,43 @@ from random import Random
 
 import pytest
 
-from crdtpubsub.names import NodeId
+from crdtpubsub.config import Config
 from crdtpubsub.sim import CutMode, World
 from tests.sim.helpers import (
-    QUICK,
     assert_no_more_transfers,
-    local_members,
+    in_one_room,
     member_changes,
-    slow,
+    seeds,
     transfers,
 )
 
 
-# P13 of Erlang's pg
-def test_changes_on_both_sides_merge_after_a_partition() -> None:
-    world = World(13, nodes=2, settle=True)
-    world.join(1, "invisible", "old")
+# P13, P15 and P16 of Erlang's pg; S04 of Phoenix.Tracker
+@pytest.mark.parametrize("seconds", [30.0, 100.0], ids=["hidden", "forgotten"])
+def test_changes_on_both_sides_merge_after_a_partition(seconds) -> None:
+    world = World(13, nodes=3, config=Config(forget_after_s=80.0), settle=True)
+    for i, client in enumerate(("alice", "bob", "cid")):
+        world.join(i, "lobby", client)
+    world.join(1, "before", "bob")
     world.run_until_quiet()
     world.partition(0)
-    world.run_for(30.0)
-    assert world.members(0, "invisible") == set()
-    world.join(1, "g", "new")
-    world.leave(1, "invisible", "old")
-    world.join(1, "visible", "old")
-    world.join(0, "g", "l")
+    world.run_for(seconds)
+    assert world.members(0, "lobby") == {"alice@0"}
+
+    world.join(0, "lobby", "david")
+    world.leave(0, "lobby", "alice")
+    assert world.leave(0, "unknown", "david") == 0
+    world.leave(1, "before", "bob")
+    world.join(1, "after", "bob")
+    world.join(2, "lobby", "eve")
+    assert world.members(0, "lobby") == {"david@0"}
+    member_changes(world, 0)
+
     world.heal()
     world.run_until_quiet()
-    assert world.views("g") == {frozenset({"new@1", "l@0"})}
-    assert world.members(0, "visible") == {"old@1"}
-    assert "invisible" not in world.channels(0)
+    assert world.views("lobby") == {frozenset({"bob@1", "cid@2", "david@0", "eve@2"})}
+    assert world.channels(0) == ("after", "lobby")
+    assert ("joined", "cid@2") in member_changes(world, 0)
 
 
 # P14 of Erlang's pg
@@ -52,53 +60,6 @@ def test_partition_that_heals_before_it_is_detected() -> None:
     assert world.members(third, "one") == {"p@1"}
 
 
-# P15 of Erlang's pg
-def test_leaving_a_channel_not_joined_during_a_partition() -> None:
-    world = World(15, nodes=2, settle=True)
-    world.join(0, "one", "p")
-    world.join(0, "two", "p")
-    world.leave(0, "one", "p")
-    assert world.leave(0, "three", "p") == 0
-    world.run_until_quiet()
-    world.partition(0)
-    world.run_for(30.0)
-    assert world.leave(0, "three", "p") == 0
-    world.heal()
-    world.run_until_quiet()
-    assert world.views("one") == {frozenset()}
-    assert world.views("two") == {frozenset({"p@0"})}
-
-
-# P16 of Erlang's pg
-def test_many_joins_and_leaves_around_a_partition() -> None:
-    world = World(16, nodes=3, settle=True)
-    for n in range(10):
-        world.join(1, "g", f"b{n}")
-    for n in range(3):
-        world.leave(1, "g", f"b{n}")
-    world.run_until_quiet()
-    world.partition(0)
-    world.run_until(lambda: not world.members(0, "g"), within=30.0)
-    for n in range(10):
-        world.join(2, "g", f"c{n}")
-        world.join(1, "second", f"d{n}")
-        world.join(1, "third", f"d{n}")
-    world.heal()
-    world.run_until_quiet()
-    assert world.members(0, "g") == {f"b{n}@1" for n in range(3, 10)} | {
-        f"c{n}@2" for n in range(10)
-    }
-    assert len(world.members(0, "second")) == len(world.members(0, "third")) == 10
-    for n in range(3):
-        world.leave(1, "third", f"d{n}")
-    world.run_until_quiet()
-    assert len(world.members(0, "third")) == 7
-    assert world.leave(1, "third", "d0") == 0
-    world.del_channel(0, "third")
-    world.run_until_quiet()
-    assert world.views("third") == {frozenset()}
-
-
 # P21 of Erlang's pg
 def test_node_started_during_a_partition() -> None:
     world = World(21, nodes=2, settle=True)
@@ -114,49 +75,7 @@ def test_node_started_during_a_partition() -> None:
 
 # P31 of Erlang's pg
 @pytest.mark.nightly
-@pytest.mark.parametrize("seed", range(12))
-def test_random_history_matches_a_model(seed: int) -> None:
-    """Local members equal the model at once, remote ones after convergence."""
-    rng = Random(seed)
-    world = World(seed, nodes=4, settle=True)
-    model: dict[NodeId, set[tuple[str, str]]] = {p.node: set() for p in world.slots}
-    for _ in range(120):
-        i = rng.randrange(4)
-        process = world.slots[i]
-        roll = rng.random()
-        if roll < 0.08 and process.running and len(world.running()) > 2:
-            world.crash(i)
-        elif roll < 0.16 and not process.running:
-            world.restart(i)
-            model[world.slots[i].node] = set()
-        elif roll < 0.2:
-            world.cut(i, rng.randrange(4))
-        elif roll < 0.3:
-            world.heal()
-        elif process.running:
-            channel, client = f"g{rng.randrange(4)}", f"c{rng.randrange(4)}"
-            mine = model[process.node]
-            if roll < 0.7:
-                world.join(i, channel, client)
-                mine.add((channel, client))
-            else:
-                left = world.leave(i, channel, client)
-                assert left == ((channel, client) in mine)
-                mine.discard((channel, client))
-            assert local_members(world, i, channel) == {f"{c}@{i}" for g, c in mine if g == channel}
-        world.run_for(rng.choice((0.0, 0.05, 1.0)))
-    world.heal()
-    world.run_until_quiet()
-    for n in range(4):
-        expected = {
-            f"{c}@{p.index}" for p in world.running() for g, c in model[p.node] if g == f"g{n}"
-        }
-        assert world.views(f"g{n}") == {frozenset(expected)}
-
-
-# P31 of Erlang's pg
-@pytest.mark.nightly
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", seeds(1, nightly=5))
 def test_members_are_visible_over_any_path(seed: int) -> None:
     """After any cuts each node lists the members of all nodes that it reaches over others."""
     rng = Random(seed)
@@ -223,25 +142,6 @@ def test_indirect_probes_do_not_loop_between_two_helpers() -> None:
     assert world.members(0, "g") == world.members(1, "g") == set()
     asked = sum(p.sent.get("ProbeFor", 0) for p in world.slots) - before
     assert asked < 100, asked
-
-
-# S04 of Phoenix.Tracker
-def test_joins_and_leaves_on_one_side_of_a_partition() -> None:
-    world = World(4, nodes=2, settle=True)
-    world.join(0, "lobby", "alice")
-    world.join(1, "lobby", "bob")
-    world.run_until_quiet()
-    world.partition(0)
-    world.run_until(lambda: "bob@1" not in world.members(0, "lobby"), within=60.0)
-    member_changes(world, 0)
-    world.join(0, "lobby", "carol")
-    world.leave(0, "lobby", "alice")
-    world.join(0, "lobby", "david")
-    assert world.members(0, "lobby") == {"carol@0", "david@0"}
-    world.heal()
-    world.run_until_quiet()
-    assert world.views("lobby") == {frozenset({"bob@1", "carol@0", "david@0"})}
-    assert member_changes(world, 0)[-1] == ("joined", "bob@1")
 
 
 # T03 of Phoenix.Tracker
@@ -320,7 +220,6 @@ def test_channel_deleted_on_both_sides_ends_each_member_once() -> None:
     assert world.exits("room") == ["c0@0", "c1@1", "c2@2", "c3@3"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("order", list(permutations(range(3))))
 def test_channel_added_deleted_and_added_in_every_order(order: tuple[int, ...]) -> None:
     """Three nodes write. Their changes reach the fourth in each order."""
@@ -355,7 +254,7 @@ def test_old_deletion_keeps_a_new_membership() -> None:
     assert world.exits("room") == []
 
 
-@pytest.mark.parametrize("mode", [CutMode.DROP, *slow(CutMode.BREAK, CutMode.REJECT)])
+@pytest.mark.parametrize("mode", CutMode)
 def test_members_without_a_direct_link_are_listed_and_refused(mode: CutMode) -> None:
     world = World(6, nodes=3, settle=True)
     world.cut(0, 2, mode=mode)
@@ -377,10 +276,7 @@ def test_members_without_a_direct_link_are_listed_and_refused(mode: CutMode) -> 
 
 
 def test_full_partition_heals() -> None:
-    world = World(11, nodes=4, settle=True)
-    for i in range(4):
-        world.join(i, "room")
-    world.run_until_quiet()
+    world = in_one_room(World(11, nodes=4, settle=True))
     for i in range(4):
         world.partition(i)
     world.run_for(60.0)
@@ -389,36 +285,6 @@ def test_full_partition_heals() -> None:
     world.heal()
     world.run_until_quiet()
     assert len(world.members(0, "room")) == 4
-
-
-@pytest.mark.slow
-def test_partition_longer_than_nodes_are_remembered() -> None:
-    world = World(14, nodes=4, config=QUICK, settle=True)
-    for i in range(4):
-        world.join(i, "room")
-    world.run_until_quiet()
-    world.partition(3)
-    world.run_for(300.0)
-    assert world.members(3, "room") == {"client-3@3"}
-    world.heal()
-    world.run_until_quiet()
-    assert len(world.members(0, "room")) == 4
-
-
-@pytest.mark.slow
-def test_two_halves_merge_after_all_seeds_died() -> None:
-    world = World(14, nodes=6, config=QUICK, settle=True)
-    for i in range(6):
-        world.join(i, "room")
-    world.run_until_quiet()
-    world.partition((0, 2, 3), (1, 4, 5))
-    world.run_for(60.0)
-    world.crash(0)
-    world.crash(1)
-    world.run_for(200.0)
-    world.heal()
-    world.run_until_quiet()
-    assert world.views("room") == {frozenset(f"client-{i}@{i}" for i in range(2, 6))}
 
 
 @pytest.mark.parametrize("is_observer", [False, True])

@@ -1,5 +1,7 @@
 """Peers that repeatedly fail and return cause no stale members, growth or redundant transfers."""
 
+import gc
+from collections.abc import Collection
 from random import Random
 from statistics import median
 
@@ -9,31 +11,33 @@ from crdtpubsub._protocol.engine.events import EndpointChanged, SeedsChanged
 from crdtpubsub._protocol.engine.messaging.accounting import STRANGERS_MAX
 from crdtpubsub.config import Config
 from crdtpubsub.sim import CutMode, World
-from tests.support.internals import cluster_of
+from tests.conftest import NIGHTLY
+from tests.sim.helpers import in_one_room
 
 NODES = 3
 QUICK = Config(suspicion_mult=1.0, suspicion_max_mult=1.0, forget_after_s=10.0)
 
 
-def _tables(world: World, i: int) -> dict[str, int]:
-    """Return the size of each table that node `i` keeps about other nodes."""
-    cluster = cluster_of(world.slots[i].engine)
-    detector = cluster.detector
-    members = world.slots[i].engine.member_set("default")
-    return {
-        "peers": len(cluster.peers),
-        "links": len(cluster.links),
-        "nonces": len(cluster.links.by_nonce),
-        "endpoints": len(cluster.directory._at),
-        "names": len(cluster.directory._named),
-        "candidates": len(cluster.unverified_peers),
-        "aliases": len(cluster.links.aliases),
-        "owners": len(list(members.owners())),
-        "round trips": len(detector._rtt_s),
-        "accusers": len(detector._accusers),
-        "probing": len(detector._probing),
-        "helped": sum(len(p.rechecked_at) + len(p.refused_by) for p in cluster.peers.values()),
-    }
+def _known_ends(world: World, i: int) -> set[str]:
+    """Return the ended nodes, and their addresses, that the membership layer of node `i` names."""
+    ended = {x for p in world.processes for x in (p.node, p.endpoint)}
+    ended -= {x for p in world.running() for x in (p.node, p.endpoint)}
+    cluster = world.slots[i].engine.cluster
+    bounded = cluster.inbound, cluster.links.address_book, cluster.former.departed
+    seen, found, unvisited = {*map(id, bounded)}, set(), [cluster]
+    while unvisited:
+        item = unvisited.pop()
+        if isinstance(item, str):
+            found |= {item} & ended
+        elif id(item) not in seen and _is_table_or_membership(item):
+            seen.add(id(item))
+            unvisited += gc.get_referents(item)
+            unvisited += item if isinstance(item, dict) else ()  # the collector omits string keys
+    return found
+
+
+def _is_table_or_membership(item: object) -> bool:
+    return isinstance(item, Collection) or ".engine.membership." in type(item).__module__
 
 
 def _moved(world: World) -> int:
@@ -41,30 +45,25 @@ def _moved(world: World) -> int:
     return sum(p.entries_in for p in world.processes)
 
 
-@pytest.mark.nightly
-def test_thousand_restarts_leave_nothing_behind() -> None:
+@pytest.mark.slow
+def test_restarts_leave_nothing_behind() -> None:
     """No old members and no growth, on whichever port and however the nodes ended."""
     rng = Random(24)
-    world = World(24, nodes=NODES, config=QUICK, settle=True)
-    for i in range(NODES):
-        world.join(i, "room")
-    world.run_until_quiet()
-    world.run_for(30.0)
-    before = [_tables(world, i) for i in range(NODES)]
-    for _ in range(1000):
+    world = in_one_room(World(24, nodes=NODES, config=QUICK, settle=True))
+    for _ in range(1000 if NIGHTLY else 50):
         i = rng.randrange(1, NODES)  # the first one sees them all
-        end = rng.choice((world.crash, world.goodbye))
-        end(i)
+        rng.choice((world.crash, world.goodbye))(i)
         world.run_for(rng.choice((0.0, 0.05, 0.3)))
         world.restart(i, new_port=rng.random() < 0.3)
         world.join(i, "room")
     world.run_until_quiet()
     assert world.views("room") == {frozenset(f"client-{i}@{i}" for i in range(NODES))}
+    assert _known_ends(world, 0)
     world.run_for(QUICK.forget_after_s + 65.0)  # and as long as goodbyes are remembered
-    for i in range(NODES):
-        tables = _tables(world, i)
-        assert {k: (before[i][k], n) for k, n in tables.items() if n > before[i][k] + 5} == {}
-        cluster = cluster_of(world.slots[i].engine)
+    for i, process in enumerate(world.slots):
+        assert len(_known_ends(world, i)) <= 5, _known_ends(world, i)  # some are being dialled
+        assert len([*process.engine.member_set("default").owners()]) == NODES
+        cluster = process.engine.cluster
         assert len(cluster.former.left) == 0
         assert len(cluster.inbound) <= STRANGERS_MAX
         assert len(cluster.links.address_book) <= QUICK.address_book_max
@@ -129,12 +128,13 @@ def test_halves_that_forgot_each_other_fetch_each_node_once() -> None:
     world.run_for(60.0)
     world.crash(0)
     world.crash(1)  # the seeds
-    world.run_for(30.0 + 10 * QUICK.forget_after_s)
+    world.run_for(30.0 + 3 * QUICK.forget_after_s)
     before = _moved(world)
     world.heal()
     world.run_until_quiet()
     world.run_for(10.0)
     assert {len(view) for n in range(10) for view in world.views(f"room-{n}")} == {4 * 10}
+    assert world.states(2) == {3: "alive", 4: "alive", 5: "alive"}
     once = 2 * 2 * 2 * 100  # each of the four learns only of the two nodes across the cut
     assert once <= _moved(world) - before <= 1.25 * once
 

@@ -2,43 +2,29 @@
 
 import pytest
 
+from crdtpubsub.config import Config
 from crdtpubsub.sim import World
 from tests.sim.helpers import (
     QUICK,
-    SHORT,
     assert_no_more_transfers,
-    first_seeds,
+    in_one_room,
     knows,
     member_changes,
-    slow,
+    seeds,
     transfers,
 )
 
 
-# P32 of Erlang's pg
-def test_channels_of_a_dead_node_disappear() -> None:
-    world = World(32, nodes=4, settle=True)
-    for i in range(4):
-        world.join(i, f"member-{i}", "p")
+# P32 of Erlang's pg; S09 of Phoenix.Tracker
+@pytest.mark.parametrize(("end", "within_s"), [("crash", 1.0), ("vanish", 20.0)])
+def test_members_and_channels_of_dead_nodes_disappear(end, within_s) -> None:
+    world = in_one_room(World(12, nodes=4, settle=True))
+    world.join(3, "hall")
     world.run_until_quiet()
-    world.crash(3)
-    world.run_until_quiet()
-    for i in range(3):
-        assert world.channels(i) == ("member-0", "member-1", "member-2")
-
-
-# S09 of Phoenix.Tracker
-def test_members_of_crashed_nodes_disappear() -> None:
-    world = World(9, nodes=3, settle=True)
-    for node, client in ((0, "a"), (0, "b"), (1, "c"), (2, "d")):
-        world.join(node, "lobby", client)
-    world.run_until_quiet()
-    assert len(world.members(0, "lobby")) == 4
-    world.crash(1)
-    world.run_until(lambda: len(world.members(0, "lobby")) == 3, within=60.0)
-    world.crash(2)
-    world.run_until(lambda: world.members(0, "lobby") == {"a@0", "b@0"}, within=60.0)
-    assert world.members(0, "other") == set()
+    for i in (3, 2):
+        getattr(world, end)(i)
+        world.run_until(lambda i=i: [*map(len, world.views("room"))] == [i], within=within_s)
+    assert world.channels(0) == world.channels(1) == ("room",)
 
 
 # T02 of Phoenix.Tracker
@@ -88,9 +74,9 @@ def test_old_members_do_not_reappear_with_their_node() -> None:
     assert set(world.states(late)) == {0, 1}
 
 
-# T05 of Phoenix.Tracker
+# T05 and T07 of Phoenix.Tracker
 def test_pause_resume_crash_and_restart() -> None:
-    world = World(5, nodes=2, settle=True, config=SHORT)
+    world = World(5, nodes=2, settle=True, config=Config(forget_after_s=80.0))
     world.join(1, "lobby", "ann")
     world.run_until_quiet()
     first = world.slots[1].node
@@ -100,27 +86,17 @@ def test_pause_resume_crash_and_restart() -> None:
     world.resume(1)
     world.run_until(lambda: world.members(0, "lobby") == {"ann@1"}, within=60.0)
     assert world.slots[1].node == first  # the same process
+    member_changes(world, 0)
     world.crash(1)
-    world.run_until(lambda: world.members(0, "lobby") == set(), within=60.0)
+    world.run_until(lambda: member_changes(world, 0) == [("left", "ann@1")], within=60.0)
+    assert world.members(0, "lobby", include_down=True) == {"ann@1"}
     world.restart(1)
     world.join(1, "lobby", "new")
     world.run_until_quiet()
     assert world.slots[1].node != first
     assert world.members(0, "lobby") == {"new@1"}
-    world.run_until(lambda: not knows(world, 0, first), within=1_200.0)
-
-
-# T07 of Phoenix.Tracker
-def test_members_of_a_dead_node_are_kept_until_forgotten() -> None:
-    world = World(7, nodes=2, settle=True, config=SHORT)
-    world.join(1, "lobby", "ann")
-    world.run_until_quiet()
-    member_changes(world, 0)
-    world.crash(1)
-    world.run_until(lambda: member_changes(world, 0) == [("left", "ann@1")], within=60.0)
-    assert world.members(0, "lobby") == set()
-    assert world.members(0, "lobby", include_down=True) == {"ann@1"}
-    world.run_until(lambda: world.members(0, "lobby", include_down=True) == set(), within=1_200.0)
+    world.run_until(lambda: not knows(world, 0, first), within=100.0)
+    assert world.members(0, "lobby", include_down=True) == {"new@1"}
 
 
 # T15 of Phoenix.Tracker
@@ -164,26 +140,9 @@ def test_members_of_the_old_process_end_with_a_restart(new_port: bool) -> None:
     assert world.slots[0].delivered == []
 
 
-@pytest.mark.parametrize("how", ["crash", "vanish"])
-def test_members_of_a_dead_node_disappear_in_time(how: str) -> None:
-    world = World(12, nodes=4, settle=True)
-    for i in range(4):
-        world.join(i, "room")
-    world.run_until_quiet()
-    getattr(world, how)(3)
-    took = world.run_until(
-        lambda: all(len(world.members(i, "room")) == 3 for i in range(3)), within=20.0
-    )
-    assert how == "vanish" or took <= 1.0  # a refused connection is seen at once
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", first_seeds(4))
+@pytest.mark.parametrize("seed", seeds(1, nightly=4))
 def test_forgotten_members_are_not_learned_again_from_others(seed: int) -> None:
-    world = World(seed, nodes=4, config=QUICK, settle=True)
-    for i in range(4):
-        world.join(i, "room")
-    world.run_until_quiet()
+    world = in_one_room(World(seed, nodes=4, config=QUICK, settle=True))
     world.cut(0, 3)
     world.run_for(8.0)
     world.cut(1, 3)
@@ -198,14 +157,11 @@ def test_forgotten_members_are_not_learned_again_from_others(seed: int) -> None:
     assert len(world.members(0, "room")) == 3
 
 
-@pytest.mark.parametrize("clock_stands", [True, *slow(False)])
-def test_node_paused_for_minutes(clock_stands: bool) -> None:
-    world = World(15, nodes=4, config=QUICK, settle=True)
-    for i in range(4):
-        world.join(i, "room")
-    world.run_until_quiet()
+@pytest.mark.parametrize("clock_stands", [True, False])
+def test_node_that_was_paused_until_its_peers_forgot_it_is_listed_again(clock_stands: bool) -> None:
+    world = in_one_room(World(15, nodes=4, config=QUICK, settle=True))
     world.pause(2, clock_stands=clock_stands)
-    world.run_for(120.0)
+    world.run_for(2 * QUICK.forget_after_s)
     assert world.members(0, "room") == {"client-0@0", "client-1@1", "client-3@3"}
     world.resume(2)
     world.run_until_quiet()
@@ -213,7 +169,7 @@ def test_node_paused_for_minutes(clock_stands: bool) -> None:
 
 
 def test_node_restarted_twice_while_links_are_cut() -> None:
-    world = World(15, nodes=4, config=QUICK, settle=True)
+    world = World(15, nodes=4, settle=True)
     for node_id in range(3):
         world.join(0, "room", f"life{node_id}")
         world.cut(0, 1 + node_id)

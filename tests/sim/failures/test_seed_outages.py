@@ -22,8 +22,8 @@ from crdtpubsub._protocol.wire.messages import (
 from crdtpubsub._transport.options import SEED_OPTIONS
 from crdtpubsub.config import Config
 from crdtpubsub.sim import World, medium
-from tests.sim.helpers import first_seeds
-from tests.sim.sites import OneSeed
+from tests.sim.clusters import OneSeed
+from tests.sim.helpers import seeds
 from tests.sim.subscribers import received, subscribe
 
 
@@ -34,7 +34,7 @@ def started(**options):
     return discovery, clock
 
 
-@pytest.mark.parametrize("seed", first_seeds(3))
+@pytest.mark.parametrize("seed", seeds(1, nightly=3))
 @pytest.mark.parametrize("outage_s", [0.3, 1, 7, 23, 50, 70])
 def test_first_message_arrives_or_is_reported(outage_s, seed):
     world = OneSeed(seed, nodes=2, settle=True)
@@ -168,12 +168,7 @@ def test_seed_does_not_wait_once_another_seed_has_introduced_it():
     ("siblings", "flags", "later_s", "waits"),
     [
         (False, VIEW_INCOMPLETE | VIEW_RETURNING, -3600, True),  # whatever its clock
-        (
-            True,
-            VIEW_INCOMPLETE | VIEW_RETURNING,
-            -0.1,
-            True,
-        ),  # a web server's workers start together
+        (True, VIEW_INCOMPLETE | VIEW_RETURNING, -0.1, True),  # workers start together
         (False, 0, -0.1, False),
         (True, 0, -0.1, False),
         (True, 0, -5, False),

@@ -50,8 +50,7 @@ def test_seed_leads_to_the_successor_of_a_dead_node() -> None:
     del world.listening[NAME]
     world.vanish(0)
     world.run_until(lambda: world.states(1) == {0: "down"}, within=30.0)
-    world._ports[0] += 1
-    world.slots[0] = world._start(0)
+    world.restart(0, new_port=True)
     world.lead(world.slots[0])
     world.run_until(lambda: world.states(1).get(0) == "alive", within=10.0)
 

@@ -4,7 +4,7 @@ import pytest
 
 from crdtpubsub._protocol.engine.membership import allowance, relays
 from crdtpubsub.config import Config
-from crdtpubsub.sim import World
+from tests.sim.clusters import Mesh
 from tests.sim.sites import APP, follow, seconds_until
 from tests.sim.worlds.lasting import add
 
@@ -12,15 +12,11 @@ MEMBERS = 400
 """With one member in each record, these cost 5,200 units."""
 
 
-class Large(World):
-    outbox_bytes_max = Config().outbox_bytes_max
-
-
 @pytest.fixture
 def world(monkeypatch):
     monkeypatch.setattr(allowance, "BURST", 3000)
     monkeypatch.setattr(allowance, "PER_S", 500)
-    return Large(1, 1, config=Config(transfer_births=1), settle=True)
+    return Mesh(1, 1, config=Config(transfer_births=1), settle=True)
 
 
 def assert_loads_at_once(world, has_loaded):

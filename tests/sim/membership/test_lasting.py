@@ -11,7 +11,8 @@ from crdtpubsub._protocol.waits.changes import all_changes_seen
 from crdtpubsub._protocol.waits.digests import CatchUp, Convergence
 from crdtpubsub._protocol.wire.messages import Ask, Creators
 from crdtpubsub.sim import CutMode, World
-from tests.sim.helpers import QUICK, first_seeds, roomy, sent_messages
+from tests.sim.clusters import Mesh
+from tests.sim.helpers import QUICK, seeds, sent_messages
 from tests.sim.worlds.lasting import LastingHistory, add, delete, finish, lasting
 
 
@@ -32,17 +33,6 @@ def run_script(world, *calls):
     for call, channel in calls:
         call(world, script, channel)
     world.goodbye(script)
-
-
-@pytest.mark.parametrize("seed", first_seeds(12, quick=2))
-def test_random_clusters_agree_with_the_model(seed):
-    LastingHistory(seed).run()
-
-
-@pytest.mark.nightly
-@pytest.mark.parametrize("seed", range(12, 300))
-def test_more_random_clusters_agree_with_the_model(seed):
-    LastingHistory(seed).run()
 
 
 def forget_deletions_at_once(patch):
@@ -125,7 +115,7 @@ def test_scripts_leave_only_rows_and_no_traffic_although_nodes_are_replaced(monk
 
 
 @pytest.mark.parametrize("absence", ["pause", "partition", "partition of two"])
-@pytest.mark.parametrize("absent_s", [5, 5 * QUICK.forget_after_s])
+@pytest.mark.parametrize("absent_s", [5, 2 * QUICK.forget_after_s])
 def test_no_absence_restores_a_channel(absence, absent_s):
     world = World(1, 4, config=QUICK, settle=True)
     run_script(world, (add, "room"))
@@ -175,7 +165,7 @@ def test_running_creator_keeps_its_deletion_beyond_the_count(monkeypatch):
     assert lists(world) == {()}
 
 
-@pytest.mark.parametrize("seed", first_seeds(12, quick=2))
+@pytest.mark.parametrize("seed", seeds(4, nightly=8))
 def test_random_clusters_that_forget_deletions_converge(seed, monkeypatch):
     """A forgotten deletion may be undone, so this only requires that all nodes agree."""
     monkeypatch.setattr(rows, "REMEMBERED_MAX", 1 + seed % 4)
@@ -196,13 +186,11 @@ def test_records_stay_small_with_all_deletions_that_are_remembered(monkeypatch):
         sent.clear()
         return max(sizes)
 
-    world = World(1, 1, settle=True)
+    world = Mesh(1, 1, settle=True)
     for n in range(1, rows.REMEMBERED_MAX + 1):
         lasting(world, 0).store.merge(Delta(f"{n:032x}", (1, 3), {}), n)
     sent = sent_messages(monkeypatch)
     new = world.add_node()
-    for process in world.running():
-        roomy(process)
     finish(world, new, CatchUp(world.slots[new].dispatcher).met(1, None))
     assert len(lasting(world, new).store.rows) == rows.REMEMBERED_MAX
     assert largest_bytes() < 500_000
@@ -233,7 +221,7 @@ def test_new_node_gets_old_channels_without_a_warning():
 
 
 def test_met_covers_many_channels_of_many_creators_while_they_change():
-    world = World(1, 2, settle=True)
+    world = Mesh(1, 2, settle=True)
     world.run_for(5)
     for n in range(200):
         names = {f"room-{n}-{k}": {"1": k} for k in range(1, 2000 if n == 0 else 3)}
@@ -244,8 +232,6 @@ def test_met_covers_many_channels_of_many_creators_while_they_change():
         world.later(n / 1000, lambda n=n: world.add_channel(n % 2, "busy", outlives_node=True))
     began_at = world.now
     new = world.add_node()
-    for process in world.running():
-        roomy(process)
     finish(world, new, CatchUp(world.slots[new].dispatcher).met(2, None))
     assert set(world.channels(new)) >= expected
     assert world.now < began_at + 0.5
@@ -359,13 +345,11 @@ def test_new_node_that_closes_without_waiting_does_not_warn_of_what_it_has_fetch
 
 
 def test_node_does_not_keep_requesting_the_rows_of_a_peer_that_is_fetching_them(monkeypatch):
-    world = World(1, 1, settle=True)
+    world = Mesh(1, 1, settle=True)
     for n in range(200):
         lasting(world, 0).store.merge(Delta(f"{n + 1:032x}", (1, 2), {f"room-{n}": {"1": 1}}))
     sent = sent_messages(monkeypatch)
     new = world.add_node()
-    for process in world.running():
-        roomy(process)
     repairs = world.slots[new].engine.replication.repairs
     while len(world.channels(new)) < 200:
         if world.channels(new):

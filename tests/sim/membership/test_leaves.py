@@ -9,7 +9,7 @@ from crdtpubsub.config import Config
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.sim import World
 from tests.crdt.strategies import channel_names
-from tests.sim.helpers import member_changes, metadata, sent_messages
+from tests.sim.helpers import metadata, sent_messages
 
 
 # P04 of Erlang's pg
@@ -28,7 +28,7 @@ def test_leave_concurrent_with_a_removal() -> None:
     assert world.exits("g") == []
 
 
-# P10 of Erlang's pg
+# P10 of Erlang's pg; T10 of Phoenix.Tracker
 def test_remote_leaves_leave_no_empty_channel() -> None:
     world = World(10, nodes=2, settle=True)
     for order in (("r", "r2"), ("r2", "r")):
@@ -58,19 +58,6 @@ def test_some_members_leave_and_then_their_node_closes() -> None:
     assert world.states(0).get(1, "left") == "left"
 
 
-# P32 of Erlang's pg
-def test_channel_disappears_with_its_last_member() -> None:
-    world = World(32, nodes=4, settle=True)
-    for i in range(4):
-        world.join(i, f"member-{i}", "p")
-    world.run_until_quiet()
-    world.leave(3, "member-3", "p")
-    world.goodbye(3)
-    world.run_for(3.0)
-    for i in range(3):
-        assert world.channels(i) == ("member-0", "member-1", "member-2")
-
-
 # S06 of Phoenix.Tracker
 def test_leaves_arrive_without_a_direct_link() -> None:
     world = World(6, nodes=3, settle=True)
@@ -80,36 +67,6 @@ def test_leaves_arrive_without_a_direct_link() -> None:
     world.cut(0, 2)
     world.leave(0, "lobby", "bob")
     world.run_until(lambda: world.members(2, "lobby") == {"alice@0"}, within=60.0)
-
-
-# T08 of Phoenix.Tracker
-def test_leaving_a_channel_not_joined_changes_nothing() -> None:
-    world = World(8, nodes=1)
-    assert world.leave(0, "lobby", "nobody") == 0
-    assert member_changes(world, 0) == []
-
-
-# T09 of Phoenix.Tracker
-def test_leaving_one_channel_keeps_the_other() -> None:
-    world = World(9, nodes=1)
-    world.join(0, "one", "ann")
-    world.join(0, "two", "ann")
-    assert world.leave(0, "one", "ann") == 1
-    assert not world.members(0, "one")
-    assert world.members(0, "two") == {"ann@0"}
-
-
-# T10 of Phoenix.Tracker
-def test_leaving_all_channels() -> None:
-    world = World(10, nodes=2, settle=True)
-    for channel in ("one", "two"):
-        world.join(0, channel, "ann")
-    world.run_until_quiet()
-    for channel in ("one", "two"):
-        world.leave(0, channel, "ann")
-    world.run_until_quiet()
-    assert world.views("one") == world.views("two") == {frozenset()}
-    assert world.slots[1].engine.names("default") == set()
 
 
 # K03 of delta_crdt_ex

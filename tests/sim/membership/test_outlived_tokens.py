@@ -5,6 +5,7 @@ import pytest
 from crdtpubsub._protocol.waits.changes import ahead_of_messages, seen_by_all, seen_here
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.sim import World
+from tests.sim.helpers import warnings
 from tests.sim.worlds.broker import BrokerWorld
 
 AUTHOR, SURVIVOR = 2, 0
@@ -40,10 +41,6 @@ def finish(world, i, wait, token, within):
     assert call.error is None
 
 
-def notes(world, i):
-    return [note.kind for note in world.slots[i].notes]
-
-
 @pytest.mark.parametrize("scope", [DEFAULT_SCOPE, "sharded"])
 @pytest.mark.parametrize("end", ["goodbye", "crash"])
 @pytest.mark.parametrize("kind", [World, BrokerWorld])
@@ -59,8 +56,8 @@ def test_waits_end_after_the_author_was_replaced(kind, end, scope):
     for i in (new, SURVIVOR):
         for wait in (seen_here, seen_by_all, ahead_of_messages):
             finish(world, i, wait, token, within=0.3)
-    assert notes(world, new).count("token_unconfirmed") <= 1
-    assert "token_unconfirmed" not in notes(world, SURVIVOR)
+    assert warnings(world, new).count("token_unconfirmed") <= 1
+    assert "token_unconfirmed" not in warnings(world, SURVIVOR)
 
 
 def test_wait_ends_when_the_author_vanishes_before_its_changes_have_left():
@@ -79,7 +76,7 @@ def test_token_of_a_closed_scope_is_given_up_with_a_warning():
     open_scope(world, new := world.add_node(), "full")
     world.run_for(1)
     finish(world, new, seen_by_all, token, within=PEER_TIMEOUT_S + 2)
-    assert "token_unconfirmed" in notes(world, new)
+    assert "token_unconfirmed" in warnings(world, new)
 
 
 def test_token_of_a_node_that_is_not_discovered_yet_is_awaited():

@@ -15,10 +15,8 @@ from crdtpubsub._protocol.engine.replication.pace import Pace
 from crdtpubsub._protocol.engine.replication.replication import Replication
 from crdtpubsub._protocol.engine.replication.unsynced import Unsynced
 from crdtpubsub.config import Config
-from crdtpubsub.sim.pipes import MixedPipesWorld, PipedWorld, SimulatedPipes
-from crdtpubsub.sim.script import run_world
-from tests.conftest import NIGHTLY, scaled
-from tests.sim.helpers import first_seeds, member_changes, metadata, roomy
+from crdtpubsub.sim.pipes import PipedWorld, SimulatedPipes
+from tests.sim.helpers import member_changes, metadata, roomy, seeds
 from tests.sim.subscribers import begin, received, subscribe
 
 
@@ -174,7 +172,8 @@ def test_pipes_take_over_without_a_quiet_moment(monkeypatch):
 @pytest.mark.parametrize("is_queued", [False, True])
 @pytest.mark.parametrize("change", ["left", "updated"])
 def test_leave_and_update_wait_for_earlier_messages_but_a_join_does_not(change, is_queued):
-    world = piped(config=Config(suspicion_mult=100, forget_after_s=1e6, gossip_interval_s=600))
+    """This holds for two nodes only: a third one can relay the change ahead of the messages."""
+    world = piped(2)
     member_changes(world, 1)
     before_message = []
     world.slots[1].on_delivery = lambda _: before_message.extend(member_changes(world, 1))
@@ -363,35 +362,7 @@ def test_waiting_pushes_are_bounded(monkeypatch):
     world.run_until_quiet()
 
 
-class SubscribingWorld(MixedPipesWorld):
-    """Many joins are subscriptions. A peer that a round has not asked must know all joins."""
-
-    def join(self, i, channel, client=None, *, scope="default", **options):
-        joined = super().join(i, channel, client, scope=scope, **options)
-        process = self.slots[i]
-        if joined and self.rng.random() < 0.5:
-            seq = process.engine.member_set(scope).next_seq - 1
-            process.feed(lambda writer: writer.join_acks.request(scope, seq))
-            sent = process.engine.replication.join_acks._rounds[scope].last_sent
-            for peer in self.running():
-                is_new = sent.began_at == process.clock()
-                if is_new and peer.node in sent.written and not peer.paused:
-                    self._check_knows(peer, scope, process.node, sent.top)
-        return joined
-
-    def _check_knows(self, peer, scope, owner, top):
-        if self.rng.random() < 0.5:  # else the pipe fills further
-            peer.merge_pipe()
-            assert peer.engine.is_visible(owner)
-            assert peer.engine.replication.scopes[scope].routes_to(owner, top)
-
-
-@pytest.mark.parametrize("seed", first_seeds(scaled(200) if NIGHTLY else 12))
-def test_random_worlds_with_pipes_keep_all_invariants(seed):
-    assert run_world(seed, world_type=SubscribingWorld).failure == ""
-
-
-@pytest.mark.parametrize("seed", first_seeds(6))
+@pytest.mark.parametrize("seed", seeds(2, nightly=6))
 def test_all_peers_list_a_subscriber_when_its_wait_ends(seed):
     rng = Random(seed)
     world = PipedWorld(seed, 4, settle=True)

@@ -1,35 +1,25 @@
 """Removals and tokens keep their place among the messages."""
 
-from functools import partial
 from operator import methodcaller
 
 import pytest
 
 from crdtpubsub._protocol.delivery.buffers.queues import ABSENT_WAIT_S
 from crdtpubsub._protocol.delivery.ordering import removals, token_barriers
-from crdtpubsub._protocol.delivery.ordering.removals import Removals
-from crdtpubsub._protocol.delivery.ordering.token_barriers import TokenBarriers
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
-from crdtpubsub._protocol.engine.replication.tokens import SeenTokens
-from crdtpubsub._protocol.engine.sharding.state import ShardedState
-from crdtpubsub._protocol.waits import removal
 from crdtpubsub._protocol.waits.removal import RemovalCall
 from crdtpubsub._protocol.wire.messages import Resync
 from crdtpubsub.config import Config
 from crdtpubsub.sim import CutMode, World
-from tests.conftest import NIGHTLY, scaled
 from tests.sim import sharded
-from tests.sim.helpers import first_seeds
-from tests.sim.pinned import cases
-from tests.sim.worlds.edges import run_edges
-from tests.sim.worlds.moderation import Moderation
+from tests.sim.helpers import step_until
 
 REMOVER, OWNER, THIRD = range(3)
 LONG = bytes(20_000)
 
 
 class Roomy(World):
-    outbox_bytes_max = 2**20
+    outbox_bytes_max = 2**20  # 53 long messages overflow it
 
 
 def room(**options):
@@ -142,10 +132,7 @@ def test_removal_waits_for_messages_behind_a_removal_that_was_queued_without_a_l
     world.publish(REMOVER, "room", b"before")
     ban(world)
     world.heal()
-    deadline = world.now + 10.0
-    while remover.engine.link_of(owner) is None:  # `run_until` would step past the acknowledgement
-        assert world.now < deadline, "no reconnect"
-        world.run_for(0.0001)
+    step_until(world, lambda: remover.engine.link_of(owner))  # before the acknowledgement
     ban(world, "guest")
     assert "guest@1" in world.members(REMOVER, "room"), "or gossip could overtake the message"
     world.run_for(1.0)
@@ -238,10 +225,8 @@ def test_removal_outlives_the_messages_around_it(loss, was_sent):
     for number in range(80 if loss == "overflow" else 1):
         world.publish(REMOVER, "room", b"%d" % number + LONG)
     world.heal(keep=[(OWNER, THIRD), (THIRD, OWNER)])
-    deadline = world.now + 60.0
-    while not world.slots[REMOVER].engine.link_of(world.slots[OWNER].node):
-        assert world.now < deadline, "no reconnect"
-        world.run_for(0.001)
+    link_of = world.slots[REMOVER].engine.link_of
+    step_until(world, lambda: link_of(world.slots[OWNER].node), within=60.0, step_s=0.001)
     world.publish(REMOVER, "room", b"last")
     world.run_for(5.0)
     assert story(world) == [b"before"] * (loss == "none") + ["exit"]
@@ -334,99 +319,6 @@ def test_message_carries_only_tokens_of_full_nodes_in_its_own_scope():
     assert here.fits_into_message(here.token("chat"), "chat")
     assert not here.fits_into_message(here.token("chat"), "default")
     assert not here.fits_into_message(there.token("chat"), "chat")
-
-
-# ---------------------------------------------------------------- random worlds
-
-
-@pytest.mark.parametrize("seed", first_seeds(scaled(200) if NIGHTLY else 10, quick=2))
-def test_random_worlds_keep_removals_and_tokens_in_place(seed):
-    run_edges(seed, programs=Moderation)
-
-
-def removal_enters_the_set_at_once(patch):
-    patch.setattr(Removals, "_follows_messages", lambda *_: False)
-
-
-def removal_travels_only_by_gossip(patch):
-    plain = Removals._send
-
-    def send(self, scope, owner, ranges, **options):
-        if not self._scopes[scope].members.holds(owner):
-            plain(self, scope, owner, ranges, **options)
-
-    patch.setattr(Removals, "_send", send)
-
-
-def removal_overtakes_in_silence(patch):
-    patch.setattr(Removals, "_warn_if_overtaking", lambda *_: None)
-
-
-def new_node_does_not_learn_the_members(patch):
-    patch.setattr(RemovalCall, "_awaited", lambda *_: set())
-    patch.setattr(removal, "warn_of_unknown_members", lambda *_: None)
-
-
-def no_barrier(patch):
-    patch.setattr(TokenBarriers, "add", lambda *_: None)
-
-
-def no_barrier_in_the_replay_log(patch):
-    patch.setattr(TokenBarriers, "on_replay", lambda *_: None)
-
-
-def every_token_fits_into_its_message(patch):
-    patch.setattr(SeenTokens, "fits_into_message", lambda *_: True)
-
-
-def sharded_token_names_no_leave(patch):
-    plain = ShardedState.token
-
-    def token(self):
-        full, self._full_nodes = self._full_nodes, set()
-        writes, self._full_nodes = plain(self), full
-        return writes
-
-    patch.setattr(ShardedState, "token", token)
-
-
-TOO_EARLY = "before the changes of its token"
-PLANTED = [
-    (removal_enters_the_set_at_once, "overtook a message"),
-    (removal_travels_only_by_gossip, "from after its removal"),
-    (removal_overtakes_in_silence, "overtook a message"),
-    (new_node_does_not_learn_the_members, "has not found|overtook a message"),
-    (no_barrier, TOO_EARLY),
-    (no_barrier_in_the_replay_log, TOO_EARLY),
-    (every_token_fits_into_its_message, TOO_EARLY),
-]
-
-
-@pytest.mark.parametrize(("plant", "failure"), cases(PLANTED))
-def test_random_worlds_detect_a_planted_bug(plant, failure, pinned):
-    run = partial(run_edges, programs=Moderation)
-    pinned(plant, run, failure, seeds=range(1000), control=True)
-
-
-def check_that_a_sharded_token_covers_a_leave():
-    world = sharded.sharded_world(1, 2, full=1)
-    writer, reader = [x.engine.seen_tokens for x in world.slots]
-    sharded.join(world, 0, "users", "ann")
-    world.run_for(2.0)
-    sharded.leave(world, 0, "users", "ann")
-    token = writer.token(sharded.CHAT)
-    assert any(part.removed for part in token.writes), "the token names no leave"
-    assert not reader.seen(token)
-    world.run_for(2.0)
-    assert reader.seen(token)
-
-
-def test_sharded_token_covers_a_leave_and_its_planted_bug_is_detected(monkeypatch):
-    """Fewer than one random world in a thousand reaches this case."""
-    check_that_a_sharded_token_covers_a_leave()
-    sharded_token_names_no_leave(monkeypatch)
-    with pytest.raises(AssertionError, match="names no leave"):
-        check_that_a_sharded_token_covers_a_leave()
 
 
 def test_confirmations_from_before_a_pause_do_not_release_a_message():

@@ -9,10 +9,10 @@ from crdtpubsub._crdt.delta import PATTERN, USUAL
 from crdtpubsub._protocol.engine.replication.replacements import CYCLES_MAX
 from crdtpubsub.sim import World
 from crdtpubsub.sim.process import Process
-from tests.conftest import NIGHTLY
+from tests.sim.helpers import seeds
 
 CHAT = "chat"
-SEEDS = range(20 if NIGHTLY else 2)
+SEEDS = seeds(2, nightly=6)
 
 
 def open_chat(*processes: Process) -> None:

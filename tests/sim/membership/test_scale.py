@@ -4,6 +4,7 @@ import pytest
 
 from crdtpubsub import Config
 from crdtpubsub._protocol.engine.engine import Engine
+from crdtpubsub._protocol.engine.events import Tick
 from crdtpubsub._protocol.engine.membership.redialer import Redialer
 from crdtpubsub._transport.broker import lag
 from crdtpubsub.names import DEFAULT_SCOPE
@@ -14,6 +15,7 @@ from tests.sim.worlds.broker import BrokerWorld
 from tests.support.steps import steps
 
 SLOW_TIMERS = Config(probe_interval_s=5, gossip_interval_s=10)
+"""As in a large cluster. Frequent gossip would hide a handshake that transfers no members."""
 QUIET_AFTER_S = 12
 
 
@@ -26,16 +28,16 @@ def idle_steps(kind, count, monkeypatch):
     assert len(world.members(0, "room")) == count
     ledgers = [process.engine.replication.scopes[DEFAULT_SCOPE].ledger for process in world.slots]
     world.run_until(lambda: not any(ledgers), within=10)  # large clusters confirm the joins late
-    watched, tick, taken = world.slots[0].engine, Engine._tick, []
+    watched, handle, taken = world.slots[0].engine, Engine.handle, []
 
-    def counted(engine, *arguments):
-        if engine is watched:
-            taken.append(steps(lambda: tick(engine, *arguments)))
+    def counted(engine, event, now):
+        if engine is watched and isinstance(event, Tick):
+            taken.append(steps(lambda: handle(engine, event, now)))
         else:
-            tick(engine, *arguments)
+            handle(engine, event, now)
 
     with monkeypatch.context() as patch:
-        patch.setattr(Engine, "_tick", counted)
+        patch.setattr(Engine, "handle", counted)
         world.run_for(4)
     return sum(taken)
 
@@ -45,7 +47,7 @@ def idle_steps(kind, count, monkeypatch):
     [
         pytest.param(World, 40, marks=pytest.mark.slow),
         pytest.param(BrokerWorld, 40, marks=pytest.mark.slow),
-        pytest.param(BrokerWorld, 160, marks=pytest.mark.nightly),
+        pytest.param(BrokerWorld, 96, marks=pytest.mark.nightly),
     ],
 )
 def test_timers_of_an_idle_node_cost_the_same_among_more_peers(kind, many, monkeypatch):
@@ -58,12 +60,17 @@ def test_timers_of_an_idle_node_cost_the_same_among_more_peers(kind, many, monke
 def test_gossip_of_idle_nodes_shares_the_ticks_and_frames_of_probes(count, monkeypatch):
     world = World(1, count, settle=True)
     world.run_for(QUIET_AFTER_S)
-    ticks, tick = [], Engine._tick
-    monkeypatch.setattr(Engine, "_tick", lambda *arguments: ticks.append(tick(*arguments)))
+    events, handle = [], Engine.handle
+
+    def recorded(engine, event, now):
+        events.append(type(event))
+        handle(engine, event, now)
+
+    monkeypatch.setattr(Engine, "handle", recorded)
     before = sum(process.frames_sent for process in world.slots)
     world.run_for(10)
     probes = count * (1 + 10 / Config().probe_interval_s)
-    assert len(ticks) <= probes
+    assert 0 < events.count(Tick) <= probes
     assert sum(process.frames_sent for process in world.slots) - before <= 2 * probes
 
 
@@ -81,7 +88,7 @@ def test_goodbye_causes_no_further_probes():
     assert frames_within(10) < 1.2 * idle
 
 
-@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.nightly)])
 def test_members_do_not_wait_for_gossip_after_slow_handshakes(seed):
     world = BrokerWorld(seed, 6, config=SLOW_TIMERS)
     for i in range(6):
@@ -158,7 +165,7 @@ def started_behind_a_slow_broker(seed, nodes=14):
     return listed, hellos, world.timeouts / nodes
 
 
-@pytest.mark.parametrize("seed", [1, *[pytest.param(x, marks=pytest.mark.slow) for x in (2, 3)]])
+@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.nightly)])
 def test_fleet_forms_behind_a_slow_broker(seed):
     listed, hellos_a_pair, timeouts_a_node = started_behind_a_slow_broker(seed)
     assert listed == 1

@@ -10,7 +10,9 @@ from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.responses.requests import PendingRequest
 from crdtpubsub._protocol.waits.changes import seen_by_all, seen_here
 from crdtpubsub._protocol.waits.digests import Convergence
+from crdtpubsub._protocol.wire.messages import Follow
 from crdtpubsub.sim import World
+from tests.sim.helpers import dropping
 from tests.sim.sharded import CHAT, follow, join, leave, sharded_world, state
 
 FOLLOWER, OWNER, THIRD = range(3)
@@ -89,12 +91,12 @@ def test_repeated_old_list_does_not_confirm_a_token() -> None:
     follow(world, FOLLOWER)
     world.run_for(1.0)
     follower.receive = receive
-    state(follower).follows._send = lambda *_: None  # no newer list comes
-    losing_frames(world, lambda: leave(world, OWNER, "room", "ann"))
-    token = world.slots[OWNER].engine.seen_tokens.token(CHAT)
-    world.run_for(3.0)
-    for frame in frames:
-        receive(frame)
+    with dropping(Follow):  # no newer list comes
+        losing_frames(world, lambda: leave(world, OWNER, "room", "ann"))
+        token = world.slots[OWNER].engine.seen_tokens.token(CHAT)
+        world.run_for(3.0)
+        for frame in frames:
+            receive(frame)
     assert listed(world) == {"ann": b""}
     assert not follower.engine.seen_tokens.seen(token)
 
@@ -133,11 +135,10 @@ def test_change_by_a_third_node_is_confirmed_after_the_owner_sent_it(
 def test_digests_agree_only_when_the_follower_has_the_members_of_a_new_owner(asker: int) -> None:
     world = followed_room()
     process = world.slots[asker]
-    follows = state(world.slots[FOLLOWER]).follows
-    send, follows._send = follows._send, lambda *_: None  # its first request is lost
-    join(world, OWNER, "room", "ann")
-    world.run_for(0.1)
-    follows._send = send
+    with dropping(Follow):  # the first request is lost
+        join(world, OWNER, "room", "ann")
+        world.run_for(0.1)
+    assert listed(world) == {}
     convergence = Convergence(process.dispatcher)
     finish(world, process.call(convergence.converged(1.0)))
     assert (convergence.differing, listed(world)) == (set(), {"ann": b""})

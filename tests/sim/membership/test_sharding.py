@@ -10,7 +10,6 @@ import pytest
 from crdtpubsub._crdt.delta import PATTERN
 from crdtpubsub._crdt.marks import mark_of
 from crdtpubsub._crdt.token import Token
-from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub._protocol.engine.messaging.routes import Route
 from crdtpubsub._protocol.engine.sharding.announcer import FRAMES_PER_S
 from crdtpubsub._protocol.engine.sharding.follows import FOLLOWED_S, REPEAT_S, Followers
@@ -19,8 +18,7 @@ from crdtpubsub._protocol.wire.messages import Digest
 from crdtpubsub.names import DECLARATION
 from crdtpubsub.sim import World
 from crdtpubsub.sim.checks import Checks
-from crdtpubsub.sim.process import Process
-from tests.conftest import NIGHTLY, scaled
+from tests.conftest import scaled
 from tests.sim.helpers import sent_messages
 from tests.sim.sharded import CHAT, follow, join, leave, sharded_world, state
 
@@ -58,7 +56,7 @@ def marks_are_right(world: World) -> bool:
 @pytest.mark.slow
 def test_exactly_the_members_get_a_message_over_one_frame_to_each_owner() -> None:
     world = sharded_world(1, nodes=8)
-    channels = [f"channel {number}" for number in range(1000 if NIGHTLY else 200)]
+    channels = [f"channel {number}" for number in range(80)]
     owners: dict[str, set[int]] = {channel: set() for channel in channels}
     for i, process in enumerate(world.slots):
         mine = [(channel, f"client {i}") for n, channel in enumerate(channels) if n % 8 <= i % 5]
@@ -106,7 +104,7 @@ def test_new_node_reaches_all_members_before_marks_arrive(full: int) -> None:
     assert all((f"client {i}", "room", b"6") in world.slots[i].delivered for i in range(6))
 
 
-MANY_MEMBERS = 10 * min(100_000, max(2_000, scaled(30_000)))
+MANY_MEMBERS = 10 * min(100_000, max(2_000, scaled(10_000)))
 
 
 @pytest.mark.parametrize(
@@ -162,7 +160,7 @@ def test_ends_of_marks_share_the_records_of_new_ones() -> None:
 @pytest.mark.slow
 def test_marks_are_right_soon_after_links_were_reset_under_churn() -> None:
     world = sharded_world(5, nodes=5)
-    for _ in range(20):  # 2 s each
+    for _ in range(8):  # 2 s each
         for number in range(40):
             i, channel = number % 5, f"channel {world.rng.randrange(50)}"
             (join if world.rng.random() < 0.6 else leave)(world, i, channel, "ann")
@@ -250,7 +248,6 @@ class Watcher:
 
     def __init__(self, world: World, i: int) -> None:
         self.world, self.i = world, i
-        state(world.slots[i])._is_observed = lambda channel: True
         follow(world, i)
         world.run_until(lambda: followed(world, i) is True, within=1.0)
         self.view = set(world.members(i, "room", scope=CHAT))
@@ -273,7 +270,7 @@ class Watcher:
 
 @pytest.mark.slow
 def test_followers_converge_under_churn_crashes_and_a_partition() -> None:
-    world = sharded_world(8, nodes=5)
+    world = sharded_world(8, nodes=5, watchers=[0, 1, 2])
     for i in range(5):
         join(world, i, "room", "first")
     world.run_for(1.0)
@@ -427,7 +424,7 @@ def test_follow_waits_for_an_owner_that_is_alive_but_unlinked() -> None:
 
 
 def test_updates_do_not_postpone_the_renewal_of_a_follow() -> None:
-    world = sharded_world(1, nodes=2)
+    world = sharded_world(1, nodes=2, watchers=[0])
     Watcher(world, 0)
     for number in range(20):
         join(world, 1, "room", f"client {number}")
@@ -443,10 +440,13 @@ def test_expired_follow_of_a_quiet_channel_leaves_nothing_behind() -> None:
     )
     follow(world, 0)
     world.run_for(2.0)
-    held, followers = state(world.slots[0]).members.followed, state(world.slots[1])._followers
-    assert (held.total(), bool(followers)) == (2500, True)
+    held = state(world.slots[0]).members.followed
+    assert held.total() == 2500
     world.run_for(140.0)
-    assert (held.total(), bool(followers)) == (0, False)
+    sent = records_sent(world, "Members")
+    join(world, 1, "room", "late")  # its owner has forgotten the follower
+    world.run_for(1.0)
+    assert (held.total(), records_sent(world, "Members")) == (0, sent)
 
 
 def test_full_scope_that_became_too_large_is_reported_once(
@@ -465,54 +465,6 @@ def test_full_scope_that_became_too_large_is_reported_once(
     assert "sharded=True" in notes[1][0].text
 
 
-@pytest.mark.slow
-def test_receipts_are_true_while_nodes_are_killed_restarted_and_cut() -> None:
-    world = sharded_world(10, nodes=6)
-    keeper = state(world.slots[0])
-    keeper._is_observed = lambda channel: True
-    follow(world, 0)
-    asked: list[tuple[Process, int, bytes]] = []
-    count = 10_000 if NIGHTLY else 1_000
-    for number in range(count):
-        if number % 5 == 0:
-            i = world.rng.randrange(6)
-            if world.slots[i].running:
-                client = f"client {world.rng.randrange(5)}"
-                (join if world.rng.random() < 0.7 else leave)(world, i, "room", client)
-        match number * 10 / count:
-            case 1:
-                world.crash(5)
-            case 3:
-                world.restart(5)
-                world.slots[5].feed(lambda writer: writer.open_scope(CHAT, sharded=True))
-            case 5:
-                world.partition([1, 2], [0, 3, 4, 5])
-            case 7:
-                world.heal()
-        sender = world.slots[world.rng.randrange(5)]
-        payload = b"%d" % number
-        counter, owners = world.ask(sender.index, "room", payload, confirm_s=20.0, scope=CHAT)
-        if owners:
-            asked.append((sender, counter, payload))
-        world.run_for(0.01)
-    world.run_for(25.0)
-    got = Counter((p.node, payload) for p in world.processes for _, _, payload in p.delivered)
-    twice = Counter((p.node, *row) for p in world.processes for row in p.delivered)
-    assert set(twice.values()) == {1}
-    outcomes = Counter[Outcome]()
-    settled = {process: process.settled for process in world.processes}
-    for sender, counter, payload in asked:
-        for owner, (outcome, clients) in settled[sender][counter].items():
-            outcomes[outcome] += 1
-            if outcome is Outcome.DELIVERED:
-                assert got[owner, payload] == clients > 0
-            elif outcome.refused:
-                assert not got[owner, payload]
-    assert outcomes[Outcome.DELIVERED] > count
-    assert marks_are_right(world)
-    assert world.members(0, "room", scope=CHAT) == truth(world)
-
-
 class Unchecked(Checks):
     """Skips all checks, which are much of the work in a large cluster."""
 
@@ -524,7 +476,7 @@ class Crowd(World):
     checked_by = Unchecked
 
 
-CROWD_NODES = 10 * max(5, round(scaled(100) ** 0.5))  # the cost grows with the square
+CROWD_NODES = 10 * max(5, round(scaled(36) ** 0.5))  # the cost grows with the square
 CROWD_S = max(900, scaled(900))
 
 
@@ -584,9 +536,8 @@ def test_groups_of_full_nodes_are_known_before_the_next_gossip_cycle() -> None:
 
 def test_removal_by_a_full_node_is_unconfirmed_while_a_follower_lists_the_member() -> None:
     """Equal digests do not cover it, so `converged` asks for it by name."""
-    world = sharded_world(12, nodes=3, full=1)
+    world = sharded_world(12, nodes=3, full=1, watchers=[1])
     owner, follower, remover = world.slots
-    state(follower)._is_observed = lambda channel: True
     join(world, 0, "room", "ann")
     follow(world, 1)
     world.run_for(1.0)

@@ -1,6 +1,6 @@
 """The records, reviews and interpreter steps that jobs cause."""
 
-import sys
+import inspect
 from collections import Counter
 
 import pytest
@@ -199,8 +199,11 @@ def steps_per_job(add_load, size):
 
 
 def steps_in_job_modules(act):
-    # The frames above the one that takes the step are those of `steps` and of this lambda.
-    return steps(act, lambda: "delivery.jobs" in sys._getframe(2).f_globals.get("__name__", ""))
+    def is_in_job_module():
+        stepping = inspect.currentframe().f_back.f_back  # below the callback of `steps`
+        return "delivery.jobs" in stepping.f_globals.get("__name__", "")
+
+    return steps(act, is_in_job_module)
 
 
 @pytest.mark.parametrize(

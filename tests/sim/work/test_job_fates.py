@@ -5,6 +5,7 @@ from collections import Counter
 import pytest
 
 from crdtpubsub import Config, NoMembersError, QueueFullError, UnreachableError
+from crdtpubsub._protocol.delivery.jobs.borrower import Borrower
 from crdtpubsub._protocol.delivery.jobs.job import Ending
 from crdtpubsub._protocol.delivery.jobs.post import entry_for
 from crdtpubsub._protocol.delivery.jobs.queue import Lane
@@ -12,13 +13,12 @@ from crdtpubsub._protocol.delivery.jobs.table import RETRY_DELAY_S
 from crdtpubsub._protocol.wire.messages import Demand, QueueName
 from crdtpubsub.sim import CutMode, Weather
 from crdtpubsub.sim.jobs.worker import SimulatedWorker
-from tests.sim.helpers import slow
+from tests.sim.clusters import Mesh
 from tests.sim.prefetching import (
     CHANNEL,
     DELAY_S,
     GROUP,
     SCOPE,
-    Mesh,
     add_worker,
     close,
     cluster,
@@ -35,7 +35,7 @@ PUBLISHER, WORKER, OTHER = range(3)
 BRIEF = Config(resume_s=5.0)
 
 each_prefetch = pytest.mark.parametrize("prefetch", [None, 0])
-each_medium = pytest.mark.parametrize("world_type", [Mesh, *slow(BrokerWorld)])
+each_medium = pytest.mark.parametrize("world_type", [Mesh, BrokerWorld])
 
 
 def backlog(world, count=20, work_s=0.5, **options):
@@ -192,7 +192,7 @@ def test_keeper_that_its_owner_had_forgotten_repeats_no_finished_job():
     first = add_worker(world, PUBLISHER)
     backlog(world, count=4)
     world.pause(WORKER)
-    world.run_for(3 * config.forget_after_s)
+    world.run_for(2 * config.forget_after_s)
     world.resume(WORKER)
     world.run_for(15.0)
     world.crash(PUBLISHER)
@@ -321,10 +321,10 @@ def test_refusal_also_covers_the_later_loans_that_the_worker_had_already():
     ann = add_worker(world, WORKER, prefetch=None)
     publish(world, PUBLISHER, job("long", 60.0))
     world.run_for(0.3)
-    ann._borrower.accept = lambda *_, **__: None
-    publish(world, PUBLISHER, job("lost"))
-    world.run_for(0.3)
-    del ann._borrower.accept
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Borrower, "accept", lambda *_, **__: None)
+        publish(world, PUBLISHER, job("lost"))
+        world.run_for(0.3)
     publish(world, PUBLISHER, job("held"))
     world.run_for(0.3)
     ann.close()

@@ -1,6 +1,7 @@
 """Requests avoid a member whose handler hangs while its node is healthy."""
 
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 
@@ -160,19 +161,15 @@ def test_discard_shows_that_the_handler_runs_only_if_it_has_read_the_request(rea
     assert service.shares() == ({"ann": 3, "bob": 3} if read else {"bob": 6})
 
 
-def test_members_that_have_left_are_forgotten(monkeypatch):
+def test_overdue_members_and_their_requests_are_bounded_and_expire(monkeypatch):
     monkeypatch.setattr(requests, "OVERDUE_MAX", 3)
-    monkeypatch.setattr(requests, "AVOID_MAX_S", 5.0)
-    service = Service(bob=2, **dict.fromkeys("vwxyz", 1))
-    service.hung = {*"vwxyz"}
-    for _ in range(6):
-        service.ask()
-    service.step()
-    service.world.run_for(1.0)
-    overdue = service.caller.dispatcher.requests._overdue
-    assert len(overdue.backoffs) == len(overdue._members_by_request) == 3
-    for name in "vwxyz":
-        service.world.leave(1, "work", name)
-    service.world.run_for(10.0)
-    assert service.call() == "bob"
+    now = 1.0
+    overdue = requests.OverdueMembers({}, lambda: now)
+    for number, name in enumerate("vwxyzzzz"):
+        member = name, "node"
+        overdue.on_timeout(SimpleNamespace(member=member, owner="node", number=number, sent_at=0))
+    overdue.on_late_reply("node", 4)  # the first request to "z", which is forgotten
+    assert [name for name, _ in overdue.backoffs] == [*"xyz"]
+    now += 2 * requests.AVOID_MAX_S
+    overdue.on_asked(("bob", "node"))
     assert not overdue.backoffs

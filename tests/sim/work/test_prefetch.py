@@ -11,13 +11,13 @@ from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub._protocol.waits.removal import RemovalCall
 from crdtpubsub.sim import Weather
 from crdtpubsub.sim.jobs.workload import messages_sent
+from tests.sim.clusters import Mesh
 from tests.sim.helpers import QUICK, slow, transfers
 from tests.sim.prefetching import (
     CHANNEL,
     DELAY_S,
     GROUP,
     SCOPE,
-    Mesh,
     add_worker,
     cluster,
     job,
@@ -175,7 +175,7 @@ def test_waiting_jobs_are_given_up_after_forget_after_s_without_a_worker():
     assert [x.payload for x, _ in publisher.given_up] == [job("a").payload, job("b").payload]
 
 
-@pytest.mark.parametrize("sharded", [*slow(False), True])
+@pytest.mark.parametrize("sharded", [False, True])
 def test_new_worker_gets_a_job_that_has_waited_for_over_a_minute(sharded):
     """A sharded node forgets the member list of a channel that it has not used for a minute."""
     world = cluster(3, sharded=sharded)

@@ -11,7 +11,7 @@ from crdtpubsub.config import Config
 from crdtpubsub.sim.pipes import PipedWorld
 from crdtpubsub.sim.process import CLUSTER
 from tests.sim import backlogs
-from tests.sim.helpers import first_seeds, roomy
+from tests.sim.helpers import roomy, seeds
 
 SCOPE = "work"
 FORGET_S = 80.0
@@ -219,7 +219,7 @@ def test_peer_lacks_groups_until_its_remembered_ones_are_known(mode, lost):
 
 @pytest.mark.parametrize("mode", backlogs.MODES)
 def test_met_gets_the_groups_past_a_backlog(mode):
-    world = backlogs.slow_world(mode)
+    world = backlogs.slow_world(mode, config=Config())
     asker, peer = world.slots[:2]
     tables = [x.engine.replication.scopes[backlogs.APP].remembered_groups for x in (asker, peer)]
     backlogs.flood(world, [(0, 1), (1, 0)])
@@ -245,7 +245,7 @@ def test_node_that_starts_right_after_a_kill_learns_the_group(mode):
 
 
 @each_mode
-@pytest.mark.parametrize("seed", first_seeds(5))
+@pytest.mark.parametrize("seed", seeds(1, nightly=3))
 def test_passing_a_group_on_does_not_extend_its_life(mode, seed):
     world = Work(mode, seed=seed)
     world.add_worker()

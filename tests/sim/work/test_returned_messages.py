@@ -5,26 +5,18 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from crdtpubsub._protocol.delivery.jobs.lender import Lender
+from crdtpubsub._protocol.delivery.jobs.queue import Worker
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.engine.messaging import returns
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
-from crdtpubsub.sim import Weather, World
-from tests.sim.helpers import first_seeds, slow
-from tests.sim.worlds.broker import BrokerWorld
+from crdtpubsub.sim import Weather
+from tests.sim.clusters import BehindBroker, Mesh
+from tests.sim.helpers import seeds, slow
 
 SCOPE = "default"
 DELAY_S = 0.02
 SLOW = Weather(delay_s=DELAY_S, jitter_s=0.002)
 PUBLISHER, LEAVER, STAYER = range(3)
-
-
-class Mesh(World):
-    outbox_bytes_max = 2**20
-
-
-class Brokered(BrokerWorld):
-    outbox_bytes_max = 2**20
 
 
 def crew(world_type=Mesh, *, seed=1, workers=(LEAVER, STAYER), group="g", weather=SLOW):
@@ -140,7 +132,7 @@ def assert_only_redelivered_jobs_repeat(world):
     assert set((read(world) - redelivered).values()) == {1}
 
 
-@pytest.mark.parametrize("world_type", [Mesh, *slow(Brokered)])
+@pytest.mark.parametrize("world_type", [Mesh, *slow(BehindBroker)])
 @pytest.mark.parametrize("ending", ENDINGS)
 @pytest.mark.parametrize("kind", KINDS)
 def test_unconfirmed_message_is_read_once_or_reported(kind, ending, world_type):
@@ -305,7 +297,7 @@ def test_interrupt_while_jobs_move_loses_none(monkeypatch):
     close_worker(world, LEAVER)
     with publisher.burst():
         publish(world, *map(job, range(40)))
-    monkeypatch.setattr(Lender, "_wait_or_refuse", interrupt)
+    monkeypatch.setattr(Worker, "forget_loan", interrupt)
     with pytest.raises(KeyboardInterrupt):
         world.run_for(1.0)
     publisher.feed(lambda _: publisher.dispatcher.recover())
@@ -341,10 +333,12 @@ def test_flush_fails_over_a_lost_message_with_a_key(kind, missing):
 # ---------------------------------------------------------------- bad links
 
 
-@pytest.mark.parametrize("seed", first_seeds(40, quick=3))
+@pytest.mark.parametrize("seed", seeds(4, nightly=16))
 def test_no_job_is_lost_or_repeated_on_bad_links(seed):
     weather = Weather(delay_s=0.01, jitter_s=0.01, loss=0.1, duplicate=0.05, shuffle=0.05)
-    world = crew(Brokered if seed % 4 == 1 else Mesh, seed=seed, workers=(1, 2, 3), weather=weather)
+    world = crew(
+        BehindBroker if seed % 4 == 1 else Mesh, seed=seed, workers=(1, 2, 3), weather=weather
+    )
     rng, count = world.rng, 0
     for _ in range(150):
         burst = rng.choice((1, 1, 7))

@@ -15,12 +15,12 @@ from crdtpubsub._protocol.wire.messages import (
     Resync,
 )
 from crdtpubsub.sim import CutMode, Weather
+from tests.sim.clusters import Mesh
 from tests.sim.helpers import slow
 from tests.sim.prefetching import (
     CHANNEL,
     GROUP,
     SCOPE,
-    Mesh,
     add_worker,
     close,
     cluster,
@@ -36,7 +36,9 @@ UNEVEN = Weather(delay_s=0.005, jitter_s=0.02)
 AWAY_S = 20.0
 WORKERS = 3
 
-each_prefetch = pytest.mark.parametrize("prefetch", [None, 0, *slow(2)])
+each_prefetch = pytest.mark.parametrize(
+    "prefetch", [None, 0, pytest.param(2, marks=pytest.mark.nightly)]
+)
 each_outage = pytest.mark.parametrize("outage", ["pause", *slow("cut", "broker")])
 
 

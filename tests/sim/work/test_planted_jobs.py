@@ -1,4 +1,4 @@
-"""Random clusters account for every job, and detect each bug that is planted in `jobs/`."""
+"""Random clusters detect each bug that is planted in `jobs/`."""
 
 from typing import Final
 
@@ -11,15 +11,8 @@ from crdtpubsub._protocol.delivery.jobs.lender import Lender
 from crdtpubsub._protocol.delivery.jobs.queue import Lane
 from crdtpubsub._protocol.delivery.jobs.service import Jobs
 from crdtpubsub._protocol.delivery.jobs.table import JobTable
-from tests.conftest import NIGHTLY, scaled
-from tests.sim.helpers import first_seeds
 from tests.sim.pinned import Plant, cases
 from tests.sim.worlds.jobs import run_jobs
-
-
-@pytest.mark.parametrize("seed", first_seeds(scaled(100) if NIGHTLY else 6))
-def test_random_worlds_account_for_every_job(seed):
-    run_jobs(seed)
 
 
 def owner_forgets_a_lent_job(patch: pytest.MonkeyPatch) -> None:

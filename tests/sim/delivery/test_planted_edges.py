@@ -1,4 +1,4 @@
-"""Random worlds of the start, return and end of processes, with and without planted bugs."""
+"""Random worlds of the start, return and end of processes detect each of these bugs."""
 
 from math import inf
 
@@ -20,22 +20,10 @@ from crdtpubsub._protocol.engine.replication.join_acks import JoinAcks
 from crdtpubsub._protocol.engine.sharding.follows import Follows
 from crdtpubsub._protocol.engine.sharding.state import ShardedState
 from crdtpubsub._transport.broker.roster import SETTLE_S, Roster
-from tests.conftest import NIGHTLY, scaled
-from tests.sim.helpers import first_seeds
 from tests.sim.pinned import cases
 from tests.sim.worlds.edges import run_edges
 
 MISSED = "is lost|has not reached"
-
-
-@pytest.mark.parametrize("seed", first_seeds(scaled(400) if NIGHTLY else 20, quick=3))
-def test_random_worlds_keep_the_guarantees(seed):
-    run_edges(seed)
-
-
-@pytest.mark.slow
-def test_a_seed_determines_its_world():
-    assert run_edges(2).digest == run_edges(2).digest
 
 
 def wrap(patch, owner, name, wrapper):
